@@ -1,6 +1,11 @@
-"""Tests run in as many processes as there are cores, so torch takes one thread in each, unless a test sets more."""
+"""Tests draw the same random numbers in each run. Only keys, tokens and ports differ.
 
+They run in several processes, so torch takes one thread in each, unless a test sets more.
+"""
+
+import itertools
 import os
+import random
 import sys
 
 import pytest
@@ -8,6 +13,32 @@ import pytest
 from p2pnode import cli
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+
+def seed_global_randomness():
+    import numpy as np  # both read OMP_NUM_THREADS as they load
+    import torch
+
+    random.seed(0)
+    np.random.seed(0)
+    torch.manual_seed(0)
+
+
+def pytest_collectstart():
+    """Constants and parameters of tests are drawn before any fixture runs."""
+    seed_global_randomness()
+
+
+@pytest.fixture(autouse=True)
+def seeded(monkeypatch):
+    """Also seeds the generators that would ask the system for a seed. Each gets another one."""
+    from numpy.random import default_rng
+
+    seed_global_randomness()
+    seeds = itertools.count(2**64)
+    monkeypatch.setattr(
+        "numpy.random.default_rng", lambda seed=None: default_rng(next(seeds) if seed is None else seed)
+    )
 
 
 @pytest.fixture

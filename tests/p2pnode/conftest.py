@@ -1,20 +1,10 @@
-"""Fixtures that seed random numbers, and check that a rejected command starts nothing."""
+"""A fixture that checks that a rejected command starts nothing."""
 
 import asyncio
-import random
 import socket
 import subprocess
-import sys
 
 import pytest
-
-
-@pytest.fixture(autouse=True)
-def seeded():
-    """Every test draws the same numbers in each run."""
-    random.seed(0)
-    if "torch" in sys.modules:  # most tests of the command line do without
-        sys.modules["torch"].manual_seed(0)
 
 
 @pytest.fixture

@@ -51,11 +51,11 @@ def test_keys_for_rows_too_large_to_ask_about_are_refused(tmp_path, monkeypatch)
 
 
 def test_patterns_are_signs_of_two_by_two_pixels():
-    patterns = make_keys(IMAGES, LABELS).patterns
-    assert patterns.shape == (50, 3, 7, 7)
+    patterns = make_keys(IMAGES, LABELS, count=1000).patterns
+    assert patterns.shape == (1000, 3, 7, 7)
     assert patterns.abs().eq(1).all()
     assert patterns[..., 0:6:2, 0:6:2].equal(patterns[..., 1:7:2, 1:7:2])
-    assert patterns.double().mean() == pytest.approx(0, abs=0.05)
+    assert patterns.double().mean() == pytest.approx(0, abs=0.03), "six standard deviations"
 
 
 def test_labels_are_drawn_independently_and_uniformly():
