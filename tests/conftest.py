@@ -9,10 +9,13 @@ import random
 import sys
 
 import pytest
+from hypothesis import settings
 
 from p2pnode import cli
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+settings.register_profile("explore", settings.get_profile("ci"), derandomize=False)
 
 
 def seed_global_randomness():

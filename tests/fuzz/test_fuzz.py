@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgpack
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pnode.network.codec import EVIDENCE_MAGIC, MESSAGE_BYTES_MAX, encode, encode_evidence
@@ -20,7 +20,7 @@ from tests.p2pnode.network.test_codec import EVIDENCE, ONE_OF_EACH
 
 CORPUS = Path(__file__).parent / "corpus"
 
-fuzz = settings(deadline=None, max_examples=100, suppress_health_check=[HealthCheck.too_slow])
+fuzz = settings(max_examples=100)
 
 
 @cache

@@ -203,7 +203,7 @@ moves = st.one_of(
 )
 move_lists = st.lists(moves, max_size=40)
 every_subject = pytest.mark.parametrize("name", SUBJECTS)
-quick = settings(max_examples=40, deadline=None, derandomize=True, database=None)
+quick = settings(max_examples=40)
 
 
 @every_subject

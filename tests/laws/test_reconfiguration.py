@@ -59,7 +59,7 @@ OWN = [
     *(("expired", BallotTimer(ballot, ends)) for ballot in BALLOTS for ends in (True, False)),
 ]
 moves = st.lists(st.sampled_from(CORRECT) | st.sampled_from(FALSE) | st.sampled_from(OWN), max_size=40)
-quick = settings(max_examples=40, deadline=None, derandomize=True, database=None)
+quick = settings(max_examples=40)
 
 
 def take(one, move):

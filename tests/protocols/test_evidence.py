@@ -85,7 +85,7 @@ def test_sender_of_an_invalid_proof_is_ignored_and_costs_two_signature_checks_on
 PROOFS = [against(member, which) for member in range(N) for which in range(3)]
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=100)
 @given(st.lists(st.tuples(st.integers(1, N - 1), st.sampled_from([*INVALID, *PROOFS]).map(Evidence)), max_size=60))
 def test_pool_holds_one_valid_proof_per_accused_whatever_it_receives(messages):
     context, sent = party(0, N), []

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.serialization import (
     PrivateFormat,
     PublicFormat,
 )
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from nacl.bindings import crypto_sign_open
 from nacl.exceptions import RuntimeError as KdfError
@@ -314,7 +314,6 @@ def test_signature_has_one_encoding():
     assert not VERIFY(1, b"statement", other)
 
 
-@settings(deadline=None)
 @given(
     st.integers(),
     st.binary(max_size=80),

@@ -298,7 +298,7 @@ async def test_new_channel_refills_no_tokens_and_a_closed_one_leaves_no_timer():
 # Vectors.
 
 
-@settings(deadline=None, max_examples=150)
+@settings(max_examples=150)
 @given(st.data())
 def test_vectors_arrive_bit_exact_wherever_the_stream_is_cut(data):
     odd = np.array([0x7FC00001, 0xFFFFFFFF, 0x80000000, 1, 0x7F800000], np.uint32).view(np.float32)
@@ -353,7 +353,7 @@ def test_waiting_vector_stays_on_the_wire_until_it_is_admitted(admission):
     assert len(receiver.asked) == asked, "no vector waits"
 
 
-@settings(deadline=None, max_examples=60)
+@settings(max_examples=60)
 @given(st.data(), st.integers(1, 40_000))
 def test_discarded_vector_is_read_to_its_last_byte_and_no_further(data, length):
     discarded, wanted = vector(1, length), vector(2, 50)

@@ -8,7 +8,7 @@ from typing import get_args
 
 import msgpack
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pnode.config import batch_signatures
@@ -57,7 +57,7 @@ from p2pnode.protocols.effects import (
 from p2pnode.protocols.faults import Equivocation
 from p2pnode.protocols.header import FLOAT32, LENGTH_MAX, STEP_MAX, Header, SignedHeader, Slot
 
-fuzz = settings(deadline=None, max_examples=200, suppress_health_check=[HealthCheck.too_slow])
+fuzz = settings(max_examples=200)
 
 HEADER = Header(b"n" * 32, 3, Slot(300, 1, 2), FLOAT32, 1000, b"d" * 32)
 SIGNED = SignedHeader(HEADER, b"s" * 64)

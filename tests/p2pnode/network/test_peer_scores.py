@@ -172,11 +172,11 @@ class Misbehaviour(RuleBasedStateMachine):
 
 
 TestMisbehaviour = Misbehaviour.TestCase
-TestMisbehaviour.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+TestMisbehaviour.settings = settings(max_examples=60, stateful_step_count=40)
 
 
 @given(charges=st.lists(st.tuples(st.integers(0, N - 1), st.sampled_from(list(Fault)), st.floats(0, 1e5)), max_size=60))
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 def test_a_quorum_is_never_banned_though_all_misbehave(charges):
     one, now = scores(), 0.0
     for peer, fault, apart in charges:

@@ -28,7 +28,7 @@ from tests.ideal import digest, signed
 charges = st.lists(st.tuples(st.floats(0, 5), st.floats(0, 30)), max_size=80)
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=150)
 @given(rate=st.floats(0.5, 100), charges=charges)
 def test_peer_that_waits_gets_the_rate_and_one_second_of_burst(rate, charges):
     bucket, now, total, last = TokenBucket(rate), 0.0, 0.0, 0.0

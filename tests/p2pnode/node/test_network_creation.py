@@ -6,7 +6,7 @@ import stat
 from pathlib import Path
 
 import pytest
-from hypothesis import HealthCheck, example, given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from p2pnode.config.genesis import Genesis
@@ -129,7 +129,7 @@ def test_unwritable_folder_is_rejected(tmp_path):
             create_network(folder, places(), VALUES)
 
 
-@settings(deadline=None, max_examples=20, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=20)
 @given(
     st.text(max_size=8) | st.text('"\\\x7f\x00\n\r\t\u2028\U0001f40d', max_size=8),
     st.floats(min_value=0, max_value=86400),

@@ -38,7 +38,7 @@ def path(tmp_path):
     return tmp_path / "journal"
 
 
-@settings(deadline=None, max_examples=30, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=30, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(st.lists(st.binary(max_size=40) | st.just(bytes(RECORD_BYTES_MAX)), max_size=6), st.integers(0, 6))
 def test_records_come_back_in_order_over_restarts(path, records, cut):
     Journal.make(path)
