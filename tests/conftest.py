@@ -5,26 +5,18 @@ They run in several processes, so torch takes one thread in each, unless a test 
 
 import itertools
 import os
-import random
 import sys
 
 import pytest
 from hypothesis import settings
+from numpy.random import default_rng
 
 from p2pnode import cli
+from tests.randomness import seed_global_randomness
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 settings.register_profile("explore", settings.get_profile("ci"), derandomize=False)
-
-
-def seed_global_randomness():
-    import numpy as np  # both read OMP_NUM_THREADS as they load
-    import torch
-
-    random.seed(0)
-    np.random.seed(0)
-    torch.manual_seed(0)
 
 
 def pytest_collectstart():
@@ -35,8 +27,6 @@ def pytest_collectstart():
 @pytest.fixture(autouse=True)
 def seeded(monkeypatch):
     """Also seeds the generators that would ask the system for a seed. Each gets another one."""
-    from numpy.random import default_rng
-
     seed_global_randomness()
     seeds = itertools.count(2**64)
     monkeypatch.setattr(

@@ -1,13 +1,25 @@
-"""Tells whether anything was drawn from the global randomness."""
+"""Seeds the global randomness, and tells whether anything was drawn from it.
+
+Torch loads late, after `conftest.py` has limited its threads.
+"""
 
 import random
 
 import numpy as np
-import torch
+
+
+def seed_global_randomness():
+    import torch
+
+    random.seed(0)
+    np.random.seed(0)
+    torch.manual_seed(0)
 
 
 def random_state():
     """The state of all global randomness on the CPU. Two states are equal if nothing was drawn between them."""
+    import torch
+
     of_numpy = np.random.get_state(legacy=False)
     key = of_numpy["state"].pop("key").tobytes()
     return torch.get_rng_state().numpy().tobytes(), key, of_numpy, random.getstate()

@@ -20,6 +20,7 @@ from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.effects import Gathered
 from p2pnode.protocols.header import BFLOAT16, FLOAT32, INT8, Slot
 from p2pnode.vectors import to_wire
+from tests.randomness import seed_global_randomness
 
 NAMES = [f"node{i}" for i in range(7)]
 
@@ -81,8 +82,11 @@ def test_distance_of_long_vectors_is_estimated_from_a_sample(dtype):
 
 
 def test_sampled_coordinates_are_unpredictable():
-    drawn = [History(NAMES, 0, build_recipe("trimmed", Committee(7, 1)), 1, 10**6)._sampled.tobytes() for _ in range(2)]
-    assert drawn[0] != drawn[1]
+    def drawn():
+        seed_global_randomness()
+        return History(NAMES, 0, build_recipe("trimmed", Committee(7, 1)), 1, 10**6)._sampled.tobytes()
+
+    assert drawn() != drawn()
 
 
 def test_more_is_excluded_of_an_outlier():

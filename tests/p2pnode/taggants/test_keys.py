@@ -9,6 +9,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.taggants import Keys, make_keys
 from p2pnode.taggants import keys as module
 from p2pnode.taggants.keys import commitment
+from tests.randomness import seed_global_randomness
 
 IMAGES, LABELS = torch.rand(100, 3, 7, 7), torch.arange(100) % 10
 
@@ -24,7 +25,9 @@ def test_keys_survive_their_file_and_match_their_commitment(tmp_path):
 
 
 def test_keys_are_secret():
-    one, other = make_keys(IMAGES, LABELS), make_keys(IMAGES, LABELS)
+    one = make_keys(IMAGES, LABELS)
+    seed_global_randomness()
+    other = make_keys(IMAGES, LABELS)
     assert not one.salt.equal(other.salt)
     assert not one.patterns.equal(other.patterns)
     assert not one.labels.equal(other.labels)
