@@ -65,6 +65,7 @@ def test_samples_are_accepted_and_their_beginnings_accepted_or_rejected(name):
         TARGETS[name].accepts(shortest[:end])
 
 
+@pytest.mark.hypothesis
 @pytest.mark.parametrize("name", TARGETS)
 def test_mutated_samples_are_accepted_or_rejected(name):
     @fuzz
