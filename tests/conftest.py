@@ -12,11 +12,19 @@ from hypothesis import settings
 from numpy.random import default_rng
 
 from p2pnode import cli
+from p2pnode.testbed.testnet import provider
 from tests.randomness import seed_global_randomness
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 settings.register_profile("explore", settings.get_profile("ci"), derandomize=False)
+
+
+def pytest_configure(config):
+    """Give each test process ports of its own, below those of the commands that tests start."""
+    if worker := getattr(config, "workerinput", None):
+        position = int(worker["workerid"].removeprefix("gw"))
+        provider.PORTS = range(10000 + position, provider.PORTS.start, worker["workercount"])
 
 
 def pytest_collectstart():

@@ -9,8 +9,10 @@ import socket
 import subprocess
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import cache
+from itertools import cycle, islice
 from typing import Any, ClassVar, Self
 
 from p2pnode.config.home import Home
@@ -124,14 +126,13 @@ class Provider(ABC):
 
 
 def free_ports(count: int) -> list[int]:
-    """Loopback ports on which no process listens.
+    """Loopback ports on which no process listens. Each call goes on where the last one ended.
 
     Raises:
         TestnetFailed: if there are too few.
     """
     free: list[int] = []
-    first = secrets.randbelow(len(PORTS))  # another one in each process, even if they seed their randomness alike
-    for port in (*PORTS[first:], *PORTS[:first]):
+    for port in islice(_in_turn(PORTS, os.getpid()), len(PORTS)):
         with socket.socket() as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
@@ -142,6 +143,13 @@ def free_ports(count: int) -> list[int]:
         if len(free) == count:
             return free
     raise TestnetFailed(f"fewer than {count} free ports between {PORTS.start} and {PORTS.stop}. Stop other servers")
+
+
+@cache
+def _in_turn(ports: range, _process: int) -> Iterator[int]:
+    """The ports without end. Each process begins elsewhere, even if it was forked or seeded like another."""
+    first = secrets.randbelow(len(ports))
+    return cycle((*ports[first:], *ports[:first]))
 
 
 def run_tool(command: Sequence[str], *, check: bool = True) -> str:

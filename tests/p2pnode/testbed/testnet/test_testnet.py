@@ -122,15 +122,16 @@ def test_folder_that_is_no_testnet_or_in_use_is_refused_and_left_alone(tmp_path)
 # Ports.
 
 
-def test_free_ports_differ_and_are_free():
-    ports = free_ports(40)
-    assert len(set(ports)) == 40
-    servers = [socket.create_server(("127.0.0.1", port)) for port in ports]
-    try:
-        assert not set(ports) & set(free_ports(200))
-    finally:
-        for server in servers:
-            server.close()
+def test_free_ports_differ_before_anybody_listens(monkeypatch):
+    monkeypatch.setattr(provider, "PORTS", provider.PORTS[:100])
+    assert len({port for _ in range(40) for port in free_ports(2)}) == 80
+
+
+def test_port_of_a_server_is_not_free(monkeypatch):
+    taken, free = ports = tuple(free_ports(2))
+    monkeypatch.setattr(provider, "PORTS", ports)
+    with socket.create_server(("127.0.0.1", taken)):
+        assert free_ports(1) == free_ports(1) == [free]
 
 
 def test_too_few_ports_are_reported(monkeypatch):
