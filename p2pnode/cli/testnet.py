@@ -25,6 +25,7 @@ from p2pnode.config.home import NetworkFolder
 from p2pnode.errors import EXIT_FAILED, EXIT_INTERRUPTED, ConfigError
 from p2pnode.json_text import dump_json
 from p2pnode.testbed.attacks.registry import ATTACKS, check_attacks
+from p2pnode.training.registry import TASKS
 from p2pnode.user_code import is_code_reference
 
 if TYPE_CHECKING:
@@ -173,7 +174,8 @@ def _plan(
         print_status("[yellow]note[/]", f"{byzantine} Byzantine, but the recipe tolerates {f}: learning may fail")
     folder = data_folder(learning.task, learning.data_dir)
     if learning.data_dir is not None and not learning.data_dir.is_dir():
-        raise ConfigError(f"--data-dir {learning.data_dir}: no such folder. Remedy: name that of the task's files")
+        remedy = TASKS[learning.task].remedy if learning.task in TASKS else "name their folder"
+        raise ConfigError(f"--data-dir {learning.data_dir}: no such folder with the task's files. Remedy: {remedy}")
     return TestnetConfig(
         out,
         values,

@@ -16,7 +16,7 @@ from p2pnode.cli import testnet
         (["--rule", "medain"], ["medain", "median"]),
         (["--task", "imagenet"], ["task = 'imagenet'", "digits, mnist, mnist-mlp, fashion-mnist"]),
         (["--task", "mnist"], ["data-dir is missing", "train-images-idx3-ubyte.gz"]),
-        (["--task", "mnist", "--data-dir", "none"], ["--data-dir none: no such folder"]),
+        (["--task", "mnist", "--data-dir", "none"], ["--data-dir none: no such folder", "train-images-idx3-ubyte.gz"]),
         (["--recipe", "ipg"], ["a pre-conditioner of 4,810 parameters", "the last layer alone"]),
         (["--recipe", "ipg", "--task", "regression", "--privacy", 4], ["would still show each sample"]),
         (["--wire", "float8"], ["recipe.wire = 'float8'", "choose one of float32, bfloat16, float16, int8"]),
