@@ -4,7 +4,8 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
-from torch import nn
+import torch
+from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
 
@@ -19,6 +20,27 @@ def norm_layers(module: nn.Module) -> dict[str, _NormBase]:
         for name, layer in module.named_modules()
         if isinstance(layer, _NormBase) and layer.running_mean is not None and layer.momentum != 0 and layer not in kept
     }
+
+
+def running_statistics(layers: Collection[_NormBase]) -> Tensor:
+    """The running means of all these layers, and then their variances: (2·channels,) float32 on the CPU."""
+    return torch.cat([torch.empty(0), *(buffer.float().cpu() for buffer in _statistics(layers))])
+
+
+def load_statistics(layers: Collection[_NormBase], statistics: Tensor) -> None:
+    """Set what `running_statistics` returns. The counts of batches become 0, so that they are equal at all nodes."""
+    buffers = _statistics(layers)
+    for buffer, values in zip(buffers, statistics.split_with_sizes([len(each) for each in buffers]), strict=True):
+        buffer.copy_(values)
+    for layer in layers:
+        if layer.running_var is not None:
+            layer.running_var.clamp_(min=0)
+        if layer.num_batches_tracked is not None:
+            layer.num_batches_tracked.zero_()
+
+
+def _statistics(layers: Collection[_NormBase]) -> list[Tensor]:
+    return [layer.get_buffer(name) for name in ("running_mean", "running_var") for layer in layers]
 
 
 def kept_in_evaluation(module: nn.Module) -> set[nn.Module]:

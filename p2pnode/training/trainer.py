@@ -21,7 +21,7 @@ from p2pnode.training.batches import Batch, call, moved, rows, samples_in
 from p2pnode.training.devices import resolve_devices
 from p2pnode.training.flat_model import FlatModel, copied, require_finite, require_like, require_scalar, to_host
 from p2pnode.training.minibatches import MiniBatches
-from p2pnode.training.normalisation import norm_layers, recomputed_norm_stats
+from p2pnode.training.normalisation import load_statistics, norm_layers, recomputed_norm_stats, running_statistics
 from p2pnode.training.optimisers import LocalOptimiser, OwnOptimiser, PolyakMomentum
 from p2pnode.training.partition import Stream, seed_sequence
 from p2pnode.training.privacy import PrivateSums, require_private
@@ -48,7 +48,7 @@ LOCAL_SGD = Recipe("local-sgd", ())
 
 
 class Trainer:
-    """One node's training: its model θ, its optimiser and its part of the data.
+    """One node's training: its model θ, its optimiser and its part of the data. It is the built-in `Learner`.
 
     On a CPU with a fixed number of threads, every vector is a function of the arguments and the steps taken, bit for
     bit. Calls must not overlap; any thread may make them. Returned vectors are (d,) float32 on the CPU, owned by the
@@ -86,6 +86,7 @@ class Trainer:
         self._task = task
         average = schedule.average_samples
         self._weight = 1.0 if average is None else min(WEIGHT_MAX, len(indices) / average)
+        self.samples = len(indices)
         self.seed = seed
         self._node = node
         self._schedule = schedule
@@ -119,6 +120,7 @@ class Trainer:
         self._next_personal = self._model.personal
         self._supplied: dict[int, Tensor] = {}
         self._batch_loss: Tensor | None = None
+        self._common_statistics = False
 
     def _make_sample_gradients(self) -> SampleGradients | None:
         norm = self._schedule.clip_samples
@@ -175,6 +177,11 @@ class Trainer:
         return None if self._batch_loss is None else float(self._batch_loss)
 
     @property
+    def length(self) -> int:
+        """d, the number of exchanged parameters."""
+        return len(self._model.exchanged)
+
+    @property
     def vector(self) -> Tensor:
         """A copy of the exchanged part of θ."""
         return self._model.exchanged.to("cpu", copy=True)
@@ -204,6 +211,21 @@ class Trainer:
                 torch.lerp(start[:length], vector, self._weight, out=vector)
                 require_finite(vector, t)
             return to_host(vector)
+
+    def add_update(self, t: int, base: Tensor, into: Tensor, enough: Callable[[int], bool] = lambda _: False) -> int:
+        """See `Learner.add_update`. As in `step`, θ does not move, and the round may be repeated until `adopt`."""
+        model, steps, taken = self._model, self._recipe.local_steps, 0
+        start, personal = base.to(self._device), model.personal.clone()
+        with self._new_step():
+            try:
+                while taken < steps and not (taken and enough(taken)):
+                    model.load(self._stepped(t * steps + taken, t, start))
+                    taken += 1
+                self._next_personal = model.personal.clone()
+                into.add_(to_host(model.exchanged.sub_(start)))
+            finally:
+                model.load(torch.cat([start, personal]) if len(personal) else start)
+        return taken
 
     def direction(self, t: int, at: Tensor | None = None) -> Tensor:
         """The momentum m advanced by the gradient of batch t; the gradient itself for β = 0 or placement "update".
@@ -286,6 +308,18 @@ class Trainer:
         """
         self._model.load(self._whole(vector))
         self._optimiser.adopt()
+        self._common_statistics = False
+
+    def statistics(self) -> Tensor:
+        """The running statistics of the node's own data at θ; see `running_statistics`."""
+        self._common_statistics = False
+        self.calibrate()
+        return running_statistics(self._model.norm_layers)
+
+    def adopt_statistics(self, statistics: Tensor) -> None:
+        """Take the members' common running statistics. `calibrate` keeps them until the next `adopt`."""
+        load_statistics(self._model.norm_layers, statistics)
+        self._common_statistics = True
 
     def evaluate(self, limit: int | None = None, abort: Callable[[], bool] = lambda: False) -> Evaluation:
         """Evaluate θ on the test set, with running statistics of the node's own data; see `measure`."""
@@ -315,7 +349,7 @@ class Trainer:
 
     def calibrate(self) -> None:
         """Recompute running statistics from the node's own data, so that peers cannot influence them."""
-        if not self._model.norm_layers:
+        if not self._model.norm_layers or self._common_statistics:
             return
         self._model.train()
         noise = self._seeded(Stream.LAYERS)
@@ -328,6 +362,11 @@ class Trainer:
         All else is the optimiser's. Without `copied`, valid until the next call."""
         live = {"model": self._model.exchanged, "personal": self._model.personal, **self._optimiser.state()}
         return {name: tensor.to("cpu", copy=copied) for name, tensor in live.items() if len(tensor)}
+
+    def local_state(self) -> dict[str, Tensor]:
+        """`state` without the model. Valid until the next call."""
+        live = {"personal": self._model.personal, **self._optimiser.state()}
+        return {name: tensor.cpu() for name, tensor in live.items() if len(tensor)}
 
     def restore(self, state: dict[str, Tensor]) -> None:
         """Return to a `state()`. Later steps repeat bit for bit, unless the user changed the optimiser.

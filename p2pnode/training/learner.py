@@ -1,0 +1,84 @@
+"""What a node needs of whatever trains its model: the built-in `Trainer`, or the user's own loop."""
+
+from collections.abc import Callable
+from typing import Protocol
+
+from torch import Tensor, nn
+
+from p2pnode.training.privacy import PrivateSums
+from p2pnode.training.scoring import Evaluation
+
+
+class Learner(Protocol):
+    """Holds a model θ, and trains it for one round at a time.
+
+    The node's worker makes the calls, one after another. Vectors are (d,) float32 on the CPU, and hold the exchanged
+    parameters. A learner keeps no vector that it is given.
+    """
+
+    @property
+    def module(self) -> nn.Module:
+        """The live model. It is at θ from `adopt` until the next round begins."""
+
+    @property
+    def length(self) -> int:
+        """d, the number of exchanged parameters."""
+
+    @property
+    def samples(self) -> int | None:
+        """The number of this node's training samples; None if unknown."""
+
+    @property
+    def private(self) -> PrivateSums | None:
+        """The privacy budget and its draws; None without privacy."""
+
+    @property
+    def batch_loss(self) -> float | None:
+        """The loss of the last batch; None if unknown or private."""
+
+    @property
+    def vector(self) -> Tensor:
+        """A copy of θ. Valid at the start, and from `adopt` until the next round begins."""
+
+    def add_update(self, t: int, base: Tensor, into: Tensor, enough: Callable[[int], bool] = ...) -> int:
+        """Take round t's local steps from θ to θ', and add θ' − θ to a vector, unweighted. `adopt` must follow.
+
+        It blocks while the user's loop takes these steps. Only the built-in trainer can repeat them.
+
+        Args:
+            base: θ, as last given to `adopt`; unchanged. So the learner needs no copy of it.
+            into: changed in place; for example the residual of error feedback.
+            enough: called between local steps with the number taken, in any thread. True ends the round early.
+
+        Returns:
+            The local steps taken. 0 if the user's loop has ended: the node then has no update of its own.
+
+        Raises:
+            NonFinite: if θ' has NaN or infinity; `into` is unchanged.
+        """
+
+    def adopt(self, vector: Tensor) -> None:
+        """θ ← vector: the outcome of a round, or a fetched model. The optimizer keeps its state.
+
+        Raises:
+            ShapeMismatch: if the vector has another shape or dtype; θ is unchanged.
+        """
+
+    def statistics(self) -> Tensor:
+        """The running statistics of this node's data, as `normalisation.running_statistics` lays them out."""
+
+    def adopt_statistics(self, statistics: Tensor) -> None:
+        """Take the members' common running statistics. They hold until the next `adopt`."""
+
+    def evaluate(self, limit: int | None = None, abort: Callable[[], bool] = ...) -> Evaluation | None:
+        """The quality of θ on the first `limit` test samples; None if the learner has no test data."""
+
+    def local_state(self) -> dict[str, Tensor]:
+        """What a checkpoint needs beside θ, as of the last `adopt`, on the CPU. Valid until the next call."""
+
+    def restore(self, state: dict[str, Tensor]) -> None:
+        """Return to a `local_state()`, with θ under the name `model`.
+
+        Raises:
+            ShapeMismatch: if it is another model's; nothing changes.
+        """
