@@ -1,5 +1,7 @@
 """Atomic and durable writes of files and folders. Every function raises DiskError if the disk fails."""
 
+import errno
+import fcntl
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -24,7 +26,7 @@ def replace_file(path: Path, write: Callable[[int], None], *, durable: bool = Tr
             os.fchmod(fd, 0o600)  # a killed process may have left the file with another mode
             write(fd)
             if durable:
-                os.fsync(fd)
+                flush(fd)
         temporary.replace(path)
         if durable:
             sync(path.parent)
@@ -43,7 +45,25 @@ def make_folder(path: Path) -> None:
 def sync(path: Path) -> None:
     """Make a file's content durable, or the names in a folder."""
     with _opened(path, os.O_RDONLY) as fd:
+        flush(fd)
+
+
+def flush(fd: int, *, metadata: bool = True) -> None:
+    """Wait until an open file survives a power cut. Without `metadata`, its timestamps may be lost.
+
+    On macOS, fsync leaves the data in the drive's cache, and fdatasync is missing.
+    """
+    if (full_flush := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
+        try:
+            fcntl.fcntl(fd, full_flush)
+        except OSError as error:
+            if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
+                raise
+            os.fsync(fd)  # all that this file system offers
+    elif metadata or not hasattr(os, "fdatasync"):
         os.fsync(fd)
+    else:
+        os.fdatasync(fd)
 
 
 @contextmanager

@@ -194,7 +194,8 @@ class _Examination:
         free = shutil.disk_usage(self._home.path).free
         problem = f"{_mib(free)} free, {_mib(disk)} needed. Remedy: free disk space" if free < disk else None
         self._judge("disk", problem, f"{_mib(free)} free")
-        available = os.sysconf("SC_AVPHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+        pages = "SC_AVPHYS_PAGES" if "SC_AVPHYS_PAGES" in os.sysconf_names else "SC_PHYS_PAGES"  # macOS: all memory
+        available = os.sysconf(pages) * os.sysconf("SC_PAGE_SIZE")
         if available < memory and not self._runs:
             message = f"{_mib(available)} free, the node may use {_mib(memory)}. Remedy: stop other processes"
             self._find("memory", "note", message)

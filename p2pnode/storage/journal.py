@@ -17,7 +17,7 @@ from pathlib import Path
 import blake3
 
 from p2pnode.errors import JournalCorrupt, JournalError, JournalMissing, disk_errors
-from p2pnode.files import replace_file, sync, write_all
+from p2pnode.files import flush, replace_file, sync, write_all
 
 RECORD_BYTES_MAX = 4096
 
@@ -74,7 +74,7 @@ class Journal(RecordFile):
             if sound < len(data):
                 os.ftruncate(self._fd, sound)
             # A killed process may have left records, or the file's name, that are readable but not durable.
-            os.fsync(self._fd)
+            flush(self._fd)
             sync(path.parent)
 
     @staticmethod
@@ -86,7 +86,7 @@ class Journal(RecordFile):
         """Add records durably."""
         with self._once():
             write_all(self._fd, b"".join(map(frame, records)))
-            os.fdatasync(self._fd)
+            flush(self._fd, metadata=False)
 
     def rewrite(self, records: Iterable[bytes]) -> None:
         """Replace all records, atomically and durably."""

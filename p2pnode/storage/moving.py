@@ -20,7 +20,7 @@ from zipfile import BadZipFile, ZipFile
 from p2pnode.config.home import Home
 from p2pnode.config.keys import is_sealed
 from p2pnode.errors import ConfigError, disk_errors
-from p2pnode.files import UNFINISHED, make_folder, replace_file, sync, write_all
+from p2pnode.files import UNFINISHED, flush, make_folder, replace_file, sync, write_all
 
 _TOKEN_BYTES = 16
 _CHUNK_BYTES = 2**20
@@ -137,11 +137,11 @@ def _write_archive(home: Home, file: Path, fd: int) -> None:
                 archive.write(path, path.relative_to(home.path))
         archive.comment = token.encode()
         output.end = bytearray()
-    os.fsync(fd)
+    flush(fd)
     sync(file.parent)
     home.retire(token, file)
     write_all(fd, bytes(output.end))
-    os.fsync(fd)
+    flush(fd)
 
 
 def _left_out(home: Home) -> tuple[Path, ...]:
@@ -153,7 +153,7 @@ def _left_out(home: Home) -> tuple[Path, ...]:
 def _locked(file: Path) -> Iterator[IO[bytes]]:
     """The file, which no other process unpacks."""
     try:
-        source = file.open("rb")
+        source = file.open("r+b" if os.access(file, os.W_OK) else "rb")  # NFS locks only what is open for writing
     except OSError as error:
         raise ConfigError(f"{file}: {error.strerror}. Remedy: name a file that `p2pnode move` wrote") from error
     with source:

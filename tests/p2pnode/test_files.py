@@ -1,5 +1,7 @@
 """A replaced file is durable before it takes its name, and readable by its owner alone."""
 
+import errno
+import fcntl
 import os
 import stat
 from pathlib import Path
@@ -7,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from p2pnode.errors import DiskError
-from p2pnode.files import UNFINISHED, replace_file, write_all
+from p2pnode.files import UNFINISHED, flush, replace_file, write_all
 
 
 @pytest.fixture
@@ -59,3 +61,24 @@ def test_only_the_owner_can_read_the_file_from_the_first_byte(path):
     replace_file(path, write)
     assert modes == [0o600]
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"), [(0, ["full"]), (errno.ENOTSUP, ["full", "fsync"]), (errno.EIO, ["full", "raised"])]
+)
+def test_macos_flushes_the_cache_of_the_drive_and_hides_no_disk_error(monkeypatch, error, expected):
+    calls = []
+
+    def control(fd, command):
+        calls.append(command)
+        if error:
+            raise OSError(error, os.strerror(error))
+
+    monkeypatch.setattr(fcntl, "F_FULLFSYNC", "full", raising=False)
+    monkeypatch.setattr(fcntl, "fcntl", control)
+    monkeypatch.setattr(os, "fsync", lambda fd: calls.append("fsync"))
+    try:
+        flush(0, metadata=False)
+    except OSError:
+        calls.append("raised")
+    assert calls == expected

@@ -15,6 +15,7 @@ from pydantic import ConfigDict, ValidationError
 
 from p2pnode.config.settings import Settings
 from p2pnode.errors import ConfigError
+from p2pnode.files import flush
 from p2pnode.json_text import finite
 from p2pnode.testbed.experiments.grid import canonical, key_of
 from p2pnode.testbed.simulation.trial import Outcome, Trial
@@ -98,7 +99,7 @@ class Store:
         try:
             if os.write(self._file, line) < len(line):
                 raise OSError(0, "incomplete write")  # noqa: TRY301  handled like any other disk error
-            os.fsync(self._file)
+            flush(self._file)
         except OSError as error:
             raise ConfigError(f"{self.path}: {error.strerror}. Remedy: free some space, and run it again") from error
         self.records[record.key] = record

@@ -1,6 +1,7 @@
 """Forks nodes from one process that loaded torch and the data, so that they share that memory.
 
-A node in a container is a fork too, of the command that runs the container.
+A node in a container is a fork too, of the command that runs the container. Outside Linux, system libraries may not
+survive a fork. There the server loads nothing, and each node is a new interpreter.
 
 Run as `python -m p2pnode.testbed.testnet.fork_server`. It reads orders from standard input and writes reports to
 standard output, as JSON lines. When standard input ends, it stops and reports every node.
@@ -37,6 +38,8 @@ _SIGNALLED = 128
 
 _PR_SET_PDEATHSIG = 1  # prctl(2)
 
+_SHARES_MEMORY = sys.platform == "linux"
+
 
 def main() -> None:
     """Serve orders until standard input ends."""
@@ -63,8 +66,13 @@ def main() -> None:
 
 def _handle_command(order: dict[str, Any], nodes: dict[int, str]) -> None:
     if "load" in order:
-        _load(order["load"])
+        if _SHARES_MEMORY:
+            _load(order["load"])
+        else:
+            _report(loaded=True)
         return
+    if not _SHARES_MEMORY and order.get("command") is None:
+        order["command"] = [sys.executable, "-m", "p2pnode.testbed.testnet.fork_server", json.dumps(order)]
     pid = os.fork()
     if pid == 0:
         _become_node(order)
@@ -88,6 +96,8 @@ def _load(order: dict[str, Any]) -> None:
 
     built_in = order["source"] is None and order["task"] in TASKS
     found = _try_task(order) if built_in else _in_a_fork(lambda: _try_task(order))
+    if not built_in and torch.backends.cuda.is_built():  # type: ignore[no-untyped-call]
+        found |= {"libraries": [], "shared": False}  # even a call of torch.cuda.is_available() spoils later forks
     for name in found.pop("libraries", []):
         with suppress(Exception):
             import_module(name)
@@ -125,8 +135,7 @@ def _try_task(order: dict[str, Any]) -> dict[str, Any]:
     folders = sysconfig.get_path("purelib"), sysconfig.get_path("platlib")
     files = {name: getattr(module, "__file__", None) or "" for name, module in sys.modules.items()}
     libraries = [name for name, file in files.items() if file.startswith(folders)]
-    on_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
-    shared = not (task.train.draws or task.test.draws or on_gpu)
+    shared = not (task.train.draws or task.test.draws)
     return {"loaded": True, "libraries": libraries, "shared": shared}
 
 
@@ -241,4 +250,6 @@ def _report(**fields: object) -> None:
 
 
 if __name__ == "__main__":
+    if len(sys.argv) > 1:
+        sys.exit(_run_node(json.loads(sys.argv[1])))
     main()

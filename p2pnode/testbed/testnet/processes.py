@@ -13,12 +13,15 @@ from p2pnode.testbed.testnet.provider import NodeView, Provider, TestnetFailed, 
 FULL_BYTES = 16 * 2**10
 """Largest file on a full disk: smaller than a vector, larger than the node's log lines."""
 
+_DISK_FAULTS: tuple[Kind, ...] = ("full",) if hasattr(resource, "prlimit") else ()
+"""Only Linux can limit the files of another process."""
+
 
 class ProcessProvider(Provider):
     """Runs each node as a process on loopback."""
 
     engine = "processes"
-    faults: ClassVar[tuple[Kind, ...]] = ("kill", "restart", "pause", "power-cut", "full", "liar")
+    faults: ClassVar[tuple[Kind, ...]] = ("kill", "restart", "pause", "power-cut", *_DISK_FAULTS, "liar")
 
     def __exit__(self, *error: object) -> None:
         """The fork server has ended every process."""

@@ -70,6 +70,35 @@ def test_sigterm_after_the_end_of_a_node_does_not_change_its_exit_code(tmp_path)
     assert (ended.returncode, home.result.exists()) == (0, True)
 
 
+MACOS = """
+import fcntl, os, resource
+del os.fdatasync, resource.prlimit
+fcntl.F_FULLFSYNC = fcntl.F_GETFD
+"""
+
+WITHOUT_SHARING = """
+import sys
+from p2pnode.testbed.testnet import fork_server
+fork_server._SHARES_MEMORY = False
+fork_server.main()
+assert "torch" not in sys.modules
+"""
+
+
+def test_node_runs_without_the_calls_that_macos_lacks_and_without_a_fork_of_torch(tmp_path, monkeypatch):
+    _, (home,) = found_network(tmp_path, 1, steps=2, shutdown_grace_s=0.1)
+    (tmp_path / "sitecustomize.py").write_text(MACOS)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    load = {"load": {"task": "digits", "source": None, "data_dir": None}}
+    command = [sys.executable, "-c", WITHOUT_SHARING]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as server:
+        for order in (load, {"name": "a", "home": str(home.path), "attacks": ""}):
+            print(json.dumps(order), file=server.stdin, flush=True)
+        loaded, _, ended = (json.loads(server.stdout.readline()) for _ in range(3))
+    assert (loaded, ended, server.returncode) == ({"loaded": True}, {"name": "a", "exit": 0}, 0)
+    assert home.result.exists()
+
+
 CODE = """
 import tempfile
 import torch
@@ -94,7 +123,7 @@ tensors = p2pnode.task(nn.Identity, (torch.ones(9, 2), torch.zeros(9, dtype=int)
 files = p2pnode.task(nn.Identity, Records, nn.CrossEntropyLoss())
 test_files = p2pnode.task(nn.Identity, tensors.train, nn.CrossEntropyLoss(), test=Records)
 def on_a_gpu():
-    torch.cuda.is_initialized = lambda: True
+    torch.cuda.is_available()
     return tensors.train
 
 gpu = p2pnode.task(nn.Identity, on_a_gpu, nn.CrossEntropyLoss())
@@ -120,6 +149,7 @@ ends = p2pnode.task(nn.Identity, lambda: [][Records()[1]], nn.CrossEntropyLoss()
 def test_nodes_inherit_tensors_but_no_open_files_or_gpus(tmp_path, monkeypatch, name, shared, report):
     reports, threads = [], torch.get_num_threads()
     monkeypatch.setattr(fork_server, "_report", lambda **fields: reports.append(fields))
+    monkeypatch.setattr(torch.backends.cuda, "is_built", lambda: name == "gpu")
     monkeypatch.chdir(tmp_path)
     (tmp_path / "code_with_files.py").write_text(CODE)
     built_own.cache_clear()
