@@ -133,9 +133,10 @@ def next_genesis(genesis: Genesis, change: ChangeDocument, step: int) -> Genesis
             f"{genesis.training.steps}. Remedy: let it take effect within them"
         )
     previous = PreviousEpoch(network=change.network, steps=genesis.first_step, first=genesis.first_network.hex())
-    values = genesis.model_dump() | {
+    values = genesis.model_dump()
+    values |= {
         "f": genesis.f if change.f is None else change.f,
-        "training": genesis.training.model_dump() | change.model_dump(include=set(SCHEDULE), exclude_none=True),
+        "training": values["training"] | change.model_dump(include=set(SCHEDULE), exclude_none=True),
         "previous": previous.model_dump(),
         "members": _members(genesis, change),
     }

@@ -8,11 +8,20 @@ import json
 from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, Self
 
 import blake3
-from pydantic import Field, ValidationInfo, field_validator, model_validator
+from pydantic import (
+    Field,
+    ModelWrapValidatorHandler,
+    SerializerFunctionWrapHandler,
+    ValidationInfo,
+    field_validator,
+    model_serializer,
+    model_validator,
+)
 
+from p2pnode.config import genesis_versions as versions
 from p2pnode.config.circles import CIRCLE_MIN
 from p2pnode.config.keys import certificate_der, certified_key
 from p2pnode.config.recipe import (
@@ -32,12 +41,6 @@ from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 
 _DOMAIN = b"p2pnode/genesis/v1\0"
-
-_HASHED_IF_SET = {
-    "recipe": {"gather", "redundancy", "local_steps", "placement", "wire", "staleness", "slices", "circle"},
-    "training": {"clip", "clip_samples", "privacy", "delta", "average_samples", "proximal", "model"},
-}
-"""Options that the hash leaves out where they are null."""
 
 _WITH_PRIVACY = {"delta": 1e-5, "clip_samples": 1.0}
 """Defaults of a run with privacy."""
@@ -185,6 +188,18 @@ class Training(Settings):
     proximal: Annotated[float, Field(gt=0)] | None = None
     model: ModelFingerprint | None = None
 
+    _lr_is_step_size: bool = False
+
+    @property
+    def lr_is_step_size(self) -> bool:
+        """Whether the first release made the genesis. Its `lr` is γ, which is 1/(1−β) times that of torch's SGD."""
+        return self._lr_is_step_size
+
+    @property
+    def step_size(self) -> float:
+        """The first γ of θ ← θ − γm, where m ← βm + (1−β)g."""
+        return self.lr if self._lr_is_step_size else self.lr / (1 - self.momentum)
+
     @model_validator(mode="before")
     @classmethod
     def _privacy_has_defaults(cls, values: Any) -> Any:  # noqa: ANN401  as given
@@ -218,7 +233,7 @@ class Genesis(Settings):
     """What all nodes of a network agree on.
 
     Args:
-        version: of this format.
+        version: of this format. A new genesis has 2; by default the lowest that has all settings in use.
         seed: of the initial model, data split and batches.
         f: how many members may lie or be away.
         recipe: what a step exchanges, and how.
@@ -231,7 +246,7 @@ class Genesis(Settings):
         members: all n of them.
     """
 
-    version: Literal[1] = Field(1, description="make the genesis with this version of p2pnode")
+    version: Literal[1, 2] = Field(1, description="make the genesis with this version of p2pnode")
     seed: Annotated[int, Field(ge=0, lt=2**63)] = 0
     f: Annotated[int, Field(ge=0, lt=MEMBERS_MAX)]
     recipe: RecipeSettings = RecipeSettings()
@@ -245,6 +260,28 @@ class Genesis(Settings):
     members: Annotated[tuple[Member, ...], Field(min_length=1, max_length=MEMBERS_MAX, strict=False)] = Field(
         description=f"list from 1 to {MEMBERS_MAX} members, each with its own name, public_key and address"
     )
+
+    @model_validator(mode="wrap")
+    @classmethod
+    def _read_version(cls, values: object, read: ModelWrapValidatorHandler[Self]) -> Self:
+        genesis = read(values)
+        if genesis.version > 1 or not isinstance(values, dict):
+            return genesis
+        if later := next(versions.later_settings(genesis), None):
+            if "version" in values:
+                raise ValueError(f"{later} needs version 2")
+            return read(values | {"version": 2})
+        if isinstance(training := values["training"], dict) and training.keys() == versions.FIRST_TRAINING:
+            genesis.training._lr_is_step_size = "version" in values
+        return genesis
+
+    @model_serializer(mode="wrap")
+    def _write_version(self, write: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        dumped: dict[str, Any] = write(self)
+        if self.version > 1:
+            return dumped
+        keys = versions.FIRST_RELEASE if self.training.lr_is_step_size else versions.VERSION_1
+        return versions.without_defaults(self, dumped, keys)
 
     @field_validator("members")
     @classmethod
@@ -281,13 +318,7 @@ class Genesis(Settings):
     def network(self) -> bytes:
         """The 32-byte hash that identifies the network."""
         agreed = self.model_dump(mode="json", exclude={"members": {"__all__": {"address"}}})
-        for table, keys in _HASHED_IF_SET.items():
-            agreed[table] = {k: v for k, v in agreed[table].items() if k not in keys or v is not None}
-        if self.vectors == "tls":
-            del agreed["vectors"]
-        for key in ("deal", "previous", "expel"):
-            if not agreed[key]:
-                del agreed[key]
+        agreed = versions.without_defaults(self, agreed, versions.ALWAYS_HASHED)
         canonical = json.dumps(agreed, sort_keys=True, separators=(",", ":"), ensure_ascii=True)
         return blake3.blake3(_DOMAIN + canonical.encode()).digest()
 
@@ -330,6 +361,7 @@ class Genesis(Settings):
             ConfigError: naming the source, if a value is wrong; or if no theorem covers the recipe, or it ignores a
                 setting.
         """
+        versions.GENESIS.refuse_newer(values.get("version"), source)
         genesis = check(cls, values, source)
         recipe = genesis.resolved_recipe
         recipe.gradient_steps(genesis.training.steps)  # raises if there are none

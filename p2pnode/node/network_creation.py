@@ -9,6 +9,7 @@ from typing import Any
 
 from p2pnode.aggregation.registry import own_rule_file
 from p2pnode.config.genesis import Genesis, Member, read_json
+from p2pnode.config.genesis_versions import GENESIS
 from p2pnode.config.home import Home, NetworkFolder
 from p2pnode.config.keys import NodeKey
 from p2pnode.config.node_config import NodeConfig
@@ -111,7 +112,8 @@ def build_genesis(places: Sequence[MemberSpec], values: Mapping[str, Any]) -> tu
 
 def _genesis(values: Mapping[str, Any], members: Sequence[Mapping[str, Any]]) -> Genesis:
     """The genesis of these members. If they exchange vectors in circles, it has new random bytes for the deal."""
-    genesis = Genesis.checked({**values, "members": members, "deal": secrets.token_hex(32)}, "settings")
+    values = {"version": GENESIS.version, **values, "members": members, "deal": secrets.token_hex(32)}
+    genesis = Genesis.checked(values, "settings")
     return genesis if genesis.resolved_recipe.circle is not None else genesis.model_copy(update={"deal": None})
 
 

@@ -161,10 +161,25 @@ def test_every_field_has_a_changed_value_above():
         for inner in (value if isinstance(value, dict) else [key])
     }
     assert leaves - CHANGES.keys() == {"version", "members", "training.delta"}
-    assert set(Genesis.model_fields) == set(VALUES)
-    assert set(type(GENESIS.training).model_fields) == set(VALUES["training"])
-    assert set(type(GENESIS.recipe).model_fields) == set(VALUES["recipe"])
-    assert set(type(GENESIS.members[0]).model_fields) == set(VALUES["members"][0])
+    assert GENESIS.model_dump(mode="json") == VALUES
+
+
+def test_added_setting_changes_no_hash_until_it_is_used():
+    class Options(type(GENESIS.recipe)):
+        added: int = 3
+
+    class Later(Genesis):
+        recipe: Options
+
+    assert check(Later, VALUES, "test").text == GENESIS.text
+    for values in (VALUES, changed("version", 2)):
+        assert check(Later, values, "test").network == network(values)
+    used = changed("recipe.added", 4)
+    with pytest.raises(ConfigError, match="added needs version 2"):
+        check(Later, used, "test")
+    del used["version"]
+    assert check(Later, used, "test").version == Later(**used).version == 2
+    assert check(Later, used, "test").network != network(changed("version", 2))
 
 
 def test_hash_covers_order_and_number_of_members():
@@ -202,7 +217,7 @@ def error_of(tmp_path, values):
         ("f", 2, ["f = 2", "n=5 tolerates f=1", "needs n ≥ 9", "Remedy: use n ≥ 9 nodes, or choose f=1"]),
         ("f", 5, ["f = 5: at least one of the 5 members must be honest. Remedy: choose f < 5"]),
         ("f", 10**4000, ["f = '1000", "less than 1024", "Remedy: "]),
-        ("version", 2, ["version = '2'", "Remedy: make the genesis with this version of p2pnode"]),
+        ("version", 3, ["genesis format 3 is from a later release", "Remedy: upgrade p2pnode"]),
         ("training.lr", 0, ["training.lr = '0'", "greater than 0", "Remedy: correct it (the first learning rate"]),
         ("training.momentum", 1, ["training.momentum = '1'", "less than 1", "Remedy: correct it (Polyak's β"]),
         ("training.step", 1, ["training.step = '1'", "Remedy: remove it, or mend its spelling"]),
