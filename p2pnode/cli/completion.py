@@ -9,6 +9,7 @@ from typer.models import ParameterInfo
 
 from p2pnode.aggregation import PRE_AGGREGATIONS, RULES
 from p2pnode.aggregation import registry as rules
+from p2pnode.config.consensus import CODECS
 from p2pnode.config.recipe import BROADCASTS, WIRES
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.errors import ConfigError
@@ -109,6 +110,7 @@ OFFERS: dict[str, Offer] = {
     "broadcast": _one_of(BROADCASTS),
     "gather": _one_of({"quorum": "n−f values", "all": "all members' values"}),
     "placement": _one_of({"worker": "of the node's gradients", "update": "of agreed directions"}),
+    "codec": _one_of(CODECS),
     "wire": _one_of(WIRES),
     "staleness": _one_of({"0": "up to date", "1": "one step old"}),
     "vectors": _one_of({"tls": "encrypted", "plain": "for trusted networks"}),

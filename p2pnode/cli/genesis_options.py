@@ -41,6 +41,10 @@ class Exchange:
     staleness: options.Staleness = None
     slices: options.Slices = None
     circle: options.Circle = None
+    patience: options.Patience = None
+    codec: options.Codec = None
+    outer_lr: options.OuterLr = None
+    outer_momentum: options.OuterMomentum = None
 
 
 @dataclass(frozen=True)
@@ -99,6 +103,8 @@ def genesis_values(
     named = RECIPES.get(recipe)
     if named is not None and named.note is not None:
         print_status("[yellow]note[/]", named.note)
+    if named is not None and named.consensus and f and rules.find(exchange.rule or named.rule).name == "mean":
+        print_status("[yellow]note[/]", "the mean is no defence: nodes agree on one model, but one member can ruin it")
     defaults = registry.find(learning.task) if spec is None else spec.defaults
     exchanged = asdict(exchange)
     if exchange.rule is not None and is_code_reference(exchange.rule):

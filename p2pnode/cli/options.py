@@ -7,6 +7,7 @@ from typing import Annotated, TypeVar
 import typer
 
 from p2pnode.aggregation import RULES
+from p2pnode.config.consensus import CODECS, PATIENCE_S, Consensus
 from p2pnode.config.passphrase import VARIABLE
 from p2pnode.config.recipe import BROADCASTS, WIRES
 from p2pnode.config.recipe_templates import RECIPES
@@ -45,6 +46,20 @@ Slices = Annotated[
 ]
 Circle = Annotated[
     int | None, typer.Option(help="Nodes with which each node exchanges vectors; default: the recipe's, or all others.")
+]
+Patience = Annotated[
+    float | None,
+    typer.Option(help=f"Seconds that a step waits for slow nodes at most; default: {PATIENCE_S:g} in consensus, else 0."),
+]
+Codec = Annotated[
+    str | None, typer.Option(help=f"Encoding of updates in consensus: {', '.join(CODECS)}; default: {Consensus().codec}.")
+]
+OuterLr = Annotated[
+    float | None, typer.Option(help=f"Rate of the outer step in consensus; default: {Consensus().outer_lr:g}.")
+]
+OuterMomentum = Annotated[
+    float | None,
+    typer.Option(help=f"Nesterov momentum of the outer step in consensus; default: {Consensus().outer_momentum:g}."),
 ]
 BuiltInTask = Annotated[str, typer.Option("--task", help=f"Task to learn: {', '.join(TASKS)}.")]
 Task = Annotated[

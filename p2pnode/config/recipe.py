@@ -11,6 +11,15 @@ import p2pnode.aggregation.registry as rules
 from p2pnode.aggregation.rule import Rule
 from p2pnode.config import batch_signatures
 from p2pnode.config.circles import check_circle, resolve_circle
+from p2pnode.config.consensus import (
+    PATIENCE_S,
+    Consensus,
+    refuse_asynchronous_options,
+    refuse_consensus_options,
+    require_quorums,
+    require_reproducible,
+    resolve_consensus,
+)
 from p2pnode.config.recipe_templates import MODEL_RECIPES, RECIPES, ExchangeTemplate, Placement, RecipeTemplate, What
 from p2pnode.config.settings import require_known
 from p2pnode.errors import ConfigError
@@ -127,6 +136,8 @@ class Recipe:
         slices: r. Step t exchanges slice t mod r of the model. The other parameters keep the node's own update.
         circle: the size of a circle and the Byzantine members that it tolerates, if nodes do not exchange vectors with
             all others; see `p2pnode.protocols.circle`. Each pass over the slices has new circles.
+        patience_s: how long a node that has a quorum's vectors waits for the other members, at most.
+        consensus: None for the asynchronous recipes. Else a step is a round on one common model.
     """
 
     name: str
@@ -139,6 +150,8 @@ class Recipe:
     preconditioned: bool = False
     slices: int = 1
     circle: Committee | None = None
+    patience_s: float = 0.0
+    consensus: Consensus | None = None
 
     @property
     def dtype(self) -> int:
@@ -243,6 +256,10 @@ def build_recipe(
     staleness: Staleness | None = None,
     slices: int | None = None,
     circle: int | None = None,
+    patience: float | None = None,
+    codec: str | None = None,
+    outer_lr: float | None = None,
+    outer_momentum: float | None = None,
     guarded: bool = True,
 ) -> Recipe:
     """The recipe of this name; arguments that are not None replace its defaults.
@@ -269,6 +286,31 @@ def build_recipe(
         raise ConfigError(f"staleness = {staleness}: a gradient is at most one step old. Remedy: choose 0 or 1")
     if local_steps is not None and local_steps < 1:
         raise ConfigError(f"local_steps = {local_steps}: a step has at least one gradient. Remedy: choose from 1")
+    if template.consensus:
+        refuse_asynchronous_options(
+            {
+                "broadcast": None if broadcast == template.broadcast else broadcast,
+                "sub_rounds": None if rounds == 1 else rounds,
+                "gather": gather,
+                "redundancy": redundancy,
+                "placement": placement,
+                "wire": wire,
+                "staleness": staleness or None,
+                "slices": None if slices == 1 else slices,
+                "circle": circle,
+            }
+        )
+        require_reproducible(own_rule)
+        if guarded:
+            require_quorums(committee)
+        return Recipe(
+            name,
+            (Exchange("model", broadcast, own_rule.name, (1,)),),
+            local_steps=local_steps or template.local_steps,
+            patience_s=PATIENCE_S if patience is None else patience,
+            consensus=resolve_consensus(codec, outer_lr, outer_momentum),
+        )
+    refuse_consensus_options(name, {"codec": codec, "outer_lr": outer_lr, "outer_momentum": outer_momentum})
     dealt = resolve_circle(committee, template.circle if circle is None else circle, guarded=guarded)
     committee = dealt or committee
     allowed = _stragglers_allowed(committee, gather, redundancy)
@@ -296,6 +338,7 @@ def build_recipe(
         template.preconditioned,
         1 if slices is None else slices,
         dealt,
+        patience or 0.0,
     )
     _check_local_work(recipe)
     _check_slices(recipe)
@@ -420,6 +463,8 @@ def _bound(f: int, part: ExchangeTemplate, broadcast: str, rule: Rule, straggler
 
 def proven(recipe: Recipe, committee: Committee) -> tuple[Bound, ...]:
     """For each exchange, the committees for which it is proven, and the source; for f = 0 the bound at f = 1."""
+    if recipe.consensus is not None:
+        return (SIGNED_ECHO_BROADCAST,)
     allowed = recipe.exchanges[0].stragglers_allowed
     return tuple(
         _bound(max(1, committee.f), part, exchange.broadcast, rules.find(exchange.rule), allowed)

@@ -38,6 +38,7 @@ class RecipeTemplate:
         momentum, lr: β and the learning rate, where the recipe prescribes them.
         batch_grows, local_steps, momentum_placement, preconditioned: as in `Recipe`.
         circle: as in `RecipeSettings`.
+        consensus: whether nodes agree on updates of one common model; see `p2pnode.config.consensus`.
         note: an assumption that no guard can check, for users.
     """
 
@@ -53,6 +54,7 @@ class RecipeTemplate:
     preconditioned: bool = False
     circle: int | None = None
     note: str | None = None
+    consensus: bool = False
 
 
 def _of_gradients(rule: str, title: str, bound: str) -> RecipeTemplate:
@@ -64,6 +66,14 @@ RECIPES: dict[str, RecipeTemplate] = {
     "dsgd": RecipeTemplate("plain", "mean", "decentralized SGD: plain broadcast and mean; tolerates no Byzantine node"),
     "trimmed": RecipeTemplate(
         "signed-echo", "trimmed-mean", "averaging agreement by trimmed mean over signed echo, n ≥ 4f+1"
+    ),
+    "consensus": RecipeTemplate(
+        "signed-echo",
+        "arc+geometric-median",
+        "one certified model, for sites with different data: local steps, then agreed updates of 4 bits, n ≥ 3f+1",
+        (ExchangeTemplate("model", rounds="once"),),
+        local_steps=10,
+        consensus=True,
     ),
     "monna": RecipeTemplate(
         "signed-echo", "nearest-neighbour", "MoNNA: nearest-neighbour averaging over signed echo, n ≥ 5f+1"
