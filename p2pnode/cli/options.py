@@ -49,10 +49,13 @@ Circle = Annotated[
 ]
 Patience = Annotated[
     float | None,
-    typer.Option(help=f"Seconds that a step waits for slow nodes at most; default: {PATIENCE_S:g} in consensus, else 0."),
+    typer.Option(
+        help=f"Seconds that a step waits for slow nodes at most; default: {PATIENCE_S:g} in consensus, else 0."
+    ),
 ]
 Codec = Annotated[
-    str | None, typer.Option(help=f"Encoding of updates in consensus: {', '.join(CODECS)}; default: {Consensus().codec}.")
+    str | None,
+    typer.Option(help=f"Encoding of updates in consensus: {', '.join(CODECS)}; default: {Consensus().codec}."),
 ]
 OuterLr = Annotated[
     float | None, typer.Option(help=f"Rate of the outer step in consensus; default: {Consensus().outer_lr:g}.")

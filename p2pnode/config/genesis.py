@@ -23,6 +23,7 @@ from pydantic import (
 
 from p2pnode.config import genesis_versions as versions
 from p2pnode.config.circles import CIRCLE_MIN
+from p2pnode.config.consensus import CODECS, PATIENCE_MAX_S
 from p2pnode.config.keys import certificate_der, certified_key
 from p2pnode.config.recipe import (
     BROADCASTS,
@@ -99,6 +100,10 @@ class RecipeSettings(Settings):
         slices: parts of the model, of which a step exchanges one; by default a step exchanges the whole model.
         circle: nodes with which each node exchanges vectors, an even number; by default all others. Each pass over the
             slices has other ones.
+        patience: seconds for which a node that has a quorum's vectors waits for the other members, at most.
+        codec: how consensus encodes an update.
+        outer_lr: the rate of the step that consensus takes along the aggregate of the updates.
+        outer_momentum: the Nesterov momentum of that step.
     """
 
     name: str = Field("trimmed", description=f"choose one of {', '.join(RECIPES)}")
@@ -115,6 +120,10 @@ class RecipeSettings(Settings):
     staleness: Staleness | None = None
     slices: Annotated[int, Field(ge=1, le=SLICES_MAX)] | None = None
     circle: Annotated[int, Field(ge=CIRCLE_MIN, lt=MEMBERS_MAX, multiple_of=2)] | None = None
+    patience: Annotated[float, Field(ge=0, le=PATIENCE_MAX_S)] | None = None
+    codec: str | None = Field(None, description=f"choose one of {', '.join(CODECS)}")
+    outer_lr: Annotated[float, Field(gt=0, le=10)] | None = None
+    outer_momentum: Annotated[float, Field(ge=0, le=0.99)] | None = None
 
     @field_validator("slices")
     @classmethod
