@@ -1,0 +1,1 @@
+"""A node's part in rounds on one common state."""
