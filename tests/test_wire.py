@@ -24,8 +24,19 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.recipe import build_recipe
 from p2pnode.config.settings import split_address
 from p2pnode.errors import WireError
+from p2pnode.monitoring.usage import Usage
 from p2pnode.network import codec
-from p2pnode.network.codec import Done, Have, Want, WireMessage, decode, decode_evidence, encode, encode_evidence
+from p2pnode.network.codec import (
+    Done,
+    Have,
+    Heartbeat,
+    Want,
+    WireMessage,
+    decode,
+    decode_evidence,
+    encode,
+    encode_evidence,
+)
 from p2pnode.network.mesh import Mesh
 from p2pnode.network.rate_limits import allowance
 from p2pnode.network.tls import client_context, server_context
@@ -148,6 +159,8 @@ def messages():
         "Have": Have(((SLOT, digest),), ((b"\xab" * 32, 1000),)),
         "Approval": Approval(b"{}", SOME),
         "Stop": Stop(7, SOME, CARRIED),
+        "Heartbeat": Heartbeat((PeerId(1),)),
+        "Usage": Usage(10, 8, 2, 1000),
         "Wish": Wish(2),
         "Offer": Offer(1, CARRIED, ((PeerId(1), 7, SOME),)),
         "Renewal": Renewal(2, PREPARED),

@@ -142,6 +142,16 @@ class ControlChannel(Channel, asyncio.Protocol):
         self._buffer += data
         self._handle_frames()
 
+    @property
+    def reading(self) -> bool:
+        """Whether the node handles the peer's messages now."""
+        return not self._paused and self._throttled is None
+
+    @property
+    def drained(self) -> bool:
+        """Whether the system has taken all messages."""
+        return self.transport is not None and self.open and not self.transport.get_write_buffer_size()
+
     def pause(self, paused: bool) -> None:
         """Stop or resume handling messages, from the very next one."""
         if paused is self._paused:
@@ -334,6 +344,11 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
             self._head_updated(nbytes)
         else:
             self._body_updated(nbytes)
+
+    @property
+    def receiving(self) -> tuple[int, int] | None:
+        """The bytes so far and in all of the vector that is arriving; None between vectors."""
+        return None if self._incoming is None else (self._incoming.filled, self._incoming.vector.nbytes)
 
     def retry(self) -> None:
         """Ask the receiver again about a vector that it let wait."""

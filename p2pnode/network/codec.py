@@ -13,6 +13,7 @@ import msgpack
 
 from p2pnode.config.batch_signatures import LENGTHS
 from p2pnode.errors import Malformed, NonCanonical
+from p2pnode.monitoring.usage import FULL_WEIGHT, Usage
 from p2pnode.protocols.change import (
     DOCUMENT_BYTES_MAX,
     Approval,
@@ -99,7 +100,14 @@ class Done:
     """The sender took its last step, and leaves when no peer needs it."""
 
 
-WireMessage: TypeAlias = Message | Hello | Want | Have | Done | Evidence | ChangeMessage
+@dataclass(frozen=True, slots=True)
+class Heartbeat:
+    """The sender is alive, and has no link to these members."""
+
+    unlinked: tuple[PeerId, ...] = ()
+
+
+WireMessage: TypeAlias = Message | Hello | Want | Have | Done | Evidence | ChangeMessage | Heartbeat | Usage
 
 _Reader: TypeAlias = Callable[[Any], Any]
 """Checks a decoded field, and makes its value. Raises Malformed."""
@@ -345,6 +353,8 @@ _KINDS = {
     18: _Kind(Prepare, "prepare", (_ballot, _digest, _signature)),
     19: _Kind(Commit, "commit", (_prepared, _signature)),
     20: _Kind(Decision, "decision", (_ballot, _change, _signatures)),
+    21: _Kind(Heartbeat, "heartbeat", (_members,)),
+    22: _Kind(Usage, "usage", (_step, _step, _step, partial(_integer, most=FULL_WEIGHT))),
 }
 """Kinds by tag. `docs/reference/wire.md` describes them."""
 
@@ -353,5 +363,5 @@ _TAGS = {kind.make: tag for tag, kind in _KINDS.items()}
 KINDS = {kind.make: kind.name for kind in _KINDS.values()}
 """Names of messages in `/status`."""
 
-ADDED_IN = {kind.make: 1 if tag <= 12 else 2 for tag, kind in _KINDS.items()}
+ADDED_IN = {kind.make: 1 if tag <= 12 else 2 if tag <= 20 else 3 for tag, kind in _KINDS.items()}
 """The wire version that added each kind of message."""

@@ -1,15 +1,10 @@
 """Asks members how a network went on, by `GET /v1/changes/NETWORK`."""
 
-import asyncio
-import re
 import ssl
 
-from p2pnode.network.codec import MESSAGE_BYTES_MAX
-from p2pnode.network.request import get
+from p2pnode.network.request import NO_ANSWER, get
 
 _TIMEOUT_S = 10.0
-
-_FOUND = re.compile(rb"HTTP/1.1 200 .*\r\nContent-Length: ([0-9]{1,9})\r\n", re.DOTALL)
 
 
 async def fetch_decision(address: str, tls: ssl.SSLContext, network: bytes) -> bytes | None:
@@ -19,10 +14,6 @@ async def fetch_decision(address: str, tls: ssl.SSLContext, network: bytes) -> b
         None if the member knows none, does not answer, or does not know this node.
     """
     try:
-        async with asyncio.timeout(_TIMEOUT_S), get(address, tls, f"/v1/changes/{network.hex()}") as answer:
-            found = _FOUND.match(answer.head)
-            if found is None or int(found[1]) > MESSAGE_BYTES_MAX:
-                return None
-            return await answer.body.readexactly(int(found[1]))
-    except (TimeoutError, OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
+        return (await get(address, tls, f"/v1/changes/{network.hex()}", _TIMEOUT_S)).body
+    except NO_ANSWER:
         return None

@@ -1,14 +1,19 @@
-"""Opens the links to members of a higher index, and opens them again when they are lost."""
+"""Opens a link to each member that has none. Both ends dial, so one open port is enough for a pair.
+
+If two attempts cross, both ends keep the link that the member of the lower index opened.
+"""
 
 import asyncio
 import random
 import secrets
 import ssl
+from functools import partial
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import split_address
 from p2pnode.errors import LinkError
+from p2pnode.network.addresses import try_addresses
 from p2pnode.network.decisions import fetch_decision
 from p2pnode.network.link import (
     CHANNELS,
@@ -30,18 +35,23 @@ from p2pnode.protocols.header import PeerId
 _FIRST_PAUSE_S = 0.05
 """Pause before the second attempt; it doubles up to `reconnect_s`. The nodes of a network start in any order."""
 
+_HEAD_START = 1 / 40
+"""Share of `handshake_s` by which the member of the lower index dials first, so that attempts rarely cross."""
+
 
 class Dialer:
     """Connects to members at their addresses in the genesis."""
 
     def __init__(
         self,
+        me: PeerId,
         genesis: Genesis,
         config: NodeConfig,
         tls: ssl.SSLContext,
         callbacks: LinkCallbacks,
         versions: WireVersions,
     ) -> None:
+        self._me = me
         self._genesis = genesis
         self._network = genesis.network
         self._config = config
@@ -51,18 +61,21 @@ class Dialer:
 
     async def maintain(self, peer: PeerId) -> None:
         """Keep a link to this peer open until cancelled, except while it is banned."""
+        address, seconds = self._genesis.members[peer].address, self._config.handshake_s
+        head_start = _HEAD_START * seconds if peer < self._me else 0.0
         pause = _FIRST_PAUSE_S
+        await asyncio.sleep(head_start)
         while True:
-            if not self._mesh.is_allowed(peer):
-                await asyncio.sleep(self._config.reconnect_s)
-                continue
-            try:
-                link = await self._open(peer)
-            except (OSError, TimeoutError, LinkError) as error:
-                self._mesh.no_link(peer, str(error) or type(error).__name__)
-            else:
-                pause = _FIRST_PAUSE_S
+            if self._mesh.link_to(peer) is None and self._mesh.is_allowed(peer):
+                try:
+                    await try_addresses(address, seconds, partial(self._open, peer))
+                except (OSError, LinkError) as error:
+                    if self._mesh.link_to(peer) is None:
+                        self._mesh.no_link(peer, str(error) or type(error).__name__)
+            if (link := self._mesh.link_to(peer)) is not None:
                 await link.down.wait()
+                await asyncio.sleep(head_start)
+                pause = _FIRST_PAUSE_S
             await asyncio.sleep(pause * random.uniform(0.5, 1.5))
             pause = min(2 * pause, self._config.reconnect_s)
 
@@ -70,31 +83,38 @@ class Dialer:
         """See `Mesh.ask_for_decision`."""
         return await fetch_decision(self._genesis.members[peer].address, self._tls, self._network)
 
-    async def _open(self, peer: PeerId) -> Link:
+    async def _open(self, peer: PeerId, ip: str) -> None:
         link = self._mesh.new_link(peer)
         pair = secrets.token_hex(PAIR_DIGITS // 2)
         try:
-            async with asyncio.timeout(self._config.handshake_s):
-                for name in CHANNELS:
-                    await self._open_channel(link, name, pair)
+            for name in CHANNELS:
+                await self._open_channel(link, name, pair, ip)
         except BaseException:
             link.close()
             raise
-        self._mesh.established(link)
-        return link
+        if link.up and (self._me < peer or self._mesh.link_to(peer) is None):
+            self._mesh.established(link)
+        else:
+            link.down.set()  # the delegate never heard of it
+            link.close()
 
-    async def _open_channel(self, link: Link, name: str, pair: str) -> None:
+    async def _open_channel(self, link: Link, name: str, pair: str, ip: str) -> None:
         address = self._genesis.members[link.peer].address
         plain = name == VECTORS and link.plain_vectors
         host, port = split_address(address)
         nbytes = len(upgraded(self._network, self._versions))
         transport, reply = await asyncio.get_running_loop().create_connection(
             lambda: ReadExactly(nbytes),
-            host,
+            ip,
             port,
             ssl=None if plain else self._tls,
+            server_hostname=None if plain else host,
             ssl_handshake_timeout=None if plain else self._config.handshake_s,
         )
+        if self._mesh.link_to(link.peer) is not None:
+            reply.done.cancel()
+            transport.abort()
+            raise LinkError("the peer opened a link meanwhile")
         if plain:
             transport.write(pair.encode())
         else:
@@ -106,10 +126,9 @@ class Dialer:
                 raise LinkError(f"{address} is {other}; correct the address in the genesis")
             headers = f"{peer_headers(self._network, self._versions)}Host: {address.rpartition(':')[0]}\r\n"
             transport.write(f"GET /v1/link/{name}?pair={pair} HTTP/1.1\r\n{headers}{UPGRADE_HEADERS}\r\n".encode())
-        answer = await reply.done
         try:
-            version = self._check_answer(link.peer, answer)
-        except LinkError:
+            version = self._check_answer(link.peer, await reply.done)
+        except BaseException:  # also the timeout
             transport.abort()
             raise
         if name == CONTROL:  # anyone on the path may change the answer of a plain vector channel
@@ -135,6 +154,8 @@ class Dialer:
         if (theirs := other_network(answer, network)) is not None:
             self._mesh.in_other_network(peer)
             raise LinkError(describe_networks(theirs, network))
+        if answer.startswith(b"HTTP/1.1 403 "):
+            raise LinkError("the peer's release must dial this node itself. Remedy: if it cannot, upgrade the peer")
         if answer != upgraded(network, versions):
             raise LinkError("the peer refused the link")
         return version

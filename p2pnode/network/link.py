@@ -10,7 +10,9 @@ from typing import Protocol, cast
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import LinkError, Malformed, WireError
 from p2pnode.network.channels import Channel, ControlChannel, IncomingVector, VectorChannel
-from p2pnode.network.codec import ADDED_IN, WireMessage, decode
+from p2pnode.network.codec import ADDED_IN, Heartbeat, WireMessage, decode, encode
+from p2pnode.network.connectivity import Connectivity
+from p2pnode.network.liveness import SILENCE_S, Pulse, set_socket_options
 from p2pnode.network.rate_limits import PeerRateLimiter
 from p2pnode.network.versions import WireVersions
 from p2pnode.protocols.header import Digest, PeerId, Slot
@@ -88,7 +90,7 @@ class Link:
     """The two channels to one peer. When one is lost, the link closes the other.
 
     The peer's rate limits and its interrupted vectors outlive the link. `version` is the wire version that both ends
-    agreed on when the control channel was opened.
+    agreed on when the control channel was opened. `unlinked` is from the peer's last heartbeat.
     """
 
     peer: PeerId
@@ -100,6 +102,8 @@ class Link:
     channels: dict[str, Channel] = field(default_factory=dict)
     down: asyncio.Event = field(default_factory=asyncio.Event)
     version: int = 0
+    pulse: Pulse = field(default_factory=Pulse)
+    unlinked: frozenset[PeerId] = frozenset()
 
     def attach(self, name: str, transport: asyncio.Transport) -> Channel:
         """Make a connection the channel of this name. The channel reads nothing before `resume`."""
@@ -109,6 +113,7 @@ class Link:
         else:
             limit = self.config.vector_backlog_bytes_max
             channel = VectorChannel(self, self.limiter, limit, self.partials, self.peer)
+        set_socket_options(transport)
         transport.pause_reading()  # the node cannot answer before the link is up
         transport.set_protocol(channel)
         channel.connection_made(transport)
@@ -127,6 +132,17 @@ class Link:
     def dead(self) -> bool:
         """Whether the peer's system has stopped acknowledging what this node sends."""
         return any(retransmissions(channel.transport) >= _RETRANSMISSIONS_MAX for channel in self.channels.values())
+
+    def tick(self, seconds: float, heartbeat: Heartbeat) -> None:
+        """Let time pass: send the heartbeat if it is due, and close the link if the peer has vanished."""
+        if self.dead:
+            self.lost(LinkError("the peer's system acknowledges nothing"))
+        elif self.carries(heartbeat):
+            received = self.control.bytes_received + self.vectors.bytes_received
+            if self.pulse.tick(seconds, received, reading=self.control.reading) and self.control.drained:
+                self.control.send(encode(heartbeat))
+            if self.pulse.silent:
+                self.lost(LinkError(f"no heartbeat for {SILENCE_S:g} s"))
 
     @property
     def control(self) -> ControlChannel:
@@ -152,7 +168,10 @@ class Link:
         message = decode(data)
         if not self.carries(message):
             raise Malformed(f"a {type(message).__name__} over a link of wire version {self.version}")
-        self.delegate.received(self.peer, message)
+        if isinstance(message, Heartbeat):
+            self.unlinked = frozenset(message.unlinked)
+        else:
+            self.delegate.received(self.peer, message)
 
     def admit_vector(self, slot: Slot, digest: Digest, nbytes: int) -> Admission:
         return self.delegate.admit_vector(self.peer, slot, digest, nbytes)
@@ -195,6 +214,8 @@ class LinkCallbacks:
         no_link: logs and keeps why there is no link to a member.
         in_other_network: learns of members that missed a change of the network, or know one that this node missed.
         decision_after: the encoded decision that ended a network, if this node knows it.
+        link_to: the link to a member, if it is up.
+        connectivity: what this node knows of the links of all members.
     """
 
     new_link: Callable[[PeerId], Link]
@@ -205,6 +226,8 @@ class LinkCallbacks:
     no_link: Callable[[PeerId, str], None]
     in_other_network: Callable[[PeerId], None]
     decision_after: Callable[[bytes], bytes | None]
+    link_to: Callable[[PeerId], Link | None]
+    connectivity: Callable[[], Connectivity]
 
 
 class ReadExactly(asyncio.BufferedProtocol):

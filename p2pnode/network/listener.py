@@ -1,9 +1,10 @@
-"""Accepts links from members of a lower index.
+"""Accepts links from members.
 
 `GET /v1/link/control` and `/v1/link/bulk` upgrade a connection to a channel. `GET /v1/changes/NETWORK` answers with the
-decision that ended a network, for members that missed it or are new. Non-members fail the TLS handshake. Banned
-members are disconnected right after it, before the node reads a byte of their request. Addresses that connect too often
-get no handshake.
+decision that ended a network, for members that missed it or are new. `GET /v1/links` lists this node's links.
+
+Non-members fail the TLS handshake. Banned members are disconnected right after it, before the node reads a byte of
+their request. Addresses that connect too often get no handshake.
 """
 
 import asyncio
@@ -52,6 +53,7 @@ once; and how many such connections stay open."""
 
 _REQUEST = re.compile(rf"GET /v1/link/({'|'.join(CHANNELS)})\?pair=([0-9a-f]{{1,{PAIR_DIGITS}}}) HTTP/1.1\r\n".encode())
 _DECISION = re.compile(rb"GET /v1/changes/([0-9a-f]{64}) HTTP/1.1\r\n")
+_LINKS = b"GET /v1/links HTTP/1.1\r\n"
 _REQUEST_END = b"\r\n\r\n"
 _REQUEST_BYTES_MAX = 512
 """The node closes a connection that sends more. A request has some 230 bytes and a host name of at most 253."""
@@ -140,6 +142,11 @@ class Listener:
         for transport in self._connections.pop(peer, ()):
             _abort(transport)
 
+    def drop_half_open(self, peer: PeerId) -> None:
+        """Close the link that this member has begun to open."""
+        for key in [key for key in self._half_open if key[0] == peer]:
+            self._half_open.pop(key).lost(None)
+
     async def _accept(self, server: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         free = asyncio.Semaphore(_HANDSHAKES_MAX)
@@ -225,6 +232,7 @@ class Listener:
         """Whether a connection may send a request after its handshake.
 
         A member that opens too many connections loses its oldest, so that it cannot use up the file descriptors.
+        Answered requests go first, so that they never cost the member its link.
         """
         peer = self._mesh.identify(transport)
         if peer is None or not self._mesh.is_allowed(peer):
@@ -234,13 +242,17 @@ class Listener:
         connections = self._connections.setdefault(peer, deque())
         connections.append(transport)
         if len(connections) > _CONNECTIONS_MAX:
-            _abort(connections.popleft())
+            oldest = next((each for each in connections if each.is_closing()), connections[0])
+            connections.remove(oldest)
+            _abort(oldest)
         return True
 
     def _answer(self, transport: asyncio.Transport, request: bytes) -> HTTPStatus | bytes | None:
-        """Make a connection the channel that it requests; else return the decision, or the status of the error."""
+        """Make a connection the channel that it requests; else return the body, or the status of the error."""
         if (asked := _DECISION.match(request)) is not None:
             return self._mesh.decision_after(bytes.fromhex(asked[1].decode())) or HTTPStatus.NOT_FOUND
+        if request.startswith(_LINKS):
+            return self._mesh.connectivity().model_dump_json().encode()
         found = _REQUEST.match(request)
         if found is None or f"\r\nUpgrade: {UPGRADE}\r\n".encode() not in request:
             return HTTPStatus.UPGRADE_REQUIRED
@@ -255,8 +267,8 @@ class Listener:
             self._mesh.no_link(peer, describe_networks(theirs, self._network))
             self._mesh.in_other_network(peer)
             return HTTPStatus.MISDIRECTED_REQUEST
-        if peer >= self._me:
-            return HTTPStatus.FORBIDDEN  # the member of the lower index opens the link
+        if peer == self._me:
+            return HTTPStatus.FORBIDDEN
         link = self._half_open_link(peer, pair)
         if name in link.channels:
             return HTTPStatus.CONFLICT
@@ -269,8 +281,7 @@ class Listener:
     def _half_open_link(self, peer: PeerId, pair: str) -> Link:
         """The link of this pair. A new one replaces the member's other half-open link."""
         if (peer, pair) not in self._half_open:
-            for key in [key for key in self._half_open if key[0] == peer]:
-                self._half_open.pop(key).lost(None)
+            self.drop_half_open(peer)
             self._half_open[peer, pair] = self._mesh.new_link(peer)
         return self._half_open[peer, pair]
 

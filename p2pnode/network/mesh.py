@@ -1,4 +1,4 @@
-"""All links of a node: one to every other member, which the member of the lower index opens.
+"""All links of a node: one to every other member, which either of the two opens.
 
 A genesis with `vectors = "plain"` has vector channels without TLS, for networks that nobody else can listen to: TLS
 takes more of a core than everything else a vector costs. An attacker on the path can then read vectors and cut the
@@ -18,7 +18,8 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import LinkError
 from p2pnode.monitoring.log import Log
 from p2pnode.network.channels import IncomingVector
-from p2pnode.network.codec import ADDED_IN, WireMessage, encode
+from p2pnode.network.codec import ADDED_IN, Heartbeat, WireMessage, encode
+from p2pnode.network.connectivity import Connectivity
 from p2pnode.network.dialer import Dialer
 from p2pnode.network.link import CHANNELS, Delegate, Link, LinkCallbacks
 from p2pnode.network.listener import Listener
@@ -65,6 +66,7 @@ class Mesh:
         self._config = config
         self._delegate = delegate
         self._log = log
+        self._peers = [peer for peer in genesis.committee.members if peer != me]
         self._members = {der: PeerId(i) for i, der in enumerate(genesis.certificates_der)}
         allowed = allowance(genesis.resolved_recipe, genesis.committee, genesis.training.steps)
         self._limiters = {peer: PeerRateLimiter(allowed) for peer in genesis.committee.members}
@@ -77,8 +79,10 @@ class Mesh:
             self._no_link,
             delegate.in_other_network,
             delegate.decision_after,
+            self._link_to,
+            self._connectivity,
         )
-        self._dialer = Dialer(genesis, config, client_context(home, genesis, identity), callbacks, WIRE_VERSIONS)
+        self._dialer = Dialer(me, genesis, config, client_context(home, genesis, identity), callbacks, WIRE_VERSIONS)
         tls = server_context(home, genesis, identity)
         self._listener = Listener(me, genesis, config, tls, callbacks, self._spawn, WIRE_VERSIONS)
         self._links: dict[PeerId, Link] = {}
@@ -95,9 +99,9 @@ class Mesh:
             LinkError: if the address cannot be listened on.
         """
         self._listener.start()
-        for peer in range(self.me + 1, len(self._genesis.members)):
-            self._spawn(self._dialer.maintain(PeerId(peer)))
-        self._spawn(self._close_dead_links())
+        for peer in self._peers:
+            self._spawn(self._dialer.maintain(peer))
+        self._spawn(self._watch_links())
 
     async def stop(self) -> None:
         """Close every link and stop listening."""
@@ -120,6 +124,10 @@ class Mesh:
     def wire_version(self, peer: PeerId) -> int | None:
         """The wire version of the link to a member; None where no link is up."""
         return next((link.version for link in self._open_links(peer)), None)
+
+    def receiving(self, peer: PeerId) -> tuple[int, int] | None:
+        """The bytes so far and in all of the vector that a member is sending; None if it sends none."""
+        return next((link.vectors.receiving for link in self._open_links(peer)), None)
 
     def reach(self, kind: type[WireMessage]) -> int:
         """Number of members with a link that carries this kind of message."""
@@ -195,13 +203,19 @@ class Mesh:
         links = self._links.values() if to is None else filter(None, [self._links.get(to)])
         return [link for link in links if link.up]
 
-    async def _close_dead_links(self) -> None:
-        """Close links that carry nothing any more, so that they are reopened as soon as the network heals."""
+    def _link_to(self, peer: PeerId) -> Link | None:
+        return next(iter(self._open_links(peer)), None)
+
+    def _connectivity(self) -> Connectivity:
+        return Connectivity.of({link.peer: link.unlinked for link in self._open_links(None)})
+
+    async def _watch_links(self) -> None:
+        """Send heartbeats, and close dead links, so that they are reopened as soon as the network heals."""
         while True:
             await asyncio.sleep(_DEAD_LINKS_EVERY_S)
+            heartbeat = Heartbeat(tuple(peer for peer in self._peers if self._link_to(peer) is None))
             for link in self._open_links(None):
-                if link.dead:
-                    link.lost(LinkError("the peer's system acknowledges nothing"))
+                link.tick(_DEAD_LINKS_EVERY_S, heartbeat)
 
     def _new_link(self, peer: PeerId) -> Link:
         plain = self._genesis.vectors == "plain"
@@ -213,6 +227,8 @@ class Mesh:
         if old is not None:
             self._replaced.update({(link.peer, name): count for name, count in old.traffic.items()})
             old.lost(LinkError("replaced by a newer link"))
+        if self.me < link.peer:  # the peer gives up an attempt that crossed this node's
+            self._listener.drop_half_open(link.peer)
         self._links[link.peer] = link
         self._obstacles.pop(link.peer, None)
         self._delegate.connected(link.peer)

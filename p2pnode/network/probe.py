@@ -2,17 +2,23 @@
 
 import asyncio
 import os
+import secrets
+import socket
 import ssl
 import time
 from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.config.keys import NodeKey
+from p2pnode.config.settings import split_address
+from p2pnode.network.addresses import try_addresses
+from p2pnode.network.connectivity import Connectivity
 from p2pnode.network.link import describe_networks, other_network
-from p2pnode.network.request import get
+from p2pnode.network.request import NO_ANSWER, get
 from p2pnode.network.tls import client_context
 from p2pnode.network.versions import WIRE_VERSIONS, announced_versions
 from p2pnode.protocols.header import PeerId
@@ -23,13 +29,15 @@ class ProbeResult:
     """The answer at a member's address.
 
     `member` is None if no member answered, for the reason `trouble`. `refused` means that a server answered that does
-    not share the genesis, or no wire version. `clock_apart_s` is how far the member's clock is ahead.
+    not share the genesis, or no wire version. `clock_apart_s` is how far the member's clock is ahead. `view` has
+    its links, unless its release does not report them.
     """
 
     member: PeerId | None
     refused: bool = False
     trouble: str = ""
     clock_apart_s: float = 0.0
+    view: Connectivity | None = None
 
 
 def probe_peers(
@@ -47,18 +55,59 @@ def probe_peers(
 async def _probe(genesis: Genesis, peer: PeerId, context: ssl.SSLContext, patience_s: float) -> ProbeResult:
     address = genesis.members[peer].address
     try:
-        async with asyncio.timeout(patience_s), get(address, context, "/v1/link/control") as answer:
-            head, certificate = answer.head, answer.certificate
+        answer = await get(address, context, "/v1/links", patience_s)
     except ssl.SSLError as error:
         return ProbeResult(None, refused=True, trouble=error.reason or str(error))
-    except (TimeoutError, OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError) as error:
-        errno: int | None = getattr(error, "errno", None)
-        return ProbeResult(None, trouble=os.strerror(errno) if errno is not None else str(error) or "no answer")
+    except NO_ANSWER as error:
+        return ProbeResult(None, trouble=_describe(error))
+    head = answer.head
     if (versions := announced_versions(head)) is not None and WIRE_VERSIONS.common(versions) is None:
         return ProbeResult(None, refused=True, trouble=WIRE_VERSIONS.explain_refusal(versions))
     if (theirs := other_network(head, genesis.network)) is not None:
         return ProbeResult(None, refused=True, trouble=describe_networks(theirs, genesis.network))
-    return ProbeResult(PeerId(genesis.certificates_der.index(certificate)), clock_apart_s=_clock_apart(head))
+    member = PeerId(genesis.certificates_der.index(answer.certificate))
+    view = Connectivity.parse(answer.body or b"", len(genesis.members))
+    return ProbeResult(member, clock_apart_s=_clock_apart(head), view=view)
+
+
+def probe_own_address(server: socket.socket, address: str, patience_s: float) -> str | None:
+    """Why a connection to `address` does not arrive at this listening socket; None if it does."""
+    token = secrets.token_bytes(16)
+
+    async def probe() -> None:
+        arrived = asyncio.Event()
+
+        class Receiver(asyncio.Protocol):
+            def connection_made(self, transport: asyncio.BaseTransport) -> None:
+                self._close = opened.callback(transport.close)
+
+            def data_received(self, data: bytes) -> None:
+                if data == token:  # peers may connect meanwhile
+                    arrived.set()
+                self._close()
+
+        async def send(ip: str) -> None:
+            _, writer = await asyncio.open_connection(ip, split_address(address)[1])
+            opened.callback(writer.close)
+            writer.write(token)
+            await arrived.wait()
+
+        with ExitStack() as opened:
+            opened.callback((await asyncio.get_running_loop().create_server(Receiver, sock=server)).close)
+            await try_addresses(address, patience_s, send)
+
+    try:
+        asyncio.run(probe())
+    except OSError as error:
+        return _describe(error)
+    return None
+
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, socket.gaierror):
+        return "the name is unknown"
+    errno: int | None = getattr(error, "errno", None)
+    return os.strerror(errno) if errno is not None else str(error) or "no answer"
 
 
 def _clock_apart(head: bytes) -> float:

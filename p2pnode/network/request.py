@@ -1,35 +1,44 @@
 """Sends one request to a member, outside the links."""
 
 import asyncio
+import re
 import ssl
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 from p2pnode.config.settings import split_address
+from p2pnode.network.addresses import try_addresses
+from p2pnode.network.codec import MESSAGE_BYTES_MAX
+
+NO_ANSWER = (OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError)
+
+_FOUND = re.compile(rb"HTTP/1.1 200 .*\r\nContent-Length: ([0-9]{1,9})\r\n", re.DOTALL)
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The head of an answer, the stream that has its body, and the certificate of who sent it, DER."""
+    """An answer, and its sender's certificate, DER. `body` is None after an error, or if it exceeds a message."""
 
     head: bytes
-    body: asyncio.StreamReader
+    body: bytes | None
     certificate: bytes
 
 
-@asynccontextmanager
-async def get(address: str, tls: ssl.SSLContext, path: str) -> AsyncIterator[Answer]:
-    """The answer to `GET path`; the connection closes with the block.
+async def get(address: str, tls: ssl.SSLContext, path: str, seconds: float) -> Answer:
+    """The answer to `GET path`, within `seconds` for each IP address. Raises one of `NO_ANSWER` if there is none."""
+    host, port = split_address(address)
+    request = f"GET {path} HTTP/1.1\r\nHost: {address.rpartition(':')[0]}\r\nConnection: close\r\n\r\n"
 
-    Raises:
-        OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError: if there is no answer.
-    """
-    reader, writer = await asyncio.open_connection(*split_address(address), ssl=tls)
-    try:
-        host = address.rpartition(":")[0]
-        writer.write(f"GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n".encode())
-        certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
-        yield Answer(await reader.readuntil(b"\r\n\r\n"), reader, certificate)
-    finally:
-        writer.transport.abort()
+    async def ask(ip: str) -> Answer:
+        reader, writer = await asyncio.open_connection(ip, port, ssl=tls, server_hostname=host)
+        try:
+            writer.write(request.encode())
+            certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+            head = await reader.readuntil(b"\r\n\r\n")
+            found = _FOUND.match(head)
+            if found is None or int(found[1]) > MESSAGE_BYTES_MAX:
+                return Answer(head, None, certificate)
+            return Answer(head, await reader.readexactly(int(found[1])), certificate)
+        finally:
+            writer.transport.abort()
+
+    return await try_addresses(address, seconds, ask)

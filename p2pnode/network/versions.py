@@ -37,7 +37,7 @@ class WireVersions:
         return f"the peer has wire version {theirs}, this node {self}, none in common. Remedy: upgrade p2pnode {older}"
 
 
-WIRE_VERSIONS = WireVersions(1, 2)
+WIRE_VERSIONS = WireVersions(1, 3)
 """The versions that this release has. `p2pnode.network.codec.ADDED_IN` tells what came with each."""
 
 

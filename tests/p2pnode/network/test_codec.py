@@ -15,12 +15,14 @@ from p2pnode.config import batch_signatures
 from p2pnode.config.batch_signatures import LENGTHS
 from p2pnode.config.keys import NodeKey, SignatureVerifier
 from p2pnode.errors import Malformed, NonCanonical, WireError
+from p2pnode.monitoring.usage import Usage
 from p2pnode.network.codec import (
     EVIDENCE_MAGIC,
     HELD_MAX,
     MESSAGE_BYTES_MAX,
     Done,
     Have,
+    Heartbeat,
     Want,
     WireMessage,
     decode,
@@ -73,6 +75,8 @@ ONE_OF_EACH = [
     UncertifiedHeader(SIGNED),
     Want(HEADER.slot, b"d" * 32),
     Done(),
+    Heartbeat((1,)),
+    Usage(10, 8, 2, 1000),
     Hello(300),
     HeaderEcho(SIGNED),
     Ready(HEADER.slot, 3, b"d" * 32),

@@ -460,11 +460,11 @@ async def test_flooding_address_costs_few_handshakes_and_blocks_no_other_address
 
 
 @on_both_loops
-async def test_only_members_of_a_lower_index_can_open_each_channel_once(tmp_path):
+async def test_other_members_can_open_each_channel_once(tmp_path):
     a, b, c = members_of(tmp_path, 3)
     async with running(b):
         for dialer, sent, status in (
-            (c, request(), b" 403 "),
+            (c, request(), b" 101 "),
             (b, request(), b" 403 "),
             (a, request("other"), b" 426 "),
             (a, request().replace(b"p2pnode", b"other"), b" 426 "),

@@ -1,0 +1,130 @@
+"""How often and how much the peers use this site's vectors.
+
+A node's own aggregates always contain its vector, so only its peers know whether it counts. Each node therefore reports
+to each peer how it used that peer. The receiver takes the median of the reports, but never one of the f lowest. So f
+Byzantine members cannot cause a warning, and cannot prevent one that the honest peers' reports justify.
+"""
+
+import threading
+from collections import deque
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from statistics import fmean
+from typing import Any
+
+from p2pnode.protocols.header import PeerId
+
+WINDOW_STEPS = 200
+"""A report covers the latest steps, so that a change shows in a long run."""
+
+FULL_WEIGHT = 1000
+"""The weight of a vector in a plain mean, in a report."""
+
+RARELY = 0.25
+"""A site that counts in a smaller share of the steps is shut out."""
+
+LITTLE = 0.5
+"""A site with a smaller weight is mostly trimmed away."""
+
+_STEPS_MIN, _EXAMINED_MIN = 8, 3
+"""Fewer steps, or fewer examined vectors, justify no warning."""
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """The message that reports how its sender used the receiver's vectors.
+
+    Args:
+        steps: the sender's latest steps in which the receiver could have counted.
+        counted: those in which it aggregated the receiver's vector.
+        examined: those of them in which it measured the vector's weight.
+        weight: the mean of these weights, up to `FULL_WEIGHT`.
+    """
+
+    steps: int
+    counted: int
+    examined: int
+    weight: int
+
+    @property
+    def shut_out(self) -> bool:
+        return self.steps >= _STEPS_MIN and self.counted < RARELY * self.steps
+
+
+class UsageBook:
+    """How this node used its peers, and the latest report of each of them. Thread-safe."""
+
+    def __init__(self, me: PeerId, n: int, f: int) -> None:
+        self._f = f
+        self._lock = threading.Lock()
+        self._steps: dict[PeerId, deque[tuple[bool, float | None]]] = {
+            PeerId(peer): deque(maxlen=WINDOW_STEPS) for peer in range(n) if peer != me
+        }
+        self._reports: dict[PeerId, Usage] = {}
+        self.recorded = 0
+        """Steps recorded so far."""
+
+    def record(self, weights: Mapping[PeerId, float | None], eligible: Collection[PeerId] | None = None) -> None:
+        """Record a step or round.
+
+        Args:
+            weights: of the members that counted: 1 is as much as in a plain mean, None is not measured.
+            eligible: the members that could have counted; None for all.
+        """
+        with self._lock:
+            self.recorded += 1
+            for peer, steps in self._steps.items():
+                if eligible is None or peer in eligible:
+                    steps.append((peer in weights, weights.get(peer)))
+
+    def report_for(self, peer: PeerId) -> Usage:
+        with self._lock:
+            steps = list(self._steps[peer])
+        weights = [weight for _, weight in steps if weight is not None]
+        mean = min(1.0, max(0.0, fmean(weights))) if weights else 0.0
+        return Usage(len(steps), sum(counted for counted, _ in steps), len(weights), round(FULL_WEIGHT * mean))
+
+    def receive(self, peer: PeerId, report: Usage) -> None:
+        """Keep a peer's report, unless it is empty or impossible."""
+        if report.steps and report.examined <= report.counted <= report.steps:
+            with self._lock:
+                self._reports[peer] = report
+
+    def summary(self) -> dict[str, Any]:
+        """`used_by_peers` of the status and the result.
+
+        `counted` is the share of the peers' steps that had this site's vector, and `weight` its weight in those. Each
+        is None until f+1 peers have reported it. `problem` names what is wrong, and `warning` explains it.
+        """
+        with self._lock:
+            reports = list(self._reports.values())
+        counted, sure_counted = self._estimate([(one.counted / one.steps, one.steps >= _STEPS_MIN) for one in reports])
+        weight, sure_weight = self._estimate(
+            [
+                (one.weight / FULL_WEIGHT, one.steps >= _STEPS_MIN and one.examined >= _EXAMINED_MIN)
+                for one in reports
+                if one.examined
+            ]
+        )
+        problem = warning = None
+        if sure_counted and counted is not None and counted < RARELY:
+            problem = "shut out"
+            warning = (
+                f"the peers used this site in {counted:.0%} of their steps: its vectors come too late. Remedy: lower "
+                "`local_batch` in its node.toml, use a faster machine or link, or let the network wait with --patience"
+            )
+        elif sure_weight and weight is not None and weight < LITTLE:
+            problem = "trimmed away"
+            warning = (
+                f"the peers' rule leaves this site {weight:.0%} of an equal weight, so the model may miss what only "
+                "its data show. Remedy: check its labels and preprocessing; if its data rightly differ, use --recipe "
+                "consensus, or a lower --f"
+            )
+        return {"counted": counted, "weight": weight, "reports": len(reports), "problem": problem, "warning": warning}
+
+    def _estimate(self, reports: Sequence[tuple[float, bool]]) -> tuple[float | None, bool]:
+        """The value of these reports, and whether it rests on those alone that cover enough steps."""
+        settled = [value for value, enough in reports if enough]
+        sure = len(settled) > self._f
+        values = sorted(settled if sure else (value for value, _ in reports))
+        return (round(values[max(self._f, (len(values) - 1) // 2)], 3) if len(values) > self._f else None), sure
