@@ -1,6 +1,5 @@
 """A testnet in real containers learns, recovers from faults, and leaves no container, however it ends."""
 
-import hashlib
 import json
 import os
 import signal
@@ -19,9 +18,9 @@ ROOT = Path(__file__).parents[2]
 PATIENCE_S = 120.0
 
 SOURCE = """
-import hashlib, pathlib, p2pnode, protocols
-files = sorted(f for p in (p2pnode, protocols) for f in pathlib.Path(p.__file__).parent.rglob("*.py"))
-print(hashlib.sha256(b"".join(f.read_bytes() for f in files)).hexdigest())
+import hashlib, pathlib, p2pnode.protocols
+files = {f for p in (p2pnode, p2pnode.protocols) for f in pathlib.Path(p.__file__).parent.rglob("*.py")}
+print(hashlib.sha256(b"".join(sorted(f.read_bytes() for f in files))).hexdigest())
 """
 
 
@@ -34,9 +33,9 @@ def engine():
         pytest.skip(str(error))
     command = [tool, "run", "--rm", "--pull=never", "--network=none", "--entrypoint=python", IMAGE, "-c", SOURCE]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    files = sorted(f for p in ("p2pnode", "protocols") for f in (ROOT / p).rglob("*.py"))
-    if done.stdout.strip() != hashlib.sha256(b"".join(f.read_bytes() for f in files)).hexdigest():
-        pytest.skip(f"the image {IMAGE} has another source: build it again ({done.stderr.strip()[-200:]})")
+    assert done.returncode == 0, done.stderr
+    if done.stdout != subprocess.check_output([sys.executable, "-c", SOURCE], cwd=ROOT, text=True):
+        pytest.skip(f"the image {IMAGE} has another source: build it again")
     return tool
 
 

@@ -18,19 +18,31 @@ _POLL_S = 0.2
 
 
 def on_ray(trials: Sequence[Trial], perform: Perform, workers: int = 0) -> Generator[Event, None, None]:
-    """`Engine`: run each trial as a Ray task of one core. `workers` limits the cores of a temporary cluster.
+    """`Engine`: run each trial as a Ray task of one core, and of the GPUs that it names.
+
+    `workers` limits the cores of a temporary cluster.
 
     Raises:
-        ConfigError: if Ray is not installed, or does not start.
+        ConfigError: if Ray is not installed, does not start, or has too few GPUs.
     """
     ray = _start(workers)
     from ray.util.queue import Queue
 
     try:
+        gpus = [trial.device.count("cuda") for trial in trials]
+        most = max(node["Resources"].get("GPU", 0) for node in ray.nodes())
+        if max(gpus, default=0) > most:  # the task would wait for ever
+            raise ConfigError(
+                f"engine = 'ray': a trial needs {max(gpus)} GPUs, and the cluster's machines have at most {most:g}. "
+                "Remedy: add such a machine, or choose the device cpu"
+            )
         reports = Queue(actor_options={"num_cpus": 0})
         task = ray.remote(num_cpus=1, max_retries=0)(_perform)
         shared = ray.put(perform)
-        running = {task.remote(index, trial, shared, reports): index for index, trial in enumerate(trials)}
+        running = {
+            task.options(num_gpus=gpus[index]).remote(index, trial, shared, reports): index
+            for index, trial in enumerate(trials)
+        }
         while running:
             done, _ = ray.wait(list(running), timeout=_POLL_S)
             events: list[Event] = reports.get_nowait_batch(reports.qsize())
@@ -49,9 +61,11 @@ def _start(workers: int) -> Any:  # noqa: ANN401  an optional library
         raise ConfigError(
             "engine = 'ray': Ray is not installed. Remedy: install p2pnode[ray], or choose --engine local"
         ) from error
-    cores = None if "RAY_ADDRESS" in os.environ else workers or os.cpu_count()
+    # Without an address, Ray would join a cluster that `ray start` left on this machine.
+    cluster = {} if os.environ.get("RAY_ADDRESS") else {"address": "local", "num_cpus": workers or os.cpu_count()}
+    os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
     try:
-        ray.init(num_cpus=cores, include_dashboard=False, log_to_driver=False, logging_level="error")
+        ray.init(**cluster, include_dashboard=False, log_to_driver=False, logging_level="error")
     except Exception as error:  # Ray has no common class for these errors
         raise ConfigError(
             f"engine = 'ray': Ray does not start: {error}. Remedy: set RAY_ADDRESS to a running cluster, or unset it"

@@ -49,11 +49,12 @@ def close(out, wanted, dtype=torch.float64):
     return np.allclose(out.double().numpy(), wanted, rtol=0, atol=scale * (1e-9 if dtype == torch.float64 else 1e-5))
 
 
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("name", ORACLES)
+@pytest.mark.parametrize(
+    ("name", "kind"),
+    [(name, kind) for name in ORACLES for kind in KINDS if not (name in AMBIGUOUS and kind in ("grid", "duplicates"))],
+)
 def test_rule_agrees_with_its_definition(name, kind):
-    if kind in ("grid", "duplicates") and name in AMBIGUOUS:
-        pytest.skip("the definition does not order equal rows")
+    """Some definitions do not order equal rows."""
     rng = np.random.default_rng([KINDS.index(kind), list(ORACLES).index(name)])
     for turn in range(20):
         dtype = (torch.float64, torch.float32)[turn % 2]

@@ -1,22 +1,14 @@
 """The engine on Ray yields the same events and outcomes as local processes."""
 
+import subprocess
 import sys
 
 import pytest
 
 from p2pnode.errors import ConfigError
-from p2pnode.testbed.experiments.engine import TrialFinished, TrialProgress, TrialStarted
 from p2pnode.testbed.experiments.ray_engine import on_ray
-from tests.trials import RULES, dying, experiment, learned, reporting_threads
-
-FEW = RULES.replace('"median", ', "").replace("[1, 2]", "[1]")
-
-
-@pytest.fixture
-def ray(monkeypatch):
-    """Ray, if it is installed."""
-    monkeypatch.delenv("RAY_ADDRESS", raising=False)
-    return pytest.importorskip("ray")
+from tests.machines import needs_hosts
+from tests.trials import experiment, learned
 
 
 def test_missing_ray_is_reported_with_a_remedy(tmp_path, monkeypatch):
@@ -25,31 +17,9 @@ def test_missing_ray_is_reported_with_a_remedy(tmp_path, monkeypatch):
         next(on_ray(experiment(tmp_path).trials, learned))
 
 
-def test_unreachable_cluster_is_reported(tmp_path, ray, monkeypatch):
-    monkeypatch.setenv("RAY_ADDRESS", "nonsense://")
-    with pytest.raises(ConfigError, match=r"(?s)Ray does not start: .*Remedy: set RAY_ADDRESS"):
-        next(on_ray(experiment(tmp_path).trials, learned))
-
-
-def test_all_trials_run_and_report_progress(tmp_path, ray):
-    trials = experiment(tmp_path, FEW).trials
-    events = list(on_ray(trials, learned, 2))
-    for index, trial in enumerate(trials):
-        own = [event for event in events if event.index == index]
-        assert isinstance(own[0], TrialStarted)
-        assert own[-1] == TrialFinished(index, learned(trial), None)
-        assert own[1:-1] == [TrialProgress(index, 1, 20)]
-    assert not ray.is_initialized()
-    *_, finished = on_ray(trials[:1], reporting_threads, 1)
-    assert finished.outcome.deliveries == 1, "one thread"
-
-
-def test_failed_trials_affect_no_other_trial(tmp_path, ray):
-    trials = experiment(tmp_path, FEW.replace("alie", "random")).trials
-    errors = {
-        trials[event.index].attack: event.error for event in on_ray(trials, dying, 2) if type(event) is TrialFinished
-    }
-    assert len(errors) == 3
-    assert errors[()] is None
-    assert errors["sign-flip",].startswith("ValueError: lost the way")
-    assert errors["random",].startswith("the worker died")
+@needs_hosts
+def test_trials_run_on_a_cluster_without_a_network():
+    """Ray listens on all interfaces, and looks for cloud services. So it gets a namespace with loopback alone."""
+    pytest.importorskip("ray")
+    isolated = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "-"]
+    subprocess.run([*isolated, sys.executable, "-m", "pytest", "-n0", "tests/ray_cluster.py"], check=True)
