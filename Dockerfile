@@ -1,5 +1,5 @@
-# One node. Its home, as `p2pnode keygen` or `init` made it, is the only thing that it writes to:
-#   docker run --read-only --user "$(id -u):$(id -g)" -v "$PWD/a:/home/node" -p 7000:7000 p2pnode
+# One node. Its home, as `p2pnode keygen` or `init` made it, holds all that it keeps:
+#   docker run --read-only --tmpfs /tmp --stop-timeout 60 --user "$(id -u):$(id -g)" -v "$PWD/a:/home/node" -p 7000:7000 p2pnode
 # Which torch is installed is for pip's index to say. The ordinary one has a build that runs on NVIDIA's GPUs as well; with
 # torch's own index of CPU builds the image is much smaller:
 #   docker build --build-arg PIP_EXTRA_INDEX_URL=… --build-arg TORCH=torch==2.13.0+cpu -t p2pnode .
@@ -15,7 +15,7 @@ COPY constraints.txt ./
 RUN pip install --no-compile -c constraints.txt "$TORCH" \
     && cd /opt/p2pnode/lib/python3.11/site-packages/torch \
     && rm -r test include && find bin -type f ! -name torch_shm_manager -delete
-COPY pyproject.toml README.md LICENSE ./
+COPY pyproject.toml setup.py README.md LICENSE ./
 RUN mkdir p2pnode protocols \
     && touch p2pnode/__init__.py protocols/__init__.py \
     && pip install --no-compile -c constraints.txt . \

@@ -4,14 +4,7 @@
 # Grafana is deploy/grafana/p2pnode.json.
 services:
   founder:
-    command:
-      - >-
-        set -e; test -e /home/node/net/genesis.json || p2pnode init /home/node/net --f 1
-        --address node0=node0:7000 --address node1=node1:7000 --address node2=node2:7000 --address node3=node3:7000
-        --address liar=liar:7000;
-        for home in /home/node/net/*/; do
-        grep -q ^admin $${home}node.toml || echo 'admin = "0.0.0.0:7001"' >> $${home}node.toml;
-        done
+    environment: {ADMIN: "0.0.0.0:7001"}
   prometheus:
     image: prom/prometheus:v3.5.0
     networks: [members, outside]

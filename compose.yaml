@@ -1,67 +1,67 @@
-# Four honest nodes and a liar on a private network:
+# Four honest nodes and a Byzantine one on a private network:
 #   docker compose up
-# `founder` makes genesis and homes in a volume, once; each node writes to its own home there, and to nothing else. A
-# Byzantine node is the same image with another command. When the honest nodes are done, `verdict` proves who lied, from
-# nothing but the genesis and what one of them kept; Ctrl-C ends the liar, whom nobody listens to any more. What a node does,
-# and afterwards what it learned:
-#   docker compose exec node0 p2pnode status /home/node/net/node0
-#   docker compose run --rm --entrypoint cat node0 /home/node/net/node0/result.json
+# `founder` makes the genesis and the homes, once. Each home is a volume, and each node mounts only its own. A Byzantine
+# node is the same image with another command. When the honest nodes have finished, `verdict` checks the evidence that one
+# of them kept; Ctrl-C then ends the liar. What a node does, and afterwards what it learned:
+#   docker compose exec node0 p2pnode status /home/node
+#   docker compose run --rm --entrypoint cat node0 /home/node/result.json
 name: p2pnode
 
-x-node: &node
+x-confined: &confined
   image: p2pnode
-  build: .
+  init: true
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   tmpfs: [/tmp]
+
+x-node: &node
+  <<: *confined
+  pull_policy: never # `founder` builds it
+  stop_grace_period: 60s
   networks: [members]
-  volumes: ["homes:/home/node"]
   depends_on:
-    founder: {condition: service_completed_successfully}
+    founder: &finished {condition: service_completed_successfully}
 
 services:
   founder:
-    <<: *node
-    depends_on: {}
-    entrypoint: ["sh", "-c"]
+    <<: *confined
+    build: .
+    network_mode: none
+    user: root # new volumes belong to root
+    cap_add: [CHOWN, DAC_OVERRIDE]
+    volumes: ["node0:/homes/node0", "node1:/homes/node1", "node2:/homes/node2", "node3:/homes/node3", "liar:/homes/liar"]
+    healthcheck: {disable: true}
+    entrypoint: ["sh", "-ec"]
     command:
-      - >-
-        test -e /home/node/net/genesis.json || exec p2pnode init /home/node/net --f 1
-        --address node0=node0:7000 --address node1=node1:7000 --address node2=node2:7000 --address node3=node3:7000
-        --address liar=liar:7000
-  node0:
-    <<: *node
-    command: [run, /home/node/net/node0]
-    healthcheck: {test: [CMD, p2pnode, status, /home/node/net/node0, --probe, live]}
-  node1:
-    <<: *node
-    command: [run, /home/node/net/node1]
-    healthcheck: {test: [CMD, p2pnode, status, /home/node/net/node1, --probe, live]}
-  node2:
-    <<: *node
-    command: [run, /home/node/net/node2]
-    healthcheck: {test: [CMD, p2pnode, status, /home/node/net/node2, --probe, live]}
-  node3:
-    <<: *node
-    command: [run, /home/node/net/node3]
-    healthcheck: {test: [CMD, p2pnode, status, /home/node/net/node3, --probe, live]}
+      - |
+        cd /homes
+        if ! test -e node0/founded; then
+          p2pnode init /tmp/net --f 1 $$(for name in node* liar; do echo --address $$name=$$name:7000; done)
+          for name in *; do cp -r /tmp/net/$$name/. $$name; chown -R node:node $$name; done
+          sync; touch node0/founded; sync
+        fi
+        for file in */node.toml; do
+          test -z "$$ADMIN" || grep -q ^admin $$file || echo "admin = \"$$ADMIN\"" >> $$file
+        done
+  node0: {<<: *node, volumes: ["node0:/home/node"]}
+  node1: {<<: *node, volumes: ["node1:/home/node"]}
+  node2: {<<: *node, volumes: ["node2:/home/node"]}
+  node3: {<<: *node, volumes: ["node3:/home/node"]}
   liar:
     <<: *node
-    command: [run, /home/node/net/liar, --attack, "alie,equivocate"]
-    healthcheck: {test: [CMD, p2pnode, status, /home/node/net/liar, --probe, live]}
+    volumes: ["liar:/home/node"]
+    command: [run, /home/node, --attack, "alie,equivocate"]
   verdict:
-    <<: *node
-    entrypoint: ["sh", "-c"]
-    command:
-      - >-
-        until cd /home/node/net 2>/dev/null && test -e node0/result.json -a -e node1/result.json -a -e node2/result.json -a -e
-        node3/result.json; do sleep 1; done;
-        exec p2pnode verify-evidence node0/evidence/liar.equivocated.evidence --genesis genesis.json
+    <<: *confined
+    pull_policy: never
+    network_mode: none
+    depends_on: {node0: *finished, node1: *finished, node2: *finished, node3: *finished}
+    volumes: ["node0:/home/node:ro"]
     healthcheck: {disable: true}
+    command: [verify-evidence, /home/node/evidence/liar.equivocated.evidence, --genesis, /home/node/genesis.json]
 
 networks:
   members: {internal: true}
 
-volumes:
-  homes:
+volumes: {node0: {}, node1: {}, node2: {}, node3: {}, liar: {}}

@@ -32,11 +32,13 @@ spec:
     metadata:
       labels: {app: p2pnode}
     spec:
-      terminationGracePeriodSeconds: 30
-      securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001}
+      terminationGracePeriodSeconds: 60
+      # By default, each mount would make the key readable by the group.
+      securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch}
       initContainers:
         - name: keygen
           image: &image p2pnode
+          imagePullPolicy: IfNotPresent
           command: [sh, -c]
           args:
             - >-
@@ -53,6 +55,7 @@ spec:
             - {name: tmp, mountPath: /tmp}
         - name: join # ends when the genesis, or a later change of the network, has this member
           image: *image
+          imagePullPolicy: IfNotPresent
           command: [sh, -c]
           args:
             - >-
@@ -64,7 +67,8 @@ spec:
       containers:
         - name: node
           image: *image
-          args: [run, /home/node/member]
+          imagePullPolicy: IfNotPresent
+          args: [run, /home/node/member, --stay] # a StatefulSet restarts a container that exits
           ports: [{name: link, containerPort: 7000}]
           startupProbe:
             exec: {command: &live [p2pnode, status, /home/node/member, --probe, live]}
@@ -75,6 +79,7 @@ spec:
             exec: {command: *live}
             periodSeconds: 30
             timeoutSeconds: 10
+            failureThreshold: 10 # as long as a start: a change of members builds the node again
           readinessProbe:
             exec: {command: [p2pnode, status, /home/node/member, --probe, ready]}
             periodSeconds: 15

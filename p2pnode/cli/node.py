@@ -36,6 +36,9 @@ def run_home(
     log_format: Annotated[str, typer.Option(help="text on standard error, or json on standard output.")] = "text",
     tensorboard: options.TensorboardDir = None,
     as_json: Annotated[bool, typer.Option("--json", help="Same as --log-format json.")] = False,
+    stay: Annotated[
+        bool, typer.Option("--stay", help="After the last step, answer probes until stopped, as Kubernetes needs.")
+    ] = False,
 ) -> None:
     """Run a node until the network finishes. Ctrl-C stops it cleanly.
 
@@ -63,6 +66,7 @@ def run_home(
         shown=level,
         tensorboard=tensorboard,
         ends_process=True,
+        stay=stay,
     )
     raise typer.Exit(code)
 

@@ -20,6 +20,7 @@ from p2pnode.config.home import Home
 from p2pnode.config.keys import PassphrasePrompt, no_passphrase
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import EXIT_FAILED, EXIT_GOOD, ConfigError, P2PNodeError
+from p2pnode.monitoring.finished import serve_finished
 from p2pnode.monitoring.levels import Console, Level
 from p2pnode.monitoring.log import Log, open_log
 from p2pnode.monitoring.tensorboard import Scalars
@@ -59,6 +60,7 @@ def run_node(
     shown: Level = "info",
     tensorboard: Path | None = None,
     ends_process: bool = False,
+    stay: bool = False,
 ) -> int:
     """Run the node of a home until it finishes or a signal stops it. Returns the exit code.
 
@@ -71,6 +73,7 @@ def run_node(
         shown: the lowest level to show.
         tensorboard: folder for TensorBoard files; None writes none.
         ends_process: as in `StopSignals`.
+        stay: whether a finished node answers probes until a signal stops it.
 
     Raises:
         ConfigError: if the home has an error; nothing was started.
@@ -80,7 +83,9 @@ def run_node(
     ask = cache(ask)  # for each network that it takes part in
     with home.lock(), StopSignals(ends_process) as signals:
         while True:
-            code, decision = _run_in_network(home, config, byzantine, console, ask, source, shown, tensorboard, signals)
+            code, decision = _run_in_network(
+                home, config, byzantine, console, ask, source, shown, tensorboard, signals, stay
+            )
             if decision is None:
                 return code
             enter(home, Genesis.load(home.genesis), decision)
@@ -97,6 +102,7 @@ def _run_in_network(
     shown: Level,
     tensorboard: Path | None,
     signals: StopSignals,
+    stay: bool,
 ) -> tuple[int, Decision | None]:
     """Run the node until its network ends. Returns the exit code; and the decision, if another network follows."""
     node: NodeRuntime | None = None
@@ -125,18 +131,23 @@ def _run_in_network(
         log.exception("failed", reason=describe_error(error), exc_info=True)
         return EXIT_FAILED, None
     gc.freeze()  # keeps torch's many objects out of garbage collection, which slows steps
-    code = uvloop.run(_run(node, log, signals, tensorboard))
+    code = uvloop.run(_run(node, log, signals, tensorboard, stay))
     return code, node.decision if code == EXIT_GOOD else None
 
 
-async def _run(node: NodeRuntime, log: Log, signals: StopSignals, tensorboard: Path | None) -> int:
+async def _run(node: NodeRuntime, log: Log, signals: StopSignals, tensorboard: Path | None, stay: bool) -> int:
     signals.call(node.stop)
     metrics = asyncio.create_task(_write_metrics(node, log, tensorboard)) if tensorboard is not None else None
     try:
-        await node.run()
+        result = await node.run()
         if metrics is not None:
             metrics.cancel()
             await metrics
+        if stay and result is not None and node.decision is None:
+            stopped = asyncio.Event()
+            signals.call(stopped.set)
+            log.info("node stays")
+            await serve_finished(node.home, node.config, node.status(), node.history, stopped)
     except P2PNodeError as error:
         log.error("failed", reason=str(error))  # noqa: TRY400
         return EXIT_FAILED

@@ -61,6 +61,8 @@ class ContainerProvider(Provider):
         self._user = ["--user", f"{os.getuid()}:{os.getgid()}"]
         if "podman" in version.lower() and os.geteuid() != 0:
             self._user.append("--userns=keep-id")
+        elif "rootlesskit" in version.lower():  # rootless Docker maps this user to the container's root
+            self._user = ["--user", "0:0"]
         self._data_dir: str | None = None
         self._status_addresses: list[str] = []
 

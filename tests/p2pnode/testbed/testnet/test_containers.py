@@ -94,6 +94,12 @@ def test_container_has_its_home_its_data_and_nothing_else(engine, tmp_path, monk
     assert member.settings == {"threads": 1, "data_dir": "/data", "admin": "0.0.0.0:7001"}
 
 
+def test_rootless_docker_runs_nodes_as_the_root_of_the_container(engine, tmp_path, monkeypatch):
+    engine(version="echo 'Server: Docker Engine'; echo ' rootlesskit:'")
+    monkeypatch.setattr(containers.os, "getuid", lambda: 1000)
+    assert dict(itertools.pairwise(started(tmp_path)[2]))["--user"] == "0:0"
+
+
 def test_byzantine_node_runs_the_same_image_with_its_attacks(engine, tmp_path):
     engine()
     assert started(tmp_path, ["alie", "equivocate"])[2][-5:] == [
