@@ -8,10 +8,13 @@ import typer
 from p2pnode.cli.console import print_result
 from p2pnode.cli.options import AsJson
 from p2pnode.config.genesis import Genesis, read_json
+from p2pnode.config.genesis_versions import GENESIS
 from p2pnode.config.keys import SignatureVerifier
 from p2pnode.config.settings import check
-from p2pnode.errors import ConfigError, P2PNodeError, WireError
+from p2pnode.errors import P2PNodeError, WireError
+from p2pnode.formats import EVIDENCE
 from p2pnode.network.codec import decode_evidence
+from p2pnode.user_files import DOCUMENT_BYTES_MAX, read_bytes
 
 commands = typer.Typer()
 
@@ -26,12 +29,14 @@ def verify_evidence(
 
     Only the network's genesis is needed.
     """
-    network = check(Genesis, read_json(genesis), genesis)  # without the recipe, whose rule may be in a member's file
+    values = read_json(genesis)
+    GENESIS.refuse_newer(values.get("version"), genesis)
+    network = check(Genesis, values, genesis)  # without the recipe, whose rule may be in a member's file
     keys = SignatureVerifier([bytes.fromhex(member.public_key) for member in network.members])
+    data = read_bytes(file, DOCUMENT_BYTES_MAX, "name an evidence file")
+    EVIDENCE.refuse_newer_mark(data, file)
     try:
-        evidence = decode_evidence(file.read_bytes())
-    except OSError as error:
-        raise ConfigError(f"{file}: {error.strerror}. Remedy: name an evidence file") from error
+        evidence = decode_evidence(data)
     except WireError as error:
         raise P2PNodeError(f"{file} proves nothing: {error}") from error
     theirs = evidence.first.header.network

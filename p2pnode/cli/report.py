@@ -11,15 +11,14 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-from pydantic import ValidationError
-
-from p2pnode.config.genesis import read_json
 from p2pnode.config.home import Home, NetworkFolder
 from p2pnode.errors import ConfigError
+from p2pnode.formats import RESULTS
 from p2pnode.json_text import dump_json
 from p2pnode.monitoring.dashboard import ASSETS, plotly_file
-from p2pnode.testbed.experiments.results import FILE, Record
+from p2pnode.testbed.experiments.results import FILE, Record, records_in
 from p2pnode.testbed.experiments.summary import Spread
+from p2pnode.user_files import RESULTS_BYTES_MAX, read_bytes, read_json
 
 _ACROSS = "attack"
 """The setting for the columns, if it varies."""
@@ -57,7 +56,7 @@ def _load(folder: Path) -> dict[str, Any]:
 
 def _testnet(folder: Path) -> dict[str, Any]:
     def read(file: Path) -> dict[str, Any]:
-        return read_json(file, "make it readable", "run the testnet again")
+        return RESULTS.content(read_json(file, RESULTS_BYTES_MAX, "make it readable", "run the testnet again"), file)
 
     summary = read(NetworkFolder(folder).summary)
     histories = {node["name"]: Home(folder / node["name"]).history for node in summary["honest"]}
@@ -100,13 +99,8 @@ def _independent(flat: Sequence[Mapping[str, str]], varied: list[str]) -> list[s
 
 def _records(file: Path) -> list[Record]:
     """The last valid record of each trial, also where it ran again with other code."""
-    latest = {}
-    for line in file.read_bytes().splitlines():
-        try:
-            record = Record.model_validate_json(line)
-        except ValidationError:
-            continue  # a damaged line; the trial runs again
-        latest[dump_json(record.trial, sort_keys=True)] = record
+    records = records_in(read_bytes(file, RESULTS_BYTES_MAX, "make it readable"), file)
+    latest = {dump_json(record.trial, sort_keys=True): record for record in records}
     return list(latest.values())
 
 

@@ -18,6 +18,7 @@ from pydantic import Field, model_validator
 from p2pnode.config.genesis import Digest, Genesis, Member, Name, PreviousEpoch
 from p2pnode.config.settings import Settings, check
 from p2pnode.errors import ConfigError
+from p2pnode.formats import CHANGE
 from p2pnode.protocols.change import document_digest
 from p2pnode.protocols.committee import RECONFIGURATION
 
@@ -62,6 +63,7 @@ class CanonicalSettings(Settings):
             raise ConfigError(f"{source}: not JSON ({error}). {_REMEDY}") from error
         if not isinstance(values, dict):
             raise ConfigError(f"{source}: not a JSON object. {_REMEDY}")
+        CHANGE.refuse_newer(values.get("version"), source)
         document = check(cls, values, source)
         if document.encoded != data:
             raise ConfigError(f"{source}: another encoding than p2pnode's. {_REMEDY}")

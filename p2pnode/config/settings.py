@@ -5,7 +5,6 @@ An error prints the description of its field as the remedy, or what the class's 
 
 import inspect
 import re
-import tomllib
 from collections.abc import Collection, Mapping
 from difflib import get_close_matches
 from ipaddress import IPv6Address
@@ -16,8 +15,14 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationErr
 from pydantic_core import ErrorDetails
 
 from p2pnode.errors import ConfigError
+from p2pnode.formats import SETTINGS
+from p2pnode.user_files import SETTINGS_BYTES_MAX, read_toml
+from p2pnode.user_text import one_line
 
 _PORT_MAX = 2**16 - 1
+
+_MISTAKES_MAX = 10
+"""Mistakes that an error lists."""
 
 _SHOWN_MAX = 80
 """Characters of a key or value in an error."""
@@ -66,12 +71,19 @@ def check(table: type[Table], values: Mapping[str, Any], source: str | Path) -> 
     """The values as a `table`.
 
     Raises:
-        ConfigError: with source, key, value, reason and remedy of each mistake.
+        ConfigError: with source, key, value, reason and remedy of the first mistakes.
     """
     try:
         return table.model_validate(dict(values))
     except ValidationError as error:
-        raise ConfigError("\n".join(_explain(table, detail, source) for detail in error.errors())) from error
+        details = error.errors(include_url=False)
+        around = {detail["loc"][:depth] for detail in details for depth in range(len(detail["loc"]))}
+        # A list whose items are wrong is not also too short.
+        details = [one for one in details if one["type"] != "too_short" or one["loc"] not in around]
+        lines = [one_line(_explain(table, detail, source)) for detail in details[:_MISTAKES_MAX]]
+        if len(details) > len(lines):
+            lines.append(f"and {len(details) - len(lines):,} more")
+        raise ConfigError("\n".join(lines)) from error
 
 
 def load(table: type[Table], path: Path, remedy: str, named: str | None = None) -> Table:
@@ -85,12 +97,12 @@ def load(table: type[Table], path: Path, remedy: str, named: str | None = None) 
         ConfigError: if the file cannot be read, or as `check`.
     """
     try:
-        values = tomllib.loads(path.read_text(encoding="utf-8"))
-    except OSError as error:
-        raise ConfigError(f"{named or path}: {error.strerror}. Remedy: {remedy}") from error
-    except (ValueError, RecursionError) as error:
-        raise ConfigError(f"{path}: not TOML ({error}). Remedy: mend that line") from error
-    return check(table, values, path)
+        values = read_toml(path, SETTINGS_BYTES_MAX, remedy)
+    except ConfigError as error:
+        if named is None or not isinstance(error.__cause__, OSError):
+            raise
+        raise ConfigError(str(error).replace(str(path), named, 1)) from error
+    return check(table, values if "version" in table.model_fields else SETTINGS.content(values, path), path)
 
 
 def _explain(table: type[Settings], detail: ErrorDetails, source: str | Path) -> str:

@@ -13,6 +13,7 @@ from p2pnode.config.home import Home
 from p2pnode.config.keys import SignatureVerifier
 from p2pnode.errors import ConfigError, DiskError, JournalCorrupt, JournalMissing, WireError, disk_errors
 from p2pnode.files import make_folder, replace_file, write_all
+from p2pnode.formats import DECISION, VOTES
 from p2pnode.network.codec import decode, decode_memory, encode, encode_memory
 from p2pnode.protocols.change import STOP_KEY, Decision, verify_decision
 from p2pnode.protocols.reconfiguration import Memory
@@ -75,6 +76,7 @@ def latest_genesis(home: Home, genesis: Genesis) -> Genesis:
         DiskError: if the disk fails.
     """
     while (data := load_decision(home, genesis.network)) is not None:
+        DECISION.refuse_newer_mark(data, _path(home, genesis.network))
         try:
             genesis = enter(home, genesis, decision_of(data))
         except (WireError, ConfigError):  # a damaged file; the peers have the decision, too
@@ -107,6 +109,7 @@ def load_memory(home: Home, network: bytes, signer: DurableSigner) -> Memory:
     """
     with disk_errors(home.votes):
         data = home.votes.read_bytes() if home.votes.exists() else b""
+    VOTES.refuse_newer_mark(data, home.votes)
     if not data.startswith(network):
         if signer.reserved(STOP_KEY) is None:
             return Memory()

@@ -17,6 +17,7 @@ from p2pnode.config.home import Home
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import WireError
 from p2pnode.files import make_folder, replace_file, write_all
+from p2pnode.formats import CONDUCT, EVIDENCE
 from p2pnode.monitoring.log import Log
 from p2pnode.network.codec import decode_evidence, encode_evidence
 from p2pnode.network.peer_scores import PeerScores, bans_max
@@ -114,8 +115,10 @@ class FaultLog:
             path = self._proof_file(peer)
             if not path.exists():
                 continue
+            data = path.read_bytes()
+            EVIDENCE.refuse_newer_mark(data, path)
             try:
-                proof = decode_evidence(path.read_bytes())
+                proof = decode_evidence(data)
             except WireError as error:
                 self._log.warning("evidence discarded", file=path.name, reason=str(error))
                 continue
@@ -137,6 +140,7 @@ class FaultLog:
         except OSError as error:
             self._log.warning("peer scores discarded", reason=error.strerror)
             return scores
+        CONDUCT.refuse_newer_mark(saved, self._home.peer_scores)
         if not scores.restore(saved, self._genesis.network, time.monotonic(), time.time()):
             self._log.warning("peer scores discarded", reason="damaged, or of another network")
         return scores

@@ -17,6 +17,7 @@ from p2pnode.config.keys import NodeKey
 from p2pnode.config.settings import Settings, check
 from p2pnode.errors import ConfigError
 from p2pnode.files import replace_file, write_all
+from p2pnode.formats import PRIVACY
 from p2pnode.json_text import dump_json
 from p2pnode.training.accountant import Spending
 from p2pnode.training.privacy import Budget, PrivateSums, plan_budget, sample_rate
@@ -148,7 +149,7 @@ def _resumed(run: PrivateRun, training: Training, samples: int, before: tuple[Sp
 def _read(home: Home) -> dict[bytes, PrivateRun]:
     if not home.privacy.exists():
         return {}
-    values = read_json(home.privacy, damaged="restore it from a backup")
+    values = PRIVACY.content(read_json(home.privacy, damaged="restore it from a backup"), home.privacy)
     try:
         return {bytes.fromhex(network): check(PrivateRun, run, home.privacy) for network, run in values.items()}
     except (TypeError, ValueError) as error:

@@ -21,6 +21,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.keys import SignatureVerifier
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
+from p2pnode.formats import RECORDING
 from p2pnode.network import codec
 from p2pnode.network.peer_scores import PeerScores, bans_max
 from p2pnode.node import events, transfers
@@ -30,9 +31,12 @@ from p2pnode.protocols.header import Digest, Slot
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.spill_file import SpillFile
 from p2pnode.storage.vector_store import Admission, VectorStore
+from p2pnode.user_files import read_lines
 from p2pnode.vectors import ARRAYS, WireVector
 
-FORMAT = "p2pnode recording 1"
+LINE_BYTES_MAX = 2**26
+
+FORMAT = f"p2pnode recording {RECORDING.version}"
 
 _INPUTS = {
     "core": ("handle", "admit"),
@@ -145,10 +149,12 @@ def replay(path: Path) -> Replay:
         ConfigError: if the file is no recording.
     """
     calls = actions = 0
-    with path.open() as file, TemporaryDirectory() as folder:
-        lines = _lines(file)
+    with TemporaryDirectory() as folder:
+        lines = _lines(path)
         try:
-            kind, network, start = next(lines)[1]
+            kind, *head = next(lines)[1]
+            RECORDING.refuse_newer_mark(str(kind).encode(), path)
+            network, start = head
             assert kind == FORMAT
             replayed = _Replayed(check(Genesis, network, str(path)), from_json(start), Path(folder))
         except (StopIteration, AssertionError, KeyError, TypeError, ValueError) as error:
@@ -165,12 +171,15 @@ def replay(path: Path) -> Replay:
     return Replay(calls, actions)
 
 
-def _lines(file: IO[str]) -> Iterator[tuple[int, Any]]:
+def _lines(path: Path) -> Iterator[tuple[int, Any]]:
     """Numbered lines; the last one may be torn by a crash."""
-    for number, line in enumerate(file, start=1):
-        if not line.endswith("\n"):
+    for number, line in enumerate(read_lines(path, LINE_BYTES_MAX, "name a file of a home's recordings"), start=1):
+        if not line.endswith(b"\n"):
             return
-        yield number, json.loads(line)
+        try:
+            yield number, json.loads(line)
+        except (ValueError, RecursionError) as error:
+            raise ConfigError(f"{path}: no recording of a node, at line {number}. Remedy: copy it again") from error
 
 
 def _first_difference(recorded: Any, found: Any) -> tuple[str, str]:  # noqa: ANN401

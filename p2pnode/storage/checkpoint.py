@@ -17,6 +17,7 @@ from safetensors import SafetensorError, safe_open
 
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.files import make_folder, replace_file, sync, write_all
+from p2pnode.formats import CHECKPOINT
 from p2pnode.protocols.header import BFLOAT16, FLOAT16, FLOAT32, INT8, Digest, Slot
 from p2pnode.vectors import ARRAYS, WireVector, digest_of
 
@@ -71,7 +72,7 @@ def load_checkpoint(path: Path, network: bytes, unusable: Unusable = lambda path
     The node then starts from the first step, and its signer keeps it from equivocating.
 
     Raises:
-        ConfigError: if this user cannot read it.
+        ConfigError: if this user cannot read it, or a later release wrote it.
     """
     metadata, tensors = _read_verified(path, network.hex(), unusable, (ARRAYS[FLOAT32], _BYTES))
     if not metadata:
@@ -184,6 +185,7 @@ def _read_verified(
             pass  # safe_open does not report why it fails
         with safe_open(path, framework="numpy") as file:
             metadata = file.metadata() or {}
+            CHECKPOINT.refuse_newer(metadata.get("version"), path)
             tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118  not a mapping
     except FileNotFoundError:
         return {}, {}

@@ -21,6 +21,7 @@ from p2pnode.config.home import Home
 from p2pnode.config.keys import is_sealed
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.files import UNFINISHED, flush, make_folder, replace_file, sync, write_all
+from p2pnode.formats import HOME
 
 _TOKEN_BYTES = 16
 _CHUNK_BYTES = 2**20
@@ -171,9 +172,17 @@ def _opened(source: IO[bytes], file: Path) -> Iterator[ZipFile]:
     """The archive in a file. A damaged one raises ConfigError, wherever it is read."""
     try:
         with ZipFile(source) as archive:
+            HOME.refuse_newer_mark(archive.comment, file)
+            _require_size(archive, os.fstat(source.fileno()).st_size)
             yield archive
     except BadZipFile as error:
         raise ConfigError(f"{file}: {error}. Remedy: finish `p2pnode move`, or copy its file again") from error
+
+
+def _require_size(archive: ZipFile, size: int) -> None:
+    """`move` does not compress, so a home takes no more disk than its file."""
+    if sum(entry.file_size for entry in archive.infolist()) > size:
+        raise BadZipFile("it unpacks to more than its own size")
 
 
 def _mark(home: Home) -> str:

@@ -17,12 +17,13 @@ from pathlib import Path
 from pydantic import Field
 
 from p2pnode.config.changes import ChangeDocument
-from p2pnode.config.genesis import read_json
 from p2pnode.config.home import Home
 from p2pnode.config.settings import Settings, check
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.files import replace_file, sync, write_all
+from p2pnode.formats import PROPOSALS
 from p2pnode.storage.checkpoint import Unusable
+from p2pnode.user_files import RESULTS_BYTES_MAX, read_json
 
 _SUFFIX = ".json"
 
@@ -120,7 +121,8 @@ def load_proposals(home: Home) -> Proposals | None:
     path = home.proposals
     if not path.exists():
         return None
-    return check(Proposals, read_json(path, damaged="delete it, and the running node writes it again"), path)
+    remedy = "delete it, and the running node writes it again"
+    return check(Proposals, PROPOSALS.content(read_json(path, RESULTS_BYTES_MAX, remedy, remedy), path), path)
 
 
 @contextmanager

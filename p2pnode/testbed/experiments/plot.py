@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
-from matplotlib import colormaps
+from matplotlib import colormaps, rc_context
 from matplotlib.axes import Axes
 from matplotlib.colors import Colormap, Normalize
 from matplotlib.figure import Figure
@@ -45,6 +45,7 @@ _PANELS = (
 )
 
 
+@rc_context({"text.parse_math": False, "text.usetex": False})  # labels are the user's text
 def write(experiment: Experiment, rows: Sequence[Row], folder: Path) -> list[Path]:
     """Write the plots that the results allow as PNG into the folder, and return their paths."""
     figures = {HEAT_MAP: heat_map(experiment, rows), CURVES: curves(experiment, rows)}

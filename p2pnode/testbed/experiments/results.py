@@ -6,19 +6,24 @@ runs again. The last valid line of a trial counts.
 
 import fcntl
 import os
+from codecs import BOM_UTF8
+from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
 from types import TracebackType
 from typing import Any
 
 from pydantic import ConfigDict, ValidationError
+from pydantic_core import from_json
 
 from p2pnode.config.settings import Settings
 from p2pnode.errors import ConfigError
 from p2pnode.files import flush
+from p2pnode.formats import RESULTS
 from p2pnode.json_text import finite
 from p2pnode.testbed.experiments.grid import canonical, key_of
 from p2pnode.testbed.simulation.trial import Outcome, Trial
+from p2pnode.user_files import RESULTS_BYTES_MAX, read_bytes
 
 FILE = "results.jsonl"
 
@@ -79,7 +84,11 @@ class Store:
             raise ConfigError(
                 f"{self.path}: another experiment writes to it. Remedy: wait for it, or choose another folder"
             ) from error
-        self.records = self._read()
+        try:
+            self.records = self._read()
+        except ConfigError:
+            os.close(self._file)
+            raise
 
     def __enter__(self) -> "Store":
         return self
@@ -106,15 +115,24 @@ class Store:
 
     def _read(self) -> dict[str, Record]:
         """Read the records by key, and truncate an incomplete last line."""
-        content = self.path.read_bytes()
+        content = read_bytes(self.path, RESULTS_BYTES_MAX, "make it readable")
         complete = content.rfind(b"\n") + 1
+        records = {record.key: record for record in records_in(content[:complete], self.path)}
         if complete < len(content):
             os.ftruncate(self._file, complete)
-        records = {}
-        for line in content[:complete].splitlines():
-            try:
-                record = Record.model_validate_json(line)
-            except ValidationError:
-                continue  # the trial of a damaged line runs again
-            records[record.key] = record
         return records
+
+
+def records_in(content: bytes, source: Path) -> Iterator[Record]:
+    """The valid records of a file of results. The trial of a damaged line runs again.
+
+    Raises:
+        NewerFormat: if a later release wrote a line.
+    """
+    for line in content.removeprefix(BOM_UTF8).splitlines():
+        try:
+            if isinstance(values := from_json(line), dict):
+                RESULTS.refuse_newer(values.get("version"), source)
+            yield Record.model_validate_json(line)
+        except ValueError:
+            continue
