@@ -16,7 +16,7 @@ from p2pnode.cli import options
 from p2pnode.cli.console import print_result, print_status
 from p2pnode.cli.tables import ID_DIGITS
 from p2pnode.config.changes import ChangeDocument, describe, next_genesis, require_new_addresses
-from p2pnode.config.genesis import Genesis, Member, read_json
+from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.home import Home, load_genesis
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.passphrase import passphrase_prompt
@@ -201,7 +201,7 @@ def find_proposal(proposals: dict[str, files.Proposal], prefix: str) -> files.Pr
 
 
 def _cards(paths: Iterable[Path] | None) -> list[dict[str, Any]]:
-    cards = [check(Member, read_json(path, "name a card that `p2pnode keygen` wrote"), path) for path in paths or ()]
+    cards = [Member.load(path) for path in paths or ()]
     return [card.model_dump() for card in sorted(cards, key=lambda card: card.name)]
 
 

@@ -21,6 +21,7 @@ from pydantic import (
     model_validator,
 )
 
+from p2pnode import user_files
 from p2pnode.config import genesis_versions as versions
 from p2pnode.config.circles import CIRCLE_MIN
 from p2pnode.config.consensus import CODECS, PATIENCE_MAX_S
@@ -39,7 +40,9 @@ from p2pnode.config.recipe import (
 from p2pnode.config.recipe_templates import RECIPES, Placement
 from p2pnode.config.settings import Address, Settings, check
 from p2pnode.errors import ConfigError
+from p2pnode.formats import CARD
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
+from p2pnode.user_text import one_line
 
 _DOMAIN = b"p2pnode/genesis/v1\0"
 
@@ -76,10 +79,21 @@ class Member(Settings):
     @field_validator("certificate")
     @classmethod
     def _certificate_is_of_the_key(cls, certificate: str, info: ValidationInfo) -> str:
-        key = certified_key(certificate, info.data.get("name", "")).hex()
+        if "name" not in info.data:  # it has an error of its own
+            return certificate
+        key = certified_key(certificate, info.data["name"]).hex()
         if key != info.data.get("public_key", key):
             raise ValueError("the certificate carries another key than public_key")
         return certificate
+
+    @classmethod
+    def load(cls, path: Path) -> "Member":
+        """Read a join card.
+
+        Raises:
+            ConfigError: if the file is missing, or a value is wrong.
+        """
+        return check(cls, CARD.content(read_json(path, "make it with `p2pnode keygen`"), path), path)
 
 
 class RecipeSettings(Settings):
@@ -216,6 +230,13 @@ class Training(Settings):
             return values
         return values | {name: value for name, value in _WITH_PRIVACY.items() if values.get(name) is None}
 
+    @field_validator("task")
+    @classmethod
+    def _task_can_be_shown(cls, task: str) -> str:
+        if one_line(task) != task:
+            raise ValueError("it has a character that cannot be shown")
+        return task
+
     @field_validator("delta")
     @classmethod
     def _delta_is_of_privacy(cls, delta: float | None, info: ValidationInfo) -> float | None:
@@ -266,9 +287,9 @@ class Genesis(Settings):
     training: Training
     deal: Digest | None = None
     previous: PreviousEpoch | None = None
-    members: Annotated[tuple[Member, ...], Field(min_length=1, max_length=MEMBERS_MAX, strict=False)] = Field(
-        description=f"list from 1 to {MEMBERS_MAX} members, each with its own name, public_key and address"
-    )
+    members: Annotated[
+        tuple[Member, ...], Field(min_length=1, max_length=MEMBERS_MAX, strict=False, fail_fast=True)
+    ] = Field(description=f"list from 1 to {MEMBERS_MAX} members, each with its own name, public_key and address")
 
     @model_validator(mode="wrap")
     @classmethod
@@ -414,12 +435,4 @@ def read_json(
     Raises:
         ConfigError: if the file is missing, unreadable or not a JSON object.
     """
-    try:
-        value = json.loads(path.read_bytes())
-    except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror}; {missing}") from error
-    except (ValueError, RecursionError) as error:
-        raise ConfigError(f"{path}: not JSON ({error}); {damaged}") from error
-    if not isinstance(value, dict):
-        raise ConfigError(f"{path}: not a JSON object; {damaged}")
-    return value
+    return user_files.read_json(path, user_files.DOCUMENT_BYTES_MAX, missing, damaged)

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.aggregation.registry import own_rule_file
-from p2pnode.config.genesis import Genesis, Member, read_json
+from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.genesis_versions import GENESIS
 from p2pnode.config.home import Home, NetworkFolder
 from p2pnode.config.keys import NodeKey
@@ -81,7 +81,7 @@ def genesis_from_cards(cards: Sequence[Path], values: Mapping[str, Any]) -> Gene
             network.
     """
     members = sorted(
-        (check(Member, read_json(card, "make it with `p2pnode keygen`"), card) for card in cards),
+        map(Member.load, cards),
         key=lambda member: member.name,
     )
     return _genesis(values, [member.model_dump() for member in members])
