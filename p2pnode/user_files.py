@@ -88,7 +88,7 @@ def read_text(path: Path, limit: int, remedy: str) -> str:
 
 
 def read_json(path: Path, limit: int, remedy: str, damaged: str = "mend it, or copy it again") -> dict[str, Any]:
-    """The JSON object in a file. It refuses a repeated key, of which a person and a parser may take different values."""
+    """The JSON object in a file. It refuses a repeated key, which people and parsers read differently."""
 
     def table(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         if len(values := dict(pairs)) < len(pairs):

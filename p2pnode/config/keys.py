@@ -34,7 +34,6 @@ from nacl.utils import random
 from p2pnode.config.batch_signatures import DOMAIN, batch_hashes, enabled_for
 from p2pnode.errors import ConfigError
 from p2pnode.files import replace_file, write_all
-from p2pnode.formats import KEY
 from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.protocols.header import SIGNATURE_BYTES, PeerId, Signature, Verify
 
@@ -109,7 +108,6 @@ class NodeKey:
                 data = file.read(_KEY_BYTES_MAX)
         except OSError as error:
             raise ConfigError(f"key {path}: {error.strerror}; make one with `p2pnode keygen`") from error
-        KEY.refuse_newer_mark(data, path)
         try:
             if data.startswith(_SEALED_BEGIN):
                 return cls.of_seed(_unsealed(data, ask))
