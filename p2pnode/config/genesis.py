@@ -25,6 +25,7 @@ from p2pnode import user_files
 from p2pnode.config import genesis_versions as versions
 from p2pnode.config.circles import CIRCLE_MIN
 from p2pnode.config.consensus import CODECS, PATIENCE_MAX_S
+from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.keys import certificate_der, certified_key
 from p2pnode.config.recipe import (
     BROADCASTS,
@@ -190,6 +191,7 @@ class Training(Settings):
             twice as long, and members with fewer shorter ones. By default all steps count alike.
         proximal: FedProx's μ: how strongly local steps draw the model back to where they began. By default not at all.
         model: fingerprint of your own model; left out for a built-in task.
+        data: what every site's data must look like, and how they are scaled; by default the genesis does not say.
     """
 
     task: Annotated[str, Field(pattern=r"^[^:]+$")] = Field(
@@ -210,6 +212,7 @@ class Training(Settings):
     average_samples: Annotated[float, Field(gt=0)] | None = None
     proximal: Annotated[float, Field(gt=0)] | None = None
     model: ModelFingerprint | None = None
+    data: DataSchema | None = None
 
     _lr_is_step_size: bool = False
 
@@ -217,6 +220,11 @@ class Training(Settings):
     def lr_is_step_size(self) -> bool:
         """Whether the first release made the genesis. Its `lr` is γ, which is 1/(1−β) times that of torch's SGD."""
         return self._lr_is_step_size
+
+    @property
+    def opens(self) -> bool:
+        """Whether the members agree on statistics of their data in a round before training."""
+        return self.data is not None and self.data.statistics == "agreed"
 
     @property
     def step_size(self) -> float:
@@ -406,9 +414,22 @@ class Genesis(Settings):
                 f"proximal: it acts from the second local step on, but nodes of {recipe.name} take only one between "
                 "exchanges. Remedy: choose more local_steps, or leave proximal out"
             )
+        if genesis.training.opens:
+            _require_opening_round(genesis)
         if genesis.training.privacy is not None:
             require_constant_batches(recipe)
         return genesis
+
+
+def _require_opening_round(genesis: Genesis) -> None:
+    remedy = 'write statistics = "schema" in the schema, with a public centre and scale for each column of numbers'
+    if genesis.training.privacy is not None:
+        raise ConfigError(f"privacy: agreed statistics would reveal each site's exact means. Remedy: {remedy}")
+    if not RECIPES[genesis.recipe.name].consensus:
+        raise ConfigError(
+            f"statistics: nodes of {genesis.recipe.name} cannot agree on them. Remedy: choose --recipe consensus, or "
+            + remedy
+        )
 
 
 def require_constant_batches(recipe: Recipe) -> None:

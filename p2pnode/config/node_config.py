@@ -1,7 +1,7 @@
 """`node.toml`: the settings of one node, which its peers do not share."""
 
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 from pydantic import Field
 
@@ -19,6 +19,11 @@ class NodeConfig(Settings):
         admin: address for its owner: the page, `/status`, `/metrics`. Anyone who can connect to it can read them.
         allowed_hosts: host names for the admin address, besides the node's own, `localhost` and IP addresses.
         data_dir: the folder of the task's data files.
+        table: this site's table, if the genesis is of tables. A relative path begins at the home.
+        test_table: a table of test rows; by default a share of `table` is kept for testing.
+        decimal: the decimal mark of these tables, point or comma; needed only if a number such as 1.234 fits both.
+        compare: whether the site also trains alone, to see whether joining helped; by default only on a table.
+        own_scaling: whether features may be scaled by this site's own statistics, which other sites do not share.
         task: the code of your own task: FILE.py:NAME or MODULE:NAME.
         rule: the code of the genesis' rule, if that is nobody's plug-in: FILE.py:NAME.
         local_batch: samples in this node's mini-batch; by default as many as the genesis says.
@@ -49,6 +54,11 @@ class NodeConfig(Settings):
         [], description='write host names, without ports, of the admin address: ["node.example.org"]'
     )
     data_dir: str | None = None
+    table: str | None = None
+    test_table: str | None = None
+    decimal: Literal["point", "comma"] | None = None
+    compare: bool | None = None
+    own_scaling: bool = False
     task: Annotated[str, Field(pattern=r"^.+:[^:]+$")] | None = None
     rule: Annotated[str, Field(pattern=r"^.+\.py:[^:]+$")] | None = None
     local_batch: Annotated[int, Field(ge=1, le=2**20)] | None = None

@@ -1,0 +1,157 @@
+"""The data schema of a genesis: what every site's data must look like. All members can read it."""
+
+import unicodedata
+from collections import Counter
+from collections.abc import Iterable
+from decimal import Decimal
+from re import fullmatch, sub
+from typing import Annotated, Any, Literal, Self
+
+from pydantic import AfterValidator, Field, SerializerFunctionWrapHandler, model_serializer, model_validator
+
+from p2pnode.config.settings import Settings
+
+TABLE_TASK = "table"
+"""The task of a genesis whose schema describes a table."""
+
+COLUMNS_MAX = 2000
+CLASSES_MAX = 2000
+LABEL_MAX = 200
+"""Characters in the name of a column, category or class."""
+
+MAGNITUDE_MAX = 1e30
+"""Largest number in a table or a statistic. It fits float32, and sums of its square fit float64."""
+
+
+def _printable(label: str) -> str:
+    if not label.isprintable():
+        raise ValueError("it has a character that cannot be shown")
+    return label
+
+
+Label = Annotated[str, Field(min_length=1, max_length=LABEL_MAX), AfterValidator(_printable)]
+Labels = Annotated[tuple[Label, ...], Field(max_length=CLASSES_MAX, strict=False)]
+
+
+def tidy(text: str) -> str:
+    """The text with single spaces, and without characters that cannot be shown."""
+    spaced = " ".join(unicodedata.normalize("NFC", text).split())
+    return "".join(filter(str.isprintable, spaced)).strip()
+
+
+def name_key(name: str) -> str:
+    """What two spellings of a column's name share: `Body Mass` is `body_mass`."""
+    plain = tidy(unicodedata.normalize("NFKC", name)).casefold()
+    return sub(r"[ _]|(?<=\w)-(?=\w)", "", plain)
+
+
+def value_key(value: str) -> str:
+    """What two spellings of a category share: `Male ` is `male`, and `1,0` is `1`."""
+    plain = tidy(unicodedata.normalize("NFKC", value)).casefold().replace("’", "'").replace("−", "-")
+    if fullmatch(r"[+-]?(0|[1-9][0-9]{0,17})([.,]0{1,2}|\.0{4,})?", plain):
+        return str(int(Decimal(plain.replace(",", "."))))
+    return plain
+
+
+def _require_distinct(what: str, keys: Iterable[str]) -> None:
+    for key, count in Counter(keys).most_common(1):
+        if count > 1:
+            raise ValueError(f"{count} {what} are named {key!r}")
+
+
+class _Sparse(Settings):
+    """Written and hashed without its defaults, so that a later release can add settings."""
+
+    @model_serializer(mode="wrap")
+    def _without_defaults(self, write: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        fields = type(self).model_fields
+        return {key: value for key, value in write(self).items() if getattr(self, key) != fields[key].default}
+
+
+class Column(_Sparse):
+    """A column of numbers, or of categories.
+
+    Args:
+        name: its name in the header.
+        categories: its values, if they are no quantities. Those of a target are the classes.
+        aliases: other spellings of categories, as { m = "male" }.
+        missing: values that stand for an empty cell, besides `?`, `NA` and their like.
+        centre: a typical number, which also fills empty cells. Only for statistics = "schema".
+        scale: the typical distance of a number from the centre.
+        above: makes two classes of a target of numbers: up to this value, and above it.
+    """
+
+    name: Label
+    categories: Labels = ()
+    aliases: dict[Label, Label] = Field({}, max_length=CLASSES_MAX)
+    missing: Labels = ()
+    centre: Annotated[float, Field(ge=-MAGNITUDE_MAX, le=MAGNITUDE_MAX)] | None = None
+    scale: Annotated[float, Field(ge=1 / MAGNITUDE_MAX, le=MAGNITUDE_MAX)] | None = None
+    above: float | None = None
+
+    @model_validator(mode="after")
+    def _is_of_one_kind(self) -> Self:
+        _require_distinct("categories", map(value_key, (*self.categories, *self.aliases, *self.missing)))
+        if unknown := set(self.aliases.values()) - set(self.categories):
+            raise ValueError(f"an alias stands for {min(unknown)!r}, which is no category")
+        if self.categories and (self.centre, self.scale, self.above) != (None, None, None):
+            raise ValueError("centre, scale and above are for numbers, not for categories")
+        return self
+
+    @property
+    def classes(self) -> tuple[str, ...]:
+        """Its categories, or the two sides of `above`. None for a quantity."""
+        return self.categories if self.above is None else (f"up to {self.above:g}", f"above {self.above:g}")
+
+
+class DataSchema(_Sparse):
+    """What every site's data must look like. With a target it describes a table, which needs no code.
+
+    Args:
+        statistics: where centre and scale of the numbers come from: agreed in a round before training, or the schema.
+            By default the numbers are used as they are.
+        model: of a table: linear, or an MLP.
+        test_share: of a table's rows that are kept for testing.
+        header: the columns of a table that has no header row, in their order.
+        shape: of one sample's features, for your own code.
+        dtype: of the features, for your own code.
+        classes: their names in the order of the model's outputs, for your own code.
+        target: the column to predict.
+        columns: the features, in the order of the model's inputs. Other columns of a table are ignored.
+    """
+
+    statistics: Literal["agreed", "schema"] | None = None
+    model: Literal["linear", "mlp"] = "linear"
+    test_share: Annotated[float, Field(gt=0, lt=1)] = 0.25
+    header: Labels = ()
+    shape: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(max_length=16, strict=False)] | None = None
+    dtype: Label | None = None
+    classes: Labels = ()
+    target: Column | None = None
+    columns: Annotated[tuple[Column, ...], Field(max_length=COLUMNS_MAX, strict=False)] = ()
+
+    @model_validator(mode="after")
+    def _is_consistent(self) -> Self:
+        _require_distinct("classes", self.classes)
+        if any(column.above is not None for column in self.columns):
+            raise ValueError("only the target can have `above`")
+        if self.target is None:
+            _require_distinct("columns", (column.name for column in self.columns))
+            if any(column.categories or column.missing for column in self.columns):
+                raise ValueError("categories and missing are for tables, which have a target")
+        else:
+            _require_distinct("columns", (name_key(column.name) for column in (*self.columns, self.target)))
+            if not self.columns or len(self.target.categories) == 1:
+                raise ValueError("a table needs a column besides its target, and a target at least two classes")
+            if self.classes or self.shape or self.dtype:
+                raise ValueError("shape, dtype and classes are for your own code, not for a table")
+        if self.statistics == "schema":
+            lacking = [one.name for one in self.quantities if None in (one.centre, one.scale)]
+            if lacking or not self.columns:
+                raise ValueError(f"centre and scale are missing for {', '.join(lacking) or 'all columns'}")
+        return self
+
+    @property
+    def quantities(self) -> tuple[Column, ...]:
+        """The columns that have statistics: the features that are numbers, then the target of a regression."""
+        return tuple(one for one in (*self.columns, self.target) if one is not None and not one.classes)

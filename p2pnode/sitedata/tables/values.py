@@ -1,0 +1,148 @@
+"""Interprets a table's cells as numbers and categories. An ambiguous cell is refused, never guessed.
+
+Each distinct text of a column is interpreted once.
+"""
+
+from functools import cached_property
+from typing import Literal, TypeAlias
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from numpy.typing import NDArray
+
+from p2pnode.config.data_schema import MAGNITUDE_MAX, Column, value_key
+from p2pnode.errors import ConfigError
+from p2pnode.sitedata.tables.files import Cells
+from p2pnode.sitedata.wording import listed
+
+DecimalMark: TypeAlias = Literal["point", "comma"]
+
+MISSING = frozenset({"", "?", "na", "n/a", "n.a.", "#n/a", "<na>", "nan", "null", "\\n"})
+"""Texts that stand for an empty cell, in any letter case."""
+
+NO_NUMBER = MISSING | {"-", "--", "–", "—", ".", "none", "missing", "unknown"}
+"""The same among numbers. Among categories, these others may have a meaning."""
+
+_SPACES = " '’\xa0\u202f\u2009"
+_MARKS: dict[DecimalMark, tuple[str, str]] = {"point": (".", ","), "comma": (",", ".")}
+"""The decimal mark, and the one between thousands."""
+
+_EITHER = r"^[-+−]?[1-9][0-9]{0,2}[.,][0-9]{3}$"
+"""Numbers whose value depends on the decimal mark."""
+
+
+def matching(texts: pa.Array, pattern: str) -> NDArray[np.bool_]:
+    return np.asarray(pc.match_substring_regex(texts, pattern))
+
+
+def are_numbers(texts: pa.Array, decimal: DecimalMark) -> NDArray[np.bool_]:
+    mark, thousands = _MARKS[decimal]
+    whole = f"([0-9]+|[1-9][0-9]{{0,2}}([{thousands}{_SPACES}][0-9]{{3}})+)"
+    return matching(texts, f"^[-+−]?({whole}([{mark}][0-9]*)?|[{mark}][0-9]+)([eE][-+]?[0-9]{{1,3}})?$")
+
+
+def are_among(texts: pa.Array, words: frozenset[str]) -> NDArray[np.bool_]:
+    return np.asarray(pc.is_in(pc.utf8_lower(texts), pa.array(sorted(words))))
+
+
+def distinct(column: pa.Array) -> tuple[pa.Array, NDArray[np.int32]]:
+    """The different texts in order of appearance, and for each row the index of its text."""
+    encoded = column.cast(pa.string()).fill_null("").dictionary_encode()
+    return encoded.dictionary, np.asarray(encoded.indices)
+
+
+class Values:
+    """The values of one file. NaN stands for an empty cell.
+
+    Args:
+        decimal: the file's decimal mark; None to find it out.
+    """
+
+    def __init__(self, cells: Cells, decimal: DecimalMark | None = None) -> None:
+        self.cells = cells
+        self._decimal = decimal
+
+    def of(self, column: Column) -> NDArray[np.float64]:
+        """For each row its number, or the index of its category or class.
+
+        Raises:
+            ConfigError: with file, row and column of the first cell that is neither.
+        """
+        if column.categories:
+            return self._categories(column)
+        numbers = self._numbers(column)
+        codes = pa.array(column.missing, pa.string())
+        numbers[np.isin(numbers, _parsed(codes.filter(are_numbers(codes, "point")), "point"))] = np.nan
+        if (huge := np.abs(numbers) > MAGNITUDE_MAX).any():
+            place = self.cells.place(column.name, int(huge.argmax()))
+            raise ConfigError(f"{place} is beyond ±{MAGNITUDE_MAX:g}. Remedy: correct it, or empty the cell")
+        return numbers if column.above is None else np.where(np.isnan(numbers), np.nan, numbers > column.above)
+
+    def _categories(self, column: Column) -> NDArray[np.float64]:
+        known = dict.fromkeys((*NO_NUMBER, *map(value_key, column.missing)), np.nan)
+        known |= {value_key(category): index for index, category in enumerate(column.categories)}
+        known |= {value_key(alias): known[value_key(category)] for alias, category in column.aliases.items()}
+        texts, rows = distinct(self.cells.column(column.name))
+        indices = np.empty(len(texts))
+        for i, text in enumerate(texts):
+            if (key := value_key(text.as_py())) not in known:
+                raise ConfigError(
+                    f"{self.cells.place(column.name, int((rows == i).argmax()))} is none of "
+                    f"{listed(column.categories)}. Remedy: correct it or empty the cell; the schema of a new network "
+                    "can list it under `categories` or `aliases`"
+                )
+            indices[i] = known[key]
+        return indices[rows]
+
+    def _numbers(self, column: Column) -> NDArray[np.float64]:
+        cells = self.cells.column(column.name)
+        if pa.types.is_floating(cells.type):
+            return np.array(cells)
+        texts, rows = distinct(cells)
+        present = ~are_among(texts, NO_NUMBER | {code.lower() for code in column.missing})
+        wrong = {mark: present & ~are_numbers(texts, mark) for mark in _MARKS}
+        decimal = self._decimal or min(wrong, key=lambda mark: wrong[mark].sum())
+        if wrong[decimal].any():
+            raise ConfigError(
+                f"{self.cells.place(column.name, int(wrong[decimal][rows].argmax()))} is not a number with a decimal "
+                f"{decimal}. Remedy: write the number alone, empty the cell, or list it under `missing` in the schema"
+            )
+        if (
+            self._decimal is None
+            and not any(map(np.any, wrong.values()))
+            and (either := matching(texts, _EITHER)).any()
+        ):
+            decimal = self._mark_of_file(column.name, int(either[rows].argmax()))
+        numbers = np.full(len(texts), np.nan)
+        numbers[present] = _parsed(texts.filter(present), decimal)
+        return numbers[rows]
+
+    def _mark_of_file(self, name: str, index: int) -> DecimalMark:
+        """The decimal mark of a column that fits both, as the cell at this index does."""
+        if len(self._marks_in_use) == 1:
+            return self._marks_in_use[0]
+        if not self._marks_in_use and self.cells.delimiter == "," and "." in self.cells.column(name)[index].as_py():
+            return "point"
+        raise ConfigError(
+            f"{self.cells.place(name, index)} may have decimals or thousands. Remedy: name the file's decimal mark by "
+            '--decimal point or --decimal comma (in node.toml: decimal = "comma")'
+        )
+
+    @cached_property
+    def _marks_in_use(self) -> list[DecimalMark]:
+        """The decimal marks of the columns that fit only one."""
+        found = set()
+        for cells in self.cells.columns:
+            if pa.types.is_string(cells.type):
+                texts = cells.unique()
+                texts = texts.filter(~are_among(texts, NO_NUMBER))
+                if len(fitting := [mark for mark in _MARKS if are_numbers(texts, mark).all()]) == 1:
+                    found.add(fitting[0])
+        return sorted(found)
+
+
+def _parsed(texts: pa.Array, decimal: DecimalMark) -> NDArray[np.float64]:
+    mark, thousands = _MARKS[decimal]
+    plain = pc.replace_substring_regex(texts, f"[+{thousands}{_SPACES}]", "")
+    return np.asarray(pc.replace_substring(pc.replace_substring(plain, mark, "."), "−", "-").cast(pa.float64()))

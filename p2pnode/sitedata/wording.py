@@ -1,0 +1,11 @@
+"""Lists in messages."""
+
+from collections.abc import Sequence
+
+_SHOWN_MAX = 8
+
+
+def listed(items: Sequence[object]) -> str:
+    """The first few items, with text in quotation marks and its control characters escaped."""
+    more = f" and {len(items) - _SHOWN_MAX:,} more" if len(items) > _SHOWN_MAX else ""
+    return ", ".join(map(repr, items[:_SHOWN_MAX])) + more
