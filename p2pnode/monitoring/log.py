@@ -122,7 +122,10 @@ class _Tee:
         self._hidden = LEVELS[: LEVELS.index(shown)]
         self._json = structlog.processors.JSONRenderer(dump_json)
         self._exceptions = structlog.processors.ExceptionRenderer()
-        self._text = structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty(), pad_event_to=20)
+        # The default traceback shows local variables, which may hold training data.
+        self._text = structlog.dev.ConsoleRenderer(
+            colors=sys.stderr.isatty(), pad_event_to=20, exception_formatter=structlog.dev.plain_traceback
+        )
 
     def _write(self, **event: object) -> None:
         line = str(self._json(None, "", self._exceptions(None, "", dict(event))))
