@@ -80,7 +80,7 @@ class PolyakMomentum:
     def descend(self, vector: Tensor, direction: Tensor, number: int) -> Tensor:
         """θ − γ_t·direction."""
         schedule = self._schedule
-        step_size = schedule.lr / (1 - schedule.momentum)
+        step_size = schedule.step_size
         if schedule.lr_decay_every:
             step_size /= 1 + number // self._local_steps // schedule.lr_decay_every
         return torch.sub(vector, direction, alpha=step_size)
