@@ -17,20 +17,29 @@ commands = typer.Typer()
 @commands.command()
 def export(
     home: HomeFolder,
-    out: Annotated[Path, typer.Argument(help="Safetensors file to write.")],
+    out: Annotated[str, typer.Argument(help="Safetensors file to write, or FOLDER/ for from_pretrained.")],
     task: UserCode = None,
+    whole: Annotated[
+        bool, typer.Option("--whole", help="Include a frozen base, and all names of tied weights.")
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Export a node's model to a safetensors file.
+    """Export a node's model to a safetensors file, or to a Hugging Face folder.
 
-    Example:
+    Examples:
 
       p2pnode export a model.safetensors
+
+      p2pnode export a adapter/
     """
     from p2pnode.node.trained_model import export_from_home
 
-    result = export_from_home(Home(home), out, task)
-    print_result(result, lambda made: f"weights  {out}: {made['task']} after {made['step']} steps", as_json=as_json)
+    folder = out.endswith("/") or Path(out).is_dir()
+    result = export_from_home(Home(home), Path(out), task, folder=folder, whole=whole)
+    text = f"weights  {out}: {result['task']} after {result['step']} steps"
+    if "without" in result:
+        text += f"\nwithout  {result['without']}: load it with strict=False, or export with --whole"
+    print_result(result, lambda _: text, as_json=as_json)
 
 
 @commands.command()

@@ -59,8 +59,11 @@ class EarlyStopping:
         results = TestResults(step.step, step.accuracy, step.test_loss)
         if self.best is None or results.goal > self.best.goal:
             self.best, self._since_best = results, 0
-            state = self._model.state_dict()
-            self._weights = {name: each.clone() if isinstance(each, Tensor) else each for name, each in state.items()}
+            self._weights = {
+                name: each.detach().clone() if isinstance(each, Tensor) else each
+                for name, each in self._model.state_dict(keep_vars=True).items()
+                if not isinstance(each, nn.Parameter) or each.requires_grad
+            }
             return
         self._since_best += 1
         if self._since_best >= self._patience:
@@ -69,4 +72,4 @@ class EarlyStopping:
     def restore(self) -> None:
         """Give the model the weights of the best step. Without any evaluation, it keeps its own."""
         if self.best is not None:
-            self._model.load_state_dict(self._weights)
+            self._model.load_state_dict(self._weights, strict=False)  # without frozen parameters

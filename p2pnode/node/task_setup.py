@@ -5,12 +5,15 @@ line, or through `p2pnode.fit`. So a genesis from others can only run built-in t
 
 The genesis also holds digests of the model's layout and initial weights. The weights are in `start.safetensors` beside
 it, and replace those of the node's own code. Without that file, the code must draw the same weights from the seed.
+Frozen weights that the code loads by itself are not in the file.
 """
 
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
+
+from torch import nn
 
 from p2pnode.config.genesis import Genesis, ModelFingerprint
 from p2pnode.config.home import Home
@@ -23,7 +26,7 @@ from p2pnode.training.registry import TaskDefaults, known
 from p2pnode.training.task import Task, build, initial
 from p2pnode.training.trainer import Trainer
 from p2pnode.training.user_task import built_own, defaults_of, own
-from p2pnode.user_code import absolute_reference, is_code_reference, user_code_errors
+from p2pnode.user_code import absolute_reference, import_object, is_code_reference, user_code_errors
 
 
 @dataclass(frozen=True)
@@ -64,17 +67,29 @@ def describe_task(text: str, data_dir: Path | None, seed: int, start: Path | Non
     # The user's own model needs no data: the data may be on the members' machines only.
     chosen = build(text, data_dir) if own_task is None else own_task
     module = initial(chosen.factory, seed)
+    # A module that was made on import may be random, and `fit` does not seed it.
+    unseeded = own_task is not None and own_task.loss is None and isinstance(import_object(text), nn.Module)
+    base = set() if unseeded else _loaded_base(module, lambda: initial(chosen.factory, seed + 1))
     if start is not None:
-        weights.load_weights(module, weights.read(start)[0], start)
+        given = weights.read(start)[0]
+        weights.load_weights(module, given, start)
+        base &= weights.left_out(module, given)
     defaults = defaults_of(text)
     return TaskSpec(
         defaults,
         absolute_reference(text) if own_task is not None and own_task.loss is not None else None,
         asdict(weights.fingerprint(module, chosen.personal)),
-        weights.to_safetensors(module, {"task": defaults.name}, start=True),
+        weights.to_safetensors(module, {"task": defaults.name}, start=True, base=base),
         own_optimiser=chosen.optimiser is not None,
         personal=chosen.personal,
     )
+
+
+def _loaded_base(module: nn.Module, with_other_seed: Callable[[], nn.Module]) -> set[str]:
+    """Names of the frozen weights that the code loads, and does not draw at random."""
+    digests = weights.frozen_digests(module)
+    again = weights.frozen_digests(with_other_seed()) if digests else {}
+    return {name for name, digest in digests.items() if again.get(name) == digest}
 
 
 def resolve_task(home: Home, genesis: Genesis, config: NodeConfig, given: Task | None = None) -> Task:
@@ -95,17 +110,33 @@ def resolve_task(home: Home, genesis: Genesis, config: NodeConfig, given: Task |
             f"task = {task.name!r}: {home.genesis} is of {genesis.training.task!r}. Remedy: use the code of that task, "
             "or a genesis of this one"
         )
+    if genesis.training.model is None and not home.start.exists():
+        return task
+
+    def make() -> nn.Module:
+        return load_start(home, genesis, task.model(genesis.seed), task.personal)
+
+    checked = [make()]  # a pretrained model takes long to load, so the trainer gets this one
+    return replace(task, factory=lambda: checked.pop() if checked else make())
+
+
+def load_start(home: Home, genesis: Genesis, module: nn.Module, personal: str | None = None) -> nn.Module:
+    """Give a module the network's initial weights, and return it.
+
+    Raises:
+        ConfigError: if its layout, its frozen base or the initial weights differ from the genesis.
+    """
     model = genesis.training.model
     if model is not None:
-        _require_layout(weights.fingerprint(task.model(genesis.seed), task.personal), model, home)
+        _require_layout(weights.fingerprint(module, personal), model, home)
     if home.start.exists():
-        task = task.starting(weights.read(home.start)[0], home.start)
-    if model is not None and weights.fingerprint(task.model(genesis.seed)).start != model.start:
+        weights.load_weights(module, weights.read(home.start)[0], home.start)
+    if model is not None and weights.fingerprint(module).start != model.start:
         raise ConfigError(
             f"model: it begins with other weights than the genesis. Remedy: copy {home.start.name} from the creator of "
             f"the genesis to {home.start}"
         )
-    return task
+    return module
 
 
 def build_trainer(

@@ -5,16 +5,17 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch import nn
 
 from p2pnode.config.genesis import Genesis, Training
 from p2pnode.config.home import Home, load_genesis, member_index
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError, P2PNodeError
-from p2pnode.files import replace_file, write_all
 from p2pnode.json_text import finite
 from p2pnode.node.task_setup import build_trainer
 from p2pnode.storage.checkpoint import Checkpoint, load_checkpoint
 from p2pnode.training import weights
+from p2pnode.training.custom import pretrained
 from p2pnode.training.scoring import Evaluation
 from p2pnode.training.task import Task, build
 from p2pnode.training.trainer import Trainer
@@ -43,12 +44,16 @@ class TrainedModel:
     network: str | None
     trainer: Trainer
 
-    def export(self, out: Path) -> dict[str, Any]:
-        """Write the weights by name to a safetensors file. Returns its metadata."""
+    def export(self, out: Path, *, folder: bool = False, whole: bool = False) -> dict[str, Any]:
+        """Write the weights by name; see `export_from_home`."""
+        module = self.trainer.module
         metadata = {"task": self.task, "step": self.step, "network": self.network}
-        about = {name: str(value) for name, value in {**metadata, "seed": self.trainer.seed}.items()}
-        weights.write(out, self.trainer.module, {name: value for name, value in about.items() if value != "None"})
-        return {"weights": str(out), **metadata}
+        if folder:
+            pretrained.write_folder(out, _required(pretrained.describe(module), out), weights.untied(module))
+        else:
+            start = Home(self.where).start if self.where.is_dir() else self.where
+            _write(out, module, {**metadata, "seed": self.trainer.seed}, None if whole else start)
+        return _exported(out, metadata)
 
     @user_code_errors()
     def measured(self) -> dict[str, Any]:
@@ -94,20 +99,73 @@ def load_from_home(home: Home, source: str | None = None) -> TrainedModel:
     return TrainedModel(home.path, genesis.training.task, checkpoint.step, genesis.network.hex(), trainer)
 
 
-def export_from_home(home: Home, out: Path, source: str | None = None) -> dict[str, Any]:
-    """Write a home's model to a safetensors file, and return its metadata. Needs no code if `p2pnode.fit` finished.
+def save_final(home: Home, genesis: Genesis, module: nn.Module, step: int) -> None:
+    """Keep the model that a script finished with, so that `export_from_home` needs none of its code."""
+    if (description := pretrained.describe(module)) is None:
+        home.model.with_suffix(".json").unlink(missing_ok=True)
+    else:
+        description.save(home.model.with_suffix(".json"))
+    _write(home.model, module, {**_about(genesis, step), "seed": genesis.seed}, home.start)
+
+
+def export_from_home(
+    home: Home, out: Path, source: str | None = None, *, folder: bool = False, whole: bool = False
+) -> dict[str, Any]:
+    """Write a home's model to a safetensors file, and return its metadata. Needs no code after `save_final`.
+
+    Args:
+        folder: write a folder for `from_pretrained` instead.
+        whole: also write a frozen base, and tied weights under each of their names.
 
     Raises:
-        ConfigError, P2PNodeError: as in `load_from_home`.
+        ConfigError, P2PNodeError: as in `load_from_home`; or if no folder can hold the model.
     """
     if source is None and home.model.exists():
         genesis = load_genesis(home, NodeConfig.load(home.config))
-        now = {"task": genesis.training.task, "step": _checkpoint(home, genesis).step, "network": genesis.network.hex()}
-        if {name: str(value) for name, value in now.items()}.items() <= weights.read(home.model)[1].items():
-            content = home.model.read_bytes()
-            replace_file(out, lambda fd: write_all(fd, content))
-            return {"weights": str(out), **now}
-    return load_from_home(home, source).export(out)
+        now = _about(genesis, _checkpoint(home, genesis).step)
+        tensors, metadata = weights.read(home.model)
+        if {name: str(value) for name, value in now.items()}.items() <= metadata.items():
+            if folder:
+                description = (
+                    pretrained.Description.load(home.model.with_suffix(".json"))
+                    if home.model.with_suffix(".json").exists()
+                    else None
+                )
+                pretrained.write_folder(out, _required(description, out), tensors)
+                return _exported(out, now)
+            if not whole or weights.is_whole(metadata):
+                tensors.pop(weights.BASE, None)
+                weights.write_tensors(out, tensors, metadata)
+                return _exported(out, now)
+    return load_from_home(home, source).export(out, folder=folder, whole=whole)
+
+
+def _about(genesis: Genesis, step: int) -> dict[str, Any]:
+    return {"task": genesis.training.task, "step": step, "network": genesis.network.hex()}
+
+
+def _write(out: Path, module: nn.Module, about: dict[str, Any], start: Path | None) -> None:
+    """Leave out what the file of initial weights leaves out. Without that file, write the whole `state_dict`."""
+    base = None
+    if start is not None and start.exists():
+        tensors, metadata = weights.read(start)
+        base = None if weights.is_whole(metadata) else weights.left_out(module, tensors)
+    weights.write(out, module, {name: str(value) for name, value in about.items() if value is not None}, base)
+
+
+def _exported(out: Path, about: dict[str, Any]) -> dict[str, Any]:
+    metadata = {} if out.is_dir() else weights.read(out)[1]
+    without = "the frozen base" if weights.BASE in metadata else "copies of tied weights"
+    return {"weights": str(out), **about} | ({} if weights.is_whole(metadata) else {"without": without})
+
+
+def _required(description: pretrained.Description | None, out: Path) -> pretrained.Description:
+    if description is None:
+        raise ConfigError(
+            f"{out}: a folder needs one model of transformers, or one peft adapter, that holds all trained weights. "
+            "Remedy: name a file, such as model.safetensors"
+        )
+    return description
 
 
 def _checkpoint(home: Home, genesis: Genesis) -> Checkpoint:
@@ -143,7 +201,7 @@ def load_from_file(file: Path, text: str | None, data_dir: Path | None, device: 
     trainer = Trainer(
         task.starting(tensors, file), rows, int(seed) if seed.isdecimal() else 0, 0, schedule, device=device
     )
-    if weights.lacks_running_statistics(task.model(seed=0), tensors):
+    if weights.lacks_running_statistics(trainer.module, tensors):
         trainer.calibrate()
     step = metadata.get("step", "")
     return TrainedModel(file, task.name, int(step) if step.isdecimal() else None, metadata.get("network"), trainer)

@@ -1,10 +1,16 @@
 """Reads, writes and fingerprints a model's weights by name, as safetensors.
 
 The files hold the module's `state_dict`, so they load without p2pnode. Reading them never runs code.
+
+Version 1 holds every weight under each of its names. Version 2 holds tied weights once, and a frozen base as a digest
+only: the reader's own model has that base already. A file has version 2 only if that saves `_SAVING_MIN` bytes.
 """
 
-from collections.abc import Mapping
+import json
+import struct
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 import blake3
@@ -16,6 +22,7 @@ from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
 from p2pnode.files import replace_file, write_all
+from p2pnode.formats import Format
 from p2pnode.training.flat_model import exchanged_parameters
 from p2pnode.training.normalisation import norm_layers
 
@@ -26,6 +33,17 @@ _PARALLEL = "module."
 
 _UNSAVED = "not in the state_dict: "
 """Begins the names of constants in a file of initial weights."""
+
+_FORMAT = Format("weights", 2)
+_VERSION = "weights_version"
+
+BASE = "frozen base"
+"""Names the digest of the weights that a file leaves out: in its metadata, and among the tensors that `read` gives."""
+
+_SAVING_MIN = 2**20
+"""Bytes below which leaving out weights is not worth a file that a strict `load_state_dict` refuses."""
+
+_HEADER_BYTES = struct.Struct("<Q")
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,37 +73,126 @@ def fingerprint(module: nn.Module, personal: str | None = None) -> Fingerprint:
     return Fingerprint(parameters, layout.hexdigest(), start.hexdigest())
 
 
-def to_safetensors(module: nn.Module, about: Mapping[str, str], *, start: bool = False) -> bytes:
-    """The module's weights as a safetensors file. Tied weights appear under each of their names.
+def frozen_base(module: nn.Module) -> set[str]:
+    """Names of the frozen parameters, which every member loads by itself.
 
-    A start file has the same bytes each time: safetensors writes several entries about the weights in any order.
+    Without the copies that peft keeps of new layers: these are random.
+    """
+    frozen = {name for name, parameter in module.named_parameters() if not parameter.requires_grad}
+    return {name for name in untied(module) if name in frozen and ".original_module." not in name}
+
+
+def frozen_digests(module: nn.Module) -> dict[str, str]:
+    """The digest of each weight of the `frozen_base`, by name."""
+    tensors = untied(module)
+    return {name: _digest([tensors[name]]) for name in frozen_base(module)}
+
+
+def left_out(module: nn.Module, weights: Mapping[str, Tensor]) -> set[str]:
+    """Names of the frozen parameters that the weights of a file hold as a digest only."""
+    present = {_plain(name) for name in weights}
+    return {name for name in frozen_base(module) if _plain(name) not in present} if BASE in weights else set()
+
+
+def untied(module: nn.Module) -> dict[str, Tensor]:
+    """The module's weights, tied ones under their first name only."""
+    first: dict[int, tuple[str, Tensor]] = {}
+    for name, tensor in _weights(module).items():
+        first.setdefault(id(tensor), (name, tensor))
+    return dict(first.values())
+
+
+def to_safetensors(
+    module: nn.Module, about: Mapping[str, str], *, start: bool = False, base: Collection[str] | None = None
+) -> bytes:
+    """The module's weights as a safetensors file. Equal arguments give equal bytes.
 
     Args:
         start: whether members take their initial model from the file. Then it also holds the constants that the
             `state_dict` lacks, which may be random.
+        base: names of the weights to leave out, maybe none; see `frozen_base`. None: write the whole `state_dict`.
     """
-    tensors = _weights(module) | (_unsaved(module) if start else {})
-    content = {name: tensor.detach().cpu().contiguous().clone() for name, tensor in tensors.items()}
-    return save(content, dict(about) if start else {"format": "pt", **about})  # transformers 4 reads no other file
+    tensors, metadata = _content(module, about, base)
+    return b"".join(_serialized(tensors | (_unsaved(module) if start else {}), metadata))
 
 
-def write(path: Path, module: nn.Module, about: Mapping[str, str]) -> None:
-    """Write the module's weights to a safetensors file, atomically."""
-    content = to_safetensors(module, about)
-    replace_file(path, lambda fd: write_all(fd, content))
+def write(path: Path, module: nn.Module, about: Mapping[str, str], base: Collection[str] | None = None) -> None:
+    """Write the module's weights to a safetensors file, atomically; see `to_safetensors`."""
+    write_tensors(path, *_content(module, about, base))
+
+
+def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> None:
+    """Write a safetensors file atomically, without a copy of it in memory."""
+
+    def write_parts(fd: int) -> None:
+        for part in _serialized(tensors, metadata):
+            write_all(fd, part)
+
+    replace_file(path, write_parts)
+
+
+def is_whole(metadata: Mapping[str, str]) -> bool:
+    """Whether a file with this metadata holds the whole `state_dict`."""
+    return _VERSION not in metadata
+
+
+def _content(
+    module: nn.Module, about: Mapping[str, str], base: Collection[str] | None
+) -> tuple[dict[str, Tensor], dict[str, str]]:
+    whole, once = _weights(module), untied(module)
+    metadata = {"format": "pt", **about}  # transformers 4 reads no other file
+    kept = whole if base is None else {name: tensor for name, tensor in once.items() if name not in base}
+    if sum(tensor.nbytes for name, tensor in whole.items() if name not in kept) < _SAVING_MIN:
+        return whole, metadata
+    if base:
+        metadata[BASE] = _digest(tensor for name, tensor in once.items() if name in base)
+    return kept, metadata | {_VERSION: str(_FORMAT.version)}
+
+
+def _serialized(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> Iterator[bytes | memoryview]:
+    """A safetensors file in parts. The library's writer refuses tied weights, and orders the metadata at random."""
+    names = sorted(tensors, key=lambda name: (-tensors[name].element_size(), name))  # so each one is aligned
+    entries: dict[str, object] = {"__metadata__": dict(metadata)}
+    end = 0
+    for name in names:
+        tensor = tensors[name]
+        begin, end = end, end + tensor.nbytes
+        entries[name] = {"dtype": _dtype_name(tensor.dtype), "shape": tensor.shape, "data_offsets": (begin, end)}
+    header = json.dumps(entries, sort_keys=True, separators=(",", ":")).encode()
+    header += b" " * (-len(header) % _HEADER_BYTES.size)
+    yield _HEADER_BYTES.pack(len(header)) + header
+    yield from (_bytes(tensors[name]) for name in names if tensors[name].numel())
+
+
+@cache
+def _dtype_name(dtype: torch.dtype) -> str:
+    """The library's name of a dtype."""
+    return str(json.loads(save({"": torch.empty(0, dtype=dtype)})[_HEADER_BYTES.size :])[""]["dtype"])
+
+
+def _digest(tensors: Iterable[Tensor]) -> str:
+    digest = blake3.blake3(_DOMAIN + b"base")
+    for tensor in tensors:
+        digest.update(f"{tensor.dtype} {tuple(tensor.shape)}\n".encode()).update(_bytes(tensor))
+    return digest.hexdigest()
 
 
 def read(path: Path) -> tuple[dict[str, Tensor], dict[str, str]]:
     """The tensors of a safetensors file by name, and its metadata.
 
     Raises:
-        ConfigError: if the file is missing or damaged.
+        ConfigError: if the file is missing, damaged, or of a newer release.
     """
     try:
         with path.open("rb"):
             pass  # safe_open does not report why a file cannot be opened
         with safe_open(path, framework="pt") as file:
-            return {name: file.get_tensor(name) for name in file.keys()}, file.metadata() or {}  # noqa: SIM118
+            metadata = file.metadata() or {}
+            _FORMAT.refuse_newer(int(metadata.get(_VERSION, 1)), path)
+            tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
+            if BASE in metadata:
+                tensors[BASE] = torch.tensor(list(bytes.fromhex(metadata[BASE])), dtype=torch.uint8)
+            return tensors, metadata
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror or error}. Remedy: name a safetensors file") from error
     except (SafetensorError, ValueError) as error:
@@ -104,14 +211,16 @@ def load_weights(module: nn.Module, weights: Mapping[str, Tensor], source: str |
     """Copy weights into a module, converted to its dtypes, and return the module.
 
     A tied weight may be given by any of its names, and all names may begin as those of a `DistributedDataParallel` do.
-    Running statistics may be missing, and so may constants that the `state_dict` lacks.
+    Running statistics may be missing, and so may constants that the `state_dict` lacks. The module must already have
+    a frozen base of which the weights hold the digest.
 
     Raises:
         ConfigError: naming `source`, if a weight is missing, unknown, or of another shape.
     """
     unsaved = {_plain(name): tensor for name, tensor in _unsaved(module).items()}
     constants = {_plain(name): tensor for name, tensor in weights.items() if name.startswith(_UNSAVED)}
-    weights = {_plain(name): tensor for name, tensor in weights.items() if not name.startswith(_UNSAVED)}
+    base = weights.get(BASE)
+    weights = {_plain(name): tensor for name, tensor in weights.items() if not name.startswith((_UNSAVED, BASE))}
     wanted = {_plain(name): tensor for name, tensor in _weights(module).items()}
     if all(name.startswith(_PARALLEL) for name in weights) and not any(name in wanted for name in weights):
         weights = {name.removeprefix(_PARALLEL): tensor for name, tensor in weights.items()}
@@ -120,6 +229,14 @@ def load_weights(module: nn.Module, weights: Mapping[str, Tensor], source: str |
     missing = [name for name, tensor in wanted.items() if id(tensor) not in given and name not in running]
     unknown = [name for name in weights if name not in wanted]
     reshaped = [name for name in weights if name in wanted and weights[name].shape != wanted[name].shape]
+    if base is not None:
+        frozen, missing = {id(wanted[name]): wanted[name] for name in missing}, []
+        if not unknown and not reshaped and _digest(frozen.values()) != _bytes(base).hex():
+            raise ConfigError(
+                f"{source}: made for a model with other frozen weights, of which it holds only a digest. Remedy: load "
+                "the same revision of the pretrained model, in the same dtype. If frozen weights are random, seed "
+                "them, or create the network with --start and a file of all weights"
+            )
     for names, problem in ((missing, "missing"), (unknown, "not in the model:"), (reshaped, "of another shape:")):
         if names:
             more = f" and {len(names) - 1} more" if names[1:] else ""
