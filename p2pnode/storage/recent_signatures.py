@@ -1,17 +1,19 @@
 """What a node signed for reserved steps, in a file that nobody flushes.
 
 The kernel keeps what a process wrote, so a killed process loses no record. After a power cut any of them may be
-missing, and the file counts for nothing, whatever the disk kept of it.
+missing, and the file counts for nothing, whatever the disk kept of it. The same holds if it lacks the record
+that its `Witness` names.
 """
 
 import os
 import secrets
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from p2pnode.errors import JournalError, disk_errors
 from p2pnode.files import replace_file, write_all
 from p2pnode.storage.journal import RecordFile, frame, parse
+from p2pnode.storage.witness import Witness
 
 TOKEN_BYTES = 16
 
@@ -39,19 +41,25 @@ class RecentSignatures(RecordFile):
         super().__init__(path)
         self._head = token + boot_id()
         self._fd = self._replaced([])
+        self._witness = Witness(token)
+        self._witness.begin()
+        self._witness.note(self._head)
 
     def append(self, record: bytes) -> None:
         with self._once():
             write_all(self._fd, frame(record))
+            self._witness.note(record)
 
-    def restart(self, records: Iterable[bytes]) -> None:
-        """Replace all records. A process that is killed meanwhile leaves the old ones or the new ones."""
+    def restart(self, records: Sequence[bytes]) -> None:
+        """Keep only these last records. A process that is killed meanwhile leaves the old ones or the new ones."""
         with self._once():
+            self._witness.note(records[-1] if records else self._head)
             old, self._fd = self._fd, self._replaced(records)
             os.close(old)
 
     def close(self) -> None:
         os.close(self._fd)
+        self._witness.close()
 
     def _replaced(self, records: Iterable[bytes]) -> int:
         """A descriptor of the new file."""
@@ -69,4 +77,9 @@ def read_recent(path: Path, token: bytes) -> list[bytes] | None:
     except (OSError, JournalError):
         return None
     whole = sound == len(data) and records[:1] == [token + boot_id()]
-    return records[1:] if whole else None
+    return records[1:] if whole and Witness(token).confirms(records) else None
+
+
+def release_recent(token: bytes) -> None:
+    """Free the witness of the file with this token, once the journal no longer names it."""
+    Witness(token).remove()

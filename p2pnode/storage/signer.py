@@ -14,25 +14,30 @@ Statements of the step `STEP_MAX` are about a network as a whole, such as votes 
 the journal forgets none.
 """
 
+import re
 import secrets
 import struct
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from itertools import takewhile
 from pathlib import Path
 
 from p2pnode.config.batch_signatures import sign_batch
 from p2pnode.config.keys import NodeKey
 from p2pnode.errors import ConfigError, DiskError, JournalCorrupt, JournalError
+from p2pnode.formats import JOURNAL
 from p2pnode.protocols.header import NETWORK_BYTES, STEP_MAX, Signature, SigningRequest
 from p2pnode.storage.journal import REMEDY, Journal
-from p2pnode.storage.recent_signatures import TOKEN_BYTES, RecentSignatures, read_recent
+from p2pnode.storage.recent_signatures import TOKEN_BYTES, RecentSignatures, read_recent, release_recent
 
 _SIGNED = struct.Struct(">BQH")
 _FLOOR = struct.Struct(">BQ")
 _FLOOR_MAX = 2**64 - 1
 _RESERVED = struct.Struct(f">BQ{TOKEN_BYTES}s")
 _TAG_SIGNED, _TAG_FLOOR, _TAG_KEY, _TAG_NETWORK, _TAG_RESERVED = 1, 2, 3, 4, 5
+
+_NETWORK_OF_STATEMENT = re.compile(b"p2pnode/(?:proposal|echo)/v1\0(.{%d})" % NETWORK_BYTES, re.DOTALL)
 
 RECENT_SUFFIX = ".recent"
 """Of the file beside the journal that has the signatures for reserved steps."""
@@ -44,7 +49,7 @@ class DurableSigner:
     Raises:
         JournalMissing: if there is no journal: the key may have signed anything.
         JournalCorrupt: if the journal is damaged.
-        ConfigError: if it belongs to another key.
+        ConfigError: if it belongs to another key, or a later release wrote it.
         DiskError: if it cannot be read or written.
     """
 
@@ -75,7 +80,7 @@ class DurableSigner:
         self._recent_path = path.with_suffix(RECENT_SUFFIX)
         self._journal = Journal(path)
         self._check_key(path)
-        if not all(map(self._replay, self._journal.records[1:])):
+        if not all(map(self._replay, _migrated(self._journal.records[1:], network))):
             self._journal.close()
             raise JournalCorrupt(f"{path}: it has an invalid record. {REMEDY}")
         if self._left is not None:
@@ -171,6 +176,7 @@ class DurableSigner:
             with suppress(DiskError, JournalError):
                 self._journal.rewrite(self._records())
                 self._recent_path.unlink(missing_ok=True)
+                release_recent(self._token)
         self._journal.close()
 
     def _records(self) -> Iterator[bytes]:
@@ -191,12 +197,14 @@ class DurableSigner:
         for record in [_FLOOR.pack(_TAG_FLOOR, reserved_until)] if recent is None else recent:
             self._replay(record)
         self._journal.rewrite(self._records())
+        release_recent(token)
 
     def _check_key(self, path: Path) -> None:
         first = self._journal.records[0] if self._journal.records else b""
         if first == _key(self._identity):
             return
         self._journal.close()
+        JOURNAL.refuse_newer_mark(first, path)
         if first[:1] == bytes([_TAG_KEY]):
             raise ConfigError(f"{path}: the journal of another key. Remedy: restore the one of this key")
         raise JournalCorrupt(f"{path}: its beginning is lost. {REMEDY}")
@@ -206,8 +214,6 @@ class DurableSigner:
         if record[:1] == bytes([_TAG_NETWORK]) and len(record) == 1 + NETWORK_BYTES:
             self._written_network = record[1:]
             return True
-        if not self._written_network:
-            return False
         if record[:1] == bytes([_TAG_FLOOR]) and len(record) == _FLOOR.size:
             self._replay_floor(_FLOOR.unpack(record)[1])
             return True
@@ -237,6 +243,17 @@ class DurableSigner:
         else:
             known = self._other_floors.get(self._written_network, 0)
             self._other_floors[self._written_network] = max(known, step)
+
+
+def _migrated(records: list[bytes], network: bytes) -> list[bytes]:
+    """The records in format 2. Format 1 named no network, and its records held in any.
+
+    Now they hold in each network that their statements name, whatever genesis the home has by now; without a statement,
+    in the present one. The next rewrite stores that.
+    """
+    unnamed = list(takewhile(lambda record: record[:1] != bytes([_TAG_NETWORK]), records))
+    networks = {found[1] for record in unnamed if (found := _NETWORK_OF_STATEMENT.search(record))} or {network}
+    return [record for one in sorted(networks) for record in (_network(one), *unnamed)] + records[len(unnamed) :]
 
 
 def _key(identity: NodeKey) -> bytes:

@@ -16,6 +16,8 @@ from random import Random
 
 import pytest
 
+from p2pnode.storage import recent_signatures
+
 SECTOR = 512
 """Bytes that a disk writes all or not at all."""
 
@@ -112,6 +114,7 @@ class Disk:
     def __init__(self, root: Path, files: Files) -> None:
         self.root = root
         self.boot = next(self._boots)
+        self.witnessed: dict[bytes, bytes] = {}
         self.before: Callable[[str], None] = lambda operation: None
         """Called with the name of each operation that writes or synchronises. If it raises, the operation fails; a
         write then does one half."""
@@ -126,6 +129,7 @@ class Disk:
         twin = copy.copy(self)
         twin.before, twin._open = lambda operation: None, {}
         twin.durable, twin.names, twin.renames = copy.deepcopy((self.durable, self.names, self.renames))
+        twin.witnessed = dict(self.witnessed)
         return twin
 
     def restore(self) -> "Disk":
@@ -284,11 +288,32 @@ _REAL = {
 }
 
 
+class Witness:
+    """A witness in the memory of the disk's system."""
+
+    def __init__(self, disk: Disk, token: bytes) -> None:
+        self._memory, self._token = disk.witnessed, token
+
+    def note(self, record: bytes) -> None:
+        self._memory[self._token] = record
+
+    def confirms(self, records: list[bytes]) -> bool:
+        return self._memory.get(self._token) in records
+
+    def remove(self) -> None:
+        self._memory.pop(self._token, None)
+
+    def begin(self) -> None: ...
+
+    def close(self) -> None: ...
+
+
 class Machine:
     """Redirects `os` to `disk` for its files, until `patch` is undone."""
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self.disk: Disk | None = None
+        patch.setattr(recent_signatures, "Witness", lambda token: Witness(self.disk, token))
         for name in _REAL:
             patch.setattr(os, name, self._redirected(name))
 

@@ -18,7 +18,7 @@ from p2pnode.storage.journal import Journal
 from p2pnode.storage.recent_signatures import RecentSignatures
 from p2pnode.storage.signer import DurableSigner
 from tests.faults import random_crashes, sweep
-from tests.faults.disk import Disk
+from tests.faults.disk import Disk, Witness
 from tests.faults.life import Broken, World
 
 
@@ -105,10 +105,12 @@ def forgets_what_it_signed_meanwhile(patch):
 
 def trusts_recent_signatures_after_a_power_cut(patch):
     patch.setattr(recent_signatures, "boot_id", lambda: b"always the same")
+    patch.setattr(Witness, "confirms", lambda self, records: True)
 
 
 def takes_each_start_of_the_system_for_the_same(patch):
     patch.setattr(Disk, "_boots", itertools.repeat(0))
+    patch.setattr(Witness, "confirms", lambda self, records: True)
 
 
 def forgets_earlier_networks(patch):

@@ -7,7 +7,7 @@ import pytest
 from p2pnode.config.keys import NodeKey, SignatureVerifier
 from p2pnode.errors import ConfigError, DiskError, JournalCorrupt, JournalError, JournalMissing
 from p2pnode.protocols.header import FLOAT32, STEP_MAX, Header, Slot
-from p2pnode.storage import recent_signatures
+from p2pnode.storage import recent_signatures, witness
 from p2pnode.storage.journal import Journal
 from p2pnode.storage.signer import RECENT_SUFFIX, DurableSigner
 
@@ -321,3 +321,31 @@ def test_votes_about_a_network_are_never_forgotten_and_are_no_steps(path):
         False,
         True,
     ]
+
+
+@pytest.mark.parametrize("lost", [0, 1, 2, 3])
+def test_volume_that_loses_writes_without_a_reboot_causes_no_second_signature(path, lost, monkeypatch):
+    monkeypatch.setattr(witness, "_MEMORY", path.parent)
+    signer, recent, contents = DurableSigner(KEY, path, NETWORK), path.with_suffix(RECENT_SUFFIX), []
+    for step in range(4):
+        if step % 2 == 0:  # replaces the file; the volume may lose that, too
+            signer.reserve_steps(10)
+        assert signer.sign(claim(step))
+        contents.append(recent.read_bytes())
+    kill(signer)
+    recent.write_bytes(contents[-1 - lost])
+    with running(path) as again:
+        assert [again.sign(claim(step, b"x")) for step in range(4)] == [None] * 4
+        assert again.min_step == (10 if lost else 0)
+        again.reserve_steps(20)
+    assert not list(path.parent.glob("p2pnode-*"))
+
+
+def test_crash_without_shared_memory_counts_as_a_power_cut(path, monkeypatch):
+    monkeypatch.setattr(witness, "_MEMORY", path.parent / "none")
+    signer = DurableSigner(KEY, path, NETWORK)
+    signer.reserve_steps(10)
+    assert signer.sign(claim(3))
+    kill(signer)
+    with running(path) as again:
+        assert again.min_step == 10
