@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from p2pnode.node.early_stopping import EarlyStopping as EarlyStopping
     from p2pnode.training.user_task import task as task
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 _EXPORTS = {
     "EarlyStopping": "p2pnode.node.early_stopping",

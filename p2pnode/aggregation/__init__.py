@@ -4,6 +4,7 @@
 aggregation. The other modules hold the rules, one family each, and `kernels` their compiled code.
 """
 
+from p2pnode import compat
 from p2pnode.aggregation.apply import AggregationResult, aggregate, aggregate_with_info
 from p2pnode.aggregation.registry import PRE_AGGREGATIONS, RULES, find
 from p2pnode.aggregation.rule import PreAggregation, Rule
@@ -18,3 +19,5 @@ __all__ = [
     "aggregate_with_info",
     "find",
 ]
+
+__getattr__ = compat.former_exports(__name__)

@@ -1,11 +1,11 @@
 """The command line. Each module defines a group of commands, in the order of `--help`."""
 
 import sys
-from importlib.metadata import version
 from typing import Annotated
 
 import typer
 
+from p2pnode import __version__
 from p2pnode.cli import (
     evidence,
     experiment,
@@ -36,7 +36,7 @@ app.add_typer(members.commands, name="members")
 
 def _print_version(wanted: bool) -> None:
     if wanted:
-        print(f"p2pnode {version('p2pnode')}")
+        print(f"p2pnode {__version__}")
         raise typer.Exit
 
 

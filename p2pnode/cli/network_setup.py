@@ -126,6 +126,10 @@ def _print_genesis(genesis: Genesis, file: Path, *, as_json: bool) -> None:
         f"network  {found['network']}\ngenesis  {file}\n"
         f"members  {', '.join(names)}; f = {genesis.f}, {genesis.recipe.name}"
     )
+    if (training := genesis.training).lr_is_step_size:
+        text += (
+            f"\nlr       {training.lr:g} of the first release, as --lr {training.lr * (1 - training.momentum):g} now"
+        )
     model = genesis.training.model
     if model is not None:
         found["model"] = model.model_dump()

@@ -30,7 +30,9 @@ def run_home(
     home: options.HomeFolder,
     attack: Annotated[str, typer.Option(help="For tests: be Byzantine, with attacks as in `testnet`.")] = "",
     task: options.UserCode = None,
-    accomplices: Annotated[str, typer.Option(help="For tests: the other Byzantine nodes, a list.")] = "",
+    accomplices: Annotated[
+        str, typer.Option("--accomplices", "--liars", help="For tests: the other Byzantine nodes, a list.")
+    ] = "",
     passphrase_file: options.PassphraseFile = None,
     log_level: Annotated[str, typer.Option(help=f"Lowest level to show: {', '.join(LEVELS)}.")] = "info",
     log_format: Annotated[str, typer.Option(help="text on standard error, or json on standard output.")] = "text",

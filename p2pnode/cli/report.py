@@ -11,6 +11,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
+from p2pnode import compat
 from p2pnode.config.home import Home, NetworkFolder
 from p2pnode.errors import ConfigError
 from p2pnode.formats import RESULTS
@@ -61,7 +62,10 @@ def _testnet(folder: Path) -> dict[str, Any]:
     summary = read(NetworkFolder(folder).summary)
     histories = {node["name"]: Home(folder / node["name"]).history for node in summary["honest"]}
     # A node that was killed has none.
-    return {"summary": summary, "histories": {name: read(file) for name, file in histories.items() if file.exists()}}
+    return {
+        "summary": summary,
+        "histories": {name: compat.upgrade_history(read(file)) for name, file in histories.items() if file.exists()},
+    }
 
 
 def _experiment(file: Path) -> dict[str, Any]:

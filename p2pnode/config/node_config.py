@@ -3,8 +3,9 @@
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
+from p2pnode import compat
 from p2pnode.config.settings import Address, Settings, load
 
 Seconds = Annotated[float, Field(gt=0, le=86400)]
@@ -81,6 +82,8 @@ class NodeConfig(Settings):
     vector_backlog_bytes_max: Annotated[int, Field(ge=2**20)] = 512 * 2**20
     log_bytes_max: Annotated[int, Field(ge=2**20)] = 40 * 2**20
     record: bool = False
+
+    _former_names = model_validator(mode="before")(staticmethod(compat.present_settings))
 
     @classmethod
     def load(cls, path: Path) -> "NodeConfig":

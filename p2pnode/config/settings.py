@@ -109,7 +109,7 @@ def _explain(table: type[Settings], detail: ErrorDetails, source: str | Path) ->
     where = ".".join(str(part)[:_SHOWN_MAX] for part in detail["loc"]) or "(all)"
     reason = detail["msg"].removeprefix("Value error, ")
     reason = reason[0].lower() + reason[1:_REASON_MAX]
-    value = "" if detail["type"] == "missing" else f" = {_shown(detail['input'])}"
+    value = "" if detail["type"] == "missing" or not detail["loc"] else f" = {_shown(detail['input'])}"
     return f"{source}: {where}{value}: {reason}. Remedy: {_remedy(table, detail)}"
 
 

@@ -11,6 +11,7 @@ from typing import Any
 
 from aiohttp import web
 
+from p2pnode import compat
 from p2pnode.config.settings import split_address
 from p2pnode.errors import LinkError
 from p2pnode.json_text import dump_json
@@ -77,7 +78,7 @@ class AdminServer:
             await self._runner.cleanup()
 
     async def _get_status(self, _: web.Request) -> web.Response:
-        return web.json_response(self._status(), dumps=dump_json)
+        return web.json_response(compat.with_former_keys(self._status()), dumps=dump_json)
 
     async def _get_metrics(self, request: web.Request) -> web.Response:
         status, accept = self._status(), request.headers.get("Accept", "")

@@ -14,12 +14,14 @@ from typing import TypeAlias
 import torch
 from torch import Generator, Tensor
 
+from p2pnode import compat
 from p2pnode.protocols.header import Slot
 
 ALIE_Z = 1.5
 """Standard deviations of a-little-is-enough, as in the published code of ByzantineMomentum and ByzFL."""
 
 
+@compat.former_fields
 @dataclass(frozen=True, slots=True)
 class AttackContext:
     """What a Byzantine node knows when it computes a false vector.

@@ -1,0 +1,1 @@
+"""The former place of `p2pnode.testbed.attacks`; see `p2pnode.compat`."""
