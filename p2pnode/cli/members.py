@@ -15,8 +15,8 @@ import typer
 from p2pnode.cli import options
 from p2pnode.cli.console import print_result, print_status
 from p2pnode.cli.tables import ID_DIGITS
-from p2pnode.config.changes import ChangeDocument, describe, next_genesis, require_new_addresses
-from p2pnode.config.genesis import Genesis, Member
+from p2pnode.config.changes import ChangeDocument, describe, extends, next_genesis, require_new_addresses
+from p2pnode.config.genesis import Genesis, Member, Training
 from p2pnode.config.home import Home, load_genesis
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.passphrase import passphrase_prompt
@@ -63,14 +63,14 @@ class _Network:
         """Let the node approve a change that is possible.
 
         Raises:
-            ConfigError: if it is not, or the run has finished, with nothing written.
+            ConfigError: if it is not, or it gives a finished run no more steps, with nothing written.
         """
-        if self.home.result.exists():
+        if self.home.result.exists() and not extends(self.genesis, change):
             last = load_checkpoint(self.home.checkpoint, self.genesis.first_network)
             if last is not None and last.step >= self.genesis.training.steps:
                 raise ConfigError(
-                    f"home {self.home.path}: the run has finished, so nothing can change it. Remedy: continue "
-                    "from its model in a new network, with `p2pnode export` and `p2pnode genesis new --start`"
+                    f"home {self.home.path}: the run has finished, so this would have no effect. Remedy: propose "
+                    "it with more steps, as `--steps +100`"
                 )
         next_genesis(self.genesis, change, self.genesis.first_step)
         files.approve(self.home, change)
@@ -103,6 +103,7 @@ def propose(
     """Propose a change to the other members, and approve it. It takes effect once enough of them approve it, too.
 
     The network goes on from its present model. A change that its recipe does not allow is refused.
+    After the last step, each owner proposes the same further steps, and runs the node again.
 
     Examples:
 
@@ -119,7 +120,7 @@ def propose(
         "steps": None if steps is None else _total(steps, network),
         "local_batch": local_batch,
         "momentum": momentum,
-        "lr": lr,
+        "lr": _lr(network.genesis.training, lr, momentum),
         "lr_decay_every": lr_decay_every,
     }
     _propose(network, values, as_json=as_json)
@@ -203,6 +204,14 @@ def find_proposal(proposals: dict[str, files.Proposal], prefix: str) -> files.Pr
 def _cards(paths: Iterable[Path] | None) -> list[dict[str, Any]]:
     cards = [Member.load(path) for path in paths or ()]
     return [card.model_dump() for card in sorted(cards, key=lambda card: card.name)]
+
+
+def _lr(training: Training, lr: float | None, momentum: float | None) -> float | None:
+    """`--lr` is always that of torch's SGD. A genesis of the first release states the step size in its place."""
+    following = training.momentum if momentum is None else momentum
+    if not training.lr_is_step_size or (lr is None and momentum is None) or following >= 1:
+        return lr
+    return float(f"{(training.lr * (1 - training.momentum) if lr is None else lr) / (1 - following):.12g}")
 
 
 def _total(steps: str, network: _Network) -> int:

@@ -159,6 +159,11 @@ def applies(genesis: Genesis, document: bytes) -> bool:
     return True
 
 
+def extends(genesis: Genesis, change: ChangeDocument) -> bool:
+    """Whether a change gives this network more steps."""
+    return change.network == genesis.network.hex() and (change.steps or 0) > genesis.training.steps
+
+
 def expulsion(genesis: Genesis, name: str) -> ChangeDocument:
     """The change by which the others remove a member that is proven to be Byzantine.
 
@@ -245,4 +250,6 @@ def describe(genesis: Genesis, change: ChangeDocument) -> list[str]:
         told.append(f"{card.name} " + "gets a new key, " * new_key + f"is at {card.address}")
     now = {"f": genesis.f, **{name: getattr(genesis.training, name) for name in SCHEDULE}}
     chosen = {name: getattr(change, name) for name in now}
+    if genesis.training.lr_is_step_size:
+        now["lr/(1−momentum)"], chosen["lr/(1−momentum)"] = now.pop("lr"), chosen.pop("lr")
     return told + [f"{name} = {new} (now {now[name]})" for name, new in chosen.items() if new not in (None, now[name])]

@@ -60,6 +60,9 @@ def enter(home: Home, genesis: Genesis, decision: Decision) -> Genesis:
     path = _path(home, genesis.network)
     make_folder(home.changes)
     replace_file(path, lambda fd: write_all(fd, encode(decision)))
+    if following.training.steps > following.first_step:
+        with disk_errors(home.result):
+            home.result.unlink(missing_ok=True)  # it would mark the run as finished
     replace_file(home.genesis, lambda fd: write_all(fd, following.text.encode()))
     with suppress(DiskError):  # an old approval does no harm
         forget(home, [genesis.network])

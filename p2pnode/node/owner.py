@@ -1,14 +1,18 @@
 """What the node's owner wants to change in the network, and what the owner is told; by files of the home."""
 
+import asyncio
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from p2pnode.config.changes import ChangeDocument, applies, expulsion
+from p2pnode.config.changes import ChangeDocument, applies, expulsion, extends
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.monitoring.log import Log
 from p2pnode.protocols.header import PeerId
+from p2pnode.protocols.reconfiguration import Reconfiguration
 from p2pnode.storage.proposals import Proposal, Proposals, approved, save_proposals
+
+_LOOK_EVERY_S = 0.5
 
 TELL_EVERY_STEPS = 100
 """The owner's commands refuse a run that ends before the step of which they know."""
@@ -67,6 +71,25 @@ class Owner:
         )
         save_proposals(self._home, Proposals(step=step, proposals=proposals))
         self._told, self._told_step = approvals, step
+
+    async def wait_for_more_steps(self, changes: Reconfiguration) -> None:
+        """Return once the members have decided a change, or the owner wants no more steps.
+
+        A node that is started after its last step waits here before it reports that it is done. Its peers thus stay for
+        their grace period, and vote. Only the owner can hold a node like this, never a peer's proposal.
+        """
+        if self._wants_more_steps():
+            self._log.info(
+                "waits for more steps",
+                approvals_needed=self._genesis.committee.echo_quorum,
+                nodes_needed=self._genesis.committee.gather_quorum,
+                to_give_up=f"stop the node, or empty {self._home.approved}",
+            )
+        while not changes.done and self._wants_more_steps():
+            await asyncio.sleep(_LOOK_EVERY_S)
+
+    def _wants_more_steps(self) -> bool:
+        return any(extends(self._genesis, change) for change in self._approved().values())
 
     def _approved(self) -> dict[bytes, ChangeDocument]:
         def unusable(path: Path, why: str) -> None:

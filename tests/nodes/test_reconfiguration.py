@@ -14,7 +14,7 @@ from p2pnode.node.network_creation import create_home
 from p2pnode.storage.proposals import approve
 from p2pnode.testbed.testnet.testnet import free_ports
 from tests.loopback import SETTINGS, found_network, until
-from tests.running_nodes import make
+from tests.running_nodes import make, model, run_homes
 
 
 class Member:
@@ -103,3 +103,22 @@ def test_members_join_leave_and_come_back_while_the_network_learns(tmp_path):
                 await member.stop()
 
     uvloop.run(work())
+
+
+def test_finished_network_takes_more_steps_as_if_it_had_never_stopped(tmp_path):
+    genesis, homes = found_network(tmp_path / "twice", 3, steps=4, shutdown_grace_s=30.0)
+    _, straight = found_network(tmp_path / "once", 3, steps=8)
+
+    async def work():
+        await run_homes(straight)
+        approve(homes[0], more := ChangeDocument(network=genesis.network.hex(), steps=8))
+        await run_homes(homes)  # a proposal without a quorum holds up nobody
+        approve(homes[1], more)
+        members = [Member(home) for home in homes]
+        for member in members:
+            member.start()
+        await asyncio.wait_for(asyncio.gather(*(member.life for member in members)), 60)
+        assert {(one.genesis.first_step, one.result.steps) for one in members} == {(4, 8)}
+
+    uvloop.run(work())
+    assert abs(model(homes[2]) - model(straight[2])).max() < 1e-6

@@ -98,13 +98,15 @@ def test_owner_sees_and_approves_what_others_propose(call, rejected, network):
     assert "no proposal is open. Remedy: see in" in rejected("members", "approve", home.path, name)
 
 
-def test_finished_run_cannot_change_any_more(rejected, network):
+def test_finished_run_changes_only_with_more_steps(call, rejected, network):
     genesis, home, _ = network
     home.result.write_text("{}")
     try:
         save_checkpoint(home.checkpoint, genesis.network, Checkpoint(genesis.training.steps, {}))
-        assert "the run has finished" in rejected("members", "propose", home.path, "--steps", "+1000")
+        assert "the run has finished" in rejected("members", "propose", home.path, "--lr", "0.3")
         assert wanted(home) == []
+        assert call("members", "propose", home.path, "--lr", "0.3", "--steps", "+10")[0] == 0
+        assert len(wanted(home)) == 1
     finally:
         home.result.unlink()
 
