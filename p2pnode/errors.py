@@ -57,6 +57,10 @@ class UserCodeError(P2PNodeError):
     line."""
 
 
+class Interrupted(P2PNodeError):
+    """The node stops, and gives up the step that it is computing. The last completed step is unchanged."""
+
+
 class JournalError(P2PNodeError):
     """The journal of signatures is unreliable. The node halts, because it could otherwise equivocate."""
 

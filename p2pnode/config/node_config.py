@@ -35,6 +35,8 @@ class NodeConfig(Settings):
         evaluate_every: steps between two evaluations of the model; 0 evaluates it at the end only.
         evaluate_samples: test samples of an evaluation; the last one takes all.
         checkpoint_every: steps between two checkpoints; 0 makes one when the node ends only.
+        checkpoint_every_s: seconds after which the next step gets a checkpoint; slow steps get one sooner. 0 turns
+            this off, as does `checkpoint_every = 0` alone.
         monitoring_time_share: the largest share of time for the page's vector statistics; 0 turns them off.
         shutdown_grace_s: seconds for which a node stays after its last step, for peers that are not done.
         handshake_s: seconds after which an attempt to open a link fails.
@@ -72,6 +74,7 @@ class NodeConfig(Settings):
     evaluate_every: Annotated[int, Field(ge=0)] = 100
     evaluate_samples: Annotated[int, Field(ge=1)] = 500
     checkpoint_every: Annotated[int, Field(ge=0)] = 50
+    checkpoint_every_s: Annotated[float, Field(ge=0, le=86400)] = 300.0
     monitoring_time_share: Annotated[float, Field(ge=0, le=1)] = 0.01
     shutdown_grace_s: Annotated[float, Field(ge=0, le=86400)] = 60.0
     handshake_s: Seconds = 10.0

@@ -28,6 +28,7 @@ from p2pnode.aggregation.limits import measured_limit
 from p2pnode.config.recipe import Recipe
 from p2pnode.json_text import finite
 from p2pnode.monitoring.goodhart import Goodhart, goodhart
+from p2pnode.monitoring.usage import UsageBook
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.effects import Gathered
 from p2pnode.protocols.header import PeerId, Slot
@@ -191,6 +192,9 @@ class History:
         self._beside = " and pre-conditioner" if recipe.preconditioned else ""
         self._f = f
         self._exchanging = recipe.exchanging(Committee(len(names), f))
+        self.usage = UsageBook(me, len(names), f)
+        self._learning = next((i for i, one in enumerate(recipe.exchanges) if one.what != "parameters"), 0)
+        """The exchange that carries what the members learned from their data."""
         self._length = length
         self._clock = clock
         count = min(SAMPLED_MAX, length)
@@ -218,6 +222,7 @@ class History:
         aggregate: NDArray[np.float32],
         included: Collection[int],
         loss: float | None,
+        eligible: Collection[PeerId] | None = None,
     ) -> None:
         """Record an aggregation, and examine the vectors if the time share allows.
 
@@ -225,17 +230,21 @@ class History:
             gathered: the members, in the order of `rows`.
             included: indices of the rows that have a part in it.
             loss: of the node's last batch.
+            eligible: the members that exchange vectors with the node in this step; None for all.
         """
         slot, began = gathered.slot, self._lap()
         if slot.sub_round:
             return
         peers = [peer for peer, _ in gathered.values]
         distance, excluded = np.full((2, len(self._names)), np.nan)
+        weights = np.full(len(peers), np.nan)
         looks = self._affords(slot, began)
         if looks:
             # The same choice as in `aggregate_received`.
             rule = self._exchanges[slot.exchange].rule if self._me in peers else "median"
-            distance[peers], excluded[peers] = self._look(rule, rows, aggregate, included)
+            distance[peers], excluded[peers], weights = self._look(rule, rows, aggregate, included)
+        if slot.exchange == self._learning:
+            self.usage.record(dict(zip(peers, map(finite, weights.tolist()), strict=True)), eligible)
         with self._lock:
             if self._under_way != slot.step:
                 self._under_way, self._views = slot.step, {}
@@ -266,12 +275,14 @@ class History:
 
     def _look(
         self, rule: str, rows: Sequence[WireVector], aggregate: NDArray[np.float32], included: Collection[int]
-    ) -> tuple[Numbers, Numbers]:
-        """Distance from the aggregate and excluded share of each vector."""
+    ) -> tuple[Numbers, Numbers, Numbers]:
+        """Distance from the aggregate, excluded share and weight of each vector."""
         sample = np.stack([from_wire(row, self._sampled) for row in rows]).astype(np.float64)
-        squared = ((sample - aggregate[self._sampled]) ** 2).sum(axis=1)
+        outcome = aggregate[self._sampled].astype(np.float64)
+        squared = ((sample - outcome) ** 2).sum(axis=1)
         distance = np.sqrt(squared * (self._length / len(self._sampled)))
-        return distance, contribution.excluded_fraction(rule, sample, self._exchanging.f, included)
+        excluded = contribution.excluded_fraction(rule, sample, self._exchanging.f, included)
+        return distance, excluded, contribution.weights(sample, outcome)
 
     def record_step(
         self, step: int, spent: Mapping[str, float], received: Callable[[Slot], Collection[PeerId]]
@@ -311,7 +322,8 @@ class History:
         """What the records tell, for `/status` and `/history`.
 
         `goodhart` compares the training loss with the accuracy over all evaluations, or without one with the test loss.
-        `limits` has what no rule can avoid, for each exchange whose vectors were examined.
+        `limits` has what no rule can avoid, for each exchange whose vectors were examined. `used_by_peers` is
+        `UsageBook.summary`.
         """
         with self._lock:
             evaluated, steps = list(self._evaluated), list(self._steps)
@@ -324,7 +336,7 @@ class History:
                 what = exchange.what + self._beside
                 limit = measured_limit(self._exchanging.n, self._exchanging.f, what, median(scales))
                 limits.append(finite(asdict(limit)))
-        return {"goodhart": self._compared[1], "limits": limits}
+        return {"goodhart": self._compared[1], "limits": limits, "used_by_peers": self.usage.summary()}
 
     def snapshot(self, since: int = 0) -> dict[str, Any]:
         """Steps and evaluations from step `since` on, as `/history` returns them."""

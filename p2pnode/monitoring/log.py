@@ -132,9 +132,10 @@ class _Tee:
         self._file.write(line)
         if event["level"] in self._hidden:
             return
-        if self._console == "json":
-            print(line, flush=True)
-        elif self._console == "people":
-            print(self._text(None, "", dict(event)), file=sys.stderr, flush=True)
+        with suppress(OSError):  # a node whose terminal has hung up must still save its model
+            if self._console == "json":
+                print(line, flush=True)
+            elif self._console == "people":
+                print(self._text(None, "", dict(event)), file=sys.stderr, flush=True)
 
     debug = info = warning = error = critical = exception = _write

@@ -60,6 +60,7 @@ class UsageBook:
         self._steps: dict[PeerId, deque[tuple[bool, float | None]]] = {
             PeerId(peer): deque(maxlen=WINDOW_STEPS) for peer in range(n) if peer != me
         }
+        self.peers = tuple(self._steps)
         self._reports: dict[PeerId, Usage] = {}
         self.recorded = 0
         """Steps recorded so far."""
@@ -80,8 +81,8 @@ class UsageBook:
     def report_for(self, peer: PeerId) -> Usage:
         with self._lock:
             steps = list(self._steps[peer])
-        weights = [weight for _, weight in steps if weight is not None]
-        mean = min(1.0, max(0.0, fmean(weights))) if weights else 0.0
+        weights = [min(len(self.peers) + 1, max(0.0, weight)) for _, weight in steps if weight is not None]
+        mean = min(1.0, fmean(weights)) if weights else 0.0
         return Usage(len(steps), sum(counted for counted, _ in steps), len(weights), round(FULL_WEIGHT * mean))
 
     def receive(self, peer: PeerId, report: Usage) -> None:

@@ -38,6 +38,9 @@ _FIRST_PAUSE_S = 0.05
 _HEAD_START = 1 / 40
 """Share of `handshake_s` by which the member of the lower index dials first, so that attempts rarely cross."""
 
+_JITTER = random.SystemRandom()
+"""Not the global generator, which the user's script may have seeded."""
+
 
 class Dialer:
     """Connects to members at their addresses in the genesis."""
@@ -76,7 +79,7 @@ class Dialer:
                 await link.down.wait()
                 await asyncio.sleep(head_start)
                 pause = _FIRST_PAUSE_S
-            await asyncio.sleep(pause * random.uniform(0.5, 1.5))
+            await asyncio.sleep(pause * _JITTER.uniform(0.5, 1.5))
             pause = min(2 * pause, self._config.reconnect_s)
 
     async def ask_for_decision(self, peer: PeerId) -> bytes | None:

@@ -16,6 +16,7 @@ from p2pnode.config.home import Home, load_genesis, load_member
 from p2pnode.config.keys import PassphrasePrompt, SignatureVerifier, VerificationCache, no_passphrase
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.recipe import RETAINED_STEPS_MAX
+from p2pnode.monitoring.activity import reminding
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer, TimedSigner, timed
@@ -99,15 +100,21 @@ def build_node(
     signer = DurableSigner(key, home.journal, genesis.network)
     private = partial(private_sums, home, genesis, key, _used_steps(signer, outbox, genesis.network))
 
+    stages = ["loads its task"]
+
     @user_code_errors()
     def build_and_rehearse() -> Trainer:
-        trainer = build_trainer(home, genesis, config, me, task() if callable(task) else task, prepare, private)
+        own = task() if callable(task) else task
+        stages.append("builds its model and data")
+        trainer = build_trainer(home, genesis, config, me, own, prepare, private)
+        stages.append("rehearses a step")
         rehearse(trainer)
         return trainer
 
     worker_thread = ThreadPoolExecutor(1, thread_name_prefix="worker")
     try:
-        trainer = worker_thread.submit(build_and_rehearse).result()
+        with reminding(lambda seconds: log.info("starting", doing=stages[-1], seconds=seconds)):
+            trainer = worker_thread.submit(build_and_rehearse).result()
         length = recipe.slice_length(trainer.vector.numel())
     except BaseException:
         signer.close()

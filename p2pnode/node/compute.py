@@ -6,6 +6,7 @@ A worker thread calls `ComputeWorker.perform`, so that the links are served mean
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeAlias
 
 import numpy as np
@@ -34,6 +35,7 @@ from p2pnode.node.own_proposals import ProposalStore
 from p2pnode.protocols.effects import Aggregate, Gathered
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
+from p2pnode.storage.checkpoint_timer import CheckpointTimer
 from p2pnode.training.local_step import LocalStep, aggregate_received
 from p2pnode.training.rehearsal import require_no_memory
 from p2pnode.training.scoring import Evaluation
@@ -126,9 +128,11 @@ class ComputeWorker:
         self._steps = genesis.training.steps
         self._config = config
         self._me = me
+        self._timer = CheckpointTimer(config)
         recipe = self._recipe = genesis.resolved_recipe
         f = recipe.exchanging(genesis.committee).f
         self._local = LocalStep(trainer, recipe, f, self._steps, self._report_discarded, aggregate_received)
+        self._circle = partial(recipe.circle_of, me, genesis.committee, genesis.network)
         self.proposals = proposals
         self._phases = phases
         self._history = history
@@ -184,7 +188,7 @@ class ComputeWorker:
         tensors = {name: tensor.numpy() for name, tensor in self.trainer.state(copied=False).items()}
         if (private := self.trainer.private) is not None:
             tensors["epsilon"] = np.array([private.spent], np.float32)
-        with self._phases.during("journal"):
+        with self._phases.during("journal"), self._timer.saving():
             save_checkpoint(self._checkpoint, self._network, Checkpoint(self.model_step, tensors))
         self.saved_step = self.model_step
 
@@ -193,7 +197,8 @@ class ComputeWorker:
         with self._phases.during("aggregation"):
             vector, kept = self._local.mix(gathered.slot.step, gathered.slot.exchange, rows, own[0] if own else None)
         with self._phases.during("monitoring"):
-            self._history.record_aggregate(gathered, rows, vector, kept, self.trainer.batch_loss)
+            eligible = self._circle(gathered.slot.step).members
+            self._history.record_aggregate(gathered, rows, vector, kept, self.trainer.batch_loss, eligible)
         self.kept.update(gathered.values[row][0] for row in kept)
         return vector
 
@@ -203,6 +208,8 @@ class ComputeWorker:
 
     def _commit(self, steps: int, vector: Vector) -> None:
         self.load_model(steps, vector)
+        if self._timer.step_ended() or self._recipe.needs_checkpoint(steps, self._steps, self._config.checkpoint_every):
+            self.save_checkpoint()  # before the evaluation, which may be long
         every = self._config.evaluate_every
         evaluated = bool(every) and steps % every == 0 and steps < self._steps
         if evaluated:
@@ -210,8 +217,6 @@ class ComputeWorker:
             self._log.info("evaluated", step=steps, accuracy=seen.accuracy, loss=seen.loss)
         if not self.trainer.built_in and str(steps).strip("0") == "1":  # after 1, 10, 100, … steps
             require_no_memory(self.trainer, steps)
-        if self._recipe.needs_checkpoint(steps, self._steps, self._config.checkpoint_every):
-            self.save_checkpoint()
         if self._on_step is not None and not self.enough:
             last = self.evaluation
             accuracy, loss = (None, None) if last is None else (last.accuracy, last.loss)

@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -17,13 +17,16 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.config.keys import NodeKey
 from p2pnode.config.node_config import NodeConfig
-from p2pnode.errors import ConfigError, LinkError, WireError, disk_errors
+from p2pnode.errors import ConfigError, Interrupted, LinkError, WireError, disk_errors
 from p2pnode.files import replace_file, write_all
 from p2pnode.json_text import dump_json
+from p2pnode.monitoring.activity import Activity, ProgressLog, reminding
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.monitoring.server import AdminServer
+from p2pnode.monitoring.usage import Usage
+from p2pnode.monitoring.usage_reports import UsageReporter
 from p2pnode.network.codec import Done, Have, Want, WireMessage
 from p2pnode.network.mesh import Mesh
 from p2pnode.node.certificate_checks import ParallelVerifier
@@ -65,6 +68,7 @@ from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.reconfiguration import Decided, Reconfiguration, Remember, SendChange
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.vector_store import Admission
+from p2pnode.training.trainer import Trainer
 from p2pnode.user_code import describe_error, user_code_errors
 from p2pnode.vectors import Vector, WireVector, digest_of
 
@@ -131,6 +135,8 @@ class NodeRuntime:
         self._phases = phases
         self._history = history
         self._log = log
+        self._activity = Activity()
+        self._usage = UsageReporter(history.usage, self._names, self._send_usage, log)
         self._status = NodeStatus(home, config.name, genesis, core, self.mesh, faults, worker, phases)
         names = [config.name, *config.allowed_hosts]
         self._admin = AdminServer(config.admin, self.status, self._status.not_ready_reason, self.history, names)
@@ -178,6 +184,7 @@ class NodeRuntime:
             network=self.core.protocol.party.network.hex(),
         )
         self._status.begin()
+        self._watch_gradients(self._before_gradient)
         try:
             await self._admin.start()
             with disk_errors(self.home.admin):
@@ -202,7 +209,7 @@ class NodeRuntime:
 
     def status(self) -> dict[str, Any]:
         """What the node does right now, as `/status` answers."""
-        return {**self._status.snapshot(), **self._history.insight()}
+        return {**self._status.snapshot(), **self._activity.snapshot(), **self._history.insight()}
 
     def history(self, since: int = 0) -> dict[str, Any]:
         """What the node saw from step `since` on, with its proofs, as `/history` answers; in any thread."""
@@ -243,6 +250,11 @@ class NodeRuntime:
                 self._offered = self.core.vectors.revision
                 self.mesh.retry()
         self._reserve_steps()
+        self._usage.update(time.monotonic())
+
+    def _send_usage(self, peer: PeerId, report: Usage) -> None:
+        if not self._new_links[peer]:
+            self.mesh.send(peer, report)
 
     def _reserve_steps(self) -> None:
         """Reserve further steps in time, so that no signature waits for the disk."""
@@ -278,6 +290,7 @@ class NodeRuntime:
             case SendTransfer(to, message) if to is not None:
                 if isinstance(message, Have):
                     self._new_links[to] -= 1
+                    asyncio.get_running_loop().call_soon(self._usage.report_to, to)
                 if not self._new_links[to]:
                     self.mesh.send(to, message)
             case SendTransfer(_, message):
@@ -351,7 +364,8 @@ class NodeRuntime:
         """Save the result, and tell the peers that this node is done."""
         if self._stop.is_set():  # the evaluation may be incomplete; the next run repeats it
             return
-        result = self._status.result()
+        self._usage.update(time.monotonic(), final=True)
+        result = replace(self._status.result(), used_by_peers=self._history.usage.summary())
         text = dump_json(asdict(result), indent=2) + "\n"
         await self._write(lambda: replace_file(self.home.result, lambda fd: write_all(fd, text.encode())))
         self._result = result
@@ -360,17 +374,10 @@ class NodeRuntime:
 
     async def _log_progress(self) -> None:
         """Log the node's position at intervals, and the missing peers if it makes no progress."""
-        logged = None
+        progress = ProgressLog(self._log)
         while True:
             await asyncio.sleep(_LOG_PROGRESS_EVERY_S)
-            protocol = self.core.protocol
-            step = protocol.position.step
-            if step != logged:
-                self._log.info("step", step=step, of=protocol.steps)
-            elif not protocol.finished:
-                names = [self._names[peer] for peer in protocol.missing_peers]
-                self._log.warning("no progress", step=step, phase=self.core.phase, waiting_for=names)
-            logged = step
+            progress.note(self._status.snapshot() | self._activity.snapshot())
             if not self.faults.scores_saved:
                 await self._write(self.faults.save_scores_job())
 
@@ -391,6 +398,9 @@ class NodeRuntime:
     # What the links bring: `p2pnode.network.mesh.Delegate`.
 
     def received(self, peer: PeerId, message: WireMessage) -> None:
+        if isinstance(message, Usage):
+            self._history.usage.receive(peer, message)
+            return
         self._status.record_message(peer, message)
         if isinstance(message, Want | Have | Done):
             self._post(TransferMessage(peer, message))
@@ -454,12 +464,24 @@ class NodeRuntime:
 
         Whatever the user's code raises there ends the run.
         """
-        future = asyncio.get_running_loop().run_in_executor(self._worker_thread, user_code_errors()(job))
+        watched = self._activity.computing()(user_code_errors()(job))
+        future = asyncio.get_running_loop().run_in_executor(self._worker_thread, watched)
 
         async def finish() -> None:
-            then(await future)
+            with suppress(Interrupted):
+                then(await future)
 
         self._spawn(finish())
+
+    def _watch_gradients(self, before: Callable[[], None]) -> None:
+        if isinstance(self.worker.trainer, Trainer):
+            self.worker.trainer.before_gradient = before
+
+    def _before_gradient(self) -> None:
+        """A step may take minutes, and supervisors kill a node that does not stop within seconds."""
+        if self._stop.is_set():
+            raise Interrupted("the node stops")
+        self._activity.begin_gradient()
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)
@@ -475,6 +497,7 @@ class NodeRuntime:
 
     async def _shut_down(self) -> None:
         """Stop all work, save the model of the last step, and close everything."""
+        self._stop.set()  # a cancelled run has not set it
         async with self._batch:  # the actions of a batch that the core has handled are performed, not lost
             for task in list(self._tasks):
                 task.cancel()
@@ -485,7 +508,9 @@ class NodeRuntime:
             self.home.admin.unlink()
         with suppress(OSError):  # only `p2pnode report` reads it
             self.home.history.write_text(dump_json(self.history()))
-        self._worker_thread.shutdown(cancel_futures=True)
+        with reminding(self._log_slow_stop):
+            self._worker_thread.shutdown(cancel_futures=True)
+        self._watch_gradients(lambda: None)
         self._journal_thread.shutdown(cancel_futures=True)
         self._verifier.shut_down()
         try:
@@ -497,6 +522,11 @@ class NodeRuntime:
         finally:
             self._signer.close()
             self._log.info("node stops", step=self.core.protocol.position.step)
+
+    def _log_slow_stop(self, seconds: int) -> None:
+        completed, saved = self.worker.model_step, max(0, self.worker.saved_step)
+        risk = f"a kill now loses {completed - saved} steps" if completed > saved else "a kill now loses no step"
+        self._log.warning("still stopping", seconds=seconds, saved_steps=saved, reason=f"a computation runs; {risk}")
 
     def _save_last_state(self) -> None:
         """Save the model of the last step, also after a failure: the user's code may have failed long after it."""

@@ -6,7 +6,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from p2pnode.config.genesis import Genesis
@@ -43,6 +43,7 @@ class Result:
         peak_rss_mib: the most memory that the process held.
         seconds: from the start of the run until its result.
         phases: the same, by what the node did or waited for; see `p2pnode.node.runtime.PHASES`.
+        used_by_peers: how often and how much the peers used this site: `counted`, `weight`, and perhaps a `warning`.
     """
 
     name: str
@@ -59,6 +60,7 @@ class Result:
     peak_rss_mib: float
     seconds: float
     phases: dict[str, float]
+    used_by_peers: dict[str, Any] = field(default_factory=dict, kw_only=True)
 
 
 class NodeStatus:
@@ -289,6 +291,7 @@ class NodeStatus:
                 "peer": self._names[peer],
                 "wire_version": self._mesh.wire_version(peer),
                 "obstacle": self._mesh.obstacle(peer),
+                "receiving": self._mesh.receiving(peer),
                 **self._mesh.traffic(peer),
                 "vectors": self._vectors[peer],
             }

@@ -10,10 +10,10 @@ from typing import Self
 
 
 class StopSignals:
-    """Lets SIGTERM and SIGINT stop a node, from before it is built until after its event loop has closed.
+    """Lets SIGTERM, SIGINT and SIGHUP stop a node, from before it is built until after its event loop has closed.
 
     A loop's own signal handlers end with it, and a signal that came then would end the process as if it had failed.
-    After the first signal, SIGINT ends the process at once.
+    After the first signal, SIGINT ends the process at once. SIGHUP is left alone if `nohup` or the caller handles it.
 
     Args:
         ends_process: the process ends with the node, so its exit code is to tell how the node ended, whatever signals
@@ -27,11 +27,14 @@ class StopSignals:
 
     def __enter__(self) -> Self:
         _let_children_end()
-        self._before = {number: signal.signal(number, self._receive) for number in (signal.SIGTERM, signal.SIGINT)}
+        hangup = [signal.SIGHUP] if signal.getsignal(signal.SIGHUP) == signal.SIG_DFL else []
+        numbers = (signal.SIGTERM, signal.SIGINT, *hangup)
+        self._before = {number: signal.signal(number, self._receive) for number in numbers}
         return self
 
     def __exit__(self, *_: object) -> None:
-        after = {signal.SIGTERM: signal.SIG_IGN, signal.SIGINT: signal.SIG_DFL} if self._ends_process else self._before
+        ignored = dict.fromkeys(self._before, signal.SIG_IGN) | {signal.SIGINT: signal.SIG_DFL}
+        after = ignored if self._ends_process else self._before
         for number, handler in after.items():
             signal.signal(number, handler)
 

@@ -108,6 +108,8 @@ class Trainer:
         self.built_in = task.name in TASKS
         """Whether the model is the project's own: it draws nothing, and remembers nothing between batches."""
         self._generators = [] if self.built_in else held_generators(task, module)
+        self.before_gradient: Callable[[], None] = lambda: None
+        """Called before each gradient. It may raise to give up the step, which leaves `state` unchanged."""
         self.private = private
         if private is not None:
             require_private(task, self._model, recipe)
@@ -441,6 +443,7 @@ class Trainer:
 
     def _computed(self, t: int) -> Tensor:
         """Compute the gradient of step t's batch at θ into the model's live vector."""
+        self.before_gradient()
         self._begin_training()
         self._optimiser.spare_gradient()
         if self._samples is not None:

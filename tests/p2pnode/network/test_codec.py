@@ -75,8 +75,6 @@ ONE_OF_EACH = [
     UncertifiedHeader(SIGNED),
     Want(HEADER.slot, b"d" * 32),
     Done(),
-    Heartbeat((1,)),
-    Usage(10, 8, 2, 1000),
     Hello(300),
     HeaderEcho(SIGNED),
     Ready(HEADER.slot, 3, b"d" * 32),
@@ -91,6 +89,8 @@ ONE_OF_EACH = [
     Prepare(1, b"d" * 32, b"s" * 64),
     Commit(PREPARED, b"s" * 64),
     Decision(1, PREPARED.change, PREPARED.signatures),
+    Heartbeat((1,)),
+    Usage(10, 8, 2, 1000),
 ]
 
 
@@ -105,7 +105,7 @@ def decodes_only_to_itself(data):
 
 def test_each_kind_of_message_comes_back_from_its_encoding():
     assert {type(message) for message in ONE_OF_EACH} == set(get_args(WireMessage))
-    assert [encode(message)[1] for message in ONE_OF_EACH] == list(range(1, 21))
+    assert [encode(message)[1] for message in ONE_OF_EACH] == list(range(1, 23))
     assert [decode(encode(message)) for message in ONE_OF_EACH] == ONE_OF_EACH
 
 

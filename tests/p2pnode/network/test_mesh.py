@@ -76,9 +76,14 @@ class Member:
         self.mesh = Mesh(self.me, home, genesis, self.config, self, self.log)
         self.greet = greet
         self.messages, self.vectors, self.links, self.ends, self.early = [], [], [], [], []
-        self.banned, self.is_allowed_calls, self.retransmissions = set(), 0, []
+        self.banned, self.handshakes, self.retransmissions = set(), 0, []
         self.raw_connections = []
         self.strays, self.decisions = [], {}
+        self._admit, self.mesh._listener._admit = self.mesh._listener._admit, self._count_handshake
+
+    def _count_handshake(self, transport):
+        self.handshakes += 1
+        return self._admit(transport)
 
     def received(self, peer, message):
         self.messages.append((peer, message))
@@ -95,7 +100,6 @@ class Member:
         self.retransmissions.append((peer, digest))
 
     def is_allowed(self, peer):
-        self.is_allowed_calls += 1
         return peer not in self.banned
 
     def connected(self, peer):
@@ -454,7 +458,7 @@ async def test_flooding_address_costs_few_handshakes_and_blocks_no_other_address
         began = time.monotonic()
         assert set(await asyncio.gather(*(connect(a, "127.0.0.1") for _ in range(300)))) == {b""}
         burst = CONNECTION_BURST + 3 * CONNECTION_BURST_PER_MEMBER
-        assert burst <= c.is_allowed_calls <= burst + CONNECTIONS_PER_S * (time.monotonic() - began)
+        assert burst <= c.handshakes <= burst + CONNECTIONS_PER_S * (time.monotonic() - began)
         assert len(c.log.of("too many connections")) == 1
         assert b" 101 " in await connect(b, "127.0.0.2")
 
@@ -578,10 +582,10 @@ async def test_replayed_handshake_opens_nothing(tmp_path):
         assert b" 101 " in await reader.readuntil(b"\r\n\r\n")
         writer.transport.abort()
         assert len(recorded) > 500
-        assert b.is_allowed_calls == 1
+        assert b.handshakes == 1
         for _ in range(3):
             assert b"HTTP" not in await send_plain(b.address, bytes(recorded))
-        assert b.is_allowed_calls == 1, "no replay completes a handshake"
+        assert b.handshakes == 1, "no replay completes a handshake"
         assert len(b.log.of("handshake failed")) == 1
         tap.close()
         async with running(a):
@@ -641,15 +645,15 @@ async def test_banned_member_loses_all_connections_and_gets_no_link_until_it_is_
         end = asyncio.create_task(reply(*await a.dial(b)))
         await until(lambda: len(b.mesh._listener._connections[a.me]) == 3, "the end of the handshake at the listener")
         for judge, banned in ((b, a), (a, b)):  # first the listener bans, then the dialer
-            links, calls = len(judge.links), judge.is_allowed_calls
+            links, calls = len(judge.links), judge.handshakes
             judge.banned.add(banned.me)
             judge.mesh.disconnect_banned(banned.me, LinkError("banned"))
             await until(lambda m=banned, n=links: len(m.ends) == n, "the end of the link")
             await asyncio.wait_for(asyncio.shield(end), PATIENCE_S)
-            dialed = banned.is_allowed_calls
-            await until(lambda j=judge, n=calls: j.is_allowed_calls >= n + 3, "attempts to open it again")
+            dialed = banned.handshakes
+            await until(lambda j=judge, n=calls: j.handshakes >= n + 3, "attempts to open it again")
             assert len(judge.links) == links
-            assert banned.is_allowed_calls == dialed or judge is b, "a node does not dial a banned member"
+            assert banned.handshakes == dialed, "a node does not dial a banned member"
             judge.banned.clear()
             await until(lambda j=judge, n=links: len(j.links) == n + 1, "the link again")
             await linked(a, b)
@@ -739,7 +743,7 @@ def test_members_without_a_common_wire_version_get_no_link_and_both_sides_say_wh
                 text = f"{have}. Remedy: upgrade p2pnode on {older}"
                 assert each.mesh.obstacle(other.me) == text
                 assert each.log.of("no link yet") == [{"peer": other.config.name, "reason": text}]
-            reader, _ = await old.dial(new, request())
+            reader, _ = await old.dial(new, request().replace(b"01-03", b"01-02"))
             assert b" 426 " in await reader.readline()
             assert old.strays == new.strays == []
 

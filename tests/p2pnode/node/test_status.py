@@ -40,7 +40,7 @@ class Setting:
         members = [SimpleNamespace(name=f"node{member}") for member in range(4)]
         network = {"network": b"", "first_step": 0, "f": 1, "resolved_recipe": RECIPE, "committee": Committee(4, 1)}
         genesis = SimpleNamespace(members=members, **network)
-        links = {name: lambda peer: None for name in ("wire_version", "obstacle")}
+        links = {name: lambda peer: None for name in ("wire_version", "obstacle", "receiving")}
         mesh = SimpleNamespace(me=0, connected=(), traffic=lambda peer: {}, bytes_sent=0, bytes_received=0, **links)
         faults = SimpleNamespace(snapshot=list, proofs={})
         worker = SimpleNamespace(evaluation=None, privacy=None, kept={}, saved_step=-1)

@@ -1,0 +1,110 @@
+"""Tells a node that works slowly from one that is stuck, and logs what it does meanwhile."""
+
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from p2pnode.monitoring.log import Log
+
+REMIND_EVERY_S = 5.0
+
+_PATIENCE_S, _PATIENCE_STEPS = 60.0, 3
+"""A wait for connected peers is normal for so many seconds, and for as long as so many steps took."""
+
+
+class Activity:
+    """What the worker's thread does. Any thread may read it."""
+
+    def __init__(self) -> None:
+        self.gradients = 0
+        """Gradients begun since the node started."""
+        self._since: float | None = None
+
+    @contextmanager
+    def computing(self) -> Iterator[None]:
+        self._since = time.monotonic()
+        try:
+            yield
+        finally:
+            self._since = None
+
+    def begin_gradient(self) -> None:
+        self.gradients += 1
+        if self._since is not None:
+            self._since = time.monotonic()
+
+    def snapshot(self) -> dict[str, Any]:
+        """For `/status`. `computing_seconds` is the age of the current gradient or other job; None at rest."""
+        since = self._since
+        return {"gradients": self.gradients, "computing_seconds": None if since is None else time.monotonic() - since}
+
+
+def incoming(status: Mapping[str, Any]) -> tuple[int, int]:
+    """The bytes so far and in all of the vectors that a node is receiving."""
+    parts = [link["receiving"] for link in status.get("links", ()) if link.get("receiving")]
+    return sum(done for done, _ in parts), sum(whole for _, whole in parts)
+
+
+def describe_work(status: Mapping[str, Any]) -> str | None:
+    """What keeps a node busy, for people; None if it only waits."""
+    if (seconds := status.get("computing_seconds")) is not None:
+        numbered = status["phase"] == "training" and status["gradients"]
+        return f"computes {f'gradient {numbered} ' if numbered else ''}for {seconds:.0f} s"
+    done, whole = incoming(status)
+    return f"receives vectors, {done / whole:.0%} of {whole / 2**20:.1f} MiB" if whole else None
+
+
+class ProgressLog:
+    """Logs a node's status at intervals. It warns only if the node neither computes nor receives what it needs."""
+
+    def __init__(self, log: Log) -> None:
+        self._log = log
+        self._step: int | None = None
+        self._received: dict[str, int] = {}
+        self._step_began = self._step_s = self._busy_at = self._warned_after_s = 0.0
+
+    def note(self, status: Mapping[str, Any]) -> None:
+        step, now, awaited = status["step"], status["seconds"], status["waiting_for"]
+        before, self._received = self._received, {link["peer"]: link["bulk_received"] for link in status["links"]}
+        arriving = any(self._received.get(peer, 0) > before.get(peer, 0) for peer in awaited)
+        if step != self._step:
+            self._step, self._step_began, self._step_s = step, now, now - self._step_began
+            self._log.info("step", step=step, of=status["steps"])
+        elif arriving or status["computing_seconds"] is not None:
+            self._log.info("working", step=step, doing=describe_work(status) or "receives vectors")
+        else:
+            if step < status["steps"] and not status["finished"]:
+                self._note_wait(status, now - self._busy_at)
+            return
+        self._busy_at, self._warned_after_s = now, 0.0
+
+    def _note_wait(self, status: Mapping[str, Any], seconds: float) -> None:
+        """Warn at once if needed peers are away, else after an unusual time; again whenever the wait has doubled."""
+        waiting = status["waiting"]
+        needed = waiting["needed"] if waiting else len(status["links"]) + 1 - status["f"]
+        usual = max(_PATIENCE_S, _PATIENCE_STEPS * max(self._step_s, self._busy_at - self._step_began))
+        if 1 + len(status["connected"]) >= needed and seconds < usual:
+            self._log.info("waiting", step=status["step"], waiting_for=status["waiting_for"])
+        elif seconds >= 2 * self._warned_after_s:
+            self._warned_after_s = seconds
+            self._log.warning("no progress", **{key: status[key] for key in ("step", "phase", "waiting_for")})
+
+
+@contextmanager
+def reminding(remind: Callable[[int], object]) -> Iterator[None]:
+    """While the block runs, call `remind` at intervals with the seconds so far, in a thread of its own."""
+    over, began = threading.Event(), time.monotonic()
+
+    def run() -> None:
+        while not over.wait(REMIND_EVERY_S):
+            remind(round(time.monotonic() - began))
+
+    thread = threading.Thread(target=run, name="reminder", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        over.set()
+        thread.join()
