@@ -23,4 +23,4 @@ def test_wheel_from_a_zip_file_without_links_has_every_module(tmp_path):
     subprocess.run([sys.executable, "-c", build], cwd=tmp_path, check=True)
     (wheel,) = (tmp_path / "dist").iterdir()
     assert "p2pnode/protocols/gather.py" in expected
-    assert expected <= set(zipfile.ZipFile(wheel).namelist())
+    assert expected | {"protocols/__init__.py"} <= set(zipfile.ZipFile(wheel).namelist())

@@ -427,7 +427,20 @@ _JSON = (
     *(b"null", b"true", b"NaN", b"Infinity", b"-1", b"1e999", b"0.5", b'""', b"{}", b"[]", b"9" * 5000, b'"\\ud800"'),
     *(b"[" * 1100, b'{"a":' * 1100, b"\xef\xbb\xbf", b"\xff"),
 )
-_TOML = (b"\n[a]\n", b"\n[[a]]\n", b"=", b"inf", b"nan", b'"""', b"0x", b"1979-05-27", b"[" * 1100, b"9" * 5000)
+_TOML = (
+    b"\n[a]\n",
+    b"\n[[a]]\n",
+    b"=",
+    b"inf",
+    b"nan",
+    b'"""',
+    b"0x",
+    b"1979-05-27",
+    b"a." * 3000,
+    b"\xff\xfe",
+    b"[" * 1100,
+    b"9" * 5000,
+)
 _TENSORS = (b'"F64"', b'"I64"', b'"BOOL"', b'"BF16"', b'"F8_E4M3"', b'"step":"x"', b"[0]", b"[]", b"\xff" * 8, *_JSON)
 _DER = (b"\x30\x80", b"\x30\x84\xff\xff\xff\xff", b"\x06\x03\x2b\x65\x70", b"\x04\x20", b"\5\0", b"\xa0\3\2\1\3")
 

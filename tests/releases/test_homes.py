@@ -1,0 +1,144 @@
+"""The homes of each release open whole and resume. Files of a later release are refused, and left alone."""
+
+import json
+import re
+from contextlib import closing
+from zipfile import ZipFile
+
+import pytest
+import uvloop
+from safetensors.numpy import save
+
+from p2pnode import compat
+from p2pnode.config.changes import next_genesis
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home
+from p2pnode.config.keys import NodeKey
+from p2pnode.formats import NewerFormat
+from p2pnode.monitoring.metrics import render_metrics
+from p2pnode.protocols.header import FLOAT32, Header, Slot
+from p2pnode.storage.checkpoint import load_checkpoint
+from p2pnode.storage.journal import frame
+from p2pnode.storage.proposals import approved
+from p2pnode.storage.signer import DurableSigner
+from p2pnode.testbed.testnet.testnet import free_ports
+from tests.running_nodes import make, run_all
+
+LOSS = 0.104
+"""Of the frozen network of 8267d2e, when that release resumes it."""
+
+of_one_release = pytest.mark.parametrize("release", ["8267d2e"])
+
+
+def test_network_resumes_to_its_end_at_its_own_learning_rate(frozen):
+    homes, ports = [Home(frozen / name) for name in "abcd"], free_ports(5)
+    for home in homes:
+        for file in (home.genesis, home.config):
+            file.write_text(re.sub(r":231\d(\d)", lambda port: f":{ports[int(port[1])]}", file.read_text()))
+        home.config.write_text(home.config.read_text() + "linger_s = 1.0\n")
+
+    async def work():
+        nodes = [make(home) for home in homes]
+        assert all(node.worker.model_step >= 49 and set(node.faults.proofs) == {4} for node in nodes)
+        return nodes, await run_all(*nodes)
+
+    nodes, results = uvloop.run(work())
+    for node, result in zip(nodes, results, strict=True):
+        assert "file unusable" not in dict(node._log.events)
+        assert (result.steps, set(node.faults.proofs)) == (100, {4})
+        assert result.loss == pytest.approx(LOSS, abs=0.002)
+    assert json.loads(homes[0].result.read_text())["mixed"] == results[0].mixed == results[0].aggregated
+    metrics = render_metrics(nodes[0].status())[0].decode()
+    assert f'p2pnode_peer_vectors_mixed_total{{peer="b"}} {results[0].aggregated["b"]}' in metrics
+
+
+def test_genesis_keeps_hash_and_meaning_when_it_is_saved_again(frozen):
+    home = Home(frozen / "a")
+    Genesis.load(home.genesis).save(home.genesis)
+    genesis = Genesis.load(home.genesis)
+    assert load_checkpoint(home.checkpoint, genesis.network) is not None
+    assert genesis.training.step_size == pytest.approx(0.5)
+
+
+@pytest.mark.parametrize(
+    ("flag", "value", "step_size"), [("--steps", "+5", 0.5), ("--lr", 0.02, 0.2), ("--momentum", 0.5, 0.1)]
+)
+def test_change_means_the_same_for_every_genesis(frozen, call, flag, value, step_size):
+    home = Home(frozen / "a")
+    assert call("members", "propose", home.path, flag, value)[0] == 0
+    (change,) = approved(home, None).values()
+    next_genesis(Genesis.load(home.genesis), change, 60).save(home.genesis)
+    assert Genesis.load(home.genesis).training.step_size == pytest.approx(step_size)
+
+
+@pytest.mark.parametrize("detour", [[], [b"o" * 32]], ids=["at once", "after another network"])
+def test_journal_still_forbids_a_second_signature(frozen, detour):
+    home = Home(frozen / "a")
+    key, network = NodeKey.load(home.key), Genesis.load(home.genesis).network
+    for one in (*detour, network):
+        with closing(DurableSigner(key, home.journal, one)) as signer:
+            signer.reserve_steps(0)
+    with closing(DurableSigner(key, home.journal, network)) as signer:
+        claims = {step: Header(network, 0, Slot(step), FLOAT32, 1, bytes(32)).proposal() for step in (*range(51), 60)}
+        assert [step for step, claim in claims.items() if signer.sign(claim)] == [60]
+
+
+def test_model_evidence_and_history_open(frozen, call):
+    home = Home(frozen / "a")
+    assert call("export", home.path, frozen / "m.safetensors")[0] == 0
+    assert json.loads(call("evaluate", frozen / "m.safetensors", "--json")[1])["accuracy"] == pytest.approx(
+        0.9528, abs=1e-4
+    )
+    assert (
+        "e equivocated"
+        in call("verify-evidence", home.evidence / "e.equivocated.evidence", "--genesis", home.genesis)[1]
+    )
+    last = compat.upgrade_history(json.loads(home.history.read_text()))["steps"][-1]
+    assert last["seconds"]["aggregation"] > 0
+    assert len(last["exchanges"][0]["excluded"]) == 5
+
+
+NEWER_JSON = b'{"version": 99}\n'
+NEWER = {
+    "genesis.json": NEWER_JSON,
+    "privacy.json": NEWER_JSON,
+    "node.toml": b"version = 99",
+    "signed.journal": frame(b"p2pnode journal 99"),
+    "checkpoint.safetensors": save({}, {"version": "99"}),
+    "outbox/00000000000000000050-000-00000.safetensors": save({}, {"version": "99"}),
+    "conduct": b"p2pnode conduct 99\n",
+    "votes": b"p2pnode votes 99\n",
+    "evidence/e.equivocated.evidence": b"p2pnode evidence 99\n",
+    "changes/NETWORK": b"p2pnode decision 99\n",
+}
+
+
+@of_one_release
+@pytest.mark.parametrize("name", NEWER)
+def test_node_refuses_a_newer_file_by_name(frozen, name):
+    file = frozen / "a" / name.replace("NETWORK", Genesis.load(frozen / "genesis.json").network.hex())
+    file.parent.mkdir(exist_ok=True)
+    file.write_bytes(NEWER[name])
+    with pytest.raises(NewerFormat, match=f"{file.name}: .* format 99 is from a later release"):
+        make(Home(frozen / "a"))
+    assert file.read_bytes() == NEWER[name]
+
+
+@of_one_release
+def test_commands_refuse_a_newer_file_by_name(frozen, call, monkeypatch):
+    monkeypatch.chdir(frozen)
+    for name in ("a/card.json", "a/proposals.json", "a/summary.json", "b/results.jsonl"):
+        (frozen / name).write_bytes(NEWER_JSON)
+    (frozen / "recording").write_text('["p2pnode recording 99"]\n')
+    with ZipFile("packed", "w") as archive:
+        archive.comment = b"p2pnode home 99"
+    for line in (
+        "genesis new a/card.json --out g",
+        "members show a",
+        "report a",
+        "report b",
+        "replay recording",
+        "unpack packed z",
+    ):
+        code, _, error = call(*line.split())
+        assert (code, "format 99 is from a later release" in error) == (2, True), error

@@ -1,0 +1,114 @@
+"""Every command, flag, name, setting, signature and import of a release still works."""
+
+import ast
+import inspect
+import json
+import pkgutil
+import shutil
+import subprocess
+import sys
+from functools import cache, reduce
+from pathlib import Path
+
+import pytest
+import typer
+
+from p2pnode import compat
+from p2pnode.aggregation.rule import Inputs
+from p2pnode.cli import app
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.settings import _inner, check
+from p2pnode.errors import ConfigError
+
+OTHER_DEFAULT = {("ed30eb0", "p2pnode testnet --attack"), ("ed30eb0", "p2pnode.task lr")}
+"""Where a later release contradicts this one. The upgrade page names each."""
+
+NODE = {"name": "a", "listen": "h:1"}
+
+
+@cache
+def command(path):
+    parent, _, name = path.rpartition(" ")
+    return command(parent).commands[name] if parent else typer.main.get_command(app)
+
+
+def test_commands_take_their_arguments_in_the_same_order(facts):
+    arguments = [fact.rpartition(" ") for fact in facts("argument")]
+    for path in facts("command"):
+        then = [name for of, _, name in arguments if of == path]
+        now = [one for one in command(path).params if one.param_type_name == "argument"]
+        assert [one.name.upper() for one in now[: len(then)]] == then, path
+        assert not any(one.required for one in now[len(then) :]), path
+
+
+def test_flags_keep_their_defaults(facts, release):
+    for fact in facts("flag"):
+        whole, _, default = fact.removesuffix(" (required)").partition(" = ")
+        path, _, flag = whole.rpartition(" ")
+        options = {name: one for one in command(path).params for name in (*one.opts, *one.secondary_opts)}
+        assert flag in options, fact
+        if default and (release, whole) not in OTHER_DEFAULT:
+            assert (str(options[flag].default) or '""') == default, fact
+
+
+def test_rules_attacks_recipes_and_tasks_keep_their_names(facts, call):
+    listed = cache(lambda kind: {row["name"] for row in json.loads(call("list", kind, "--json")[1])})
+    for kind, name in map(str.split, facts("name")):
+        assert name in listed(kind)
+
+
+def test_settings_keep_their_defaults(facts):
+    pairs = [fact.split(" = ") for fact in facts("setting") if " = " in fact]
+    written = {key: ast.literal_eval(value) for key, value in pairs}
+    assert check(NodeConfig, NODE | written, "test") == NodeConfig(**NODE)
+
+
+def test_former_setting_takes_effect_and_contradictions_are_refused():
+    assert NodeConfig(**NODE, pieces=3, linger_s=2.0) == NodeConfig(**NODE, micro_batches=3, shutdown_grace_s=2.0)
+    for values, cause in ({"pieces": 2, "micro_batches": 3}, "keep only one"), ({"discovery": "mdns"}, "DNS names"):
+        with pytest.raises(ConfigError, match=cause):
+            check(NodeConfig, NODE | values, "test")
+
+
+def test_genesis_keeps_its_keys_and_defaults(facts):
+    for fact in facts("genesis"):
+        path, _, default = fact.removesuffix(" (required)").partition(" = ")
+        *tables, key = path.split(".")
+        field = reduce(lambda table, name: _inner(table.model_fields[name].annotation), tables, Genesis).model_fields[
+            key
+        ]
+        assert not default or repr(field.default) == default, fact
+
+
+def test_functions_and_classes_take_the_same_calls(facts, release):
+    for fact in facts("python", "import"):
+        path, _, listed = fact.removesuffix(")").partition("(")
+        found = pkgutil.resolve_name(path)
+        signature, renamed = inspect.signature(found), compat.FIELDS.get(found.__name__, {})
+        then = {
+            renamed.get(name, name): default for name, _, default in (one.partition("=") for one in listed.split(", "))
+        }
+        positional = [*then][: [*then, "*"].index("*")]
+        keywords = {name: name for name in then if name not in (*positional, "*")}
+        assert all(name == value for name, value in signature.bind(*positional, **keywords).arguments.items()), fact
+        for name, default in then.items():
+            if default and (release, f"{path} {name}") not in OTHER_DEFAULT:
+                assert repr(signature.parameters[name].default) == default, fact
+
+
+def test_former_fields_are_keywords_and_attributes():
+    assert Inputs(per_liar=2, spare=1) == Inputs(2, 1)
+    assert Inputs(2, 1).per_liar == 2
+    situation = pkgutil.resolve_name("p2pnode.byzantine.vectors.Situation")
+    made = situation(None, (), None, 7, 1, liars=2, rule="mean", generator=None)
+    assert made.liars == made.byzantine == 2
+
+
+def test_top_level_protocols_are_the_present_classes(tmp_path):
+    shutil.copytree(Path(compat.__file__).parent / "toplevel", tmp_path / "protocols")  # as setup.py installs it
+    code = (
+        "from protocols.header import Claim, Slot; import protocols.plain, p2pnode.protocols.header as now;"
+        "assert (Claim, Slot) == (now.SigningRequest, now.Slot) and protocols.plain.Plain"
+    )
+    subprocess.run([sys.executable, "-c", code], cwd=tmp_path, check=True)
