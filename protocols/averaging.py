@@ -52,6 +52,10 @@ class AveragingAgreement(Protocol[Digest, Message]):
         """Members whose value of this sub-round was delivered."""
         return self._gathers[sub_round].received_from
 
+    def values(self, sub_round: int) -> Gathered:
+        """All values of this sub-round that were delivered so far."""
+        return self._gathers[sub_round].values
+
     def start(self, value: Digest) -> list[Effect]:
         return self._enter(0, value)
 

@@ -162,6 +162,11 @@ class Aggregate:
     gathered: Gathered
     into: Slot | None = None
 
+    @property
+    def resynchronises(self) -> bool:
+        """Whether these are peers' proposals, whose median the node proposes in the same slot: its model is stale."""
+        return self.into == self.gathered.slot
+
 
 @dataclass(frozen=True, slots=True)
 class ReportFault:

@@ -76,6 +76,11 @@ class Gather(Protocol[Digest, Message]):
         return self._values.keys()
 
     @property
+    def values(self) -> Gathered:
+        """All values that were delivered so far."""
+        return Gathered(self.slot, tuple(sorted(self._values.items())))
+
+    @property
     def missing(self) -> tuple[PeerId, ...]:
         """Members whose value is missing. Once this member has sent its report: members that are no witness yet."""
         present = self._witnesses if self._reported else self._values
@@ -163,7 +168,7 @@ class Gather(Protocol[Digest, Message]):
         if self.gathered:
             return []
         self.gathered = True
-        return [Deliver(Gathered(self.slot, tuple(sorted(self._values.items()))))]
+        return [Deliver(self.values)]
 
     def _make_report(self) -> list[Effect]:
         if self._reported:

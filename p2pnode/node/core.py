@@ -43,6 +43,7 @@ from p2pnode.node.events import (
     ModelReady,
     NodeEffect,
     OwnerApproves,
+    PatienceOver,
     PauseReading,
     PrefetchGradient,
     PruneVectors,
@@ -63,6 +64,8 @@ from p2pnode.node.events import (
     VectorReceived,
     VectorStored,
 )
+from p2pnode.node.progress.patience import Patience
+from p2pnode.node.progress.resync import ModelAge
 from p2pnode.node.step_protocol import StepProtocol
 from p2pnode.node.stragglers import StragglerDetector
 from p2pnode.node.transfers import VectorTransfers
@@ -117,6 +120,7 @@ class CoreStart:
         own_in_memory: whether its own old vectors are in memory, not on disk.
         ban_s, score_half_life_s, scores, now: of `PeerScores`, as they are at the time `now`.
         changes: what the node remembers of the network's change.
+        model_step: completed steps of its model; None never resynchronises it.
     """
 
     member: PeerId
@@ -133,6 +137,7 @@ class CoreStart:
     scores: bytes
     now: float
     changes: Memory
+    model_step: int | None = None
 
 
 class EventHandler(Protocol):
@@ -184,6 +189,8 @@ class NodeCore:
         self._handler: EventHandler = handler or protocol
         self._transfers = VectorTransfers(vectors, partials)
         self._batcher = EchoBatcher(protocol.recipe if sign_batch else None, protocol.party.committee)
+        self._patience = Patience(protocol)
+        self._doubted_step = -1
         self._sign_batch = sign_batch
         self._grace_s = grace_s
         self._stragglers_every_s = stragglers_every_s
@@ -199,9 +206,9 @@ class NodeCore:
         """The node's current activity, for the status page."""
         if self.protocol.finished:
             return "finished" if self.done else "evaluating"
-        if self.protocol.training:
+        if self.protocol.training and self.protocol.resync_slot is None:
             return "training"
-        return "waiting" if self.protocol.missing_peers else "aggregating"
+        return "waiting" if self.protocol.missing_peers or self._patience.awaited else "aggregating"
 
     def admit(self, peer: PeerId, slot: Slot, digest: Digest, nbytes: int) -> Admission:
         """Whether to take a vector that a peer is about to send, before any memory is taken for it.
@@ -232,6 +239,8 @@ class NodeCore:
             self._sign_echoes(batch)
             for event in batch:
                 self._take(event)
+        if (aggregate := self._patience.release()) is not None:
+            self._compute(aggregate)
         self.stragglers.note(now)
         if self.protocol.defers or self._paused:
             self._apply_backpressure({event.sender for event in events if isinstance(event, Received)})
@@ -281,6 +290,7 @@ class NodeCore:
                 self._request(sender, digest, offset=0)
             case Disconnected(peer, malformed):
                 self.connected.discard(peer)
+                self._patience.lost(peer)
                 if malformed:
                     self._report(ReportFault(peer, Fault.MALFORMED))
             case ResultReady():
@@ -289,6 +299,7 @@ class NodeCore:
                 self._leave_if_alone()
             case Connected(peer):
                 self.connected.add(peer)
+                self._patience.connected(peer)
                 self._paused.discard(peer)
                 self._done_peers.discard(peer)  # it may resume after an early stop; else it repeats that it is done
                 self._actions.append(SendTransfer(peer, self._transfers.connected(peer)))
@@ -341,6 +352,8 @@ class NodeCore:
             case BallotTimer():
                 assert self.changes is not None
                 self._change(self.changes.expired(timer))
+            case PatienceOver(slot):
+                self._patience.expire(slot)
             case GraceOver():
                 self._actions.append(Leave())
 
@@ -360,9 +373,22 @@ class NodeCore:
         for header, holders in self.stragglers.missing(self.connected):
             self._request_later(header, holders)
         if self.stragglers.stalled(self._now):
-            ends = self.changes is not None and self.changes.done
-            self._run_protocol(Ends(self.protocol.position.step, decided=True) if ends else Stalled())
+            if self.changes is not None and self.changes.done:
+                self._run_protocol(Ends(self.protocol.position.step, decided=True))
+            else:
+                self._stalled()
         self._actions.append(SetTimer(CheckStragglers(), self._stragglers_every_s))
+
+    def _stalled(self) -> None:
+        """Give up the wait when its time has come. Until then, report once a step that a claim is not followed."""
+        step, target = self.protocol.position.step, self.protocol.skip_target
+        seconds = self.stragglers.gives_up_in(self.connected, self._now)
+        if not seconds:
+            self._run_protocol(Stalled())
+        elif target > step != self._doubted_step:
+            self._doubted_step = step
+            fields = {"to_step": target, "seconds": round(seconds), "remedy": "start the members that are missing"}
+            self._actions.append(Log("skip postponed", fields, warning=True))
 
     def _change(self, effects: list[ChangeEffect]) -> None:
         """Perform what the change of the network takes, and tell the protocol where the network may end."""
@@ -415,6 +441,8 @@ class NodeCore:
                 self._apply_backpressure(self.connected)
             case CatchUp(step):
                 self._actions.append(Log("left behind", {"step": step}, warning=True))
+            case Aggregate(gathered) if self._patience.hold(effect):
+                self._actions.append(SetTimer(PatienceOver(gathered.slot), self._recipe.patience_s))
             case Deliver():
                 raise AssertionError(f"the protocol keeps {effect} to itself")
             case _:
@@ -502,7 +530,10 @@ def create_core(
     """
     recipe, steps = genesis.resolved_recipe, genesis.training.steps
     context = Context(start.member, genesis.committee, genesis.network, recipe.dtype, start.length, signer, verify)
-    protocol = StepProtocol(context, recipe, steps, start.retained, start.first_step, start.proposed, start.proofs)
+    age = None
+    if start.model_step is not None and tamper is None:
+        age = ModelAge(recipe.slices, start.model_step, start.proposed, start.model_step == 0 < genesis.first_step)
+    protocol = StepProtocol(context, recipe, steps, start.retained, start.first_step, start.proposed, start.proofs, age)
     handler = tamper(protocol, vectors, genesis) if tamper else None
     changes = None
     if can_change(genesis):

@@ -192,11 +192,18 @@ class CheckStragglers:
 
 
 @dataclass(frozen=True, slots=True)
+class PatienceOver:
+    """Wait no longer for the slow members of this slot."""
+
+    slot: Slot
+
+
+@dataclass(frozen=True, slots=True)
 class GraceOver:
     """Wait no longer for peers that are not done."""
 
 
-Timer: TypeAlias = FlushEchoes | RequestVector | CheckStragglers | GraceOver | BallotTimer
+Timer: TypeAlias = FlushEchoes | RequestVector | CheckStragglers | PatienceOver | GraceOver | BallotTimer
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,25 +10,37 @@ RESERVED_STEPS_MAX = 64
 """A power cut makes a node skip at most so many steps, so peers believe no node that it skips more."""
 
 
+def skipped_steps_max(steps: int) -> int:
+    """How many of a run's steps a node readily skips for members that say they lost power."""
+    return steps // 8
+
+
+def reserved_steps_max(steps: int) -> int:
+    """How many of a run's steps a node reserves at a time. Its peers readily skip those of two power cuts, or more."""
+    return min(RESERVED_STEPS_MAX, skipped_steps_max(steps) // 2)
+
+
+def meeting_step(earliest: int, steps: int) -> int:
+    """The next of the steps in which nodes meet that have lost each other. They are one reservation apart."""
+    apart = max(1, reserved_steps_max(steps))
+    return -(-earliest // apart) * apart
+
+
 def next_step_with_quorum(
     members: Committee,
     me: PeerId,
     step: int,
     latest_steps: Mapping[PeerId, int],
     retained_since: Mapping[PeerId, int],
-    *,
-    again: bool,
 ) -> int:
     """The earliest later step in which n−f members say that they take part; `step` itself if there is none.
 
-    f of them may be Byzantine and name a step in which they then do nothing. After a skip in vain, the next one leads
-    to a multiple of `RESERVED_STEPS_MAX`. So the honest nodes soon meet, whatever the others name.
+    f of them may be Byzantine and name a step in which they then do nothing.
 
     Args:
         step: in which the node has waited for long.
         latest_steps: the latest step that each member spoke of.
         retained_since: the first step in which each member says that it takes part.
-        again: whether the node has skipped steps since it last completed one.
     """
 
     def present_from(member: PeerId) -> int | None:
@@ -38,8 +50,7 @@ def next_step_with_quorum(
         return step if member == me or latest_steps[member] >= step else None
 
     present = sorted(first for member in members.members if (first := present_from(member)) is not None)
-    later = next((first for first in present[members.gather_quorum - 1 :] if first > step), step)
-    return -(-later // RESERVED_STEPS_MAX) * RESERVED_STEPS_MAX if again and later > step else later
+    return next((first for first in present[members.gather_quorum - 1 :] if first > step), step)
 
 
 def next_step_with_circle(
@@ -47,15 +58,11 @@ def next_step_with_circle(
     step: int,
     exchanging: Callable[[int], Committee],
     latest_steps: Mapping[PeerId, int],
-    retained_since: Mapping[PeerId, int],
 ) -> int:
-    """The same for circles.
+    """The first step of a later circle in which the node can go on; `step` itself if there is none.
 
     In one circle of 10,000, more members may be silent than it tolerates. Then the others go on in new circles, and so
     does this node: in the latest one in which b+1 members speak, at least one of them honest.
-
-    After a power cut, a member takes no part for some steps, and says so. If the circle lacks it, the node goes to the
-    next multiple of `RESERVED_STEPS_MAX`. So do the others, and they meet there.
 
     Args:
         exchanging: the members that exchange vectors with this node in a step.
@@ -65,8 +72,6 @@ def next_step_with_circle(
         circle = exchanging(first)
         if first > step and sum(latest_steps[member] >= first for member in circle.members) > circle.f:
             return first
-    if any(retained_since[member] > step for member in exchanging(step).members):
-        return (step // RESERVED_STEPS_MAX + 1) * RESERVED_STEPS_MAX
     return step
 
 

@@ -10,13 +10,13 @@ In a step the node trains, runs an averaging agreement for each exchange of the 
   before. So a network resumes even if all members stopped at once, in neighbouring steps.
 - **Evidence.** If one honest member has proof of an equivocation, all get it (`p2pnode.protocols.evidence`).
 - **Catching up.** A node that was away too long misses messages that no peer retains. It jumps to the step that f+1
-  peers have reached, at least one of them honest. There it takes part with its stale model, and the next aggregate
-  brings it back near the others. If a step exchanges one of r slices of the model, that takes r steps. So the node
+  peers have reached, at least one of them honest. There it takes the model from its peers' proposals
+  (`p2pnode.node.progress.resync`). If a step exchanges one of r slices of the model, that takes r steps. So the node
   takes all of the last r steps, which its peers retain, and ends near them, too.
 - **Changes.** If the members change the network, it ends before its last step. Until they decide where, the node may
   have to wait.
 - **Power cuts.** A node that lost power signs nothing for some steps. Too few members may be left to complete these.
-  After a long wait, the others skip to the step in which they meet it.
+  After a long wait, the others skip to the step in which they meet it (`p2pnode.node.progress.skipping`).
 """
 
 from collections.abc import Collection, Mapping
@@ -45,7 +45,14 @@ from p2pnode.node.events import (
     VectorInvalid,
     VectorReceived,
 )
-from p2pnode.node.resuming import next_step_with_circle, next_step_with_quorum, whole_steps
+from p2pnode.node.progress.resync import ModelAge, Resync
+from p2pnode.node.resuming import (
+    meeting_step,
+    next_step_with_circle,
+    next_step_with_quorum,
+    reserved_steps_max,
+    whole_steps,
+)
 from p2pnode.protocols.averaging import AveragingAgreement
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.effects import (
@@ -56,6 +63,7 @@ from p2pnode.protocols.effects import (
     Effect,
     Evidence,
     FetchVector,
+    Gathered,
     Hello,
     Message,
     ReportFault,
@@ -89,6 +97,7 @@ class StepProtocol:
         said: the node's proposals before a restart, by slot. Of the steps before `first_step`, only complete ones are
             repeated.
         convicted: the proofs held before a restart, by the accused.
+        age: of the node's model. None: the node always proposes its own vector, as a Byzantine node does.
     """
 
     def __init__(
@@ -100,6 +109,7 @@ class StepProtocol:
         first_step: int = 0,
         said: Mapping[Slot, Digest] | None = None,
         convicted: Mapping[PeerId, Equivocation] | None = None,
+        age: ModelAge | None = None,
     ) -> None:
         assert retained >= 1
         self.party = party
@@ -113,6 +123,12 @@ class StepProtocol:
         self.working = False
         self.skips = 0
         """How often the node skipped steps after a long wait, since it last completed one."""
+        self.skipped = 0
+        """Steps that the node skipped for any reason; of one jump, no more than a power cut costs."""
+        self.believed = 0
+        """Steps that it skipped on the word of f members or fewer."""
+        self.age = age
+        self._resync: Resync | None = None
         self._own_proposals = whole_steps(recipe, first_step, said or {})
         self._first_step = min([first_step, *self._own_proposals])
         self._retained_since = dict.fromkeys(party.committee.members, 0)
@@ -135,8 +151,31 @@ class StepProtocol:
     @property
     def missing_peers(self) -> tuple[PeerId, ...]:
         """Members whose vector the current slot lacks, while it waits for a quorum."""
+        if (slot := self.resync_slot) is not None:
+            return tuple(peer for peer in self._receivers(slot) if peer not in self.received_from(slot))
         agreement = self._agreements.get((self.position.step, self.position.exchange))
         return agreement.missing if agreement is not None else ()
+
+    @property
+    def resync_slot(self) -> Slot | None:
+        """The slot whose vectors the node waits for, because its own model is stale."""
+        return None if self._resync is None or self._resync.requested or self.finished else self._resync.slot
+
+    @property
+    def expected_peers(self) -> list[PeerId]:
+        """Peers that may propose in this step: they are not convicted, and do not say that they skip it."""
+        step, peers = self.position.step, self._receivers(self.position)
+        return [peer for peer in peers if self._retained_since[peer] <= step and peer not in self._convictions.held]
+
+    @property
+    def active_peers(self) -> list[PeerId]:
+        """Expected peers that are at most one step behind. In circles all count: they spoke to others before."""
+        since = -1 if self.recipe.circle else self.position.step - 1
+        return [peer for peer in self.expected_peers if self._latest_steps[peer] >= since]
+
+    def latest_step(self, peer: PeerId) -> int:
+        """The latest step that a peer says it has reached; −1 before its first message."""
+        return self._latest_steps[peer]
 
     @property
     def members_here(self) -> int:
@@ -169,6 +208,10 @@ class StepProtocol:
         """Members whose vector of a slot has arrived; empty for slots that are no longer retained."""
         agreement = self._agreements.get((slot.step, slot.exchange))
         return agreement.received_from(slot.sub_round) if agreement is not None else ()
+
+    def gathered(self, slot: Slot) -> Gathered:
+        """The vectors that have arrived for the current slot, or the next one."""
+        return self._agreement(slot).values(slot.sub_round)
 
     @property
     def oldest_retained_step(self) -> int:
@@ -207,6 +250,10 @@ class StepProtocol:
 
     def handle(self, event: StepEvent) -> list[NodeEffect]:
         """The effects of an event, in order."""
+        effects = self._handle(event)
+        return effects if self._resync is None else effects + self._resynchronise(stalled=False)
+
+    def _handle(self, event: StepEvent) -> list[NodeEffect]:
         match event:
             case Received(sender, message):
                 if isinstance(message, Evidence):
@@ -223,7 +270,7 @@ class StepProtocol:
                     [e for agreement in self._awaiting(digest) for e in agreement.payload_invalid(digest)]
                 )
             case Stalled():
-                return self._skip()
+                return self._skip() if self._resync is None else self._resynchronise(stalled=True)
             case Started():
                 return [*self._replay_own_proposals(), *self._go_on()]
             case Ends():
@@ -236,6 +283,9 @@ class StepProtocol:
                 assert self.training
                 self.training = False
                 return self._translate(self._agreement(self.position).start(digest))
+            case Aggregated(slot, digest) if self._resync is not None and slot == self._resync.slot:
+                self._resync = None
+                return self._handle(UpdateReady(slot.step, digest)) if self.training else self._settled(digest)
             case Aggregated(slot, digest):
                 return self._aggregated(digest) if slot == self.position else []
             case ModelReady(slot, digest) | GradientReady(slot, digest):
@@ -281,7 +331,7 @@ class StepProtocol:
             return self._settled(digest)
         self.working = True
         if what == "gradient":
-            return [ApplyGradient(slot, digest, into)]
+            return self._compute_proposal(into, ApplyGradient(slot, digest, into))
         assert into is not None, "a gradient is always exchanged"
         return [ComputeGradient(slot, digest, into)]
 
@@ -293,6 +343,8 @@ class StepProtocol:
         if exchange + 1 < len(self.recipe.exchanges):
             return [*entered, *self._translate(self._agreement(self.position).start(digest))]
         self.skips = 0
+        if self.age is not None:
+            self.age.completed(step)
         adopted: list[NodeEffect] = [CommitModel(step, digest), *self._retire(), *entered]
         return [*adopted, *self._go_on()]
 
@@ -355,7 +407,7 @@ class StepProtocol:
     def _catch_up(self) -> list[NodeEffect]:
         """Jump ahead if this step cannot complete, because its messages are gone.
 
-        The node believes that if f+1 peers say so, or if one does and f+1 are two or more steps ahead.
+        The node believes that if f+1 peers say so, or if one does and f+1 are too far ahead to retain it.
         """
         step = self.position.step
         if self._latest_retained_since <= step:
@@ -363,18 +415,47 @@ class StepProtocol:
         if all(self._retained_since[member] <= step for member in self.exchanging(step).members):  # of other circles
             return []
         obtainable = self._confirmed(self._retained_since)  # at most f members have forgotten this step
-        if self._frontier < step + 2 and obtainable <= step:
+        if self._frontier <= step + self.retained and obtainable <= step:
             return []
         return self._jump(min(self._frontier, max(obtainable, self.recipe.last_pass(self.steps))))
 
+    @property
+    def skip_target(self) -> int:
+        """The step in which the node goes on after a long wait; its own if it stays.
+
+        Byzantine members may name a step in which they then do nothing. So after a skip in vain, and in circles, the
+        node goes to a meeting step. The honest nodes soon meet there, whatever the others name.
+        """
+        step, members = self.position.step, self.exchanging(self.position.step)
+        left = any(self._retained_since[member] > step for member in members.members)
+        if left and self.lag > 1:
+            later = self._frontier
+        elif self.recipe.circle is None:
+            later = next_step_with_quorum(members, self.party.me, step, self._latest_steps, self._retained_since)
+            if self.skips and self.unconfirmed_steps(later):
+                later = meeting_step(later, self.steps)
+        elif (later := self._later_circle) == step and left:
+            later = meeting_step(step + 1, self.steps)
+        return max(step, min(later, self.recipe.last_pass(self.steps), self.end.step - 1))
+
+    def unconfirmed_steps(self, target: int) -> int:
+        """How many steps before `target` no honest member is known to have left."""
+        return max(0, target - max(self._frontier, self._later_circle))
+
+    @property
+    def _later_circle(self) -> int:
+        if self.recipe.circle is None:
+            return self.position.step
+        return next_step_with_circle(self.recipe, self.position.step, self.exchanging, self._latest_steps)
+
     def _skip(self) -> list[NodeEffect]:
         """Go on elsewhere after a long wait."""
-        step, said = self.position.step, (self._latest_steps, self._retained_since)
-        if self.recipe.circle is None:
-            later = next_step_with_quorum(self.party.committee, self.party.me, step, *said, again=self.skips > 0)
-        else:
-            later = next_step_with_circle(self.recipe, step, self.exchanging, *said)
-        skipped = self._jump(min(later, self.recipe.last_pass(self.steps)))
+        target = self.skip_target
+        claimed = self.unconfirmed_steps(target)
+        self.believed += claimed
+        if claimed and self.age is not None:
+            self.age.accept(target)
+        skipped = self._jump(target)
         self.skips += bool(skipped)
         return skipped
 
@@ -387,6 +468,8 @@ class StepProtocol:
         if step <= self.position.step:
             return []
         self.training = self.working = False
+        self._resync = None
+        self.skipped += min(step - self.position.step, max(1, reserved_steps_max(self.steps)))
         self._enter(Slot(step))
         self._first_step = step
         return [
@@ -409,7 +492,29 @@ class StepProtocol:
 
     def _train(self) -> list[NodeEffect]:
         self.training = True
-        return [ComputeUpdate(self.position.step)]
+        return self._compute_proposal(self.position, ComputeUpdate(self.position.step))
+
+    def _compute_proposal(self, slot: Slot | None, job: NodeEffect) -> list[NodeEffect]:
+        """The job that computes the node's proposal for a slot from its model, unless that is stale."""
+        if slot is None or self.age is None or not self.age.is_stale(slot) or not self._receivers(slot):
+            return [job]
+        self._resync = Resync(slot, job)
+        return []
+
+    def _resynchronise(self, *, stalled: bool) -> list[NodeEffect]:
+        """Request the median of 2f+1 peers' vectors. After a long wait f+1 suffice, or else the node's own model."""
+        resync = self._resync
+        if resync is None or self.age is None or self.resync_slot is None:
+            return []
+        f = self.exchanging(resync.slot.step).f
+        if len(self.received_from(resync.slot)) > (f if stalled else 2 * f):
+            resync.requested = True
+            return [Aggregate(self.gathered(resync.slot), resync.slot)]
+        if not stalled:
+            return []
+        self._resync = None
+        self.age.accept(resync.slot.step)
+        return [resync.fallback]
 
     def _translate(self, effects_: list[Effect]) -> list[NodeEffect]:
         """Handle the agreements' results here, and pass all other effects to the runtime."""

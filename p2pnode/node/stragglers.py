@@ -6,7 +6,7 @@ model takes longer than an aggregate. So the deadline adapts to the machines and
 
 Deadlines never affect safety. A late peer is reported, and its missing vector is requested again. No peer loses score
 for it, and no signature depends on it. A slot ends at no deadline; but after many, the node may skip its step with the
-others (`StepProtocol`).
+others (`p2pnode.node.progress.skipping`).
 
 f Byzantine members cannot move the deadline far. Each member has its own window of equal length, and adds at most one
 delay per slot. A slot ends with n−f vectors, at least n−2f−1 of them from other honest members; the remaining honest
@@ -26,6 +26,7 @@ from itertools import islice
 from statistics import median
 from typing import TypeAlias
 
+from p2pnode.node.progress.skipping import DOUBT_S, SkipTimer
 from p2pnode.node.step_protocol import StepProtocol
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import Header, PeerId, Slot
@@ -209,8 +210,9 @@ class StragglerDetector:
     def __init__(self, node: StepProtocol, vectors: VectorStore, stalled_s: float) -> None:
         self._node = node
         self._stalled_s = stalled_s
-        self._waits: tuple[Slot, int] | None = None
-        """The slot in which the node lacks a quorum, and how many members are there."""
+        self._waits: tuple[Slot, bool, int, int] | None = None
+        """The slot that lacks a quorum, whether the node has proposed, the members there, and the missing ones."""
+        self._skips = SkipTimer(node)
         self._waits_since = 0.0
         self._vectors = vectors
         self._delays_of_peers = DelayEstimator(node.party.me, node.exchanging(node.position.step))
@@ -221,6 +223,7 @@ class StragglerDetector:
     def note(self, now: float) -> None:
         """Record which vectors of recent slots have arrived."""
         self._note(_RECENT_SLOTS, now)
+        self._skips.note(now)
 
     def deadline(self, slot: Slot) -> float:
         """The deadline in seconds for slots of this kind."""
@@ -233,17 +236,33 @@ class StragglerDetector:
         return tuple(one for one in self._delays_of_peers.late(now) if one.peer not in banned)
 
     def stalled(self, now: float) -> bool:
-        """Whether the node lacks a quorum, and no member has joined its step for long. Call it at each look.
+        """Whether the node lacks a quorum, and no member or vector has come for long. Call it at each look.
 
-        The time doubles with each skip, so that one Byzantine and one slow member cannot make the others skip many
-        steps. It begins again with each member that joins, because the others may be on their way.
+        The time doubles with each skip in vain. It begins again with each arrival, because more may be on their way.
         """
-        slot = self._node.position
-        waits = (slot, self._node.members_here) if self._node.missing_peers else None
+        node, missing = self._node, self._node.missing_peers
+        waits = (node.position, node.resync_slot is None, node.members_here, len(missing)) if missing else None
         if waits != self._waits:
             self._waits, self._waits_since = waits, now
-        patience = max(self._stalled_s, STALLED_DEADLINES * self.deadline(slot)) * 2.0**self._node.skips
-        return waits is not None and now - self._waits_since > patience
+        return waits is not None and now - self._waits_since > self._stalls_after_s
+
+    def gives_up_in(self, connected: Collection[PeerId], now: float) -> float:
+        """Seconds until a stalled node skips steps, or stops waiting for its peers' model; 0 if it does so now."""
+        node, seconds = self._node, self._stalls_after_s
+        if (slot := node.resync_slot) is not None:
+            committee = node.exchanging(slot.step)
+            announced = sum(self._vectors.announced(peer, slot) for peer in committee.members)
+            will_come = announced > 2 * committee.f or (node.age is not None and node.age.joins)
+            if will_come and len(node.received_from(slot)) <= committee.f:
+                seconds = max(seconds, DOUBT_S)
+        elif node.skip_target > node.position.step:
+            seconds = self._skips.wait_s(seconds, connected)
+        return max(0.0, self._waits_since + seconds - now)
+
+    @property
+    def _stalls_after_s(self) -> float:
+        usual = max(self._stalled_s, STALLED_DEADLINES * self.deadline(self._node.position))
+        return usual * 2.0**self._node.skips + self._node.recipe.patience_s
 
     def new_stragglers(self, banned: Collection[PeerId], now: float) -> tuple[Straggler, ...]:
         """Peers that became late since the last call."""

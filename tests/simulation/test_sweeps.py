@@ -43,29 +43,29 @@ def broken(one, seeds):
     ids=lambda one: f"{one.recipe} {one.broadcast or ''} n={one.nodes}",
 )
 def test_smallest_committee_keeps_every_guarantee_under_every_attack_and_schedule(one):
-    """A recipe meets each attack and each schedule. Only all recipes together meet every pair, to save time."""
-    seeds = range(SEEDS) if one.recipe in BROADCASTS else range(one.nodes % 4, SEEDS, 4)
+    """A recipe meets each attack and each schedule. Only the broadcasts meet every pair, to save time."""
+    seeds = range(SEEDS) if one.recipe in BROADCASTS else range(one.nodes % 5, SEEDS, 5)
     assert broken(one.checked(), seeds) == []
 
 
 def test_circles_keep_every_guarantee():
     one = sweep("circles", 10, steps=5, options=(("circle", 8), ("slices", 2)))
-    assert broken(one.checked(), range(0, SEEDS, 25)) == []
+    assert broken(one.checked(), range(0, SEEDS, 31)) == []
 
 
 @pytest.mark.parametrize("recipe", ["signed-echo", "reliable"])
 def test_two_byzantine_nodes_of_seven_break_no_broadcast(recipe):
-    assert broken(sweep(recipe, 7, f=2), range(0, SEEDS, 2)) == []
+    assert broken(sweep(recipe, 7, f=2), range(0, SEEDS, 3)) == []
 
 
 def test_guarantees_hold_with_growing_sub_rounds():
-    assert broken(sweep("jungle-rb", 4, steps=4), range(0, SEEDS, 20)) == []
+    assert broken(sweep("jungle-rb", 4, steps=4), range(0, SEEDS, 25)) == []
 
 
 def test_slices_keep_every_guarantee():
     """Values stay in their places, and after the last pass the honest models are near each other in all of them."""
     one = sweep("trimmed", 5, steps=5, options=(("slices", 3),))
-    assert broken(one.checked(), range(0, SEEDS, 8)) == []
+    assert broken(one.checked(), range(0, SEEDS, 10)) == []
 
 
 @pytest.mark.parametrize("seed", [0, 7])

@@ -35,6 +35,7 @@ from p2pnode.testbed.simulation.learners import (
 )
 from p2pnode.testbed.simulation.process import Learner, Process
 from p2pnode.testbed.simulation.scenario import Scenario
+from p2pnode.testbed.simulation.speeds import Speeds
 from p2pnode.vectors import Vector, WireVector, digest_of, from_wire, to_wire
 
 COMPUTE_S = 0.2
@@ -111,14 +112,16 @@ class NodeComputers:
             return []
         return [evaluation.accuracy for evaluation in self.training.cohort.evaluate(list(self.models().values()))]
 
-    def begin(self, process: Process, action: Compute, now: float) -> float:
+    def begin(self, process: Process, action: Compute, now: float, speeds: Speeds) -> float:
         """Queue a job, and return the virtual time at which it is done."""
-        seconds = self._random.expovariate(1 / COMPUTE_S)
+        seconds = self._random.expovariate(1 / COMPUTE_S) * speeds.message_s
+        if isinstance(action.job, ComputeUpdate | ComputeGradient):
+            seconds += speeds.gradient_s.get(process.member, 0.0)
         match action.job:
             case ComputeUpdate(step) if isinstance(process.learner, SimulatedTrainer):
                 process.learner.ask(step)
-                seconds += TRAIN_S
-            case Aggregate(gathered) if process.member in self._honest:
+                seconds += TRAIN_S * speeds.message_s
+            case Aggregate(gathered) as job if process.member in self._honest and not job.resynchronises:
                 self._checks.mixes(process.member, gathered)
             case CommitModel(step, digest):
                 self._commit(process, step, digest, action.vectors[0])
@@ -133,6 +136,9 @@ class NodeComputers:
                 return self._keep(process, Slot(step), learner.train(step), partial(UpdateReady, step))
             case PrefetchGradient(step):
                 learner.prefetch_gradient(step, vectors[0])
+            case Aggregate(gathered, into) as job if job.resynchronises:
+                vector = learner.resynchronise(gathered.slot.step, gathered.slot.exchange, vectors)
+                return self._keep(process, into, vector, partial(Aggregated, gathered.slot))
             case Aggregate(gathered, into):
                 vector = self._aggregate(process, gathered, vectors)
                 return self._keep(process, into, vector, partial(Aggregated, gathered.slot))
@@ -160,6 +166,8 @@ class NodeComputers:
         honest = process.member in self._honest
         if honest and self._scenario.alone:
             self._checks.delivered(process.member, digest)
+        if honest:
+            self._checks.completed(step)
         model = process.learner.adopt(step, model)
         if self._saves(step + 1):
             process.saved_state = process.learner.state()

@@ -50,6 +50,11 @@ class InvariantChecker:
         self._stored: dict[PeerId, set[Digest]] = defaultdict(set)
         self._convicted: dict[PeerId, set[PeerId]] = defaultdict(set)
         self._any_restarted = False
+        self._reports_lost_until = -1
+        """The last step whose witness reports a node may have forgotten in a crash."""
+        self._contracted: set[Slot] = set()
+        self._undone = set(range(scenario.steps))
+        """Steps that no honest node completed, and that no honest node had to give up after a crash."""
         self._last_models: dict[PeerId, Vector] = {}
         steps = scenario.recipe.retained_steps + 2
         self._agreements_max = steps * len(scenario.recipe.exchanges)
@@ -113,7 +118,7 @@ class InvariantChecker:
 
     def proposed(self, me: PeerId, slot: Slot, vector: Vector) -> None:
         """Record an honest node's own value in a slot."""
-        if self._contractions[slot.exchange] is not None:
+        if self._contractions[slot.exchange] is not None and slot not in self._contracted:
             self._inputs[slot][me] = vector
 
     def mixes(self, me: PeerId, gathered: Gathered) -> None:
@@ -135,7 +140,7 @@ class InvariantChecker:
             if proposed != digest:
                 raise Violation("validity", f"{me} aggregates a value that honest {origin} did not propose in {slot}")
         self._check_circle(me, gathered)
-        if kind.total and not self._any_restarted:
+        if kind.total and slot.step > self._reports_lost_until:
             for other, earlier in self._gathered[slot].items():
                 shared = len(set(gathered.values) & set(earlier.values))
                 if shared < quorum:
@@ -161,9 +166,10 @@ class InvariantChecker:
         if exchange.rule != "mean" and self._is_tolerated(len(members) - len(honest)):
             own = rows[members.index(me)] if me in members else None
             self._check_range(me, slot, exchange.rule, honest, own, outcome)
-        if self._contractions[slot.exchange] is not None:
+        if self._contractions[slot.exchange] is not None and me in members and slot not in self._contracted:
             self._outputs[slot][me] = outcome
-            self._check_contraction(slot)
+            if len(self._outputs[slot]) == len(self._honest):
+                self._check_contraction(slot)
 
     def _is_tolerated(self, byzantine: int) -> bool:
         """Whether no more nodes are Byzantine than the recipe tolerates: of all, or of those that a circle gathered."""
@@ -200,12 +206,12 @@ class InvariantChecker:
     def _check_contraction(self, slot: Slot) -> None:
         """Check that aggregation brought the honest nodes closer together, by the proven ratio."""
         ratio = self._contractions[slot.exchange]
-        outputs, inputs = self._outputs[slot], self._inputs[slot]
-        if len(outputs) < len(self._honest):
-            return
-        del self._outputs[slot], self._inputs[slot]
+        outputs, inputs = self._outputs.pop(slot), self._inputs.pop(slot, {})
+        self._contracted.add(slot)
         assert ratio is not None, "outputs are kept only where a theorem gives a ratio"
-        if self._any_restarted or len(inputs) < len(self._honest):
+        if not outputs.keys() <= inputs.keys() or (
+            self._scenario.recipe.total and slot.step <= self._reports_lost_until
+        ):
             return
         per_coordinate = self._scenario.recipe.exchanges[slot.exchange].rule == "trimmed-mean"
         if not per_coordinate and 2 * _radius(outputs) <= float(ratio) * _radius(inputs):
@@ -236,9 +242,23 @@ class InvariantChecker:
 
     # Runs.
 
-    def restarted(self) -> None:
-        """Record that a node restarted: it may have lost its witness reports and delivered vectors."""
+    def restarted(self, stopped_in: int = 0, resumes_in: int = 0) -> None:
+        """Record that a node restarted: it may have lost its witness reports, delivered vectors and reserved steps."""
         self._any_restarted = True
+        self._reports_lost_until = max(self._reports_lost_until, stopped_in)
+        self._undone -= set(range(stopped_in, resumes_in))
+
+    def completed(self, step: int) -> None:
+        """Record that an honest node completed a step."""
+        self._undone.discard(step)
+
+    def worked(self) -> None:
+        """Check that Byzantine nodes cost at most an eighth of the steps, and check the slots that some skipped."""
+        steps = self._scenario.steps
+        if not self._scenario.alone and 8 * len(self._undone) > steps:
+            raise Violation("work", f"no honest node took {len(self._undone)} of {steps} steps: {sorted(self._undone)}")
+        for slot in sorted(self._outputs):
+            self._check_contraction(slot)
 
     def delivered(self, me: PeerId, digest: Digest) -> None:
         """Check what an honest node delivers in a run of a single broadcast."""

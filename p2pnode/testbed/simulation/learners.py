@@ -14,7 +14,7 @@ from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.testbed.attacks.label_flipping import poisoned
 from p2pnode.training.batched_gradients import BatchedGradients
-from p2pnode.training.local_step import LocalStep, Mixer, aggregate_received
+from p2pnode.training.local_step import LocalStep, Mixer, aggregate_received, median_of_peers
 from p2pnode.training.preconditioning import trainer_class
 from p2pnode.training.privacy import seeded_sums
 from p2pnode.training.trainer import Trainer
@@ -120,6 +120,9 @@ class RandomLearner:
     ) -> tuple[Vector, tuple[int, ...]]:
         return self._aggregate(self._recipe.exchanges[exchange].rule, rows, self._f, own, _ORIGIN, lambda _: None, step)
 
+    def resynchronise(self, step: int, exchange: int, rows: Sequence[WireVector]) -> Vector:
+        return median_of_peers(rows, self._f, self._model[self._recipe.slice_at(step, len(self._model))])
+
     def adopt(self, step: int, vector: Vector) -> Vector:
         if self._recipe.slices == 1:
             return vector
@@ -208,6 +211,10 @@ class SimulatedTrainer(LocalStep):
     def train(self, step: int) -> Vector:
         self._training.teach(self.trainer)
         return super().train(step)
+
+    def resynchronise(self, step: int, exchange: int, rows: Sequence[WireVector]) -> Vector:
+        self._training.forget(self.trainer)
+        return super().resynchronise(step, exchange, rows)
 
     def state(self) -> dict[str, torch.Tensor]:
         return self.trainer.state()

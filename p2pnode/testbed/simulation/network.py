@@ -16,7 +16,8 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from p2pnode.network.codec import encode
-from p2pnode.node.core import NodeCore
+from p2pnode.network.liveness import HEARTBEAT_S, SILENCE_S
+from p2pnode.node.core import STRAGGLERS_EVERY_S, NodeCore
 from p2pnode.node.events import (
     Action,
     CheckStragglers,
@@ -37,6 +38,7 @@ from p2pnode.node.events import (
     VectorIncomplete,
     VectorStored,
 )
+from p2pnode.node.resuming import reserved_steps_max
 from p2pnode.node.transfers import VectorSend
 from p2pnode.protocols.effects import Evidence, Hello, Message, Proposal, ReportFault, Send, SendAll
 from p2pnode.protocols.header import Digest, PeerId
@@ -49,14 +51,19 @@ from p2pnode.testbed.simulation.links import Beginning, Delivery, MessageDelays,
 from p2pnode.testbed.simulation.process import RESERVED_STEPS, Disk, Process, build_core, signatures
 from p2pnode.testbed.simulation.scenario import Scenario
 from p2pnode.testbed.simulation.schedules import HEAL_AT, SCHEDULES
+from p2pnode.testbed.simulation.speeds import Speeds
 from p2pnode.vectors import WireVector, from_wire, is_finite
 
 BATCH_S = 0.2
 """Virtual seconds for which a node collects events before it handles them together."""
 
-QUIET_S = 2000.0
-"""After this many virtual seconds without a delivery, a run has come to rest: no node waits so long before it skips a
-step."""
+QUIET_S = 1e7
+"""After this many virtual seconds without a delivery, a run has come to rest."""
+
+LOOK_MESSAGES = 4
+"""A node looks for stragglers no more often than once in so many message delays."""
+
+_LOOK = TimerExpired(CheckStragglers())
 
 BROADCAST_QUIET_S = HEAL_AT + 10.0
 """The same for a single broadcast, in which no step can be skipped."""
@@ -91,6 +98,9 @@ class SimulatedNetwork:
         self.random = self._stream("schedule")
         self.now = 0.0
         self.newest_first = False
+        self.speeds = Speeds()
+        self._unaware: set[tuple[PeerId, PeerId]] = set()
+        """(member, peer) of lost links that the member still takes for open."""
         self.blocked: set[tuple[PeerId, PeerId]] = set()
         self._last_delivery = 0.0
         self.deliveries = self.messages = self.bytes = 0
@@ -144,6 +154,8 @@ class SimulatedNetwork:
         """
         SCHEDULES[self.scenario.schedule](self)
         self._at_time(10 * HEAL_AT if self.newest_first else HEAL_AT, self._heal)
+        scale = self.speeds.fault_scale
+        self._heap = [(key * scale, posted, time * scale, *rest) for key, posted, time, *rest in self._heap]
         for process in self._processes:
             self._enqueue(process, Started())
         for member in self._members:
@@ -152,12 +164,15 @@ class SimulatedNetwork:
         limit = DELIVERIES_MAX_PER_MESSAGE * self._fault_free_deliveries()
         while self._heap and self.deliveries < limit:
             _, _, time, action, arguments = heappop(self._heap)
+            if action == self._look and arguments[0].looks_at != time:  # brought forward; it must not move the clock
+                continue
             if self.now < time < inf:
                 self.now = time
             action(*arguments)
         if self._heap and self.finished != self._honest:
             raise Violation("liveness", f"no end after {self.deliveries} deliveries")
         self.checks.ended(self.finished, self._origin)
+        self.checks.worked()
         if not self._heap:
             self.checks.told()
 
@@ -184,26 +199,50 @@ class SimulatedNetwork:
 
     def sever(self, one: PeerId, other: PeerId) -> None:
         """Cut a link, and lose all messages in transit on it."""
-        if (one, other) in self._cut:
-            return
-        for me, peer in ((one, other), (other, one)):
+        for me, peer in self._lose_link(one, other):
+            self._notice_loss(me, peer)
+
+    def silence(self, one: PeerId, other: PeerId) -> None:
+        """Leave a link half-open: it loses all messages, and each end notices only that the heartbeats stay away."""
+        for me, peer in self._lose_link(one, other):
+            after = SILENCE_S + self._crashes.uniform(-HEARTBEAT_S, HEARTBEAT_S)
+            self._at_time(self.now + after, self._time_out, me, peer)
+
+    def _time_out(self, me: PeerId, peer: PeerId) -> None:
+        self._notice_loss(me, peer)
+        self._at_time(self.now + RECONNECT_S, self.connect, me, peer)
+
+    def _notice_loss(self, me: PeerId, peer: PeerId) -> None:
+        if (me, peer) in self._unaware:
+            self._unaware.remove((me, peer))
+            for process in self._of[me]:
+                self._enqueue(process, Disconnected(peer))
+
+    def _lose_link(self, one: PeerId, other: PeerId) -> list[tuple[PeerId, PeerId]]:
+        """Drop a link and all in transit on it. Returns its two directions, if it was open."""
+        ends = [] if (one, other) in self._cut else [(one, other), (other, one)]
+        for me, peer in ends:
             self._cut.add((me, peer))
+            self._unaware.add((me, peer))
             self._link_epochs[me, peer] = self._link_epochs.get((me, peer), 0) + 1
             for process in self._of[me]:
                 process.unread.pop(peer, None)
                 self._cut_vector(process, peer)
-                self._enqueue(process, Disconnected(peer))
+        return ends
 
     def connect(self, one: PeerId, other: PeerId) -> None:
         """Open a link, if both nodes run and neither bans the other."""
         ends = ((one, other), (other, one))
         if ends[0] not in self._cut or not all(process.alive for process in self._of[one] + self._of[other]):
             return
+        if self._unaware.issuperset(ends):  # neither end dials
+            return
         if banned := max(process.core.scores.banned(peer, self.now) for me, peer in ends for process in self._of[me]):
             self._at_time(self.now + banned, self.connect, one, other)
             return
         self._cut -= set(ends)
         for me, peer in ends:
+            self._notice_loss(me, peer)  # a new link replaces a half-open one
             for process in self._endpoints[me, peer]:
                 self._enqueue(process, Connected(peer))
 
@@ -238,7 +277,8 @@ class SimulatedNetwork:
     def _populate(self) -> list[Process]:
         members = [*self._members, *(self.scenario.byzantine_members if "twins" in self.scenario.attacks else ())]
         random, last_pass = self._stream("disks"), self.scenario.recipe.last_pass(self.scenario.steps)
-        disks = [Disk(self._signs[member], random.choice(RESERVED_STEPS), last_pass) for member in members]
+        most = max(1, reserved_steps_max(last_pass))
+        disks = [Disk(self._signs[member], min(most, random.choice(RESERVED_STEPS)), last_pass) for member in members]
         learners = [self.computers.learner(member, index) for index, member in enumerate(members)]
         return [
             Process(member, disk, learner, self._core(member, disk, learner.length))
@@ -264,10 +304,11 @@ class SimulatedNetwork:
         process.stop()
         for peer in self._others[process.member]:
             self.sever(process.member, peer)
+            self._unaware.discard((process.member, peer))
 
     def _revive(self, process: Process) -> None:
         process.alive = True
-        self.checks.restarted()
+        self.checks.restarted(process.core.protocol.position.step, process.disk.first_step)
         if process.disk.checkpoint is not None:
             process.learner.restore(process.disk.checkpoint[1])
         process.core = self._core(process.member, process.disk, process.learner.length)
@@ -283,13 +324,25 @@ class SimulatedNetwork:
             return
         process.inbox.append(event)
         if len(process.inbox) == 1:
-            self.at(self.now + BATCH_S, self._handle, process, process.epoch)
+            self.at(self.now + BATCH_S * self.speeds.message_s, self._handle, process, process.epoch)
 
-    def _check_later(self, process: Process, seconds: float) -> None:
-        """Schedule the next check for stragglers, unless the run has come to rest."""
+    def _check_later(self, process: Process) -> None:
+        """Schedule the next look for stragglers, unless the run has come to rest.
+
+        All deadlines are those of a real node. But most looks find nothing, so an idle node's pauses double, until its
+        next event. Hours of waiting then cost a few looks.
+        """
         quiet_s = BROADCAST_QUIET_S if self.scenario.alone else QUIET_S
-        if self.finished != self._honest and self.now - self._last_delivery < quiet_s:
-            self._at_time(self.now + seconds, self._expire, process, process.epoch, TimerExpired(CheckStragglers()))
+        if self.finished == self._honest or self.now - self._last_delivery >= quiet_s:
+            return
+        at = self.now + max(STRAGGLERS_EVERY_S, LOOK_MESSAGES * self.speeds.message_s, self.now - process.active_at)
+        if process.looks_at is None or at < process.looks_at:
+            process.looks_at = at
+            self._at_time(at, self._look, process)
+
+    def _look(self, process: Process) -> None:
+        process.looks_at = None
+        self._enqueue(process, _LOOK)
 
     def _expire(self, process: Process, epoch: int, event: Event) -> None:
         if process.epoch == epoch:
@@ -299,6 +352,10 @@ class SimulatedNetwork:
         if process.epoch != epoch:
             return
         events, process.inbox = process.inbox, []
+        if len(events) > 1 or events[0] is not _LOOK:
+            process.active_at = self.now
+            if process.looks_at is not None:
+                self._check_later(process)
         actions = process.core.handle(events, self.now)
         until = process.crash_after
         if until is not None and until < 0:
@@ -331,11 +388,11 @@ class SimulatedNetwork:
                     self.checks.bounded(process)
                     if isinstance(job, Finish):
                         self.finished.add(process.member)
-                done_at = self.computers.begin(process, action, self.now)
+                done_at = self.computers.begin(process, action, self.now, self.speeds)
                 self.at(done_at, self._finish_job, process, process.epoch, action)
             case SetTimer(timer, seconds):
                 if isinstance(timer, CheckStragglers):
-                    self._check_later(process, seconds)
+                    self._check_later(process)
                 elif seconds != inf:
                     self._at_time(self.now + seconds, self._expire, process, process.epoch, TimerExpired(timer))
             case PauseReading(peer, paused):
@@ -361,17 +418,17 @@ class SimulatedNetwork:
         me = process.member
         if me in self._honest and isinstance(event, Received) and not isinstance(message, Hello | Evidence):
             self._check_sent(process, message)
-        encoded = encode(message)
+        encoded, unit = encode(message), self.speeds.message_s
         for peer in to:
             if (me, peer) in self._cut or process not in self._endpoints[me, peer]:
                 continue
             self.messages += 1
             self.bytes += len(encoded)
             epoch = self._link_epochs.get((me, peer), 0)
-            for delay in self._delays.draw(me, peer, self.now):
+            for delay in self._delays.draw(me, peer, self.now / unit):
                 for target in self._endpoints[peer, me]:
                     arguments = (target, target.epoch, me, epoch, event, encoded, self.now)
-                    self.at(self.now + delay, self._arrive, *arguments)
+                    self.at(self.now + delay * unit, self._arrive, *arguments)
 
     def _arrive(
         self, process: Process, epoch: int, source: PeerId, link: int, event: Event, encoded: bytes, sent_at: float
@@ -427,7 +484,8 @@ class SimulatedNetwork:
 
     def _next_vector(self, process: Process, source: PeerId, link: VectorLink) -> None:
         if link.queue:
-            self.at(self.now + self._delays.vector(), self._vector_arrives, process, source, link, link.epoch)
+            seconds = self._delays.vector() * self.speeds.vector_s
+            self.at(self.now + seconds, self._vector_arrives, process, source, link, link.epoch)
 
     def _vector_arrives(self, process: Process, source: PeerId, link: VectorLink, epoch: int) -> None:
         if process.epoch != epoch or process.incoming.get(source) is not link:

@@ -13,6 +13,7 @@ from p2pnode.config.recipe import BROADCASTS, Recipe
 from p2pnode.network.peer_scores import PeerScores, bans_max
 from p2pnode.node.core import NodeCore
 from p2pnode.node.events import Event
+from p2pnode.node.progress.resync import ModelAge
 from p2pnode.node.step_protocol import StepProtocol
 from p2pnode.protocols.effects import Deliver, Effect, Message, WitnessReport
 from p2pnode.protocols.errors import UsageError
@@ -29,13 +30,10 @@ from p2pnode.testbed.simulation.links import VectorLink
 from p2pnode.testbed.simulation.scenario import Scenario
 from p2pnode.vectors import Vector, WireVector
 
-STRAGGLERS_EVERY_S = 4.0
-"""Virtual seconds between two checks for stragglers."""
-
 SCORE_HALF_LIFE_S = 3600.0
 
 RESERVED_STEPS = (0, 1, 3, 8)
-"""Each node reserves one of these numbers of steps at a time."""
+"""Each node reserves one of these numbers of steps at a time, within the limit of a real node, or 1 if that is 0."""
 
 
 class Learner(Protocol):
@@ -52,6 +50,8 @@ class Learner(Protocol):
     def mix(
         self, step: int, exchange: int, rows: Sequence[WireVector], own: int | None
     ) -> tuple[Vector, tuple[int, ...]]: ...
+
+    def resynchronise(self, step: int, exchange: int, rows: Sequence[WireVector]) -> Vector: ...
 
     def adopt(self, step: int, vector: Vector) -> Vector: ...
 
@@ -124,7 +124,12 @@ class Disk:
     def first_step(self) -> int:
         """The step in which a restarted node resumes."""
         proposed = max((slot.step for slot in self.outbox if slot == Slot(slot.step)), default=0)
-        return max(proposed, self._min_step, self.checkpoint[0] if self.checkpoint is not None else 0)
+        return max(proposed, self._min_step, self.model_step)
+
+    @property
+    def model_step(self) -> int:
+        """Completed steps of the saved model."""
+        return self.checkpoint[0] if self.checkpoint is not None else 0
 
 
 @dataclass(slots=True, eq=False)
@@ -142,6 +147,8 @@ class Process:
         busy_until: virtual time at which its queued jobs are done.
         saved_state: the learner's state for the next checkpoint.
         crash_after: number of actions of the next batch before it crashes; None for no crash.
+        active_at: virtual time of its last event, other than a look for stragglers.
+        looks_at: virtual time of its next look for stragglers; None if it awaits none.
     """
 
     member: PeerId
@@ -158,11 +165,14 @@ class Process:
     busy_until: float = 0.0
     saved_state: Any = None
     crash_after: int | None = None
+    active_at: float = 0.0
+    looks_at: float | None = None
 
     def stop(self) -> None:
         """Crash, and lose everything that is only in memory."""
         self.alive, self.crash_after, self.busy_until = False, None, 0.0
         self.epoch += 1
+        self.looks_at = None
         self.inbox, self.unread, self.incoming, self.offered = [], {}, {}, -1
 
 
@@ -192,7 +202,8 @@ def build_core(
     else:
         vectors = VectorStore(length, recipe.dtype)
         proposed = {slot: digest for slot, (digest, _) in disk.outbox.items()}
-        protocol = StepProtocol(context, recipe, first_step=disk.first_step, said=proposed, **options)
+        age = ModelAge(recipe.slices, disk.model_step, proposed) if member in scenario.honest else None
+        protocol = StepProtocol(context, recipe, first_step=disk.first_step, said=proposed, age=age, **options)
     for slot, (digest, vector) in disk.outbox.items():
         vectors.put(slot, digest, vector)
     attacks = [attack for attack in scenario.attacks if attack != "twins" and member in scenario.byzantine_members]
@@ -206,7 +217,6 @@ def build_core(
         handler=ByzantineNode(protocol, vectors, disk.sign_anything, attacks, scenario.byzantine_members, seed)
         if attacks
         else None,
-        stragglers_every_s=STRAGGLERS_EVERY_S,
     )
 
 

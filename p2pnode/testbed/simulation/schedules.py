@@ -10,9 +10,10 @@ from typing import Any, Protocol
 
 from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.simulation.scenario import Scenario
+from p2pnode.testbed.simulation.speeds import Speeds, draw_speeds
 
 HEAL_AT = 30.0
-"""Virtual seconds until the network heals. A message takes one on average."""
+"""Virtual seconds until the network heals. A message takes one on average; other `Speeds` stretch all times."""
 
 
 class Adversary(Protocol):
@@ -21,6 +22,7 @@ class Adversary(Protocol):
     scenario: Scenario
     random: Random
     newest_first: bool
+    speeds: Speeds
     blocked: set[tuple[PeerId, PeerId]]
 
     def others(self, me: PeerId) -> tuple[PeerId, ...]: ...
@@ -30,6 +32,8 @@ class Adversary(Protocol):
     def let_through(self) -> None: ...
 
     def sever(self, one: PeerId, other: PeerId) -> None: ...
+
+    def silence(self, one: PeerId, other: PeerId) -> None: ...
 
     def connect(self, one: PeerId, other: PeerId) -> None: ...
 
@@ -150,6 +154,24 @@ def _stop(network: Adversary, member: PeerId, when: float, power_cut: bool = Fal
     network.at(min(when + network.random.expovariate(0.5), HEAL_AT), network.restart, member, power_cut)
 
 
+def _half_open(network: Adversary) -> None:
+    """Let links of one honest node lose everything without closing. In half of the runs its host reboots."""
+    random, victim = network.random, _random_honest(network)
+    when, peers, reboots = _sometime(random), network.others(victim), random.random() < 0.5
+    for peer in peers:
+        if reboots or random.random() < 0.5:
+            network.at(when, network.silence, victim, peer)
+    if reboots:
+        _stop(network, victim, when, power_cut=True)
+
+
+def _any_speed(network: Adversary) -> None:
+    """Let gradients and transfers take from milliseconds to minutes, with the faults of another schedule."""
+    network.speeds = draw_speeds(network.random, network.scenario.committee.members)
+    faults = (_undisturbed, _starve_one, _partition, _swizzle_clog, _isolate_one, _crash, _power_cut, _half_open)
+    network.random.choice(faults)(network)
+
+
 SCHEDULES: dict[str, Callable[[Adversary], None]] = {
     "random": _undisturbed,
     "newest-first": _newest_first,
@@ -160,5 +182,7 @@ SCHEDULES: dict[str, Callable[[Adversary], None]] = {
     "isolate-one": _isolate_one,
     "crash": _crash,
     "power-cut": _power_cut,
+    "half-open": _half_open,
+    "any-speed": _any_speed,
 }
 """Name → function that sets up the faults."""

@@ -32,6 +32,7 @@ from p2pnode.node.events import (
     VectorIncomplete,
     VectorStored,
 )
+from p2pnode.node.progress.skipping import DOUBT_S
 from p2pnode.node.step_protocol import DEFERRED_MAX, StepProtocol
 from p2pnode.node.stragglers import FIRST_S
 from p2pnode.node.transfers import VectorSend
@@ -235,7 +236,7 @@ def test_node_that_waits_for_others_ahead_of_them_does_not_leave_when_they_arriv
     assert looks(ahead, 60.0) == []
     arrived = [Received(peer, Proposal(of(peer, Slot(40)))) for peer in (1, 2)]
     ahead.handle(*arrived, Received(3, Hello(41)))
-    assert looks(ahead, 4.0) == []
+    assert looks(ahead, DOUBT_S - 1) == []
     assert looks(ahead, 4.0) != []
 
 
@@ -287,8 +288,8 @@ def looks(node, seconds):
 
 
 def test_node_skips_steps_only_after_a_long_wait_that_doubles():
-    one = Node(n=4, steps=500)
-    one.handle(Started(), *map(Connected, one.peers), Received(1, Proposal(of(1))), Received(2, Hello(9)))
+    one = Node(n=4, steps=2000, first_step=1)
+    one.handle(Started(), *map(Connected, one.peers), Received(1, Proposal(of(1, Slot(1)))), Received(2, Hello(9)))
     assert looks(one, 60.0) == [], "it trains, and waits for no one"
     one.propose()
     stalled_s = round(STALLED_LOOKS * STRAGGLERS_EVERY_S)

@@ -21,7 +21,15 @@ def test_reserved_steps_never_run_out_before_the_last():
     assert max(made.values()) == 399
 
 
+def test_power_cut_costs_at_most_a_sixteenth_of_a_short_run():
+    assert max(until - step for step, until in reservations(0.0, 100).items()) == 6
+
+
+def test_skipped_steps_do_not_make_slow_ones_look_fast():
+    assert ReservedSteps(0, 2000, 0.0).next(100, RESERVED_S + 1) == 100
+
+
 def test_fast_steps_are_reserved_up_to_a_limit_and_slow_ones_not_at_all():
-    fast, slow = reservations(0.0), reservations(RESERVED_S + 1, 9)
+    fast, slow = reservations(0.0, 2000), reservations(RESERVED_S + 1, 9)
     assert max(until - step for step, until in fast.items()) == RESERVED_STEPS_MAX
     assert all(until == step for step, until in slow.items())

@@ -563,7 +563,7 @@ def test_results_requested_before_a_jump_are_ignored():
 
 def test_skipped_step_is_not_aggregated_later():
     """A late peer repeats the last missing vector, but the others were dropped at the jump."""
-    behind = node(steps=20, retained=12)
+    behind = node(steps=20, retained=9)
     behind.handle(UpdateReady(0, digest(0, 0, 0)))
     deliver(behind, at(0, 1))
     leave_behind(behind)
@@ -585,6 +585,13 @@ def test_f_peers_cannot_make_a_node_jump():
     assert walker.position == Slot(0)
 
 
+def test_f_peers_cannot_make_a_slow_node_give_up_steps_that_the_others_retain():
+    slow = node(steps=20, retained=10)
+    leave_behind(slow)
+    assert slow.position == Slot(0)
+    assert skipped_to(slow) == 10, "unless it waits in vain"
+
+
 def test_node_does_not_jump_while_its_step_can_complete():
     walker = node(steps=20)
     for peer in (1, 2, 3):
@@ -595,7 +602,7 @@ def test_node_does_not_jump_while_its_step_can_complete():
 # Members that skip steps after a power cut. In a network of four, three members complete a step.
 
 
-def waiting(*here, steps=500, **skipped):
+def waiting(*here, steps=2000, **skipped):
     """A node that has proposed in step 0. The members `here` have, too. Others say that they skip to a step."""
     one = node(steps=steps)
     one.handle(UpdateReady(0, digest(0, 0, 0)))
@@ -687,7 +694,7 @@ def test_node_that_skips_in_vain_then_skips_to_a_common_step():
 
 def in_circle():
     """A node that has proposed in step 0, its neighbours, and the other members."""
-    one = StepProtocol(party(0, n=20), build_recipe("circles", Committee(20, 1), circle=8), steps=500)
+    one = StepProtocol(party(0, n=20), build_recipe("circles", Committee(20, 1), circle=8), steps=2000)
     one.handle(Started())
     neighbours = one.exchanging(0).receivers(0)
     return one, neighbours, [member for member in range(1, 20) if member not in neighbours]
@@ -718,6 +725,14 @@ def test_circle_is_aggregated_without_its_slowest_member_and_without_outsiders()
         one.handle(Received(peer, Proposal(at(0, peer))))
         out = one.handle(VectorReceived(at(0, peer).header.digest))
     assert [member for member, _ in aggregate_of(out).gathered.values] == sorted([0, *neighbours[:-1]])
+
+
+def test_circle_that_lacks_a_member_after_a_power_cut_meets_again_at_a_common_step():
+    one, [neighbour, *_], [outsider, *_] = in_circle()
+    one.handle(Received(outsider, Hello(1)))
+    assert skipped_to(one) is None
+    one.handle(Received(neighbour, Hello(1)))
+    assert skipped_to(one) == RESERVED_STEPS_MAX
 
 
 def test_restarts_in_other_circles_make_no_node_jump():
