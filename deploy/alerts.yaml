@@ -12,7 +12,8 @@ groups:
           runbook: docs/how-to/monitoring.md#p2pnodedown
       - alert: P2PNodeNoProgress
         expr: >-
-          (changes(p2pnode_step[10m]) == 0 and p2pnode_step < p2pnode_steps)
+          (changes(p2pnode_step[10m]) == 0 and p2pnode_step < p2pnode_steps
+          unless (p2pnode_computing_seconds > 0 and p2pnode_computing_seconds < 3600))
           * on (instance) group_left (node) p2pnode_node_info
         for: 20m
         labels: {severity: critical}
@@ -48,6 +49,15 @@ groups:
         annotations:
           summary: "{{ $labels.node }} has received no vector of {{ $labels.peer }} for {{ $value | humanizeDuration }}."
           runbook: docs/how-to/monitoring.md#p2pnodememberlate
+      - alert: P2PNodeSiteUnused
+        expr: >-
+          (p2pnode_counted_by_peers_ratio < 0.25 or p2pnode_weight_at_peers_ratio < 0.5)
+          * on (instance) group_left (node) p2pnode_node_info
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The data of {{ $labels.node }} hardly shape the model of its peers."
+          runbook: docs/how-to/monitoring.md#p2pnodesiteunused
       - alert: P2PNodeMemberMisbehaves
         expr: >-
           (p2pnode_peer_evidence == 1 or max_over_time(p2pnode_peer_banned[1h]) == 1)

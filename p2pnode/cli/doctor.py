@@ -16,8 +16,9 @@ from p2pnode.config.keys import NodeKey, PassphrasePrompt, no_passphrase
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import P2PNodeError
+from p2pnode.network.connectivity import running, unlinked_pairs
 from p2pnode.network.listener import listen
-from p2pnode.network.probe import ProbeResult, probe_peers
+from p2pnode.network.probe import ProbeResult, probe_own_address, probe_peers
 from p2pnode.node.task_setup import needs_code, resolve_task
 from p2pnode.protocols.header import PeerId
 from p2pnode.storage.checkpoint import load_checkpoint
@@ -35,6 +36,8 @@ _BASE_BYTES = 300 * 2**20
 
 _DISK_SPARE_BYTES = 100 * 2**20
 """For logs, evidence and the journal."""
+
+_CONNECT = "open the port of one of them, or give both addresses in an overlay such as WireGuard"
 
 _DESCRIPTORS_SPARE = 64
 _DESCRIPTORS_PER_MEMBER = 4  # two channels of a link, and of its replacement
@@ -107,7 +110,7 @@ class _Examination:
             self._check_room(dimension, len(genesis.members), genesis.resolved_recipe, genesis.training.steps)
         self._check_descriptors(len(genesis.members))
         if found is not None:
-            self._check_peers(genesis, *found)
+            self._check_peers(genesis, config, *found)
 
     def _check_task(self, genesis: Genesis, config: NodeConfig) -> int | None:
         """The number of exchanged parameters."""
@@ -206,12 +209,46 @@ class _Examination:
         if allowed < needed:
             self._find("limits", "bad", f"{allowed} open files allowed, {needed} needed. Remedy: ulimit -n {needed}")
 
-    def _check_peers(self, genesis: Genesis, me: PeerId, identity: NodeKey) -> None:
-        others = [PeerId(peer) for peer in range(len(genesis.members)) if peer != me]
-        answers = probe_peers(self._home, genesis, identity, others, self._patience_s)
-        for peer, answer in zip(others, answers, strict=True):
-            self.findings.append(_peer_finding(genesis, peer, answer))
-        reached = sum(answer.member is not None for answer in answers)
+    def _check_address(self, config: NodeConfig, address: str, me: PeerId, answer: ProbeResult) -> bool:
+        """Whether the node's address in the genesis leads to its port, from this machine."""
+        trouble = None if answer.member == me else answer.trouble or "another member answers"
+        if not self._runs:
+            try:
+                server = listen(config.listen)
+            except OSError:  # `_check_ports` has reported it
+                return True
+            with server:
+                trouble = probe_own_address(server, address, self._patience_s)
+        if trouble is None:
+            self._find("address", "good", f"{address} leads to this node")
+        else:
+            message = (
+                f"{address} does not lead to listen = {config.listen} from here: {trouble}. If peers fare no better, "
+                "the node links only to members with an open port. Remedy: forward the port, or correct `listen`"
+            )
+            self._find("address", "note", message)
+        return trouble is None
+
+    def _check_peers(self, genesis: Genesis, config: NodeConfig, me: PeerId, identity: NodeKey) -> None:
+        members, names = genesis.committee.members, [member.name for member in genesis.members]
+        probed = probe_peers(self._home, genesis, identity, members, self._patience_s)
+        answers = dict(zip(members, probed, strict=True))
+        views = {peer: one.view for peer, one in answers.items() if one.member == peer and one.view is not None}
+        is_open = self._check_address(config, genesis.members[me].address, me, answers.pop(me))
+        closed = running(views) & {peer for peer, one in answers.items() if one.member is None and not one.refused}
+        for peer, answer in answers.items():
+            if peer in closed:
+                message = f"{genesis.members[peer].address}: {answer.trouble}. It runs, and must dial this node itself"
+                self._find(f"peer {names[peer]}", "note", message)
+            else:
+                self.findings.append(_peer_finding(genesis, peer, answer))
+        for a, b in unlinked_pairs(views):
+            message = f"{names[a]} and {names[b]} both run, but have no link. Remedy: unless one is banned or has just "
+            self._find("pairs", "bad" if me in (a, b) else "note", f"{message}started, {_CONNECT}")
+        for peer in () if is_open or me in running(views) else sorted(closed):
+            message = f"{names[me]} and {names[peer]} cannot connect: neither answers at its address from here"
+            self._find("pairs", "bad", f"{message}. Remedy: {_CONNECT}")
+        reached = sum(answer.member is not None for answer in answers.values())
         quorum = genesis.committee.gather_quorum - 1
         if reached < quorum:
             self._find("peers", "note", f"{reached} reached; the node starts to learn when {quorum} are connected")

@@ -64,6 +64,13 @@ def _node_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
     yield _gauge("privacy_epsilon", "ε of all that the node sent; infinite without privacy.", privacy["epsilon"])
     since = "Seconds in the current phase and slot; for a waiting node, how long it has waited."
     yield _gauge("current_phase_seconds", since, status["phase_seconds"])
+    computing = "Age of the gradient or other computation under way; 0 at rest."
+    yield _gauge("computing_seconds", computing, status.get("computing_seconds") or 0.0)
+    used = status.get("used_by_peers", {})
+    counted = "Share of the peers' latest steps that had this node's vector, as they report."
+    yield _gauge("counted_by_peers_ratio", counted, _or_nan(used.get("counted")))
+    weight = "Weight that the peers' rule leaves this node's vectors; 1 is that in a plain mean."
+    yield _gauge("weight_at_peers_ratio", weight, _or_nan(used.get("weight")))
     yield _gauge("memory_peak_bytes", "Peak memory of the process.", status["peak_rss_mib"] * 2**20)
     yield _gauge("disk_free_bytes", "Free bytes on the disk of the node's home.", status["disk"]["free"])
     needed = "Free bytes that the node needs, for its next checkpoint, logs and records."

@@ -118,8 +118,8 @@ class UsageBook:
             problem = "trimmed away"
             warning = (
                 f"the peers' rule leaves this site {weight:.0%} of an equal weight, so the model may miss what only "
-                "its data show. Remedy: check its labels and preprocessing; if its data rightly differ, use --recipe "
-                "consensus, or a lower --f"
+                "its data show. Remedy: check its labels and preprocessing; if its data rightly differ, lower --f, "
+                "or find more sites with such data. The recipe consensus is made for non-IID data"
             )
         return {"counted": counted, "weight": weight, "reports": len(reports), "problem": problem, "warning": warning}
 

@@ -116,7 +116,7 @@ class Dialer:
         )
         if self._mesh.link_to(link.peer) is not None:
             reply.done.cancel()
-            transport.abort()
+            transport.close()  # after an abort, the peer would log a failed handshake
             raise LinkError("the peer opened a link meanwhile")
         if plain:
             transport.write(pair.encode())

@@ -175,7 +175,7 @@ def test_testnet_serves_its_page_and_no_node_outlives_it(tmp_path, end):
         code, _, err = finish(process)
     if end == "interrupt the command":
         assert code == 130
-        assert f"all nodes were stopped; {out} has their checkpoints" in err
+        assert f"all nodes were stopped; {out} has their checkpoints" in err or "before they completed a step" in err
     if end == "kill the fork server":
         assert code == 1
         assert "the process that starts the nodes was killed" in err

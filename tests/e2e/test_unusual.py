@@ -10,7 +10,6 @@ import time
 
 import uvloop
 
-from p2pnode.config.genesis import Genesis
 from p2pnode.errors import EXIT_FAILED, EXIT_SETTINGS
 from p2pnode.node.build import build_node
 from p2pnode.testbed.testnet.testnet import free_ports
@@ -61,21 +60,13 @@ def test_moved_node_that_dials_its_peers_needs_no_announcement(tmp_path):
     uvloop.run(work())
 
 
-def test_peers_with_its_new_address_reach_a_moved_node(tmp_path):
-    """The address in a genesis may change; the network stays the same. The other peers learn on without the node."""
-    genesis, homes = found_network(tmp_path, 5, 1, steps=40, shutdown_grace_s=0.5)
+def test_last_member_without_an_open_port_takes_all_steps(tmp_path):
+    _, homes = found_network(tmp_path, 3, steps=5)
+    move(homes[2])
 
     async def work():
-        moved = genesis.members[4].model_copy(update={"address": move(homes[4])})
-        for home in homes[:2]:
-            genesis.model_copy(update={"members": (*genesis.members[:4], moved)}).save(home.genesis)
-            assert Genesis.load(home.genesis).network == genesis.network
         nodes, runs = start(*homes)
-        await until(lambda: all(4 in node.mesh.connected for node in nodes[:2]), "links to the new address")
-        assert [4 in node.mesh.connected for node in nodes[2:4]] == [False, False]
-        nodes[4].stop()  # two of four do not reach it, so it has no quorum
-        await results(runs)
-        assert [node.core.protocol.finished for node in nodes[:4]] == [True] * 4
+        assert [result.steps for result in await results(runs)] == [5] * 3
         assert faults(*nodes) == []
 
     uvloop.run(work())

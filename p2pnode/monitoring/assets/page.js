@@ -81,6 +81,20 @@
     else if (over.length && !readOut.size) at("late-news").textContent = "No peer is late any more.";
   }
 
+  function drawUnused() {
+    const unused = nodes.filter((node) => node.honest !== false && node.status.used_by_peers?.problem);
+    const lines = unused.map(({ name, status }) => `${name} is ${status.used_by_peers.problem}: ${status.used_by_peers.warning}.`);
+    if (at("unused").textContent !== lines.join("")) at("unused").replaceChildren(...lines.map((line) => Draw.element("li", line, "state", "late")));
+  }
+
+  // The phase, and how far a long one has come.
+  function phaseOf(status) {
+    if (!(status.phase_seconds >= 1)) return status.phase;
+    if (status.phase === "training" && status.gradients) return `training, gradient ${status.gradients}`;
+    const [done, whole] = [0, 1].map((i) => (status.links ?? []).reduce((sum, link) => sum + (link.receiving?.[i] ?? 0), 0));
+    return whole ? `${status.phase}, ${Draw.percent(done / whole)} received` : status.phase;
+  }
+
   function drawNow(status, late) {
     const waiting = late.length ? `${late.map((row) => row.peer).join(", ")} late. ` : "";
     document.title = `${waiting}${status.name}: step ${status.step} of ${status.steps}`;
@@ -91,11 +105,13 @@
     at("progress").textContent = `step ${status.step} of ${status.steps}`;
     Draw.list(at("now"), [
       ["step", `${status.step} of ${status.steps}`],
-      ["phase", status.phase],
+      ["phase", phaseOf(status)],
       ["waiting for", status.waiting_for.join(", ") || "none"],
       ["connected", `${status.connected.length} peers`],
       ["accuracy", Draw.percent(status.accuracy, 1)],
       ["loss", Draw.number(status.loss)],
+      ["used by peers", Draw.percent(status.used_by_peers?.counted)],
+      ["weight at peers", Draw.percent(status.used_by_peers?.weight)],
       ["open changes", status.proposals.map((one) => `${one.proposal.slice(0, 8)} by ${one.approved.join(", ")}`).join("; ") || "none"],
     ]);
   }
@@ -106,10 +122,11 @@
     const rows = nodes.map((node) => {
       const name = Draw.element("span", node.honest ? node.name : `${node.name} (Byzantine)`, "state", node.honest ? "good" : "byzantine");
       const silent = Draw.unanswered(node) ? `no answer for ${Math.floor(node.silent)} s` : null;
-      const phase = node.exit !== null ? `ended, exit code ${node.exit}` : silent ?? node.status.phase ?? "starting";
-      return [name, phase, String(node.status.step ?? "–"), Draw.percent(node.status.accuracy, 1), Draw.number(node.status.loss), (node.status.waiting_for ?? []).join(", ") || "none"];
+      const phase = node.exit !== null ? `ended, exit code ${node.exit}` : silent ?? phaseOf(node.status) ?? "starting";
+      const used = ["counted", "weight"].map((key) => Draw.percent(node.status.used_by_peers?.[key]));
+      return [name, phase, String(node.status.step ?? "–"), Draw.percent(node.status.accuracy, 1), Draw.number(node.status.loss), ...used, (node.status.waiting_for ?? []).join(", ") || "none"];
     });
-    Draw.table(at("nodes"), ["node", "phase", "step", "accuracy", "loss", "waiting for"], rows, [1, 5]);
+    Draw.table(at("nodes"), ["node", "phase", "step", "accuracy", "loss", "used by peers", "weight", "waiting for"], rows, [1, 7]);
   }
 
   function curvesOf(what) {
@@ -144,6 +161,7 @@
     if (!status?.name) return;
     at("main").hidden = false;
     drawNow(status, drawLate());
+    drawUnused();
     drawMembers(status);
   }
 

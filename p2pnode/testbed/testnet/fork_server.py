@@ -30,8 +30,8 @@ from p2pnode.errors import EXIT_FAILED, EXIT_SETTINGS, ConfigError, P2PNodeError
 if TYPE_CHECKING:
     from p2pnode.training.task import Task
 
-STOP_S = 10.0
-"""A node saves its state and ends within 5 s of SIGTERM; after this time it gets SIGKILL."""
+STOP_S = 120.0
+"""A node ends its gradient and saves its state after SIGTERM; after this time it gets SIGKILL."""
 
 _SIGNALLED = 128
 """A command that a signal ended exits with this and the signal's number."""

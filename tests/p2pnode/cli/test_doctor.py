@@ -11,12 +11,12 @@ from p2pnode.cli.doctor import examine
 from p2pnode.config import keys
 from p2pnode.config.home import Home, load_member
 from p2pnode.config.node_config import NodeConfig
-from p2pnode.network import mesh, probe
+from p2pnode.network import liveness, mesh, probe
 from p2pnode.network.mesh import Mesh
 from p2pnode.network.versions import WireVersions
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
 from p2pnode.storage.vector_store import Admission
-from tests.loopback import LogBook, found_network
+from tests.loopback import LogBook, found_network, free_ports, until
 
 
 @pytest.fixture
@@ -183,7 +183,7 @@ async def running(genesis, *homes):
     for peer in peers:
         await peer.mesh.start()
     try:
-        yield
+        yield peers
     finally:
         for peer in peers:
             await peer.mesh.stop()
@@ -203,6 +203,30 @@ def test_reachable_peers_and_clock_differences_are_reported(network, monkeypatch
     found = {finding.check: finding for finding in asyncio.run(work())}
     assert found["peer node1"].verdict == "note"
     assert "NTP" in found["peer node1"].message
+
+
+def test_closed_own_port_and_pairs_that_cannot_connect_are_named(network, monkeypatch):
+    monkeypatch.setattr(liveness, "HEARTBEAT_S", 0.02)
+    monkeypatch.setattr(mesh, "_DEAD_LINKS_EVERY_S", 0.02)
+    genesis, homes = network
+    for index, port in zip((2, 3, 4), free_ports(3), strict=True):
+        edit(homes[index].config, genesis.members[index].address, f"127.0.0.1:{port}")
+
+    async def work():
+        async with running(genesis, homes[1], homes[3], homes[4]) as peers:
+            await until(lambda: peers[0].mesh._connectivity().apart, "the heartbeats")
+            return [await asyncio.to_thread(examined, homes[index]) for index in (0, 2)]
+
+    reachable, closed = (
+        [
+            (one.verdict, one.message[:15] if one.check == "pairs" else "")
+            for one in found
+            if one.check in ("address", "pairs")
+        ]
+        for found in asyncio.run(work())
+    )
+    assert reachable == [("good", ""), ("note", "node3 and node4")]
+    assert closed == [("note", ""), ("note", "node3 and node4"), ("bad", "node2 and node3"), ("bad", "node2 and node4")]
 
 
 def test_wrong_peer_and_other_genesis_are_reported(network, tmp_path):

@@ -212,7 +212,28 @@ def test_stall_names_the_nodes_that_block_others(tmp_path):
         net._check()
     assert str(failure.value) == (
         "no step in 5 s: node0 waits at step 4 for node4, node2; node1 waits at step 4 for node4; node4 ended"
+        ". Remedy: if the nodes only need more time, raise --stall"
     )
+
+
+@pytest.mark.parametrize(
+    ("status", "work"),
+    [
+        ({}, "starts"),
+        ({"phase": "training", "gradients": 3, "computing_seconds": 9.0}, "computes gradient 3 for 9 s"),
+        ({"links": [{"receiving": [2**20, 2**22]}]}, "receives vectors, 25% of 4.0 MiB"),
+    ],
+)
+def test_busy_node_is_no_stall_until_it_seems_to_hang(tmp_path, status, work):
+    net = a_testnet(tmp_path, stall_s=5.0)
+    net.nodes[0].pid, net.nodes[0].status = 1, status
+    net._check()
+    let_time_pass(net)
+    net._busy_at -= 6
+    net._check()
+    net._moved = (net._moved[0], time.monotonic() - 301)
+    with pytest.raises(testnet.TestnetFailed, match=f"no step in 300 s: node0 {work}"):
+        net._check()
 
 
 def test_failed_honest_node_ends_the_run_with_its_reason(tmp_path):

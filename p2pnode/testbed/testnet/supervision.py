@@ -1,0 +1,59 @@
+"""What the nodes of a testnet do between steps, and what they kept when they were stopped."""
+
+import json
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from safetensors import SafetensorError, safe_open
+
+from p2pnode.monitoring.activity import describe_work
+from p2pnode.testbed.testnet.provider import NodeView
+
+BUSY_STALLS = 60
+"""Busy nodes get so many times `--stall` for a step or gradient. Beyond that, their code probably hangs."""
+
+_LOG_TAIL_BYTES = 1024
+
+
+def work_of(node: NodeView) -> str | None:
+    """What keeps a node busy; None if it waits or has ended."""
+    if node.over:
+        return None
+    if node.status:
+        return describe_work(node.status)
+    return None if node.pid is None else _start_stage(node)
+
+
+def _start_stage(node: NodeView) -> str:
+    """A node that starts has no status yet, but logs its stage."""
+    try:
+        with node.home.log.open("rb") as file:
+            file.seek(max(0, file.seek(0, os.SEEK_END) - _LOG_TAIL_BYTES))
+            return str(json.loads(file.readlines()[-1])["doing"])
+    except (OSError, ValueError, LookupError, TypeError):
+        return "starts"
+
+
+def describe_stop(nodes: Sequence[NodeView], folder: Path) -> str:
+    """What the stopped nodes kept, by the checkpoints that are on the disk."""
+    saved = {node.name: _saved_steps(node) for node in nodes}
+    lost = [node for node in nodes if node.exit != 0 and saved[node.name] < node.step]
+    if lost:
+        kept = ", ".join(f"{node.name} kept {saved[node.name]} of {node.step}" for node in lost)
+        return f"not all nodes saved their last step: {kept}; their logs are in {folder}"
+    if not any(saved.values()):
+        return "all nodes were stopped before they completed a step"
+    least, most = min(saved.values()), max(saved.values())
+    steps = f"step {most}" if least == most else f"steps {least} to {most}"
+    return f"all nodes were stopped; {folder} has their checkpoints, of {steps}"
+
+
+def _saved_steps(node: NodeView) -> int:
+    if node.pid is None and node.exit is None:  # it never started, so the home may be an earlier run's
+        return 0
+    try:
+        with safe_open(node.home.checkpoint, framework="numpy") as file:
+            return int(file.metadata()["step"])
+    except (OSError, SafetensorError):
+        return 0
