@@ -52,6 +52,10 @@ class ShapeMismatch(TrainingError):
     """A vector's length or dtype differs from the model's."""
 
 
+class RunFailed(P2PNodeError):
+    """A run reached its end, but the node skipped or discarded most of its steps. Model and result are saved."""
+
+
 class UserCodeError(P2PNodeError):
     """User code raised what Python takes for a signal, such as StopIteration or SystemExit. Names the exception and its
     line."""

@@ -80,6 +80,7 @@ class Home:
     history = _File(
         "history.json", "Statistics of the node's steps, JSON, for `p2pnode report`; written when the node stops."
     )
+    work = _File("work.json", "How many steps the node skipped or discarded, JSON; only if it lost any.")
     result = _File("result.json", "The outcome of a finished run, JSON.")
     recordings = _File("recordings", "Folder of recorded runs, for `p2pnode replay`; with `record = true`.")
     moved = _File("moved", "The file into which `p2pnode move` put this home. With it, the node does not run.")

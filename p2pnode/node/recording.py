@@ -155,7 +155,7 @@ def replay(path: Path) -> Replay:
             kind, *head = next(lines)[1]
             RECORDING.refuse_newer_mark(str(kind).encode(), path)
             network, start = head
-            assert kind == FORMAT
+            assert kind in (FORMAT, "p2pnode recording 1")
             replayed = _Replayed(check(Genesis, network, str(path)), from_json(start), Path(folder))
         except (StopIteration, AssertionError, KeyError, TypeError, ValueError) as error:
             raise ConfigError(f"{path}: no recording of a node. Remedy: name a file of a home's recordings") from error

@@ -27,7 +27,7 @@ class Patience:
     def awaited(self) -> list[PeerId]:
         """The members that an aggregate is held back for."""
         node = self._node
-        if self._held is None or self._held.gathered.slot != node.position or node.lag:
+        if self._held is None or self._held.gathered.slot != node.position or node.lag > 1:
             return []
         arrived = node.received_from(node.position)
         return [

@@ -7,6 +7,7 @@ from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe, Wire, build_recipe
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.planning.cost_model import Calibration, Workload, step_seconds
+from p2pnode.training.registry import TASKS
 
 EXCHANGES_MIN = 16
 """Runs that exchanged the model at least so often lost no accuracy: see docs/how-to/speed.md."""
@@ -16,6 +17,9 @@ LOCAL_STEPS_MAX = 16
 
 CIRCLES_FROM = 256
 """Members of a network that may exchange vectors in circles, whose guarantees only hold with high probability."""
+
+FLOAT16_RATE_MIN = 1 / 50
+"""The lowest share of a built-in task's learning rate at which float16 was seen to cost no accuracy."""
 
 _NEAR = 1.1
 """Each further change must save more than this, relative to the fastest choice."""
@@ -80,13 +84,23 @@ def exchange_after(local_steps: int, gradients: int, lr_decay_every: int) -> dic
 def _choices(network: Workload, training: Training, link: float | None) -> Iterator[Recipe]:
     """The recipe itself, then what changes it more and more. The learning rate is to fall after as many gradients."""
     most = min(LOCAL_STEPS_MAX, network.steps // EXCHANGES_MIN, training.lr_decay_every or LOCAL_STEPS_MAX)
+    shorter = link is not None and _survives_float16(training)
     for recipe in (network.recipe, *_circles(network)):
-        wires: tuple[Wire, ...] = (recipe.wire_dtype,) if link is None else (recipe.wire_dtype, "float16")
+        wires: tuple[Wire, ...] = (recipe.wire_dtype, "float16") if shorter else (recipe.wire_dtype,)
         for wire in wires:
             local_steps = 1
             while local_steps == 1 or local_steps <= most:
                 yield replace(recipe, wire_dtype=wire, local_steps=local_steps)
                 local_steps *= 2
+
+
+def _survives_float16(training: Training) -> bool:
+    """Whether the updates are known to stay large enough. The wire rounds the model, and small updates vanish in it."""
+    task = TASKS.get(training.task)
+    if task is None or training.clip is not None or training.clip_samples is not None:
+        return False
+    decay = 1 + (training.steps // training.lr_decay_every if training.lr_decay_every else 0)
+    return training.step_size / decay >= FLOAT16_RATE_MIN * task.lr / (1 - task.momentum)
 
 
 def _circles(network: Workload) -> tuple[Recipe, ...]:

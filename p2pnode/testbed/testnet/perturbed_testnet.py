@@ -83,7 +83,8 @@ class PerturbedTestnet(Testnet):
         if self._perturbing is not None and self._perturbing.done():
             self._perturbing.result()
         for node in self.honest:
-            if node.exit not in (None, EXIT_GOOD) and node.name not in self._down:
+            judged = (node.result or {}).get("failure")  # by the summary
+            if node.exit not in (None, EXIT_GOOD) and node.name not in self._down and not judged:
                 raise TestnetFailed(f"{node.name} ended by itself, with exit code {node.exit}: see {node.home.path}")
         if self._active:
             self._moved = (-1, time.monotonic())  # a fault may stop all nodes: that is no stall
@@ -217,7 +218,8 @@ class PerturbedTestnet(Testnet):
                 {**one.model_dump(exclude_none=True), "outcome": asdict(outcome) if outcome else None}
                 for one, outcome in zip_longest(planned.perturbation, self.recovered)
             ],
-            "failures": verdict(planned, self.recovered, accused, byzantine, summary["disagreement"]),
+            "failures": summary["failures"]
+            + verdict(planned, self.recovered, accused, byzantine, summary["disagreement"]),
         }
 
 

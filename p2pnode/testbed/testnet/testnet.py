@@ -258,7 +258,7 @@ class Testnet:
     def _check(self) -> None:
         """Raise `TestnetFailed` if an honest node failed, or no honest node has stepped for too long."""
         for node in self.honest:
-            if node.exit is not None and node.exit > 0:
+            if node.exit is not None and node.exit > 0 and not (node.result or {}).get("failure"):
                 raise TestnetFailed(f"{node.name} failed with exit code {node.exit}: {_why_failed(node.home)}")
         if all(node.exit is not None and node.result is None for node in self.honest):
             raise TestnetFailed("every honest node was killed")
@@ -326,6 +326,7 @@ class Testnet:
             "honest": [_node_row(node) for node in self.honest],
             "attackers": [_attacker_row(node.name, finished) for node in self.nodes if not node.honest],
             "evidence": [row for node in self.honest for row in _evidence_rows(node)],
+            "failures": failed_runs(results, self.genesis.f),
         }
 
 
@@ -337,6 +338,14 @@ async def _poll(session: aiohttp.ClientSession, node: NodeView) -> None:
         return  # not up yet, ended, or paused
     if node.status["finished"]:
         node.read_result()
+
+
+def failed_runs(results: list[dict[str, Any]], f: int) -> list[str]:
+    """Why honest nodes' runs failed. Empty if only f or fewer were away, while the others took the steps."""
+    failed = [result for result in results if result.get("failure")]
+    if len(failed) <= min(f, len(results) - 1) and not any(result["discarded"] for result in failed):
+        return []
+    return [f"{result['name']}: {result['failure']}" for result in failed]
 
 
 def disagreement(nodes: list[NodeView]) -> float:
@@ -379,7 +388,7 @@ def _why_failed(home: Home) -> str:
 
 def _node_row(node: NodeView) -> dict[str, Any]:
     result = node.result or {"steps": node.step}
-    keys = ("accuracy", "loss", "privacy", "steps", "bytes_sent", "bytes_received", "peak_rss_mib")
+    keys = ("accuracy", "loss", "privacy", "steps", "failure", "bytes_sent", "bytes_received", "peak_rss_mib")
     return {"name": node.name, **{key: result.get(key) for key in keys}, "exit": node.exit}
 
 

@@ -156,3 +156,44 @@ def test_aggregation_neither_changes_nor_keeps_its_inputs(rule):
         assert not any(row() is not None for row in references)
     finally:
         gc.enable()
+
+
+@pytest.mark.parametrize("rule", ["clip=2+trimmed-mean", "arc+trimmed-mean", "centred-clipping=2", "cge"])
+def test_rules_that_measure_lengths_get_updates_and_not_models(rule):
+    local, trainer, _ = work("trimmed", rule=rule)
+    model, updates = trainer.vector, torch.randn(6, 4_810, generator=torch.Generator().manual_seed(0)) / 100
+    updates[5] = -model  # the shortest model, and the longest update
+    mixed, _ = local.mix(0, 0, list((model + updates).numpy()), 0)
+    expected = model + aggregate(rule, updates, f=1, centre=torch.zeros_like(model))
+    assert np.allclose(mixed, expected.numpy(), atol=1e-6)
+
+
+@pytest.mark.parametrize("rule", ["clip=2+trimmed-mean", "centred-clipping=2", "ce"])
+def test_stale_model_is_no_centre(rule):
+    local, _, _ = work("trimmed", rule=rule)
+    peers = [np.full(4_810, 9, np.float32)] * 4
+    rows = [local.resynchronise(7, 0, peers), *peers, np.zeros(4_810, np.float32)]
+    assert np.allclose(local.mix(7, 0, rows, 0)[0], 9, atol=0.01)
+
+
+def test_f_of_few_peers_cannot_choose_a_stale_nodes_proposal():
+    local, _, _ = work("trimmed")
+    assert (local.resynchronise(7, 0, [np.full(4_810, number, np.float32) for number in (9, 1e30)]) == 9).all()
+
+
+def test_rule_gets_no_more_rows_than_it_accepts_and_always_the_own(monkeypatch):
+    monkeypatch.setattr("p2pnode.aggregation.rule.SUBSETS_MAX", 4)
+    rows = [np.array([number], np.float32) for number in (1, 2, 3, 4, 5, 3.1)]
+    kept = [aggregate_received("smea", rows, 1, 5, None, pytest.fail, step)[1] for step in range(6)]
+    assert all(len(one) == 3 and 5 in one for one in kept)
+    assert len(set().union(*kept)) >= 5
+
+
+@pytest.mark.parametrize("wire", ["float32", "float16", "bfloat16", "int8"])
+@pytest.mark.parametrize("update", [2e-5, 1e-2])
+def test_node_warns_once_if_its_wire_rounds_its_updates_away(wire, update):
+    local, trainer, discarded = work("trimmed", wire=wire)
+    trainer.step = lambda step: trainer.vector + update
+    for step in range(3):
+        local.train(step)
+    assert discarded == [("small updates", 0)] * (wire != "float32" and update < 1e-3)

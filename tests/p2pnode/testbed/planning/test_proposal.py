@@ -78,3 +78,8 @@ def test_large_networks_form_circles_unless_too_many_may_lie():
         machine = replace(MACHINE, aggregating=dict.fromkeys(network.aggregations, 0.1))
         settings = propose(network, TRAINING, machine, 1e8).settings
         assert ("recipe", "circles") in settings.items() if circles else "recipe" not in settings
+
+
+@pytest.mark.parametrize("small", [{"lr": 2e-5}, {"lr_decay_every": 4}, {"clip": 1e-3}, {"task": "own"}])
+def test_no_short_wire_is_proposed_where_updates_may_be_small(small):
+    assert "wire" not in propose(NETWORK, TRAINING.model_copy(update=small), MACHINE, 1e6).settings
