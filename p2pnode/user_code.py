@@ -65,12 +65,16 @@ def describe_error(error: BaseException) -> str:
     """
     if isinstance(error, UserCodeError) and error.__cause__ is not None:
         error = error.__cause__
-    frames = extract_tb(error.__traceback__)
-    own = [frame for frame in frames if not frame.filename.startswith(_LIBRARIES)]
-    where = "".join(f", raised in {frame.filename}, line {frame.lineno}" for frame in (own or frames)[-1:])
     notes = getattr(error, "__notes__", [])
     message = "".join(format_exception_only(error)).strip().removesuffix("\n" + "\n".join(notes))
-    return ". ".join([message + where, *notes])
+    return ". ".join([message + place_of(error), *notes])
+
+
+def place_of(error: BaseException) -> str:
+    """Where an exception was raised, as the end of a sentence; see `describe_error`."""
+    frames = extract_tb(error.__traceback__)
+    own = [frame for frame in frames if not frame.filename.startswith(_LIBRARIES)]
+    return "".join(f", raised in {frame.filename}, line {frame.lineno}" for frame in (own or frames)[-1:])
 
 
 def _is_interruptible() -> bool:

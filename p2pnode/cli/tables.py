@@ -221,10 +221,12 @@ def evaluation(result: dict[str, Any]) -> Table:
     rows = {
         "steps": "unknown" if result["step"] is None else f"{result['step']:,}",
         "parameters": f"{result['parameters']:,}",
-        "accuracy": number(result["accuracy"], ".4f"),
+        **{name: number(value, ".4f") for name, value in result["metrics"].items()},
         "loss": number(result["loss"], ".4f"),
         "test samples": f"{result['samples']:,}",
     }
+    if result["averaged"]:
+        rows["note"] = "your metric is a mean over parts of the samples"
     return _pairs(f"{result['model']}, {result['task']}", rows)
 
 

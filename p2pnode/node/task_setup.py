@@ -25,7 +25,7 @@ from p2pnode.training.privacy import PrivateSums
 from p2pnode.training.registry import TaskDefaults, known
 from p2pnode.training.task import Task, build, initial
 from p2pnode.training.trainer import Trainer
-from p2pnode.training.user_task import built_own, defaults_of, own
+from p2pnode.training.user_task import built_own, defaults_of, own, same_task
 from p2pnode.user_code import absolute_reference, import_object, is_code_reference, user_code_errors
 
 
@@ -105,7 +105,7 @@ def resolve_task(home: Home, genesis: Genesis, config: NodeConfig, given: Task |
         ConfigError: if the code is missing, or its model or initial weights differ from the genesis.
     """
     task = _configured_task(home, genesis, config) if given is None else given
-    if task.name != genesis.training.task:
+    if not same_task(task.name, genesis.training.task):
         raise ConfigError(
             f"task = {task.name!r}: {home.genesis} is of {genesis.training.task!r}. Remedy: use the code of that task, "
             "or a genesis of this one"
@@ -174,6 +174,7 @@ def build_trainer(
         training,
         genesis.resolved_recipe,
         config.device,
+        home=home.path,
         autocast=config.autocast,
         micro_batches=config.micro_batches,
         private=private(training.local_batch, len(indices)) if private else None,

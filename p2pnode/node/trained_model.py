@@ -72,6 +72,8 @@ class TrainedModel:
             "parameters": len(self.trainer.state(copied=False)["model"]),
             "accuracy": finite(evaluation.accuracy),
             "loss": finite(evaluation.loss),
+            "metrics": {name: finite(value) for name, value in evaluation.metrics.items()},
+            "averaged": evaluation.averaged,
             "samples": evaluation.samples,
         }
 

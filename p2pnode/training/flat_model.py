@@ -15,6 +15,8 @@ from torch import Tensor, nn
 from p2pnode.errors import ConfigError, NonFinite, ShapeMismatch, TrainingError
 from p2pnode.training.normalisation import kept_in_evaluation, norm_layers
 
+_SWAPPED_AT_ONCE = 2**20
+
 
 class FlatModel:
     """A module whose trainable parameters live in `vector` and whose gradients live in `gradient`, both float32.
@@ -22,7 +24,7 @@ class FlatModel:
     Parameters of another dtype are rounded copies of their part of the vector, and their gradients add up in float32.
     So small steps are not lost, as they would be in bfloat16.
 
-    Do not move the module to another device or set its gradients to None: autograd accumulates into the views.
+    Code that gives a parameter or its gradient other memory, as by `weight.data = …`, keeps its effect: see `reattach`.
 
     Attributes:
         vector: (d,) float32, contiguous: the exchanged parameters, in the module's order, and then the personal ones.
@@ -53,9 +55,15 @@ class FlatModel:
         self.exchanged, self.personal = self.vector[:length], self.vector[length:]
         self.gradient = torch.zeros_like(self.vector)
         self._rounded: list[tuple[nn.Parameter, Tensor, Tensor]] = []
+        self._exact: list[tuple[nn.Parameter, Tensor, Tensor]] = []
+        self._resting = set(self.kept_in_evaluation)
+        """With the layers that the model's own passes put in evaluation mode."""
+        self.changes_itself = False
+        """Whether a pass inside `unchanged` has written to a trainable parameter."""
         for parameter, values, slopes in self._views(self.vector, self.gradient):
             if parameter.dtype == torch.float32:
                 parameter.data, parameter.grad = values, slopes
+                self._exact.append((parameter, values, slopes))
             else:
                 parameter.grad = torch.zeros_like(parameter)
                 self._rounded.append((parameter, values, slopes))
@@ -73,20 +81,84 @@ class FlatModel:
             ShapeMismatch: if it has another shape or dtype; nothing changes.
         """
         require_like(vector, self.vector)
+        self.reattach()
         self.vector.copy_(vector)
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Update the rounded parameters after `vector` was changed in place."""
         for parameter, values, _ in self._rounded:
             parameter.data.copy_(values)
+
+    def swap(self, vector: Tensor) -> None:
+        """Exchange the parameters with the content of a vector on their device, without a third vector."""
+        for own, other in zip(
+            torch.split(self.vector, _SWAPPED_AT_ONCE), torch.split(vector, _SWAPPED_AT_ONCE), strict=True
+        ):
+            kept = own.clone()
+            own.copy_(other)
+            other.copy_(kept)
+        self.refresh()
+
+    def reattach(self) -> None:
+        """Bring parameters and gradients that got other memory back into the vectors, with their new values."""
+        for parameter, values, slopes in self._exact:
+            if parameter.data_ptr() != values.data_ptr():
+                parameter.data = values.copy_(parameter.data)
+            if parameter.grad is not slopes:
+                parameter.grad = slopes if parameter.grad is None else slopes.add_(parameter.grad)
+
+    def ignored_changes(self) -> list[str]:
+        """What the user's code has changed since the start, and the training cannot follow.
+
+        Raises:
+            ConfigError: if there is a trainable parameter outside the vector.
+        """
+        known, found = set(self._parameters), []
+        for name, parameter in self.module.named_parameters():
+            if parameter.requires_grad and parameter not in known:
+                raise ConfigError(
+                    f"model: {name} was unfrozen, added or replaced in training, but the genesis fixes the trainable "
+                    "parameters. Remedy: assign to its .data; or make it trainable from the start, with an lr of 0"
+                )
+        if name := next((name for name, parameter in self.named.items() if not parameter.requires_grad), ""):
+            found.append(f"model: {name} was frozen in training, but momentum and the peers' updates still move it")
+        layers = self.module.named_modules() if self.module.training else ()
+        if name := next((name for name, layer in layers if not layer.training and layer not in self._resting), ""):
+            found.append(
+                f"model: {name} was put in evaluation mode, but each step calls model.train(). Remedy: do it before "
+                "the training, or in the model's own train()"
+            )
+        return found
+
+    @contextmanager
+    def unchanged(self) -> Iterator[None]:
+        """Undo afterwards what passes write to the trainable parameters, as `Embedding(max_norm=…)` does."""
+        self.reattach()
+        before = self.vector.clone()
+        try:
+            yield
+        finally:
+            self.reattach()
+            self.changes_itself |= not torch.equal(before, self.vector)
+            self.load(before)
+            if self.module.training:
+                self._resting.update(layer for layer in self.module.modules() if not layer.training)
 
     @contextmanager
     def parameters_in(self, vector: Tensor, gradient: Tensor) -> Iterator[None]:
         """Inside, all trainable parameters are float32 and lie in this vector, and their gradients in the other.
 
-        `vector` and `gradient` of the model stay as they are. So an optimiser may change the parameters in place.
+        Whatever an optimiser does to the parameters ends in this vector. If that is the model's own, `refresh` it.
         """
+        self.reattach()
         own = [(parameter, parameter.data, _gradient_of(parameter)) for parameter in self._parameters]
         try:
-            _place(self._views(vector, gradient))
+            _place(views := list(self._views(vector, gradient)))
             yield
+            for parameter, values, _ in views:
+                if parameter.data_ptr() != values.data_ptr():
+                    values.copy_(parameter.data)
         finally:
             _place(own)
 
@@ -128,6 +200,7 @@ class FlatModel:
             require_scalar(loss)
             torch.autograd.backward(loss)
             for model in models:
+                model.reattach()
                 model._collect_rounded()
             total = total + loss.detach()
         for other in copies:
@@ -141,6 +214,7 @@ class FlatModel:
         return ((each, values.view(each.shape), slopes.view(each.shape)) for each, values, slopes in parts)
 
     def _zero_gradients(self) -> None:
+        self.reattach()
         self.gradient.zero_()
         for parameter, _, _ in self._rounded:
             _gradient_of(parameter).zero_()
@@ -153,7 +227,7 @@ class FlatModel:
 
 
 def copied(module: nn.Module) -> nn.Module:
-    """A deep copy of the module, with ties and frozen parameters preserved.
+    """A deep copy of the module, with its ties, frozen parameters and gradient hooks.
 
     Layers with weight normalisation or pruning keep results of an earlier pass, which are copied without their history.
 
@@ -162,12 +236,19 @@ def copied(module: nn.Module) -> nn.Module:
     """
     kept = [value for layer in module.modules() for value in vars(layer).values() if isinstance(value, Tensor)]
     try:
-        return copy.deepcopy(module, {id(value): value.detach().clone() for value in kept if not value.is_leaf})
+        made = copy.deepcopy(module, {id(value): value.detach().clone() for value in kept if not value.is_leaf})
     except (RuntimeError, TypeError) as error:
         raise ConfigError(
             f"model: it cannot be copied: {error}. Remedy: let copy.deepcopy(model) work, or give a function that "
             "makes the model, and name one device"
         ) from error
+    for own, new in zip(module.parameters(), made.parameters(), strict=True):
+        if own.requires_grad:
+            for hook in (own._backward_hooks or {}).values():
+                new.register_hook(hook)  # type: ignore[no-untyped-call]
+            for hook in (own._post_accumulate_grad_hooks or {}).values():
+                new.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
+    return made
 
 
 def exchanged_parameters(module: nn.Module, personal: str | None) -> dict[str, nn.Parameter]:
@@ -277,5 +358,6 @@ def _place(parameters: Iterable[tuple[nn.Parameter, Tensor, Tensor]]) -> None:
 
 
 def _gradient_of(parameter: nn.Parameter) -> Tensor:
-    assert parameter.grad is not None, "set to None by zero_grad"
+    if parameter.grad is None:  # after zero_grad
+        parameter.grad = torch.zeros_like(parameter)
     return parameter.grad

@@ -1,7 +1,11 @@
-"""Reads the mini-batch of each step from a node's part of the training set."""
+"""Reads the mini-batch of each step from a node's part of the training set, and the batches of the test set."""
 
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
 
 import torch
 from torch import Tensor
@@ -9,8 +13,10 @@ from torch import Tensor
 from p2pnode.config.genesis import Training
 from p2pnode.errors import ConfigError
 from p2pnode.training.batches import Batch, channels_last, moved
-from p2pnode.training.partition import batch, growing_batch_size
+from p2pnode.training.custom.read_ahead import ReadAhead
+from p2pnode.training.partition import Stream, batch, growing_batch_size
 from p2pnode.training.privacy import PrivateSums
+from p2pnode.training.randomness import Seeder
 from p2pnode.training.task import Task
 
 
@@ -22,7 +28,7 @@ class MiniBatches:
         seed, node: seed the draws; see `partition.batch`.
         grow: whether batches grow with the steps; see `partition.growing_batch_size`.
         device: where the batches are needed.
-        noise: step → seeds what reading a sample draws.
+        noise: seeds what reading a sample draws.
 
     Raises:
         ConfigError: if the part is smaller than a batch, or its sampler never draws from it.
@@ -36,7 +42,7 @@ class MiniBatches:
         node: int,
         schedule: Training,
         device: torch.device,
-        noise: Callable[[int], AbstractContextManager[None]],
+        noise: Seeder,
         *,
         grow: bool,
     ) -> None:
@@ -58,20 +64,70 @@ class MiniBatches:
         self._grow = grow
         self._device = device
         self._noise = noise
+        self._private = schedule.privacy is not None
+        self._apart = schedule.clip_samples is not None
+        self._open = task.test if self._private else task.train
+        """The samples that may be read outside a noisy sum."""
+        self._train_ahead: ReadAhead | None = None
+        self._test_ahead: ReadAhead | None = None
+
+    def start_workers(self, home: Path | None, warn: Callable[[str], None]) -> None:
+        """From now until `close`, read in the workers that the user's loaders ask for."""
+        train, test = self._task.train, self._task.test
+        noise = replace(self._noise, device=torch.device("cpu"))
+        if train.workers and self._apart:
+            warn("data: the workers of its DataLoader are not used, because each sample is read and clipped by itself")
+        elif train.workers:
+            self._train_ahead = ReadAhead(train, self._numbers, sys.maxsize, partial(noise, Stream.SAMPLES), home, warn)
+        if test.workers:
+            parts = test.batches(len(test))
+            self._test_ahead = ReadAhead(
+                test, parts.__getitem__, len(parts), partial(noise, Stream.EVALUATION), home, warn
+            )
+
+    def close(self) -> None:
+        for ahead in (self._train_ahead, self._test_ahead):
+            if ahead is not None:
+                ahead.close()
 
     def batch(self, t: int) -> tuple[Batch, Batch]:
-        """Features and labels of step t's batch, on the device."""
-        (whole,) = self._read(t, self._drawn(t), lambda numbers: [self._task.train.take(numbers)])
-        return whole
+        """Features and labels of step t's batch, on the device. With privacy, these are test samples."""
+        if self._train_ahead is not None:
+            return self._placed(self._train_ahead.batch(t))
+        with self._noise(Stream.SAMPLES, t) if self._open.draws else nullcontext():
+            return self._placed(self._open.take(self._numbers(t)))
 
-    def apart(self, t: int, private: PrivateSums | None = None) -> list[tuple[Batch, Batch]]:
-        """The samples of step t's batch as `Samples.take_apart` has them, on the device.
+    def apart(self, t: int) -> list[tuple[Batch, Batch]]:
+        """The samples of `batch` as `Samples.take_apart` has them."""
+        with self._noise(Stream.SAMPLES, t) if self._open.draws else nullcontext():
+            return [self._placed(each) for each in self._open.take_apart(self._numbers(t))]
 
-        Args:
-            private: draws other samples instead, and maybe none.
-        """
-        drawn = self._drawn(t) if private is None else private.sample(t, len(self._indices))
-        return self._read(t, drawn, self._task.train.take_apart)
+    def private(self, t: int, private: PrivateSums) -> tuple[list[tuple[Batch, Batch]], list[int]]:
+        """The secret samples of gradient t, maybe none, as in `apart`; and the seed of each."""
+        train, numbers = self._task.train, self._indices[private.sample(t, len(self._indices))]
+        seeds = [private.seed_of(t, index) for index in numbers.tolist()]
+        if not train.draws:
+            return [self._placed(each) for each in train.take_apart(numbers)], seeds
+        taken = []
+        for number, seed in zip(numbers, seeds, strict=True):
+            with self._noise(Stream.SAMPLES, seed):
+                taken.append(self._placed(train.take(number[None])))
+        return taken, seeds
+
+    def tests(self, most: int, limit: int | None) -> Iterator[tuple[Batch, Batch, int]]:
+        """Features, labels and size of each test batch; see `Samples.batches`. Workers read whole batches only."""
+        test, ahead = self._task.test, self._test_ahead
+        whole = () if ahead is None else test.batches(most)
+        for t, numbers in enumerate(test.batches(most, limit)):
+            if ahead is None:
+                yield *self._placed(test.take(numbers)), len(numbers)
+            else:
+                yield *self._placed(ahead.batch(t)), len(whole[t])
+
+    def _numbers(self, t: int) -> Tensor:
+        if self._private:
+            return batch(len(self._open), min(self._size, len(self._open)), self._seed, self._node, t, None)
+        return self._indices[self._drawn(t)]
 
     def _drawn(self, t: int) -> Tensor:
         part = len(self._indices)
@@ -83,9 +139,5 @@ class MiniBatches:
         on_cpu = self._device.type == "cpu"
         return channels_last(features) if on_cpu and self._task.channels_last else moved(features, self._device)
 
-    def _read(
-        self, t: int, drawn: Tensor, take: Callable[[Tensor], Sequence[tuple[Batch, Batch]]]
-    ) -> list[tuple[Batch, Batch]]:
-        with self._noise(t) if self._task.train.draws else nullcontext():
-            taken = take(self._indices[drawn])
-        return [(self.features(features), moved(labels, self._device)) for features, labels in taken]
+    def _placed(self, taken: tuple[Batch, Batch]) -> tuple[Batch, Batch]:
+        return self.features(taken[0]), moved(taken[1], self._device)

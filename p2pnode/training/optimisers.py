@@ -5,11 +5,12 @@ Source of the first: MoNNA (arXiv 2209.10931): m ← βm + (1−β)g from m = 0 
 without a gradient, so it is left out.
 """
 
-import copy
-import io
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
 from typing import Any, Protocol, TypeAlias
 
+import blake3
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -18,20 +19,23 @@ from torch.utils.hooks import RemovableHandle
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import ConfigError
+from p2pnode.training.custom import schedules
+from p2pnode.training.custom.rollback import SavedState, State, pack, unpack
 from p2pnode.training.flat_model import FlatModel, require_like, trainable_parameters
+from p2pnode.training.scoring import Evaluation
 
 MakeOptimiser: TypeAlias = Callable[[nn.Module], Any]
-"""Makes a `torch.optim.Optimizer` of the module's parameters, or a pair of one and its `lr_scheduler`."""
+"""Makes a `torch.optim.Optimizer` of the module's parameters, maybe with schedules; see `schedules.parse`."""
 
 
 class LocalOptimiser(Protocol):
     """Takes a node's gradient steps. Its state advances with each, but counts only once the network's step ends."""
 
-    def step(self, vector: Tensor, gradient: Tensor, number: int) -> Tensor:
-        """The model after gradient step `number`, counted from 0 over the whole run: a new vector, maybe not finite.
+    def step(self, vector: Tensor, gradient: Tensor, number: int) -> None:
+        """Take gradient step `number`, counted from 0 over the whole run.
 
         Args:
-            vector: (d,) float32, the model before it; unchanged.
+            vector: (d,) float32, the model. It moves in place, maybe to numbers that are not finite.
             gradient: (d,) float32. Its memory may be overwritten.
         """
 
@@ -68,8 +72,8 @@ class PolyakMomentum:
         self._gradient = gradient
         self._adopted = self._momentum = torch.zeros_like(gradient)
 
-    def step(self, vector: Tensor, gradient: Tensor, number: int) -> Tensor:
-        return self.descend(vector, self.advance(gradient), number)
+    def step(self, vector: Tensor, gradient: Tensor, number: int) -> None:
+        self.descend(vector, self.advance(gradient), number, out=vector)
 
     def advance(self, gradient: Tensor) -> Tensor:
         """βm + (1−β)g, the new momentum. Valid until the next call."""
@@ -77,13 +81,13 @@ class PolyakMomentum:
         self._momentum = torch.lerp(self._momentum, gradient, 1 - self._schedule.momentum, out=out)
         return self._momentum
 
-    def descend(self, vector: Tensor, direction: Tensor, number: int) -> Tensor:
+    def descend(self, vector: Tensor, direction: Tensor, number: int, out: Tensor | None = None) -> Tensor:
         """θ − γ_t·direction."""
         schedule = self._schedule
         step_size = schedule.step_size
         if schedule.lr_decay_every:
             step_size /= 1 + number // self._local_steps // schedule.lr_decay_every
-        return torch.sub(vector, direction, alpha=step_size)
+        return torch.sub(vector, direction, alpha=step_size, out=out)
 
     def reset(self) -> None:
         self._momentum = self._adopted
@@ -109,59 +113,74 @@ class PolyakMomentum:
 class OwnOptimiser:
     """An optimiser of the user's own, with its schedule if it has one. It computes in float32 for all parameters.
 
-    The schedule advances with each gradient step, and also past those that the node missed.
+    Schedules also advance past the steps that the node missed. Between the network's steps the user's own objects hold
+    the state, so a change of the lr takes effect. During a step there is one saved copy, which `reset` returns to.
 
     Args:
         steps: the gradient steps of the whole run, ≥ 1.
+        epoch: those of an epoch, ≥ 1.
+        evaluate: tests the live model, for schedules that need results.
+        folder: takes a large saved state; see `SavedState`.
+        private: whether it must stay secret which parameters a gradient needed.
+        warn: receives what the user would not expect.
 
     Raises:
         ConfigError: if it does not train exactly the model's parameters, or a restart could not repeat its steps.
     """
 
-    def __init__(self, make: MakeOptimiser, model: FlatModel, steps: int) -> None:
-        made = make(model.module) if callable(make) else make
-        self._schedule: Any  # torch's schedules have no common class for `step` without arguments
-        self._optimiser, self._schedule = made if isinstance(made, tuple) and len(made) == 2 else (made, None)
-        if not callable(make) or not isinstance(self._optimiser, Optimizer):
-            raise ConfigError(
-                f"optimiser: a {type(made).__name__}, not a function that returns a torch.optim.Optimizer or a pair "
-                "(optimiser, schedule). Remedy: write lambda module: torch.optim.AdamW(module.parameters(), lr=0.001)"
-            )
+    def __init__(
+        self,
+        make: MakeOptimiser,
+        model: FlatModel,
+        steps: int,
+        epoch: int = 1,
+        evaluate: Callable[[], Evaluation] | None = None,
+        folder: Path | None = None,
+        *,
+        private: bool = False,
+        warn: Callable[[str], None] = lambda _: None,
+    ) -> None:
+        if not callable(make):
+            raise schedules.not_a_function(make)
+        self._optimiser, self._schedules = schedules.parse(make(model.module), epoch)
         _require_all_parameters(self._optimiser, model.module)
-        self._model = model
+        self._model, self._folder, self._private, self._warn = model, folder, private, warn
         self._parameters = list(trainable_parameters(model.module).values())
         self._used = set(self._parameters)
         self._watches: list[RemovableHandle] = []
-        self._settings = f"{self._optimiser!r} {type(self._schedule).__name__}"
-        self._fresh = self._adopted = self._state = self._current(0)
+        names = " ".join(type(each.scheduler).__name__ for each in self._schedules)
+        self._settings = f"{self._optimiser!r} {names or 'NoneType'}"
+        self._number = 0
+        self._fresh = SavedState(self._live(), folder)
+        self._adopted: SavedState | None = None
+        """None if the live state is the adopted one."""
+        self._evaluate: Callable[[], Evaluation] | None = None
         self._try_out(steps)
+        self._evaluate = evaluate
 
-    def step(self, vector: Tensor, gradient: Tensor, number: int) -> Tensor:
-        stepped = vector.clone()
-        with self._model.parameters_in(stepped, gradient):
-            state = _copied(self._state)
-            self._optimiser.load_state_dict(state["optimiser"])
-            if self._schedule is not None:
-                self._schedule.load_state_dict(state["schedule"])
-                for _ in range(state["number"], number):
-                    self._schedule.step()
+    def step(self, vector: Tensor, gradient: Tensor, number: int) -> None:
+        if self._adopted is None:
+            self._adopted = SavedState(self._live(), self._folder)
+        self._advance_schedules(number)
+        with self._model.parameters_in(vector, gradient):
             self._leave_out_unused()
             self._optimiser.step()
-            self._state = self._current(number)
-        return stepped
 
     def reset(self) -> None:
-        self._state = self._adopted
+        if self._adopted is not None:
+            self._load(self._adopted.read)
 
     def adopt(self) -> None:
-        self._adopted = self._state
+        self._adopted = None
 
     def spare_gradient(self) -> None:
         """Watch which parameters the next gradient needs."""
+        if self._private:
+            return
         self._end_watch()
         self._used = set()
         watch: Any = nn.Parameter.register_post_accumulate_grad_hook
-        self._watches = [watch(parameter, self._used.add) for parameter in self._parameters]
+        self._watches = [watch(each, self._used.add) for each in self._parameters if each.requires_grad]
 
     def _end_watch(self) -> None:
         for watch in self._watches:
@@ -176,33 +195,63 @@ class OwnOptimiser:
                 parameter.grad = None
 
     def state(self) -> dict[str, Tensor]:
-        file = io.BytesIO()
-        torch.save({"settings": self._settings, "state": self._adopted}, file)
-        return {"optimiser": torch.frombuffer(file.getbuffer(), dtype=torch.uint8)}
+        return pack(self._settings, self._live() if self._adopted is None else self._adopted.read())
 
     def restore(self, state: dict[str, Tensor]) -> None:
-        self._adopted = self._state = self._fresh
-        if "optimiser" in state:
-            saved = torch.load(io.BytesIO(state["optimiser"].numpy().tobytes()), "cpu", weights_only=True)
-            if saved["settings"] == self._settings:
-                self._adopted = self._state = saved["state"]
+        settings, saved = unpack(state) if "optimiser" in state else (None, None)
+        if settings not in (None, self._settings):
+            self._warn("optimizer: its settings are not those of the checkpoint, so its state starts afresh")
+        self._load((lambda: saved) if settings == self._settings else self._fresh.read)
 
-    def _current(self, number: int) -> dict[str, Any]:
-        """The live state after this gradient step. The next one works on a copy, so that a step can be repeated."""
-        schedule = None if self._schedule is None else self._schedule.state_dict()
-        return {"number": number, "optimiser": self._optimiser.state_dict(), "schedule": schedule}
+    def _advance_schedules(self, number: int) -> None:
+        for schedule in self._schedules:
+            schedule.advance(self._number, number, self._evaluate)
+        self._number = number
+
+    def _live(self) -> State:
+        """The state after the last gradient step, not copied."""
+        of_schedules = [each.scheduler.state_dict() for each in self._schedules]
+        return {"number": self._number, "optimiser": self._optimiser.state_dict(), "schedules": of_schedules}
+
+    def _load(self, read: Callable[[], State]) -> None:
+        """Adopt a state. The live one gives up its memory first."""
+        self._optimiser.state.clear()
+        state, groups = read(), self._optimiser.param_groups
+        with self._model.parameters_in(self._model.vector, self._model.gradient):  # the state takes their dtype
+            self._optimiser.load_state_dict(state["optimiser"])
+        for group, loaded in zip(groups, [dict(each) for each in self._optimiser.param_groups], strict=True):
+            group.clear()  # the user may hold it, to change its lr
+            group.update(loaded)
+        self._optimiser.param_groups = groups
+        saved = state["schedules"] if "schedules" in state else [state["schedule"]]  # of version 1
+        for schedule, of_schedule in zip(self._schedules, saved, strict=False):
+            schedule.scheduler.load_state_dict(of_schedule)
+        self._number, self._adopted = state["number"], None
 
     def _try_out(self, steps: int) -> None:
         """Take two steps, repeat the second as a restarted node would, and take the last one of the run."""
-        vector, gradient = self._model.vector, torch.ones_like(self._model.vector)
-        name = type(self._optimiser).__name__
+        name, vector = type(self._optimiser).__name__, torch.empty_like(self._model.vector)
+
+        def digest_after(number: int) -> bytes:
+            self.step(vector.copy_(self._model.vector), self._model.gradient.fill_(1), number)
+            return blake3.blake3(vector.cpu().view(torch.uint8).numpy().data).digest()
+
+        def rate_in(number: int) -> float:
+            self._advance_schedules(number)
+            return max(float(group.get("lr") or 0) for group in self._optimiser.param_groups)
+
         try:
-            self.step(vector, gradient, 0)
-            self.adopt()
-            stepped = self.step(vector, gradient, 1)
-            self.restore(self.state())
-            repeated = self.step(vector, gradient, 1)
-            self.step(vector, gradient, steps - 1)
+            with _without_hooks(self._optimiser):
+                self._load(self._fresh.read)
+                rates = [rate_in(0)]
+                digest_after(0)
+                self.adopt()
+                self._adopted = SavedState(unpack(self.state(), copied=False)[1], self._folder)
+                stepped = digest_after(1)
+                self.reset()
+                repeated = digest_after(1)
+                rates += map(rate_in, range(1, steps) if self._schedules else ())
+                digest_after(steps - 1)
         except Exception as error:  # whatever the optimiser raises
             why = str(error).partition("\n")[0]
             raise ConfigError(
@@ -210,19 +259,28 @@ class OwnOptimiser:
                 "Remedy: choose an optimiser and a schedule that last for the run, whose step() needs no argument, and "
                 "whose state_dict() holds plain values"
             ) from error
-        if not torch.equal(stepped, repeated):
+        if stepped != repeated:
             raise ConfigError(
                 f"optimiser: {name} draws random numbers, or its state_dict() lacks a part of its state, so a "
                 "restarted node would step elsewhere. Remedy: choose another, or complete its state_dict()"
             )
-        self._adopted = self._state = self._fresh
+        self._load(self._fresh.read)
+        for text in schedules.surprises(self._schedules, rates):
+            self._warn(text)
 
 
-def _copied(state: Any) -> Any:  # noqa: ANN401  as optimisers have it
-    """A deep copy. `copy.deepcopy` takes ten times as long for tensors."""
-    if isinstance(state, Tensor):
-        return state.clone()
-    return {key: _copied(value) for key, value in state.items()} if type(state) is dict else copy.deepcopy(state)
+@contextmanager
+def _without_hooks(optimiser: Optimizer) -> Iterator[None]:
+    """Hide trial steps from the user's hooks, which may count steps or average the weights."""
+    kinds = [getattr(optimiser, f"_optimizer_step_{when}_hooks", {}) for when in ("pre", "post")]
+    kept = [dict(hooks) for hooks in kinds]
+    for hooks in kinds:
+        hooks.clear()
+    try:
+        yield
+    finally:
+        for hooks, own in zip(kinds, kept, strict=True):
+            hooks.update(own)
 
 
 def _require_all_parameters(optimiser: Optimizer, module: nn.Module) -> None:

@@ -6,6 +6,7 @@ restarted node must send the same vector again, so both are functions of the sec
 - **Samples** depend on the number of the gradient.
 - **Noise** depends on the number and on the sum without noise. A gradient that is computed twice from other models gets
   two independent noises. With one noise for both, their difference would show the data.
+- **Dropout and augmentation** depend on the number and the sample, and not on which other samples take part.
 - **Numbers that earlier processes may have used** touch no data: see `PrivateSums`.
 
 Noise and sums are integers, multiples of `_GRID` deviations of the noise. So the possible results do not depend on the
@@ -21,7 +22,7 @@ import blake3
 import numpy as np
 import numpy.typing as npt
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from p2pnode.config.genesis import Training, require_constant_batches
 from p2pnode.config.recipe import Recipe
@@ -137,6 +138,10 @@ class PrivateSums:
         chosen = words / 2.0**64 < self.budget.each.sample_rate
         return torch.from_numpy(np.flatnonzero(chosen))
 
+    def seed_of(self, number: int, index: int) -> int:
+        """64 bits that seed the draws for one sample of the data set in a gradient."""
+        return int(_words(self._stream(b"draws", number), index, 1)[0])
+
     def add_noise(self, number: int, total: Tensor, norm: float) -> None:
         """Add noise to a sum in place. A second sum of the same number, or a later one of an earlier number, becomes 0.
 
@@ -192,8 +197,19 @@ def require_private(task: Task, model: FlatModel, recipe: Recipe) -> None:
         ConfigError: naming what does.
     """
     require_constant_batches(recipe)
+    trained, tested = task.train.identities(), task.test.identities()
+    embeddings = [each for each in model.module.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag)]
     for found, remedy in (
-        (task.test is task.train and "the model is tested on the training data", "give test data, with test="),
+        (
+            bool(np.isin(tested, trained).any()) and "the model is tested on the training data",
+            "give test data, with test=, that share no sample with them",
+        ),
+        (len(np.unique(trained)) < len(trained) and "the data hold a sample several times", "give each sample once"),
+        (
+            any(each.max_norm is not None for each in embeddings)
+            and "an embedding with max_norm rescales the rows of the tokens in the data",
+            "leave max_norm out, and normalise the embedding's output instead",
+        ),
         (
             task.train.weights is not None and "its sampler draws some samples more often than others",
             "give the data set alone",

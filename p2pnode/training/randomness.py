@@ -4,11 +4,13 @@ That is the global randomness of torch, numpy and Python, and the generators tha
 """
 
 import gc
+import os
 import random
 import sys
 from collections import deque
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
 from threading import RLock
 from types import FunctionType, ModuleType
 from typing import TypeAlias
@@ -16,10 +18,21 @@ from typing import TypeAlias
 import numpy as np
 import torch
 
+from p2pnode.training.partition import Stream, seed_sequence
+
 Generator: TypeAlias = np.random.Generator | np.random.RandomState | random.Random | torch.Generator
 
 _GLOBAL = RLock()
 """Guards the global randomness."""
+
+
+def _new_lock() -> None:
+    """A forked worker of a loader lacks the thread that may hold the old one."""
+    global _GLOBAL
+    _GLOBAL = RLock()
+
+
+os.register_at_fork(after_in_child=_new_lock)
 
 _NOT_SEARCHED = (type, ModuleType, torch.Tensor, np.ndarray, str, bytes, int, float, type(None))
 
@@ -42,10 +55,7 @@ def seeded(seed: np.random.SeedSequence, device: torch.device, held: Sequence[Ge
     on_cuda = device.type == "cuda"
     with _GLOBAL, torch.random.fork_rng(devices=[device] if on_cuda else []):
         of_numpy, of_python = np.random.get_state(), random.getstate()
-        # torch.manual_seed would reseed every GPU of the machine, also those not restored.
-        torch.default_generator.manual_seed(number)
-        if on_cuda:
-            torch.cuda.default_generators[device.index].manual_seed(number)
+        seed_torch(number, device)
         np.random.seed(seed.generate_state(4))
         random.seed(number)
         for index, generator in enumerate(held):
@@ -55,6 +65,26 @@ def seeded(seed: np.random.SeedSequence, device: torch.device, held: Sequence[Ge
         finally:
             np.random.set_state(of_numpy)
             random.setstate(of_python)
+
+
+@dataclass(frozen=True, slots=True)
+class Seeder:
+    """Seeds what one node's data sets draw, also in other processes; see `seeded`."""
+
+    seed: int
+    node: int
+    device: torch.device
+    held: Sequence[Generator]
+
+    def __call__(self, stream: Stream, *key: int) -> AbstractContextManager[None]:
+        return seeded(seed_sequence(self.seed, stream, self.node, *key), self.device, self.held)
+
+
+def seed_torch(number: int, device: torch.device) -> None:
+    """Seed torch on the CPU and on this device. `torch.manual_seed` would reseed every GPU of the machine."""
+    torch.default_generator.manual_seed(number)
+    if device.type == "cuda":
+        torch.cuda.default_generators[device.index].manual_seed(number)
 
 
 def held_generators(*owners: object) -> list[Generator]:

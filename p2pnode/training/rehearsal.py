@@ -2,6 +2,8 @@
 
 Nodes exchange trainable parameters only. So everything else that decides the loss must be the same at every node, and
 in every step. Comparing the state itself would refuse caches and states that each pass resets. So the loss is compared.
+
+With privacy, it tries test samples: neither a refusal nor its message may depend on the training data.
 """
 
 import copy
@@ -73,6 +75,7 @@ def require_no_memory(trainer: Trainer, t: int) -> None:
                 "nodes exchange only trainable parameters. Remedy: make it a parameter, reset it in each pass, or "
                 "leave it unchanged"
             )
+    changed = changed or ("trainable parameters in its forward pass" if trainer.changes_itself else "")
     if changed and trainer.private is not None:
         raise ConfigError(
             f"privacy: training changes {changed}, which no noise covers. Remedy: leave it unchanged in training"

@@ -5,9 +5,9 @@ Scaling down the mean alone bounds no sample: one with a gradient of any size ca
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from statistics import fmean
-from typing import Any
+from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor
@@ -16,8 +16,10 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from p2pnode.errors import ConfigError
 from p2pnode.training.batches import Batch, call, map_tensors, rows, samples_in
+from p2pnode.training.custom.isolation import Snapshot
 from p2pnode.training.flat_model import FlatModel, require_scalar
 from p2pnode.training.privacy import PrivateSums
+from p2pnode.training.randomness import seed_torch
 from p2pnode.training.scoring import BatchLoss
 
 CHUNK_NUMBERS_MAX = 2**26
@@ -29,12 +31,16 @@ _SAME_LOSS = 1e-3
 _ACTIVATIONS_PER_FEATURE = 64
 """Upper bound of the activations kept for the backward pass; LeNet keeps 60 per feature."""
 
+_Surround: TypeAlias = Callable[[int], AbstractContextManager[None]]
+"""Surrounds a pass, given the position of its first sample."""
+
 
 class SampleGradients:
     """Adds up the gradients of single samples, each scaled down to a norm of at most `norm`.
 
     Each sample goes through model and loss as a batch of its own. So its gradient depends on no other sample. One that
-    has NaN or infinity counts as zero.
+    has NaN or infinity counts as zero. A private sample also finds the model as it was before all others, and has its
+    own seed for torch. So a private model with dropout takes its samples one by one.
 
     Args:
         model: at θ, in training mode. Its `gradient` receives the sum.
@@ -65,10 +71,14 @@ class SampleGradients:
         self._norm = norm
         self._parts = parts
         self._private = private
-        self._vmapped = True
+        self._vmapped = not any(each._backward_hooks for each in model.named.values())  # vmap would bypass them
 
     def mean(
-        self, number: int, samples: Sequence[Batch], noise: Callable[[], AbstractContextManager[None]]
+        self,
+        number: int,
+        samples: Sequence[Batch],
+        noise: Callable[[], AbstractContextManager[None]],
+        seeds: Sequence[int] = (),
     ) -> Tensor | None:
         """Set the model's gradient to the mean over all samples, and return that of their losses; None if private.
 
@@ -79,17 +89,30 @@ class SampleGradients:
             samples: pairs (features, labels): one with a row per sample, or one for each sample. Private ones may be
                 none.
             noise: seeds the layers' randomness.
+            seeds: one for each private sample.
         """
-        losses, size = self._add_up(samples, noise)
         if self._private is None:
+            losses, size = self._add_up(samples, noise, lambda _: nullcontext())
             self._model.gradient.div_(size)
             return losses / size
+        before = Snapshot(self._model, self._loss)
+
+        @contextmanager
+        def isolated(position: int) -> Iterator[None]:
+            try:
+                with noise():
+                    seed_torch(seeds[position], self._model.vector.device)
+                    yield
+            finally:
+                before.restore()
+
+        self._add_up(samples, nullcontext, isolated)
         self._private.add_noise(number, self._model.gradient, self._norm)
         self._model.gradient.div_(self._private.budget.batch)
         return None
 
     def _add_up(
-        self, samples: Sequence[Batch], noise: Callable[[], AbstractContextManager[None]]
+        self, samples: Sequence[Batch], noise: Callable[[], AbstractContextManager[None]], surround: _Surround
     ) -> tuple[Tensor, int]:
         """Set the model's gradient to the sum over all samples. Returns the sum of their losses, and their number."""
         joined = _joined(samples)
@@ -97,11 +120,11 @@ class SampleGradients:
         if self._vmapped and joined is not None:
             try:
                 with noise():
-                    return self._together(joined), size
+                    return self._together(joined, surround), size
             except Exception:  # whatever vmap raises where it does not support the model; the loop raises all others
                 self._vmapped = False
         with noise():
-            return self._one_by_one(samples if joined is None else _singles(joined)), size
+            return self._one_by_one(samples if joined is None else _singles(joined), surround), size
 
     def require_mean_loss(
         self, whole: Batch, samples: Sequence[Batch], noise: Callable[[], AbstractContextManager[None]]
@@ -114,7 +137,7 @@ class SampleGradients:
         joined = _joined(samples)
         singles = list(samples if joined is None else _singles(joined))
         self._model.module.eval()
-        with noise():
+        with noise(), self._model.unchanged():
             of_all, *apart = (self._loss_by(self._model.module, *batch).item() for batch in (whole, *singles))
         if not math.isclose(of_all, fmean(apart), rel_tol=_SAME_LOSS, abs_tol=_SAME_LOSS):
             raise ConfigError(
@@ -123,7 +146,7 @@ class SampleGradients:
                 "must multiply each sample's loss"
             )
 
-    def _together(self, batch: Batch) -> Tensor:
+    def _together(self, batch: Batch, surround: _Surround) -> Tensor:
         """By vmap over the model, with parameters of its own for each sample.
 
         `torch.func.grad` would do, but its first call imports a compiler, for seconds.
@@ -135,8 +158,13 @@ class SampleGradients:
                 name: parameter.detach().expand(len(part), *parameter.shape).requires_grad_()
                 for name, parameter in self._model.named.items()
             }
-            values = vmap(self._loss_of_one, randomness="different")(own, rows(batch, part))
-            gradients = torch.autograd.grad(values.sum(), list(own.values()), allow_unused=True, materialize_grads=True)
+            with surround(int(part[0])):
+                # vmap's draws follow a sample's position in the batch, which depends on the other samples.
+                of_each = vmap(self._loss_of_one, randomness="different" if self._private is None else "error")
+                values = of_each(own, rows(batch, part))
+                gradients = torch.autograd.grad(
+                    values.sum(), list(own.values()), allow_unused=True, materialize_grads=True
+                )
             found = [each.reshape(len(part), -1).float() for each in gradients]
             scale = self._scale(torch.stack([each.square().sum(1) for each in found]).sum(0).sqrt())
             if not scale.all():
@@ -160,11 +188,12 @@ class SampleGradients:
         with torch.autocast(self._model.vector.device.type, torch.bfloat16, enabled=self._autocast):
             return self._loss(call(module, features), labels)
 
-    def _one_by_one(self, samples: Iterable[Batch]) -> Tensor:
+    def _one_by_one(self, samples: Iterable[Batch], surround: _Surround) -> Tensor:
         total = torch.zeros_like(self._model.gradient)
         losses = torch.zeros((), device=total.device)
-        for features, labels in samples:
-            losses += self._model.accumulate([self._loss_by(self._model.module, features, labels)])
+        for position, (features, labels) in enumerate(samples):
+            with surround(position):
+                losses += self._model.accumulate([self._loss_by(self._model.module, features, labels)])
             if scale := self._scale(torch.linalg.vector_norm(self._model.gradient)):
                 total += scale * self._model.gradient
         self._model.gradient.copy_(total)

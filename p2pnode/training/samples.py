@@ -3,7 +3,7 @@
 `batches` has the forms of a batch.
 
 A restarted node must draw the same batches again. So the genesis seed draws them: of a `DataLoader` only the data set,
-the collate function, and the weights or the subset of its sampler count, not its order or batch size.
+the collate function, the workers, and the weights or subset of its sampler count, not its order or batch size.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -11,6 +11,7 @@ from functools import cached_property
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor
 from torch.utils.data import (
@@ -28,6 +29,7 @@ from torch.utils.data import (
 
 from p2pnode.errors import ConfigError
 from p2pnode.training.batches import Batch, inputs_and_labels, map_tensors, moved, samples_in
+from p2pnode.training.custom.overlap import identities
 from p2pnode.training.partition import Stream, seed_sequence
 from p2pnode.training.randomness import seeded
 
@@ -56,6 +58,7 @@ class Samples:
 
     Attributes:
         weights: (N,) ≥ 0, how often each sample is drawn for training, relative to the others. None: all alike.
+        loader: the `DataLoader` that was given, if any.
 
     Raises:
         ConfigError: if it cannot be indexed or is empty.
@@ -63,15 +66,16 @@ class Samples:
 
     def __init__(self, given: object, what: str = "data") -> None:
         self._what = what
+        self.loader = given if isinstance(given, DataLoader) else None
+        self._source = given
         given = _arrays_as_tensors(given)
         self._collate: Callable[[list[Any]], Any] = default_collate
         self.weights: Tensor | None = None
         self._batch_size: int | None = None
         self._drop_last = False
         if isinstance(given, DataLoader):
-            self._batch_size, self._drop_last = given.batch_size, given.drop_last
             self._collate = given.collate_fn
-            given = self._sampled(given)
+            self._source = given = self._sampled(given)
         if isinstance(given, IterableDataset) or not hasattr(given, "__getitem__") or not hasattr(given, "__len__"):
             raise ConfigError(
                 f"{what}: a {type(given).__name__} cannot be indexed, and a restarted node must draw the same samples "
@@ -94,6 +98,29 @@ class Samples:
     def draws(self) -> bool:
         """Whether reading a sample may draw from the global randomness, as augmentation does."""
         return self._tensors is None
+
+    @property
+    def workers(self) -> int:
+        """Processes that the user wants to read the samples. Plain tensors need none."""
+        return self.loader.num_workers if self.loader is not None and self._tensors is None else 0
+
+    def identities(self) -> npt.NDArray[np.complex128]:
+        """A number for each sample that is the same wherever that very sample appears; see `overlap`."""
+        return identities(self._source, len(self))
+
+    def unused(self, *, training: bool) -> list[str]:
+        """What the user set up, and has no effect on these samples as training data, or else as test data."""
+        loader, found = self.loader, []
+        if loader is not None and type(loader).__iter__ is not DataLoader.__iter__:
+            found.append(
+                f"the node reads the data set itself, and never calls {type(loader).__name__}.__iter__. Remedy: change "
+                "batches in collate_fn, or use p2pnode.attach in your own loop"
+            )
+        if not training and self.weights is not None:
+            found.append("each sample counts once; the weights of its sampler are not used")
+        if training and hasattr(self._dataset, "set_epoch"):
+            found.append("the node never calls set_epoch. Remedy: draw from torch's randomness, which each step seeds")
+        return [f"{self._what}: {text}" for text in found]
 
     @cached_property
     def labels(self) -> Tensor:
@@ -161,7 +188,7 @@ class Samples:
     def _sampled(self, loader: "DataLoader[Any]") -> object:
         """The samples that the loader's sampler may draw. Sets their weights."""
         data: Any = loader.dataset
-        sampler = loader.sampler
+        sampler: object = loader.batch_sampler
         if isinstance(data, IterableDataset):
             return data  # the caller rejects it
         if loader.batch_sampler is None:
@@ -170,8 +197,13 @@ class Samples:
                 "alone, or a batch size"
             )
         if type(loader.batch_sampler) is BatchSampler:
-            if type(sampler) in (RandomSampler, SequentialSampler):
-                return data
+            sampler = loader.batch_sampler.sampler
+            self._batch_size, self._drop_last = loader.batch_sampler.batch_size, loader.batch_sampler.drop_last
+            if type(sampler) is RandomSampler or type(sampler) is SequentialSampler:
+                count = len(sampler.data_source)
+                return data if count == len(data) else Subset(data, range(count))
+            if isinstance(sampler, list | range):
+                return Subset(data, sampler)
             if type(sampler) is SubsetRandomSampler:
                 return Subset(data, sampler.indices)
             if type(sampler) is WeightedRandomSampler and sampler.replacement and len(sampler.weights) == len(data):
@@ -186,6 +218,9 @@ class Samples:
 def _tensors(given: object) -> Batch | None:
     """The tensors, on the CPU, if the samples are their rows."""
     if isinstance(given, TensorDataset):
+        readers = ("__getitem__", "__getitems__", "__len__")
+        if any(getattr(type(given), name, None) is not getattr(TensorDataset, name, None) for name in readers):
+            return None
         given = given.tensors
     parts: list[Any] = []
     if isinstance(given, Mapping):

@@ -1,4 +1,4 @@
-"""Scores a model on test samples: its mean loss, and a metric or the accuracy.
+"""Scores a model on test samples: its mean loss, metrics or the accuracy, and the perplexity of a language model.
 
 Shapes do not say where the classes are, or which labels are padding. The loss does: most losses call one of torch's
 own, with outputs and labels in its form. So the accuracy counts what that call receives.
@@ -6,28 +6,26 @@ own, with outputs and labels in its form. So the accuracy counts what that call 
 
 import inspect
 import math
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from p2pnode.errors import UserCodeError
-from p2pnode.training.batches import Batch, call, map_tensors, moved
+from p2pnode.training.batches import Batch, call
+from p2pnode.training.custom.metrics import Metric as Metric
+from p2pnode.training.custom.metrics import Metrics
 from p2pnode.user_code import describe_error, user_code_errors
 
 _Call: TypeAlias = tuple[Any, dict[str, Any], Tensor]
 
 BatchLoss: TypeAlias = Callable[[Any, Any], Tensor]
 """(outputs, labels) → the mean loss over the batch, a differentiable scalar."""
-
-Metric: TypeAlias = Callable[[Any, Any], Any]
-"""(outputs, labels) of all test samples, on the CPU → the quality, a number. Higher is better."""
 
 _CLASSES = {functional.cross_entropy, functional.nll_loss, functional.multi_margin_loss}
 _BINARY = {functional.binary_cross_entropy_with_logits: 0.0, functional.binary_cross_entropy: 0.5}
@@ -44,78 +42,99 @@ class Evaluation:
     """The quality on the first `samples` test samples, ≥ 1.
 
     Args:
-        accuracy: the metric; without one the share of correct labels, in [0, 1]. NaN if the metric failed.
+        accuracy: the first metric; without one the share of correct labels, in [0, 1]. NaN if the metric failed.
         loss: the mean over the samples.
         failure: why there is no accuracy; empty if there is one.
+        metrics: the user's metrics by name, or else `accuracy`; and `perplexity`, for a language model.
+        averaged: whether a metric function is a mean over parts of the samples; see `Metrics`.
     """
 
     accuracy: float
     loss: float
     samples: int
     failure: str = ""
+    metrics: Mapping[str, float] = field(default_factory=dict)
+    averaged: bool = False
 
 
 class Scorer:
-    """Collects the outputs for test samples, batch by batch.
+    """Scores test samples, batch by batch.
 
     Args:
         metric: None for the accuracy.
+        tokens: see `vocabulary`.
     """
 
-    def __init__(self, loss: BatchLoss, metric: Metric | None) -> None:
+    def __init__(self, loss: BatchLoss, metric: Metric | None, tokens: int = 0) -> None:
         self._loss = loss
-        self._metric = metric
-        self._batches: list[tuple[Any, Batch]] = []
-        self._sizes: list[int] = []
+        self._vocabulary = tokens
         self._total: Tensor | float = 0.0
         self._right: Tensor | int = 0
-        self._counted = 0
+        self._samples = self._counted = self._tokens = 0
+        self._surprise = 0.0
+        self._failure = ""
+        self._metrics: Metrics | None = None
+        if metric is not None:
+            with self._users_metric():
+                self._metrics = Metrics(metric)
 
     def add(self, module: nn.Module, features: Batch, labels: Batch, samples: int) -> None:
         # A model that receives its labels may compute the loss itself.
-        with nullcontext() if isinstance(features, Tensor) else _TorchLosses() as within:
+        within = _TorchLosses()
+        with nullcontext() if isinstance(features, Tensor) else within:
             outputs = call(module, features)
-        if self._metric is None:
-            loss, places = judge(self._loss, outputs, labels, within.calls if within is not None else [])
-            if places is not None:
-                self._right, self._counted = self._right + places.sum(), self._counted + places.numel()
+        if self._metrics is None or self._vocabulary:
+            loss, judged = _judged(self._loss, outputs, labels, within.calls)
+            if judged is not None:
+                (function, given, _), right, counted = judged
+                self._right, self._counted = self._right + right[counted].sum(), self._counted + int(counted.sum())
+                if function in (functional.cross_entropy, functional.nll_loss) and counted.numel() > samples:
+                    self._add_tokens(function, given["input"].detach(), given["target"], counted)
         else:
             loss = self._loss(outputs, labels)
-            self._batches.append((moved(map_tensors(_detached, outputs), "cpu"), moved(labels, "cpu")))
+        if self._metrics is not None and not self._failure:
+            with self._users_metric():
+                self._metrics.add(outputs, labels, samples)
         self._total = self._total + loss.detach().double() * samples
-        self._sizes.append(samples)
+        self._samples += samples
 
     def result(self) -> Evaluation:
         """The evaluation of all batches so far. Whatever the metric raises is a part of it."""
-        samples = sum(self._sizes)
-        quality: float = math.nan
-        failure = ""
-        if self._metric is None:
-            quality, failure = (int(self._right) / self._counted, "") if self._counted else (math.nan, _NO_METRIC)
-        else:
-            try:
-                with user_code_errors():
-                    quality = self._measured(self._metric)
-            except Exception as error:  # of the user's code
-                why = str(error) if isinstance(error, UserCodeError) else describe_error(error)
-                failure = f"metric: it fails: {why}. Remedy: return one number for (outputs, labels)"
-        return Evaluation(quality, float(self._total) / samples, samples, failure)
+        found: dict[str, float] = {}
+        if self._metrics is not None and not self._failure:
+            with self._users_metric():
+                found = self._metrics.result()
+        elif self._counted and not self._failure:
+            found = {"accuracy": int(self._right) / self._counted}
+        quality, failure = next(iter(found.values()), math.nan), "" if found else self._failure or _NO_METRIC
+        if self._tokens:
+            found.setdefault("perplexity", torch.tensor(self._surprise / self._tokens).exp().item())
+        averaged = self._metrics is not None and self._metrics.parts > 1
+        return Evaluation(quality, float(self._total) / self._samples, self._samples, failure, found, averaged)
 
-    def _measured(self, metric: Metric) -> float:
-        """The metric of all samples at once; the mean over the batches if these cannot be joined."""
+    def _add_tokens(self, function: Callable[..., Tensor], outputs: Tensor, labels: Tensor, counted: Tensor) -> None:
+        """Each token counts alike, without the loss's weights and smoothing."""
+        if outputs.shape[1] == self._vocabulary and not labels.is_floating_point():
+            self._surprise += function(outputs.float(), labels.where(counted, -100), reduction="sum").item()
+            self._tokens += int(counted.sum())
+
+    @contextmanager
+    def _users_metric(self) -> Iterator[None]:
         try:
-            joined = [map_tensors(_joined, *each) for each in zip(*self._batches, strict=True)]
-        except (RuntimeError, TypeError):
-            return float(np.average([float(metric(*each)) for each in self._batches], weights=self._sizes))
-        return float(metric(*joined))
+            with user_code_errors():
+                yield
+        except Exception as error:  # of the user's code
+            why = str(error) if isinstance(error, UserCodeError) else describe_error(error)
+            self._failure = (
+                f"metric: it fails: {why}. Remedy: return one number for (outputs, labels), or a dict of them"
+            )
 
 
-def _detached(parts: list[Any]) -> Any:  # noqa: ANN401
-    return parts[0].detach() if isinstance(parts[0], Tensor) else parts[0]
-
-
-def _joined(parts: list[Any]) -> Tensor:
-    return torch.stack(parts) if isinstance(parts[0], Tensor) and not parts[0].dim() else torch.cat(parts)
+def vocabulary(module: nn.Module) -> int:
+    """The number of tokens that a language model both embeds and predicts; 0 for any other model."""
+    embedded = {layer.num_embeddings for layer in module.modules() if isinstance(layer, nn.Embedding)}
+    predicted = {layer.out_features for layer in module.modules() if isinstance(layer, nn.Linear)}
+    return max(embedded & predicted, default=0)
 
 
 def judge(
@@ -129,6 +148,14 @@ def judge(
     Args:
         within: calls of torch's losses by the model, which count if the loss makes none.
     """
+    value, judged = _judged(loss, outputs, labels, within)
+    return value, None if judged is None else judged[1][judged[2]]
+
+
+def _judged(
+    loss: BatchLoss, outputs: Batch, labels: Batch, within: Sequence[_Call]
+) -> tuple[Tensor, tuple[_Call, Tensor, Tensor] | None]:
+    """The loss; and its one call of torch's, whether each label is predicted, and whether it counts."""
     loss = getattr(loss, "_torchdynamo_orig_callable", loss)  # compiled functions hide their calls
     with _TorchLosses() as seen:
         value = loss(outputs, labels)
@@ -144,7 +171,7 @@ def judge(
         rising, falling = (_used(loss, outputs, labels, ends) for ends in ((1, 2), (2, 1)))
         if torch.equal(rising, falling):  # else it picks the hardest ones, and all count
             counted = counted & rising
-    return value, right[counted]
+    return value, (calls[0], right, counted)
 
 
 def _used(loss: BatchLoss, outputs: Any, labels: Batch, ends: tuple[float, float]) -> Tensor:  # noqa: ANN401

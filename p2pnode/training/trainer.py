@@ -7,8 +7,8 @@ and agrees on models.
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from functools import partial
 from itertools import chain
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -18,6 +18,8 @@ from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe, require_own_steps
 from p2pnode.errors import ConfigError, NonFinite
 from p2pnode.training.batches import Batch, call, moved, rows, samples_in
+from p2pnode.training.custom import notices
+from p2pnode.training.custom.isolation import withheld_errors
 from p2pnode.training.devices import resolve_devices
 from p2pnode.training.flat_model import FlatModel, copied, require_finite, require_like, require_scalar, to_host
 from p2pnode.training.minibatches import MiniBatches
@@ -25,14 +27,17 @@ from p2pnode.training.normalisation import load_statistics, norm_layers, recompu
 from p2pnode.training.optimisers import LocalOptimiser, OwnOptimiser, PolyakMomentum
 from p2pnode.training.partition import Stream, seed_sequence
 from p2pnode.training.privacy import PrivateSums, require_private
-from p2pnode.training.randomness import held_generators, seeded
+from p2pnode.training.randomness import Seeder, held_generators, seeded
 from p2pnode.training.registry import TASKS
 from p2pnode.training.sample_gradients import SampleGradients
-from p2pnode.training.scoring import Evaluation, Scorer
+from p2pnode.training.scoring import Evaluation, Scorer, vocabulary
 from p2pnode.training.task import Task
 
 # Larger batches leave the caches: 1,000 samples at a time took 1.5 times as long.
 EVALUATION_BATCH = 200
+
+_LOGITS_PER_POSITION = 200_000
+"""Bounds the test batches of a language model: 3 samples at 50,257 tokens, which are 590 MiB at 1,024 positions."""
 
 CALIBRATION_BATCHES = 20
 """Batches for running statistics: their mean has a fifth of the noise of one batch."""
@@ -68,6 +73,7 @@ class Trainer:
         autocast: bool = False,
         micro_batches: int = 1,
         private: PrivateSums | None = None,
+        home: Path | None = None,
     ) -> None:
         """Start from the common initial model.
 
@@ -77,6 +83,7 @@ class Trainer:
             autocast: whether to compute gradients in mixed precision with bfloat16.
             micro_batches: sequential parts of a batch, ≥ 1, to save memory. The loss must be a mean over samples.
             private: draws samples and noise, if the schedule demands privacy. Without it this trainer only evaluates.
+            home: the node's folder, whose disk takes the saved copy of a large optimiser state.
 
         Raises:
             ConfigError: if a device is missing, the batch fits neither part nor devices, or the model cannot be copied.
@@ -84,6 +91,9 @@ class Trainer:
         """
         assert micro_batches >= 1, f"micro_batches = {micro_batches}"
         self._task = task
+        self._home = home
+        self.notices = notices.Notices()
+        """What the user set up, and this training does not follow."""
         average = schedule.average_samples
         self._weight = 1.0 if average is None else min(WEIGHT_MAX, len(indices) / average)
         self.samples = len(indices)
@@ -110,10 +120,12 @@ class Trainer:
         self._generators = [] if self.built_in else held_generators(task, module)
         self.before_gradient: Callable[[], None] = lambda: None
         """Called before each gradient. It may raise to give up the step, which leaves `state` unchanged."""
+        self._vocabulary = vocabulary(module)
+        self.notices.add(*self._unused(module))
         self.private = private
         if private is not None:
             require_private(task, self._model, recipe)
-        noise = partial(self._seeded, Stream.SAMPLES)
+        noise = Seeder(seed if private is None else private.seed, node, self._device, self._generators)
         self._batches = MiniBatches(task, indices, seed, node, schedule, self._device, noise, grow=recipe.batch_grows)
         self._samples = self._make_sample_gradients()
         self._optimiser = self._make_optimiser()
@@ -123,6 +135,23 @@ class Trainer:
         self._supplied: dict[int, Tensor] = {}
         self._batch_loss: Tensor | None = None
         self._common_statistics = False
+
+    def _unused(self, module: nn.Module) -> Iterator[str]:
+        task = self._task
+        yield from notices.of_model(module, own_optimiser=task.optimiser is not None)
+        yield from task.train.unused(training=True)
+        if task.test is not task.train:
+            yield from task.test.unused(training=False)
+        if self._micro_batches > 1 and getattr(task.loss, "reduction", None) == "sum":
+            yield 'loss: micro_batches averages its sums, which shrinks the gradient. Remedy: use reduction="mean"'
+
+    def start_workers(self) -> None:
+        """Let the workers of the user's loaders read ahead, until `close`."""
+        self._batches.start_workers(self._home, self.notices.add)
+
+    def close(self) -> None:
+        """End the workers. The trainer then reads by itself."""
+        self._batches.close()
 
     def _make_sample_gradients(self) -> SampleGradients | None:
         norm = self._schedule.clip_samples
@@ -146,7 +175,22 @@ class Trainer:
         if self._task.optimiser is None:
             return PolyakMomentum(self._schedule, self._recipe, self._model.gradient)
         require_own_steps(self._recipe.name, "optimiser")
-        return OwnOptimiser(self._task.optimiser, self._model, self._schedule.steps * self._recipe.local_steps)
+        steps, epoch = self._schedule.steps * self._recipe.local_steps, -(-self.samples // self._schedule.local_batch)
+        private, warn = self.private is not None, self.notices.add
+        return OwnOptimiser(
+            self._task.optimiser, self._model, steps, epoch, self.evaluate, self._home, private=private, warn=warn
+        )
+
+    @property
+    def batch_sizes(self) -> tuple[int | None, int]:
+        """That of the user's `DataLoader`, if there is one, and the node's own, which counts."""
+        loader = self._task.train.loader
+        return None if loader is None else getattr(loader.batch_sampler, "batch_size", None), self._schedule.local_batch
+
+    @property
+    def changes_itself(self) -> bool:
+        """Whether a trial or an evaluation has found that the model's passes write to its trainable parameters."""
+        return self._model.changes_itself
 
     @property
     def module(self) -> nn.Module:
@@ -201,16 +245,12 @@ class Trainer:
         Raises:
             NonFinite: if the vector has NaN or infinity; the optimiser's state is unchanged.
         """
-        *earlier, last = range(t * self._recipe.local_steps, (t + 1) * self._recipe.local_steps)
-        theta = self._model.vector
-        with self._new_step(), self._model_at(theta) if earlier else nullcontext(theta) as start:
-            for number in earlier:
-                self._model.load(self._stepped(number, t, start))
-            stepped = self._stepped(last, t, start)
+        with self._new_step():
+            stepped = self._stepped(t)
             length = len(self._model.exchanged)
             vector, self._next_personal = stepped[:length], stepped[length:].clone()
             if self._weight != 1:
-                torch.lerp(start[:length], vector, self._weight, out=vector)
+                torch.lerp(self._model.exchanged, vector, self._weight, out=vector)
                 require_finite(vector, t)
             return to_host(vector)
 
@@ -221,7 +261,7 @@ class Trainer:
         with self._new_step():
             try:
                 while taken < steps and not (taken and enough(taken)):
-                    model.load(self._stepped(t * steps + taken, t, start))
+                    self._advance(t * steps + taken, t, start)
                     taken += 1
                 self._next_personal = model.personal.clone()
                 into.add_(to_host(model.exchanged.sub_(start)))
@@ -265,12 +305,27 @@ class Trainer:
             require_finite(vector, t)
             return to_host(vector)
         with self._new_step():
-            vector = self._momentum.step(self._model.vector, direction, t)
+            vector = self._momentum.descend(self._model.vector, self._momentum.advance(direction), t)
             require_finite(vector, t)
         return to_host(vector)
 
-    def _stepped(self, number: int, t: int, start: Tensor) -> Tensor:
-        """The model after one gradient step from θ, for a step t that began at `start`.
+    def _stepped(self, t: int) -> Tensor:
+        """The whole model after the local steps of step t. It is the only new vector that they take."""
+        model, steps = self._model, self._recipe.local_steps
+        if self.built_in and steps == 1 and self._task.optimiser is None:  # then θ need not move at all
+            vector = self._momentum.descend(model.vector, self._momentum.advance(self._gradient(t)), t)
+            require_finite(vector, t)
+            return vector
+        other = model.vector.clone()
+        try:
+            for number in range(t * steps, (t + 1) * steps):
+                self._advance(number, t, other)
+        finally:
+            model.swap(other)
+        return other
+
+    def _advance(self, number: int, t: int, start: Tensor) -> None:
+        """Move the live model by one gradient step, for a step t that began at `start`.
 
         With `proximal`, the gradient is that of the loss + μ/2·‖θ − start‖². Source: FedProx (arXiv 1812.06127).
         """
@@ -278,14 +333,17 @@ class Trainer:
         if self._schedule.proximal is not None:
             length = len(self._model.exchanged)
             gradient[:length].add_(self._model.exchanged - start[:length], alpha=self._schedule.proximal)
-        vector = self._optimiser.step(self._model.vector, gradient, number)
-        require_finite(vector, t)
-        return vector
+        self._optimiser.step(self._model.vector, gradient, number)
+        self._model.refresh()
+        require_finite(self._model.vector, t)
 
     @contextmanager
     def _new_step(self) -> Iterator[None]:
         """Abandon a step that was not adopted, and this one if its result is not finite."""
         self.abandon_step()
+        if not self.built_in:
+            self._model.reattach()
+            self.notices.add(*self._model.ignored_changes())
         try:
             yield
         except NonFinite:
@@ -336,18 +394,28 @@ class Trainer:
             abort: called after every batch of samples; true ends the evaluation early.
         """
         assert limit is None or limit >= 1, f"limit={limit} leaves nothing to evaluate"
-        scorer = Scorer(self._task.loss, self._task.metric)
+        scorer = Scorer(self._task.loss, self._task.metric, self._vocabulary)
+        most = max(1, min(EVALUATION_BATCH, _LOGITS_PER_POSITION // max(1, self._vocabulary)))
         self._model.module.eval()
         noise = self._seeded(Stream.EVALUATION)
-        with nullcontext() if self.built_in else noise, self._model.constant():  # simulations do so in several threads
-            for numbers in self._task.test.batches(EVALUATION_BATCH, limit):
-                features, labels = self._task.test.take(numbers)
-                scorer.add(
-                    self._model.module, self._batches.features(features), moved(labels, self._device), len(numbers)
-                )
+        with nullcontext() if self.built_in else noise, self._constant():  # simulations do so in several threads
+            for features, labels, samples in self._batches.tests(most, limit):
+                scorer.add(self._model.module, features, labels, samples)
                 if abort():
                     break
-            return scorer.result()
+            evaluation = scorer.result()
+        if evaluation.averaged:
+            self.notices.add(
+                "metric: the test outputs are too large or too different in shape to join, so it is a mean over "
+                "parts. Remedy: for the exact value, give an object with update, compute and reset"
+            )
+        return evaluation
+
+    @contextmanager
+    def _constant(self) -> Iterator[None]:
+        """Passes inside keep nothing for a gradient, and θ is the same afterwards."""
+        with nullcontext() if self.built_in else self._model.unchanged(), self._model.constant():
+            yield
 
     def calibrate(self) -> None:
         """Recompute running statistics from the node's own data, so that peers cannot influence them."""
@@ -355,7 +423,7 @@ class Trainer:
             return
         self._model.train()
         noise = self._seeded(Stream.LAYERS)
-        with noise, self._model.constant(), recomputed_norm_stats(self._model.norm_layers):
+        with noise, self._constant(), recomputed_norm_stats(self._model.norm_layers):
             for t in range(CALIBRATION_BATCHES):
                 call(self._model.module, self.minibatch(t)[0])
 
@@ -384,7 +452,7 @@ class Trainer:
         self._supplied = {}
 
     def minibatch(self, t: int) -> tuple[Batch, Batch]:
-        """Features and labels of step t's batch, on the device."""
+        """Features and labels of step t's batch, on the device. With privacy, these are test samples."""
         return self._batches.batch(t)
 
     def supply(self, t: int, gradient: Tensor) -> None:
@@ -415,7 +483,7 @@ class Trainer:
         """
         self._model.module.eval()
         try:
-            with self._layer_noise(t):
+            with self._layer_noise(t), self._model.unchanged():
                 evaluated = self._task.loss(call(self._model.module, features), labels)
             require_scalar(evaluated)
         except Exception as error:
@@ -429,8 +497,9 @@ class Trainer:
 
     def _training_loss(self, t: int, features: Batch, labels: Batch) -> Tensor:
         self._begin_training()
-        with self._layer_noise(t):
+        with self._layer_noise(t), self._model.unchanged():
             loss = next(self._losses(features, labels))
+        self.notices.add(*self._model.ignored_changes())
         require_scalar(loss)
         return loss
 
@@ -446,9 +515,14 @@ class Trainer:
         self.before_gradient()
         self._begin_training()
         self._optimiser.spare_gradient()
+        if self._samples is not None and self.private is not None:
+            with withheld_errors():
+                samples, seeds = self._batches.private(t, self.private)
+                self._samples.mean(t, [self._tampered(one, t) for one in samples], lambda: self._layer_noise(t), seeds)
+            return self._model.gradient
         if self._samples is not None:
-            assert self.private is not None or self._schedule.privacy is None, "this trainer only evaluates"
-            samples = [self._tampered(one, t) for one in self._batches.apart(t, self.private)]
+            assert self._schedule.privacy is None, "this trainer only evaluates"
+            samples = [self._tampered(one, t) for one in self._batches.apart(t)]
             self._batch_loss = self._samples.mean(t, samples, lambda: self._layer_noise(t))
             return self._model.gradient
         features, labels = self._tampered(self.minibatch(t), t)

@@ -24,7 +24,10 @@ from p2pnode.training.registry import TASKS, TaskDefaults, find
 from p2pnode.training.samples import Samples
 from p2pnode.training.scoring import BatchLoss, Metric
 from p2pnode.training.task import Task, build
-from p2pnode.user_code import import_object, is_code_reference
+from p2pnode.user_code import describe_error, import_object, is_code_reference
+
+_VAGUE = re.compile("((make|build|create|get|load)-)?(model|base)")
+"""Names of functions that say nothing about their model."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -58,7 +61,7 @@ class UserTask:
                 f"task {self.defaults.name}: a model without data and loss. Remedy: run the node with "
                 "p2pnode.fit(model, data, loss, home), or name a p2pnode.task(model, data, loss)"
             )
-        test = None if self.test is None else _loaded(self.test, data_dir)
+        test = None if self.test is None or self.test is self.train else _loaded(self.test, data_dir)
         return make_task(
             self.defaults.name,
             self.factory,
@@ -105,6 +108,7 @@ def task(
     metric: Metric | None = None,
     name: str | None = None,
     shared: bool = True,
+    optimizer: MakeOptimiser | None = None,
     optimiser: MakeOptimiser | None = None,
     personal: str | None = None,
     steps: int = 200,
@@ -124,20 +128,25 @@ def task(
             model takes it as keyword arguments, and the loss gets it as labels.
         test: test data, in the same forms. None: the training data.
         metric: (outputs, labels) of all test data → the quality, a number; higher is better. None: the accuracy, if the
-            loss calls one of torch's for classes.
-        name: its name in the genesis. None: the model's.
+            loss calls one of torch's for classes. For several, and for streaming ones, see `Metric`.
+        name: its name in the genesis. None: the model's, after its file's if it is as vague as `model`.
         shared: whether all nodes have this data set and train on a part each. False: each node has its own data.
-        optimiser: module → a `torch.optim.Optimizer` for the local steps, or a pair of one and its `lr_scheduler`,
+        optimizer: module → a `torch.optim.Optimizer` for the local steps, or a pair of one and its `lr_scheduler`,
             which advances with each gradient step. None: SGD with these momentum, lr and lr_decay_every.
+        optimiser: another spelling of `optimizer`.
         personal: name of a layer, such as "head", whose parameters each node trains for itself and does not exchange.
         steps, local_batch, momentum, lr, lr_decay_every: defaults, which the command line overrides.
 
     Raises:
         ConfigError: if the name is invalid or that of a built-in task, or lr or momentum is given with an optimiser.
     """
+    optimiser = either_spelling(optimizer, optimiser)
     if name is None:
         plain = unwrapped(model) if isinstance(model, nn.Module) else model
         name = _kebab(getattr(plain, "__name__", type(plain).__name__))
+        if inspect.isfunction(plain) and _VAGUE.fullmatch(name):
+            file = re.sub(r"\W", "_", Path(plain.__code__.co_filename).stem)
+            name = f"{_kebab(file)[:40]}.{name}"
     if name in TASKS or not re.fullmatch(r"[\w.-]{1,64}", name):
         raise ConfigError(f"name = {name!r}: built in, or invalid. Remedy: choose another, of letters, digits and '-'")
     if optimiser is not None and (momentum, lr, lr_decay_every) != (0.9, 0.01, 0):
@@ -146,6 +155,23 @@ def task(
         )
     defaults = TaskDefaults(name, "your own task", False, steps, local_batch, momentum, lr, lr_decay_every)
     return UserTask(defaults, _factory(model), loss, metric, data, test, shared, optimiser, personal)
+
+
+def either_spelling(optimizer: MakeOptimiser | None, optimiser: MakeOptimiser | None) -> MakeOptimiser | None:
+    """The one that is given.
+
+    Raises:
+        ConfigError: if both are.
+    """
+    if optimizer is not None and optimiser is not None:
+        raise ConfigError("optimizer, optimiser: two spellings of one argument. Remedy: give only one")
+    return optimiser if optimizer is None else optimizer
+
+
+def same_task(name: str, other: str) -> bool:
+    """Whether two names are of one task. The file before a vague name does not count: members may rename it."""
+    function = name.rpartition(".")[2]
+    return name == other or (function == other.rpartition(".")[2] and bool(_VAGUE.fullmatch(function)))
 
 
 def own(text: str) -> UserTask:
@@ -225,7 +251,18 @@ def _loaded(given: object, data_dir: Path | None) -> object:
     if not callable(given):
         return given
     with _same_draws():
-        return given(data_dir) if inspect.signature(given).parameters else given()
+        parameters = list(inspect.signature(given).parameters.values())
+        if not parameters or (data_dir is None and parameters[0].default is not parameters[0].empty):
+            return given()
+        try:
+            return given(data_dir)
+        except (TypeError, AttributeError, OSError) as error:
+            if data_dir is not None or "None" not in str(error):
+                raise
+            raise ConfigError(
+                f"--data-dir is missing, so your data function got None as its folder: {describe_error(error)}. "
+                "Remedy: name the folder by --data-dir, or by data_dir in node.toml"
+            ) from error
 
 
 def _factory(model: object) -> Callable[[], nn.Module]:

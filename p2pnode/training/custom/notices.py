@@ -1,0 +1,91 @@
+"""Tells users what they set up and the built-in trainer does not use."""
+
+import math
+from collections.abc import Callable, Iterator, Mapping
+
+import torch
+from torch import Tensor, nn
+
+_LIGHTNING_METHODS = ("training_step", "validation_step", "configure_", "optimizer_step", "backward", "setup", "on_")
+
+_COMPARED_MAX = 2**16
+"""Numbers of a weight that `seem_trained` looks at."""
+
+
+class Notices:
+    """Reports each text once. It keeps them until there is a log."""
+
+    def __init__(self) -> None:
+        self.texts: list[str] = []
+        self._reports: list[Callable[[str], object]] = []
+
+    def add(self, *texts: str) -> None:
+        for text in texts:
+            if text not in self.texts:
+                self.texts.append(text)
+                for report in self._reports:
+                    report(text)
+
+    def send_to(self, report: Callable[[str], object]) -> None:
+        """Report all earlier and later texts there, too."""
+        self._reports.append(report)
+        for text in self.texts:
+            report(text)
+
+
+def of_model(module: nn.Module, *, own_optimiser: bool) -> Iterator[str]:
+    """What a plain loop, or the module's own framework, would treat differently."""
+    classes = type(module).__mro__
+    own = next((classes[:index] for index, each in enumerate(classes) if each.__name__ == "LightningModule"), ())
+    methods = {name for each in own for name in vars(each) if name.startswith(_LIGHTNING_METHODS)}
+    if unused := sorted(methods - {"configure_optimizers"}):
+        yield (
+            f"model: the node calls forward and your loss, but not {', '.join(unused)}. Remedy: to use them, train by "
+            "Lightning's Trainer with p2pnode's callback"
+        )
+    if hasattr(module, "configure_optimizers") and not own_optimiser:
+        yield (
+            "model: its configure_optimizers is not used; the node trains by SGD with the lr of the genesis. Remedy: "
+            f"add optimizer={type(module).__name__}.configure_optimizers"
+        )
+    if any(parameter.requires_grad and parameter.dtype == torch.float64 for parameter in module.parameters()):
+        yield "model: its float64 parameters are rounded to float32 after each step; only the passes are in float64"
+    for name, layer in module.named_children():
+        resting = any(isinstance(each, nn.Dropout) and each.p and not each.training for each in layer.modules())
+        if module.training and not layer.training and resting and any(p.requires_grad for p in layer.parameters()):
+            yield (
+                f"model: {name} is in evaluation mode, as after from_pretrained, so it trains without dropout. "
+                "Remedy: call model.train() first, if you want dropout"
+            )
+
+
+def of_call(model: nn.Module, plain: nn.Module) -> Iterator[str]:
+    """What surrounds a call of `fit`, and does not reach the node's thread. `plain` is the model without wrappers."""
+    if model is not plain:
+        wrapper = "torch.compile" if hasattr(model, "_orig_mod") else type(model).__name__
+        yield f"model: the node trains it without {wrapper}. Remedy: to keep that, use p2pnode.attach in your own loop"
+    if torch.is_autocast_enabled("cpu") or torch.is_autocast_enabled("cuda"):
+        yield "torch.autocast around fit has no effect on the node's thread. Remedy: set autocast = true in node.toml"
+
+
+def seem_trained(module: nn.Module, start: Mapping[str, Tensor]) -> bool:
+    """Whether a module's parameters are neither the initial weights, nor just another draw of their initialisation."""
+    pairs = [
+        (parameter, start[name])
+        for name, parameter in module.named_parameters()
+        if name in start and not nn.parameter.is_lazy(parameter) and parameter.shape == start[name].shape
+    ]
+    changed = [(own, other) for own, other in pairs if not torch.equal(own.cpu(), other)]
+    rewritten = all(own._version > 1 for own, _ in pairs)  # torch's layers write a new parameter once
+    return bool(changed) and (rewritten or not all(_independent_draws(own, other) for own, other in changed))
+
+
+def _independent_draws(*weights: Tensor) -> bool:
+    """Whether two weights pass as independent draws from one distribution. Such draws fail once in a million."""
+    one, other = (each.detach().flatten()[:_COMPARED_MAX].cpu().double() for each in weights)
+    root = math.sqrt(len(one))
+    correlation = torch.cosine_similarity(one - one.mean(), other - other.mean(), dim=0)
+    beyond = (one.abs() > other.abs().max()).sum()  # k or more with a probability below 2^-k
+    ranks = [torch.searchsorted(each.sort().values, one, right=True) for each in (one, other)]
+    gap = (ranks[0] - ranks[1]).abs().max() / len(one)  # of Kolmogorov and Smirnov
+    return bool(correlation < 5.5 / root and beyond < 22 and gap < 4 / root)

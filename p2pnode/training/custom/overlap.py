@@ -1,0 +1,30 @@
+"""Finds samples that two data sets share, or that one holds twice. It reads no sample, so it cannot find copies."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+from torch import Tensor
+from torch.utils.data import ConcatDataset, Subset, TensorDataset
+
+
+def identities(data: Any, samples: int) -> npt.NDArray[np.complex128]:  # noqa: ANN401  any form of data
+    """A number for each sample that says where it lives: the address of its holder + i · its position there."""
+    if isinstance(data, Subset):
+        whole: Any = data.dataset
+        return identities(whole, len(whole))[np.asarray(data.indices, np.int64)]
+    if isinstance(data, ConcatDataset):
+        parts: Sequence[Any] = data.datasets
+        return np.concatenate([identities(part, len(part)) for part in parts])
+    columns = data.tensors if isinstance(data, TensorDataset) else data
+    columns = tuple(columns.values()) if isinstance(columns, Mapping) else columns
+    positions = np.arange(samples, dtype=np.complex128)
+    if type(columns) is list and len(columns) == samples and not isinstance(columns[0], int | float | str):
+        return np.array([id(sample) for sample in columns], np.complex128)
+    holder = columns[0] if isinstance(columns, tuple | list) and len(columns) != samples else data
+    if isinstance(holder, Tensor) and holder.stride(0):
+        return holder.data_ptr() + positions * (holder.stride(0) * holder.element_size())
+    if isinstance(holder, np.ndarray) and holder.strides[0]:
+        return holder.ctypes.data + positions * holder.strides[0]
+    return id(holder) + positions * 1j
