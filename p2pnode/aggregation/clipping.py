@@ -1,4 +1,4 @@
-"""Rules that clip or weight the points around a centre: geometric median, centred and self-centred clipping."""
+"""Rules that clip or weight the points around a centre: geometric median, Huber mean, centred clipping."""
 
 from math import sqrt
 
@@ -8,6 +8,7 @@ from torch import Tensor
 from p2pnode.aggregation.coordinate import median
 from p2pnode.aggregation.points import Array, RuleResult, WeightedPoints
 from p2pnode.aggregation.pre_aggregation import shortening
+from p2pnode.aggregation.reproducible import huber_weights
 
 STEPS_MAX = 2_000
 """Most steps of Weiszfeld's algorithm. It converges geometrically, except for medians very near a point. Then either
@@ -30,6 +31,17 @@ def geometric_median(points: WeightedPoints) -> RuleResult:
     Source: Weiszfeld; the first step, Vardi and Zhang, The multivariate L1-median, PNAS 97, 2000; in learning RFA,
         arXiv 1912.13445.
     """
+    points = _within_reach(points)
+    return points.mean(_weiszfeld(points.squared))
+
+
+def huber_mean(points: WeightedPoints, f: int) -> RuleResult:
+    """The mean on which the f farthest points pull only as hard as the next one; see `huber_weights`."""
+    points = _within_reach(points) if f else points
+    return points.mean(huber_weights(points.squared, f, np.ones(len(points))))
+
+
+def _within_reach(points: WeightedPoints) -> WeightedPoints:
     for _ in range(len(points)):  # once, unless a square overflowed
         distances = np.sqrt(points.squared)
         best = int(np.argmin(distances.sum(axis=1)))
@@ -37,7 +49,7 @@ def geometric_median(points: WeightedPoints) -> RuleResult:
         if reach == 0 or distances[best].max() <= 2 * reach:
             break
         points = _drawn_in(points, best, reach)
-    return points.mean(_weiszfeld(points.squared))
+    return points
 
 
 def _drawn_in(points: WeightedPoints, best: int, reach: float) -> WeightedPoints:

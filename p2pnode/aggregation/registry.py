@@ -131,6 +131,14 @@ _RULES = (
         kappa=resilience.GEOMETRIC_MEDIAN_KAPPA,
     ),
     Rule(
+        name="huber-mean",
+        aliases=("huber",),
+        kernel="clipping:huber_mean",
+        arguments=("f",),
+        **_unproven(MAJORITY, "centred clipping, arXiv 2012.10333, with a radius from the vectors"),
+        summary="average on which the f farthest pull only as hard as the next",
+    ),
+    Rule(
         name="krum",
         kernel="krum:krum",
         arguments=("f",),

@@ -7,7 +7,7 @@ from typing import Annotated, TypeVar
 import typer
 
 from p2pnode.aggregation import RULES
-from p2pnode.config.consensus import CODECS, PATIENCE_S, Consensus
+from p2pnode.config.consensus import CODECS, MOMENTUM_STEPS_MIN, PATIENCE_S, Consensus
 from p2pnode.config.passphrase import VARIABLE
 from p2pnode.config.recipe import BROADCASTS, WIRES
 from p2pnode.config.recipe_templates import RECIPES
@@ -58,11 +58,15 @@ Codec = Annotated[
     typer.Option(help=f"Encoding of updates in consensus: {', '.join(CODECS)}; default: {Consensus().codec}."),
 ]
 OuterLr = Annotated[
-    float | None, typer.Option(help=f"Rate of the outer step in consensus; default: {Consensus().outer_lr:g}.")
+    float | None,
+    typer.Option(help=f"Rate of the outer step in consensus; default: {Consensus().outer_lr:g}; 1 without momentum."),
 ]
 OuterMomentum = Annotated[
     float | None,
-    typer.Option(help=f"Nesterov momentum of the outer step in consensus; default: {Consensus().outer_momentum:g}."),
+    typer.Option(
+        help=f"Nesterov momentum of the outer step in consensus; default: {Consensus().outer_momentum:g}; "
+        f"0 below {MOMENTUM_STEPS_MIN} local steps."
+    ),
 ]
 BuiltInTask = Annotated[str, typer.Option("--task", help=f"Task to learn: {', '.join(TASKS)}.")]
 Task = Annotated[

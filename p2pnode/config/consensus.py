@@ -10,11 +10,14 @@ from p2pnode.aggregation.rule import Rule
 from p2pnode.config.settings import require_known
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import SIGNED_ECHO_BROADCAST, Committee
+from p2pnode.protocols.rounds.plan import ROUND_MEMBERS_MAX
 
 CODECS = ("int4", "int8", "float32")
 """The encodings of an update; see `p2pnode.updates.codecs`."""
 
-RULES = ("geometric-median", "trimmed-mean", "median", "mean")
+_COORDINATE_RULES = ("trimmed-mean", "median")
+
+RULES = ("huber-mean", "geometric-median", "mean", *_COORDINATE_RULES)
 PRE_AGGREGATIONS = ("arc", "nnm", "clip")
 """The parts of a rule that give the same bits on every machine; see `p2pnode.updates.rule`."""
 
@@ -22,6 +25,10 @@ PATIENCE_S = 5.0
 """How long a round waits for the last f members by default."""
 
 PATIENCE_MAX_S = 86400.0
+
+MOMENTUM_STEPS_MIN = 5
+"""With fewer local steps there is no outer momentum by default. The optimizer's own momentum then spans several rounds,
+and the two together make the model oscillate."""
 
 _SENSELESS = {
     "broadcast": "it needs the certificates of signed-echo. Remedy: leave it out",
@@ -47,20 +54,24 @@ class Consensus:
 
     codec: str = "int4"
     outer_lr: float = 0.7
-    outer_momentum: float = 0.8
+    outer_momentum: float = 0.95
 
 
-def resolve_consensus(codec: str | None, outer_lr: float | None, outer_momentum: float | None) -> Consensus:
+def resolve_consensus(
+    local_steps: int, codec: str | None, outer_lr: float | None, outer_momentum: float | None
+) -> Consensus:
     """The settings, with defaults for those that are None.
 
     Raises:
         ConfigError: for an unknown codec.
     """
     default = Consensus()
+    if outer_momentum is None:
+        outer_momentum = default.outer_momentum if local_steps >= MOMENTUM_STEPS_MIN else 0.0
+    if outer_lr is None:
+        outer_lr = default.outer_lr if outer_momentum else 1.0
     return Consensus(
-        default.codec if codec is None else require_known("codec", codec, CODECS),
-        default.outer_lr if outer_lr is None else outer_lr,
-        default.outer_momentum if outer_momentum is None else outer_momentum,
+        default.codec if codec is None else require_known("codec", codec, CODECS), outer_lr, outer_momentum
     )
 
 
@@ -103,13 +114,32 @@ def require_reproducible(rule: Rule) -> None:
         )
 
 
+def require_weighable(rule: str, *, private: bool) -> None:
+    """Check that members can state their numbers of samples, and that the rule can weight them.
+
+    Raises:
+        ConfigError: if not.
+    """
+    if private:
+        raise ConfigError(
+            "average_samples: in consensus each site states its exact number of samples, which privacy does not hide. "
+            "Remedy: leave out one of the two"
+        )
+    if rule.rpartition("+")[2] in _COORDINATE_RULES:
+        raise ConfigError(f"average_samples: {rule} counts all updates alike. Remedy: leave out one of the two")
+
+
 def require_quorums(committee: Committee) -> None:
     """Check that any two quorums share an honest member.
 
     Raises:
-        ConfigError: if n < 3f+1.
+        ConfigError: if n < 3f+1, or there are too many members.
     """
     bound, n, f = SIGNED_ECHO_BROADCAST, committee.n, committee.f
+    if n > ROUND_MEMBERS_MAX:
+        raise ConfigError(
+            f"recipe = 'consensus': it takes {ROUND_MEMBERS_MAX} members at most, not {n}. Remedy: choose circles"
+        )
     if not bound.covers(committee):
         raise ConfigError(
             f"f = {f}: consensus needs {bound}: n={n} tolerates f={bound.tolerated(n)}. "

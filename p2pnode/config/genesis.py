@@ -24,7 +24,7 @@ from pydantic import (
 from p2pnode import user_files
 from p2pnode.config import genesis_versions as versions
 from p2pnode.config.circles import CIRCLE_MIN
-from p2pnode.config.consensus import CODECS, PATIENCE_MAX_S
+from p2pnode.config.consensus import CODECS, PATIENCE_MAX_S, require_weighable
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.keys import certificate_der, certified_key
 from p2pnode.config.recipe import (
@@ -188,7 +188,8 @@ class Training(Settings):
             and all earlier ones of its home. By default there is no limit.
         delta: δ of differential privacy: the probability with which they may reveal more; 1e-5 with privacy.
         average_samples: the average number of samples of a member. Members with more of them take longer steps, up to
-            twice as long, and members with fewer shorter ones. By default all steps count alike.
+            twice as long, and members with fewer shorter ones. In consensus their updates get weights instead. By
+            default all members count alike.
         proximal: FedProx's μ: how strongly local steps draw the model back to where they began. By default not at all.
         model: fingerprint of your own model; left out for a built-in task.
         data: what every site's data must look like, and how they are scaled; by default the genesis does not say.
@@ -409,6 +410,8 @@ class Genesis(Settings):
             raise ConfigError(f"{source}: no deal. Remedy: make the genesis with `p2pnode genesis new`, which draws it")
         if genesis.training.average_samples is not None:
             require_own_steps(recipe.name, "average_samples")
+            if recipe.consensus is not None:
+                require_weighable(recipe.exchanges[0].rule, private=genesis.training.privacy is not None)
         if genesis.training.proximal is not None and recipe.local_steps == 1:
             raise ConfigError(
                 f"proximal: it acts from the second local step on, but nodes of {recipe.name} take only one between "

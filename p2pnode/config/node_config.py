@@ -28,6 +28,7 @@ class NodeConfig(Settings):
         task: the code of your own task: FILE.py:NAME or MODULE:NAME.
         rule: the code of the genesis' rule, if that is nobody's plug-in: FILE.py:NAME.
         local_batch: samples in this node's mini-batch; by default as many as the genesis says.
+        local_steps: of this node in a round of consensus, if it is to take fewer than the genesis says.
         device: for training and aggregation.
         threads: CPU threads for tensors; 0 leaves the number to torch.
         autocast: whether gradients are computed in mixed precision (bfloat16).
@@ -65,6 +66,7 @@ class NodeConfig(Settings):
     task: Annotated[str, Field(pattern=r"^.+:[^:]+$")] | None = None
     rule: Annotated[str, Field(pattern=r"^.+\.py:[^:]+$")] | None = None
     local_batch: Annotated[int, Field(ge=1, le=2**20)] | None = None
+    local_steps: Annotated[int, Field(ge=1)] | None = None
     device: Annotated[str, Field(pattern=r"^(auto|cpu|cuda(:[0-9]+)?)(, ?(cpu|cuda(:[0-9]+)?))*$")] = Field(
         "auto", description="choose auto, cpu, cuda or cuda:N, or several GPUs: cuda:0,cuda:1"
     )

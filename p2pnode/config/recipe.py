@@ -308,7 +308,7 @@ def build_recipe(
             (Exchange("model", broadcast, own_rule.name, (1,)),),
             local_steps=local_steps or template.local_steps,
             patience_s=PATIENCE_S if patience is None else patience,
-            consensus=resolve_consensus(codec, outer_lr, outer_momentum),
+            consensus=resolve_consensus(local_steps or template.local_steps, codec, outer_lr, outer_momentum),
         )
     refuse_consensus_options(name, {"codec": codec, "outer_lr": outer_lr, "outer_momentum": outer_momentum})
     dealt = resolve_circle(committee, template.circle if circle is None else circle, guarded=guarded)
@@ -524,6 +524,26 @@ def require_own_steps(recipe: str, setting: str) -> None:
         raise ConfigError(
             f"{setting}: nodes of {recipe} agree on gradients and step along them, so none takes steps of its own. "
             f"Remedy: choose a recipe that exchanges models ({', '.join(MODEL_RECIPES)}), or leave {setting} out"
+        )
+
+
+def require_own_local_steps(local_steps: int | None, recipe: Recipe) -> None:
+    """Check that a node may take this number of local steps in place of the recipe's.
+
+    Raises:
+        ConfigError: if the recipe does not allow it.
+    """
+    if local_steps is None:
+        return
+    if recipe.consensus is None:
+        raise ConfigError(
+            f"local_steps = {local_steps}: all nodes of {recipe.name} take equally many. Remedy: remove it from "
+            "node.toml, or choose the recipe consensus"
+        )
+    if local_steps > recipe.local_steps:
+        raise ConfigError(
+            f"local_steps = {local_steps}: a round of this network has {recipe.local_steps}. Remedy: lower it in "
+            "node.toml, or remove it"
         )
 
 

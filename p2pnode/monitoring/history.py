@@ -245,15 +245,26 @@ class History:
             distance[peers], excluded[peers], weights = self._look(rule, rows, aggregate, included)
         if slot.exchange == self._learning:
             self.usage.record(dict(zip(peers, map(finite, weights.tolist()), strict=True)), eligible)
+        self._keep(slot, ExchangeSnapshot(frozenset(peers), looks, distance, excluded, set()), loss)
+        self._schedule_next_look(began)
+
+    def record_round(self, step: int, used: Mapping[PeerId, tuple[float | None, float]], loss: float | None) -> None:
+        """Record a round of consensus: the share and the distance of each update that counted, as the rule found."""
+        self.usage.record({peer: share for peer, (share, _) in used.items()})
+        distances, excluded = np.full((2, len(self._names)), np.nan)
+        for peer, (share, distance) in used.items():
+            distances[peer], excluded[peer] = distance, np.nan if share is None else max(0.0, 1 - share)
+        self._keep(Slot(step), ExchangeSnapshot(frozenset(used), True, distances, excluded, set()), loss)
+
+    def _keep(self, slot: Slot, view: ExchangeSnapshot, loss: float | None) -> None:
         with self._lock:
             if self._under_way != slot.step:
                 self._under_way, self._views = slot.step, {}
-            self._views[slot.exchange] = ExchangeSnapshot(frozenset(peers), looks, distance, excluded, set())
+            self._views[slot.exchange] = view
             self._loss = loss
             if slot.exchange == 0 and loss is not None:
                 total, count = self._losses
                 self._losses = total + loss, count + 1
-        self._schedule_next_look(began)
 
     def _affords(self, slot: Slot, now: float) -> bool:
         """Whether to examine this step's vectors. All exchanges of a step are examined, or none."""

@@ -15,7 +15,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home, load_genesis, load_member
 from p2pnode.config.keys import PassphrasePrompt, SignatureVerifier, VerificationCache, no_passphrase
 from p2pnode.config.node_config import NodeConfig
-from p2pnode.config.recipe import RETAINED_STEPS_MAX
+from p2pnode.config.recipe import RETAINED_STEPS_MAX, require_own_local_steps
 from p2pnode.monitoring.activity import reminding
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
@@ -28,6 +28,7 @@ from p2pnode.node.fault_log import FaultLog
 from p2pnode.node.own_proposals import ProposalStore
 from p2pnode.node.private_run import private_sums
 from p2pnode.node.recording import record
+from p2pnode.node.rounds.worker import RoundWorker
 from p2pnode.node.runtime import PHASES, NodeRuntime
 from p2pnode.node.step_protocol import StepProtocol
 from p2pnode.node.task_setup import build_trainer
@@ -91,6 +92,7 @@ def build_node(
     genesis = latest_genesis(home, load_genesis(home, config))
     me, key = load_member(home, genesis, config.name, ask)
     recipe = genesis.resolved_recipe
+    require_own_local_steps(config.local_steps, recipe)
     if config.threads:
         torch.set_num_threads(config.threads)
 
@@ -125,10 +127,19 @@ def build_node(
     names = [member.name for member in genesis.members]
     history = History(names, me, recipe, genesis.f, length, time_share=config.monitoring_time_share)
     stopped = asyncio.Event()
-    worker = ComputeWorker(home, genesis, config, me, trainer, proposals, phases, history, log, on_step, stopped.is_set)
-    # Peers must not wait for a proposal that the signer refuses to sign again.
-    proposed = {slot: digest for slot, digest in proposals.recover().items() if slot.step >= signer.min_step}
-    first_step = _resume(worker, home, genesis, proposed, signer, report)
+    worker: ComputeWorker | RoundWorker
+    if recipe.consensus is None:
+        worker = ComputeWorker(
+            home, genesis, config, me, trainer, proposals, phases, history, log, on_step, stopped.is_set
+        )
+        # Peers must not wait for a proposal that the signer refuses to sign again.
+        proposed = {slot: digest for slot, digest in proposals.recover().items() if slot.step >= signer.min_step}
+        first_step = _resume(worker, home, genesis, proposed, signer, report)
+    else:
+        worker = RoundWorker(home, genesis, config, trainer, phases, history, log, on_step, stopped.is_set)
+        if (checkpoint := load_checkpoint(home.checkpoint, genesis.first_network, report)) is not None:
+            worker.restore(checkpoint)
+        proposed, first_step = {}, max(genesis.first_step, worker.model_step)
     ring = SignatureVerifier([bytes.fromhex(member.public_key) for member in genesis.members])
     keys = VerificationCache(ring, _CACHED_SIGNATURES_MAX)
     verify, timed_signer = timed(keys, phases), TimedSigner(signer, phases)

@@ -62,6 +62,7 @@ from p2pnode.node.owner import Owner
 from p2pnode.node.reserved_steps import ReservedSteps
 from p2pnode.node.status import NodeStatus, Result
 from p2pnode.node.transfers import VectorSend
+from p2pnode.node.worker import Worker
 from p2pnode.protocols.change import Approval, ChangeMessage, Decision, document_digest
 from p2pnode.protocols.effects import Aggregate, ReportFault, Send, SendAll
 from p2pnode.protocols.header import Digest, PeerId, Slot
@@ -113,7 +114,7 @@ class NodeRuntime:
         config: NodeConfig,
         key: NodeKey,
         core: NodeCore,
-        worker: ComputeWorker,
+        worker: Worker,
         signer: DurableSigner,
         verifier: ParallelVerifier,
         faults: FaultLog,
@@ -180,7 +181,7 @@ class NodeRuntime:
             "node starts",
             step=self.core.protocol.position.step,
             model_step=self.worker.model_step,
-            model=digest_of(self.worker.trainer.state(copied=False)["model"].numpy()).hex(),
+            model=digest_of(self.worker.exchanged_model).hex(),
             network=self.core.protocol.party.network.hex(),
         )
         self._status.begin()
@@ -338,9 +339,10 @@ class NodeRuntime:
             case Finish() if self.core.changes is not None and self._follow(self.core.changes.decision):
                 return
             case Finish():
-                self._in_worker(lambda: self.worker.perform(action), lambda _: self._spawn(self._conclude()))
+                self._in_worker(self.worker.finish, lambda _: self._spawn(self._conclude()))
                 return
-        self._in_worker(lambda: self.worker.perform(action), self._computed)
+        assert isinstance(self.worker, ComputeWorker)
+        self._in_worker(partial(self.worker.perform, action), self._computed)
 
     def _follow(self, decision: Decision | None) -> bool:
         """End this run if the decision leads to another network of which this node is a member: whether it does."""
@@ -530,7 +532,9 @@ class NodeRuntime:
 
     def _save_last_state(self) -> None:
         """Save the model of the last step, also after a failure: the user's code may have failed long after it."""
-        if self._result is None:
+        if not isinstance(self.worker, ComputeWorker):
+            self.worker.save_checkpoint()
+        elif self._result is None:
             if self._latest_model is not None and self._latest_model[0] > self.worker.model_step:
                 self.worker.load_model(*self._latest_model)
             self.worker.save_checkpoint()

@@ -15,9 +15,9 @@ from p2pnode.json_text import finite
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.network.codec import KINDS, WireMessage
 from p2pnode.network.mesh import Mesh
-from p2pnode.node.compute import ComputeWorker
 from p2pnode.node.core import NodeCore
 from p2pnode.node.fault_log import FaultLog
+from p2pnode.node.worker import Worker
 from p2pnode.protocols.change import document_digest
 from p2pnode.protocols.header import PeerId, Slot
 
@@ -81,7 +81,7 @@ class NodeStatus:
         core: NodeCore,
         mesh: Mesh,
         faults: FaultLog,
-        worker: ComputeWorker,
+        worker: Worker,
         phases: PhaseTimer,
     ) -> None:
         self._home = home

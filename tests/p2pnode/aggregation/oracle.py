@@ -138,6 +138,18 @@ def self_centred_clipping(rows, f, own, tau=None, **_):
     return clipped_mean(rows, rows[own], tau), [i for i in range(len(rows)) if i not in away]
 
 
+def huber_mean(rows, f, **_):
+    def radius(at):
+        return sorted(dist(row, at) for row in rows)[-1 - f]
+
+    at = min(rows, key=radius)
+    for _ in range(12):
+        tau = radius(at)
+        weights = [tau / dist(row, at) if dist(row, at) > tau else 1 for row in rows]
+        at = [x + fmean([row[k] - x for row in rows], weights) for k, x in enumerate(at)]
+    return at, [i for i, weight in enumerate(weights) if weight]
+
+
 def top(matrix):
     """The largest eigenvalue of a covariance, and its eigenvector."""
     values, vectors = np.linalg.eigh(matrix)

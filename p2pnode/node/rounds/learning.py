@@ -1,0 +1,171 @@
+"""A learner's part in the rounds of `consensus`. Real and simulated nodes both run this code."""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from p2pnode.config.genesis import Training
+from p2pnode.config.recipe import Recipe
+from p2pnode.errors import NonFinite
+from p2pnode.node.rounds.replica import Payload
+from p2pnode.protocols.header import Digest, PeerId, Slot
+from p2pnode.protocols.rounds.plan import CLOSING, OPENING, TRAINING, Plan
+from p2pnode.storage.checkpoint import Checkpoint
+from p2pnode.training.learner import Learner
+from p2pnode.training.opening import Opening
+from p2pnode.updates.common_model import CommonModel, Contribution
+from p2pnode.updates.payload import Claim
+from p2pnode.vectors import digest_of
+
+OUTER_MOMENTUM, ROUND = "outer_momentum", "round"
+RESULTS = {OPENING: "opening", CLOSING: "closing"}
+"""Names in a checkpoint, beside `model` and the learner's own. `ROUND` is the next round's kind, and the network."""
+
+
+class LearningReplica:
+    """The `Replica` of a learner. The common state is θ, the outer momentum, and the opening and closing results.
+
+    Beside the learner's memory it needs three vectors: θ, the momentum, and the residual of error feedback. A restart
+    loses the residual, which is the rounding error of one update.
+
+    Args:
+        network, first_step: the network's hash, and the step with which it begins.
+        opening, closing: the node's part in the rounds before and after training; None if there is no such round.
+        local_steps: this node's own limit, if it takes fewer than the recipe.
+        store: makes a checkpoint durable. Its arrays are valid during the call only.
+        discarded: receives the step and the reason if the local steps gave no finite update. The node then abstains.
+
+    Attributes:
+        contributions: of the members that counted in the last training round.
+        steps_taken: local steps in the node's last update.
+    """
+
+    def __init__(
+        self,
+        learner: Learner,
+        recipe: Recipe,
+        training: Training,
+        f: int,
+        network: bytes = b"",
+        first_step: int = 0,
+        *,
+        opening: Opening | None = None,
+        closing: Opening | None = None,
+        local_steps: int | None = None,
+        store: Callable[[Checkpoint], None] = lambda _: None,
+        discarded: Callable[[int, str], None] = lambda _step, _why: None,
+    ) -> None:
+        self.learner = learner
+        self.model = CommonModel(learner.vector.numpy(), recipe, f, training.steps, training.average_samples)
+        self.contributions: dict[PeerId, Contribution] = {}
+        self.steps_taken = 0
+        self._residual = np.zeros(learner.length, np.float32)
+        self._weighted = training.average_samples is not None
+        self._f, self._network = f, network
+        self._local_steps = local_steps or recipe.local_steps
+        self._store, self._discarded = store, discarded
+        self._parts = {kind: part for kind, part in ((OPENING, opening), (CLOSING, closing)) if part is not None}
+        self._results = {kind: np.zeros(part.result_length, np.uint8) for kind, part in self._parts.items()}
+        lengths = {TRAINING: self.model.format.nbytes} | {kind: part.length for kind, part in self._parts.items()}
+        state_bytes = sum(array.nbytes for array in self.state())
+        self.plan = Plan(first_step, training.steps, lengths, state_bytes, recipe.patience_s)
+        self.position = self.saved = Slot(0, min(lengths))
+        self._unsaved = True
+
+    def is_valid(self, slot: Slot, update: Payload) -> bool:
+        return slot.exchange != TRAINING or self.model.format.is_valid(update)
+
+    def propose(self, slot: Slot, hurry: Callable[[], bool]) -> Payload:
+        assert slot == self.position
+        if slot.exchange != TRAINING:
+            return np.frombuffer(self._parts[slot.exchange].propose(), np.uint8)
+        base, residual = torch.from_numpy(self.model.vector), torch.from_numpy(self._residual)
+        try:
+            steps = self.learner.add_update(
+                slot.step, base, residual, lambda done: done >= self._local_steps or hurry()
+            )
+        except NonFinite as error:
+            steps = 0
+            self._discarded(slot.step, str(error))
+        self.steps_taken = steps
+        if not steps:
+            return np.zeros(self.model.format.nbytes, np.uint8)
+        samples = self.learner.samples if self._weighted else None
+        return self.model.format.take(self._residual, Claim(steps, samples or 0))
+
+    def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
+        assert slot == self.position
+        kind = slot.exchange
+        if kind == TRAINING:
+            self.contributions = self.model.advance(slot.step, updates)
+        else:
+            result = self._parts[kind].combine([updates[member].tobytes() for member in sorted(updates)], self._f)
+            self._results[kind][:] = np.frombuffer(result, np.uint8)
+        # Before the learner's code runs: if that fails, the last checkpoint must still name the right round.
+        self.position, self._unsaved = self.plan.after(slot), True
+        if kind == TRAINING:
+            self.learner.adopt(torch.from_numpy(self.model.vector))
+        else:
+            self._parts[kind].apply(self._results[kind].tobytes())
+
+    def state(self) -> Sequence[NDArray[Any]]:
+        return list(self._common().values())
+
+    def adopt(self, slot: Slot, state: Payload) -> None:
+        assert len(state) == self.plan.state_bytes
+        for array in self.state():
+            array.view(np.uint8)[:], state = state[: array.nbytes], state[array.nbytes :]
+        self.position, self._unsaved = slot, True
+        self._residual.fill(0)
+        self.learner.adopt(torch.from_numpy(self.model.vector))
+        self._apply_results()
+
+    def save(self) -> None:
+        if not self._unsaved:
+            return
+        own = {name: tensor.numpy() for name, tensor in self.learner.local_state().items()}
+        own[ROUND] = np.frombuffer(bytes([self.position.exchange]) + self._network, np.uint8)
+        self._store(Checkpoint(self.position.step, own | self._common()))
+        self.saved, self._unsaved = self.position, False
+
+    def restore(self, checkpoint: Checkpoint) -> None:
+        """Continue a new replica from a checkpoint of this network, or of one that it continues.
+
+        Raises:
+            ShapeMismatch: if it is another model's.
+        """
+        tensors = dict(checkpoint.tensors)
+        next_round = tensors.pop(ROUND).tobytes()
+        if next_round[1:] == self._network:
+            self.position, self._unsaved = Slot(checkpoint.step, next_round[0]), False
+        elif checkpoint.step:
+            self.position = self.plan.at(checkpoint.step)
+        self.saved = self.position
+        ours = (OUTER_MOMENTUM, *RESULTS.values())
+        self.learner.restore({name: torch.from_numpy(array) for name, array in tensors.items() if name not in ours})
+        for name, array in self._common().items():
+            array[:] = tensors[name]
+        for kind, result in self._results.items():
+            if not self._is_over(kind):
+                result.fill(0)  # a previous network's, which not every member has
+        self._apply_results()
+
+    def model_digest(self) -> Digest:
+        named = [digest_of(array) for name, array in self._common().items() if name != OUTER_MOMENTUM]
+        return digest_of(np.frombuffer(b"".join(named), np.uint8))
+
+    def _common(self) -> dict[str, NDArray[Any]]:
+        arrays: dict[str, NDArray[Any]] = {"model": self.model.vector, OUTER_MOMENTUM: self.model.momentum}
+        arrays |= {RESULTS[kind]: result for kind, result in self._results.items()}
+        return {name: array for name, array in arrays.items() if len(array)}
+
+    def _is_over(self, kind: int) -> bool:
+        return self.position.exchange > kind
+
+    def _apply_results(self) -> None:
+        for kind, part in self._parts.items():
+            if self._is_over(kind):
+                part.apply(self._results[kind].tobytes())

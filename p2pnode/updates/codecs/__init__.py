@@ -1,0 +1,7 @@
+"""The encodings of updates, by their names in a genesis."""
+
+from p2pnode.updates.codecs.codec import Codec
+from p2pnode.updates.codecs.floats import Floats
+from p2pnode.updates.codecs.integers import Integers
+
+CODECS: dict[str, Codec] = {"int4": Integers(4), "int8": Integers(8), "float32": Floats()}

@@ -1,0 +1,116 @@
+"""Updates quantized to 4 or 8 bits a number."""
+
+from collections.abc import Callable
+from functools import cached_property
+
+import numpy as np
+from llvmlite import ir
+
+from p2pnode.aggregation.kernels.llvm import Kernel, Value, at, type_index
+from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes
+from p2pnode.updates.kernels import BLOCK, compiled, for_each, run, splat
+from p2pnode.vectors import Vector
+
+_SCALE_BYTES = 2
+_HALF = BLOCK // 2
+
+_BYTE, _SHORT, _WORD, _FLOAT = ir.IntType(8), ir.IntType(16), ir.IntType(32), ir.FloatType()
+_BYTES, _WORDS, _FLOATS = (ir.VectorType(element, _HALF) for element in (_BYTE, _WORD, _FLOAT))
+
+
+def _bits(number: float) -> int:
+    return int(np.float32(number).view(np.uint32))
+
+
+class Integers:
+    """A block is a scale s ≥ 0 in bfloat16, and 128 unsigned codes. Code c of b bits means (c − 2^(b−1))·s, exactly.
+
+    With 4 bits, byte i holds number i in its lower half, and number 64 + i in its upper half. The encoder takes the
+    smallest scale that reaches the block's largest magnitude, and the nearest codes. Zero stays zero.
+    """
+
+    def __init__(self, bits: int) -> None:
+        assert bits in (4, 8)
+        self.block_bytes = _SCALE_BYTES + BLOCK * bits // 8
+        self._packed = bits == 4
+        self._zero = float(1 << bits - 1)
+        self._scale_max = MAGNITUDE_MAX / self._zero
+
+    def encode(self, values: Vector, out: Bytes) -> None:
+        self._run(self._encoder, values, out)
+
+    def decode(self, data: Bytes, out: Vector) -> None:
+        self._run(self._decoder, out, data)
+
+    def is_valid(self, data: Bytes) -> bool:
+        return bool(data.view("<u2")[:: self.block_bytes // _SCALE_BYTES].max() <= _bits(self._scale_max) >> 16)
+
+    def _run(self, kernel: Kernel, values: Vector, data: Bytes) -> None:
+        assert (values.dtype, data.nbytes) == (np.float32, len(values) // BLOCK * self.block_bytes)
+        run(kernel, len(values), values, data)
+
+    @cached_property
+    def _encoder(self) -> Kernel:
+        return self._compiled(self._encode)
+
+    @cached_property
+    def _decoder(self) -> Kernel:
+        return self._compiled(self._decode)
+
+    def _compiled(self, write_block: Callable[[Value, Value, Value, Value], None]) -> Kernel:
+        """The loop over blocks. `write_block` takes the builder, and the addresses of numbers, scale and codes."""
+
+        def write(builder: Value, _: Value, length: Value, values: Value, data: Value) -> None:
+            def block(position: Value) -> None:
+                offset = builder.mul(builder.udiv(position, type_index(BLOCK)), type_index(self.block_bytes))
+                numbers, scale = at(builder, values, position, _FLOAT), at(builder, data, offset, _BYTE)
+                write_block(builder, numbers, scale, at(builder, scale, _SCALE_BYTES, _BYTE))
+
+            for_each(builder, length, BLOCK, block)
+
+        return compiled(write, 2)
+
+    def _encode(self, builder: Value, numbers: Value, scale: Value, codes: Value) -> None:
+        halves = [builder.load(at(builder, numbers, half, _FLOATS), typ=_FLOATS, align=1) for half in (0, 1)]
+        largest, level_max = _largest_magnitude(builder, halves), self._zero - 1
+        wanted = builder.fdiv(builder.bitcast(largest, _FLOAT), _FLOAT(level_max))
+        wanted = _clamped(builder, wanted, 2.0**-100, self._scale_max)
+        short = builder.lshr(builder.add(builder.bitcast(wanted, _WORD), _WORD(0xFFFF)), _WORD(16))  # rounds up
+        finite = builder.icmp_unsigned("<", largest, _WORD(_bits(np.inf)))
+        builder.store(builder.trunc(builder.select(finite, short, _WORD(_bits(np.nan) >> 16)), _SHORT), scale, align=1)
+        inverse = splat(builder, builder.fdiv(_FLOAT(1), _widened(builder, short)), _HALF)
+        levels = [_clamped(builder, builder.fmul(half, inverse), -level_max, level_max) for half in halves]
+        low, high = (builder.fptosi(builder.fadd(level, _FLOATS(self._zero + 0.5)), _WORDS) for level in levels)
+        parts = [builder.or_(low, builder.shl(high, _WORDS(4)))] if self._packed else [low, high]
+        for index, part in enumerate(parts):
+            builder.store(builder.trunc(part, _BYTES), at(builder, codes, index, _BYTES), align=1)
+
+    def _decode(self, builder: Value, numbers: Value, scale: Value, codes: Value) -> None:
+        def part(index: int) -> Value:
+            return builder.zext(builder.load(at(builder, codes, index, _BYTES), typ=_BYTES, align=1), _WORDS)
+
+        unit = splat(builder, _widened(builder, builder.zext(builder.load(scale, typ=_SHORT, align=1), _WORD)), _HALF)
+        first = part(0)
+        halves = [builder.and_(first, _WORDS(15)), builder.lshr(first, _WORDS(4))] if self._packed else [first, part(1)]
+        for index, half in enumerate(halves):
+            level = builder.fsub(builder.sitofp(half, _FLOATS), _FLOATS(self._zero))
+            builder.store(builder.fmul(level, unit), at(builder, numbers, index, _FLOATS), align=1)
+
+
+def _largest_magnitude(builder: Value, halves: list[Value]) -> Value:
+    """Its bits. NaN is larger than infinity."""
+    one, other = (builder.and_(builder.bitcast(half, _WORDS), _WORDS(0x7FFF_FFFF)) for half in halves)
+    largest = ir.Function(builder.module, ir.FunctionType(_WORD, [_WORDS]), f"llvm.vector.reduce.smax.v{_HALF}i32")
+    return builder.call(largest, [builder.select(builder.icmp_signed(">", one, other), one, other)])
+
+
+def _clamped(builder: Value, value: Value, low: float, high: float) -> Value:
+    """NaN becomes `low`."""
+    for comparison, limit in ((">", value.type(low)), ("<", value.type(high))):
+        value = builder.select(builder.fcmp_ordered(comparison, value, limit), value, limit)
+    return value
+
+
+def _widened(builder: Value, short: Value) -> Value:
+    """The float32 of a bfloat16 in the lower half of a word."""
+    return builder.bitcast(builder.shl(short, _WORD(16)), _FLOAT)

@@ -1,0 +1,106 @@
+"""The model that all honest nodes share, and the outer step that moves it.
+
+For the aggregate g of a round's updates, the step is Nesterov's, as in DiLoCo (arXiv 2311.08105):
+
+    m ← β·shortened(m) + g        θ ← θ + rate·(g + β·m)
+
+Where sites differ, or a member pulls against them, their updates nearly cancel. Only a long momentum then makes
+progress. Where sites agree, the same momentum would multiply the user's learning rate by 1/(1−β), and diverge. So the
+momentum is shortened to a share of a usual update's length: the model never moves much farther than a site did alone.
+"""
+
+import math
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import numpy as np
+
+from p2pnode.aggregation.registry import find
+from p2pnode.config.recipe import Recipe
+from p2pnode.protocols.header import PeerId
+from p2pnode.updates import kernels
+from p2pnode.updates.codecs.codec import Bytes
+from p2pnode.updates.payload import UpdateFormat
+from p2pnode.updates.rule import Aggregate, capped_weights
+from p2pnode.vectors import Vector
+
+MOMENTUM_REACH = 0.8
+"""The longest momentum that a round inherits, in median lengths of its updates."""
+
+LAST_RATE = 0.3
+"""With momentum, the rate falls linearly towards this share of itself in the second half of a run."""
+
+_NEGLIGIBLE = np.float32(2.0**-60)
+"""Adding and subtracting it keeps a fading momentum from becoming subnormal, which is slow on many CPUs."""
+
+
+class Contribution(NamedTuple):
+    """How a round used a member's update.
+
+    Args:
+        share: 1 is as much as in a plain mean; None if the rule acts on single coordinates.
+        distance: from the aggregate.
+    """
+
+    share: float | None
+    distance: float
+
+
+class CommonModel:
+    """θ and the outer momentum. Equal states and updates give equal bits on every machine, and always finite ones.
+
+    Args:
+        vector: (d,), the first θ. It is changed in place.
+        steps: rounds of the whole run.
+        average_samples: those of a member that states none. None gives all members the same weight.
+    """
+
+    def __init__(self, vector: Vector, recipe: Recipe, f: int, steps: int, average_samples: float | None) -> None:
+        assert recipe.consensus is not None
+        self._settings = recipe.consensus
+        self._rule = find(recipe.exchanges[0].rule)
+        self._f, self._steps, self._average_samples = f, steps, average_samples
+        self.format = UpdateFormat(self._settings.codec, len(vector))
+        self.vector = vector
+        self.momentum = np.zeros(kernels.padded(len(vector)) if self._settings.outer_momentum else 0, np.float32)
+
+    def advance(self, step: int, updates: Mapping[PeerId, Bytes]) -> dict[PeerId, Contribution]:
+        """Take the outer step of a round with these valid updates. Returns the members that counted.
+
+        Nothing changes if so many abstain that the honest ones might be no majority of the rest.
+        """
+        claims = {member: self.format.claim(updates[member]) for member in sorted(updates)}
+        members = [member for member, claim in claims.items() if claim.steps]
+        if len(members) <= 2 * self._f:
+            return {}
+        average = self._average_samples
+        samples = [1 if average is None else claims[member].samples or math.ceil(average) for member in members]
+        with kernels.ieee_arithmetic():
+            prior = capped_weights(samples, self._f)
+            aggregate = Aggregate(self.format, [updates[member] for member in members], self._rule, self._f, prior)
+            self._move(aggregate, np.float32(self.rate(step)))
+        shares = [None] * len(members) if aggregate.shares is None else aggregate.shares.tolist()
+        return dict(zip(members, map(Contribution, shares, aggregate.distances.tolist()), strict=True))
+
+    def rate(self, step: int) -> float:
+        """The outer rate of a round."""
+        if not self._settings.outer_momentum:
+            return self._settings.outer_lr
+        left = min(1.0, 2 * (self._steps - step) / self._steps)
+        return self._settings.outer_lr * (LAST_RATE + (1 - LAST_RATE) * left)
+
+    def _move(self, aggregate: Aggregate, rate: np.float32) -> None:
+        beta = inherited = self._settings.outer_momentum
+        if beta:
+            length = math.sqrt(kernels.inner_products(self.momentum[None])[0, 0])
+            if length > (reach := MOMENTUM_REACH * aggregate.usual_length):
+                inherited *= reach / length
+        for chunk, direction in aggregate:
+            if beta:
+                momentum = self.momentum[chunk]
+                momentum *= np.float32(inherited)
+                momentum += direction
+                momentum += _NEGLIGIBLE
+                momentum -= _NEGLIGIBLE
+                np.add(direction, np.float32(beta) * momentum, out=direction)
+            self.vector[chunk] += np.multiply(direction, rate, out=direction)

@@ -1,0 +1,150 @@
+"""Inner products and weighted sums of rows, compiled for this CPU, with the same bits on every CPU.
+
+The code names each IEEE operation and its order, on vectors of a fixed width. LLVM splits them into the registers that
+the CPU has, and may neither reorder nor fuse them. One thread runs it, on chunks that stay in the cache.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache
+from typing import Any
+
+import numpy as np
+from llvmlite import ir
+from numpy.typing import NDArray
+
+from p2pnode.aggregation.kernels import llvm
+from p2pnode.aggregation.kernels.llvm import Value, at, load_at, loop, type_index, type_pointer
+from p2pnode.aggregation.reproducible import Array, total
+from p2pnode.vectors import Vector
+
+BLOCK = 128
+"""Kernels and codecs take whole blocks of so many numbers."""
+
+CHUNK = 256 * BLOCK
+"""Numbers of each update that are decoded at once. It fixes the order of sums, so all members need the same."""
+
+_LANES = 32
+_FLOAT, _DOUBLE = ir.FloatType(), ir.DoubleType()
+_FLOATS, _DOUBLES = ir.VectorType(_FLOAT, _LANES), ir.VectorType(_DOUBLE, _LANES)
+
+_SUBNORMAL = np.ones(1, np.uint32).view(np.float32)
+
+
+def padded(length: int) -> int:
+    """The length, rounded up to whole blocks."""
+    return -(-length // BLOCK) * BLOCK
+
+
+def chunks(length: int) -> Iterator[slice]:
+    """The chunks of a vector."""
+    return (slice(start, min(start + CHUNK, length)) for start in range(0, length, CHUNK))
+
+
+@contextmanager
+def ieee_arithmetic() -> Iterator[None]:
+    """Keep subnormal numbers in this thread, although the user's code may have told the CPU to flush them to zero."""
+    with np.errstate(under="ignore"):
+        if (_SUBNORMAL + _SUBNORMAL).view(np.uint32)[0]:
+            yield
+            return
+        import torch  # NumPy cannot set the mode
+
+        torch.set_flush_denormal(False)
+        try:
+            yield
+        finally:
+            torch.set_flush_denormal(True)
+
+
+def inner_products(rows: Vector) -> Array:
+    """(q, q), of (q, k) rows. Products of float32 are exact in float64, and their sums cannot overflow."""
+    q, length = rows.shape
+    lanes = np.empty((q, q, _LANES))
+    run(_inner_products(), length, rows, lanes, rows=q)
+    return total(lanes.T)
+
+
+def weighted_sum(rows: Vector, weights: Array, out: Vector) -> None:
+    """out ← Σ wᵢ·rowᵢ, added in float64 from first to last."""
+    assert rows.shape == (len(weights), len(out))
+    run(_weighted_sum(), len(out), rows, np.ascontiguousarray(weights, np.float64), out, rows=len(rows))
+
+
+def trimmed_mean(rows: Vector, trimmed: int, out: Vector) -> None:
+    """out ← in each coordinate, the mean without so many lowest and highest numbers."""
+    assert rows.shape[1:] == out.shape
+    kernel = llvm.kernel(llvm.FLOAT32, len(rows), 1, llvm.mean_of_ranks(trimmed, len(rows) - trimmed))
+    kernel.bind([row.ctypes.data for row in rows], [out.ctypes.data])(0, len(out))
+
+
+def compiled(write: Callable[..., None], arrays: int) -> llvm.Kernel:
+    """The kernel whose body is written by `write(builder, rows, length, *addresses of arrays)`."""
+    module = ir.Module()
+    function = ir.Function(module, ir.FunctionType(llvm.type_answer, llvm.SIGNATURE), "kernel")
+    addresses, *_, rows, length = function.args
+    builder = ir.IRBuilder(function.append_basic_block())
+    write(builder, rows, length, *(load_at(builder, addresses, index, type_pointer) for index in range(arrays)))
+    builder.ret(llvm.type_answer(0))
+    return llvm.Kernel(str(module))
+
+
+def run(kernel: llvm.Kernel, length: int, *arrays: NDArray[Any], rows: int = 1) -> None:
+    """Call a `compiled` kernel on contiguous arrays, for rows of one or more whole blocks."""
+    assert length == padded(length) > 0 < rows
+    assert all(array.flags.c_contiguous for array in arrays)
+    kernel.bind([array.ctypes.data for array in arrays], ())(rows, length)
+
+
+def for_each(builder: Value, stop: Value, step: int, write: Callable[[Value], object]) -> None:
+    """Write a loop over range(0, stop, step), which must not be empty."""
+
+    def body(index: Value, _: list[Value]) -> list[Value]:
+        write(index)
+        return []
+
+    loop(builder, type_index(0), stop, step, body)
+
+
+def splat(builder: Value, number: Value, lanes: int) -> Value:
+    """A vector with this number in each lane."""
+    one = builder.insert_element(ir.VectorType(number.type, 1)(None), number, type_index(0))
+    return builder.shuffle_vector(one, one, ir.VectorType(ir.IntType(32), lanes)(None))
+
+
+def _widened(builder: Value, rows: Value, length: Value, row: Value, position: Value) -> Value:
+    address = at(builder, rows, builder.add(builder.mul(row, length), position), _FLOAT)
+    return builder.fpext(builder.load(address, typ=_FLOATS, align=1), _DOUBLES)
+
+
+@cache
+def _inner_products() -> llvm.Kernel:
+    def write(builder: Value, q: Value, length: Value, rows: Value, out: Value) -> None:
+        def pair(i: Value, j: Value) -> None:
+            def add(position: Value, sums: list[Value]) -> list[Value]:
+                factors = (_widened(builder, rows, length, row, position) for row in (i, j))
+                return [builder.fadd(sums[0], builder.fmul(*factors))]
+
+            (sums,) = loop(builder, type_index(0), length, _LANES, add, [_DOUBLES(None)])
+            for row, column in ((i, j), (j, i)):
+                builder.store(sums, at(builder, out, builder.add(builder.mul(row, q), column), _DOUBLES), align=1)
+
+        for_each(builder, q, 1, lambda i: for_each(builder, builder.add(i, type_index(1)), 1, lambda j: pair(i, j)))
+
+    return compiled(write, 2)
+
+
+@cache
+def _weighted_sum() -> llvm.Kernel:
+    def write(builder: Value, q: Value, length: Value, rows: Value, weights: Value, out: Value) -> None:
+        def lanes(position: Value) -> None:
+            def add(row: Value, sums: list[Value]) -> list[Value]:
+                weight = splat(builder, load_at(builder, weights, row, _DOUBLE), _LANES)
+                return [builder.fadd(sums[0], builder.fmul(_widened(builder, rows, length, row, position), weight))]
+
+            (sums,) = loop(builder, type_index(0), q, 1, add, [_DOUBLES(None)])
+            builder.store(builder.fptrunc(sums, _FLOATS), at(builder, out, position, _FLOAT), align=1)
+
+        for_each(builder, length, _LANES, lanes)
+
+    return compiled(write, 3)

@@ -1,0 +1,88 @@
+"""The bytes of an update: what its origin claims about it, and then its encoded blocks."""
+
+import struct
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from p2pnode.updates.codecs import CODECS
+from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes
+from p2pnode.updates.kernels import BLOCK, CHUNK, chunks, padded
+from p2pnode.vectors import Vector
+
+_CLAIM = struct.Struct("<QQ")
+
+
+class Claim(NamedTuple):
+    """What a member states about its update. No peer can check it.
+
+    Args:
+        steps: local steps that it took. With 0 it abstains, and the rule leaves the update out.
+        samples: in its data; 0 if it does not state them.
+    """
+
+    steps: int = 1
+    samples: int = 0
+
+
+class UpdateFormat:
+    """The updates of a model of `length` exchanged parameters, in one of the `CODECS`."""
+
+    def __init__(self, codec: str, length: int) -> None:
+        self._codec = CODECS[codec]
+        self.length = length
+        self.nbytes = self._offset(length)
+
+    def is_valid(self, payload: Bytes) -> bool:
+        """Whether a peer's bytes are an update. The other methods take only such bytes."""
+        return payload.shape == (self.nbytes,) and self._codec.is_valid(payload[_CLAIM.size :])
+
+    def claim(self, payload: Bytes) -> Claim:
+        return Claim(*_CLAIM.unpack_from(payload.data))
+
+    def encode(self, vector: Vector, claim: Claim) -> Bytes:
+        """The payload nearest to a vector, (d,). It is invalid if the vector has NaN or infinity."""
+        assert vector.shape == (self.length,)
+        payload = np.empty(self.nbytes, np.uint8)
+        _CLAIM.pack_into(payload.data, 0, *claim)
+        for chunk in chunks(self.length):
+            values = np.ascontiguousarray(vector[chunk], np.float32)
+            if missing := -len(values) % BLOCK:
+                values = np.concatenate([values, np.zeros(missing, np.float32)])
+            self._codec.encode(values, self._blocks(payload, chunk))
+        return payload
+
+    def take(self, residual: Vector, claim: Claim) -> Bytes:
+        """Encode a vector, and subtract from it what was encoded. The next update then makes up for the error.
+
+        Source: error feedback, arXiv 1901.09847.
+        """
+        np.clip(residual, -MAGNITUDE_MAX, MAGNITUDE_MAX, out=residual)  # else what saturates could add up to infinity
+        payload = self.encode(residual, claim)
+        for chunk, (sent,) in self.decoded([payload]):
+            residual[chunk] -= sent[: chunk.stop - chunk.start]
+        return payload
+
+    def decode(self, payload: Bytes) -> Vector:
+        """The whole update, (d,)."""
+        vector = np.empty(padded(self.length), np.float32)
+        self._codec.decode(payload[_CLAIM.size :], vector)
+        return vector[: self.length]
+
+    def decoded(self, payloads: Sequence[Bytes]) -> Iterator[tuple[slice, Vector]]:
+        """Each chunk, and its numbers in all updates: (q, k), zero beyond the model. Each overwrites the last."""
+        memory = np.empty(len(payloads) * min(CHUNK, padded(self.length)), np.float32)
+        for chunk in chunks(self.length):
+            length = chunk.stop - chunk.start
+            rows = memory[: len(payloads) * padded(length)].reshape(len(payloads), -1)
+            for payload, row in zip(payloads, rows, strict=True):
+                self._codec.decode(self._blocks(payload, chunk), row)
+            rows[:, length:] = 0
+            yield chunk, rows
+
+    def _blocks(self, payload: Bytes, chunk: slice) -> Bytes:
+        return payload[self._offset(chunk.start) : self._offset(chunk.stop)]
+
+    def _offset(self, numbers: int) -> int:
+        return _CLAIM.size + padded(numbers) // BLOCK * self._codec.block_bytes
