@@ -106,7 +106,7 @@ def summary(result: dict[str, Any], width: int) -> Table:
     exchanges = ", then ".join(f"{one['what']} by {one['rule']} over {one['broadcast']}" for one in result["exchanges"])
     title = f"{result['recipe']} on {result['task']}: {result['nodes']} nodes, {byzantine}, f = {result['f']}"
     table = Table(title=f"{title}\n{exchanges}", title_justify="left", padding=padding)
-    for name in ("node", "accuracy", "loss", "steps", "MiB out", "MiB in", "MiB peak", "exit"):
+    for name in ("node", "accuracy", "loss", "steps", "used,\nweight", "MiB\nout", "MiB\nin", "MiB\npeak", "exit"):
         table.add_column(name, justify="left" if name == "node" else "right")
     for node in result["honest"]:
         table.add_row(
@@ -114,12 +114,34 @@ def summary(result: dict[str, Any], width: int) -> Table:
             number(node["accuracy"], ".4f"),
             number(node["loss"], ".4f"),
             str(node["steps"]),
+            _used(node.get("used_by_peers"), "{} {:>4}"),
             _mib(node["bytes_sent"]),
             _mib(node["bytes_received"]),
             number(node["peak_rss_mib"], ".0f"),
             _exit(node["exit"]),
         )
     return table
+
+
+def _used(used: dict[str, Any] | None, form: str) -> Text:
+    """How often and how much the peers used a site."""
+    if not used or used["counted"] is None:
+        return Text("–")
+    shares = ("–" if used[key] is None else f"{used[key]:.0%}" for key in ("counted", "weight"))
+    return Text(form.format(*shares), "yellow" if used["problem"] else "")
+
+
+def _usage_warnings(nodes: list[dict[str, Any]]) -> list[str]:
+    """One line for each kind of problem."""
+    affected: dict[str, list[dict[str, Any]]] = {}
+    for node in nodes:
+        if problem := (node.get("used_by_peers") or {}).get("problem"):
+            affected.setdefault(problem, []).append(node)
+    return [
+        f"{problem:<13} {first['name']}: {first['used_by_peers']['warning']}"
+        + (f". Likewise {few([node['name'] for node in others])}" if others else "")
+        for problem, (first, *others) in affected.items()
+    ]
 
 
 def perturbations(result: dict[str, Any]) -> Table:
@@ -164,6 +186,7 @@ def closing(result: dict[str, Any], path: Path) -> Text:
         *[f"privacy       {_privacy(node['privacy'])}" for node in result["honest"][:1] if node["privacy"]],
         f"time          {result['seconds']:.1f} s, first step after {result['startup_seconds']:.1f} s, {rate} steps/s",
         *[f"{row['name']:<13} {_attacker(row, result)}" for row in result["attackers"]],
+        *_usage_warnings(result["honest"]),
         f"evidence      {proof}",
         f"summary       {path}",
     ]
@@ -191,10 +214,16 @@ def _open_change(row: dict[str, Any]) -> str:
 
 def status(found: dict[str, Any]) -> Table:
     """One node's status."""
+    from p2pnode.monitoring.activity import describe_work
+
+    used = found.get("used_by_peers") or {}
     faults = ", ".join(f"{row['peer']} {row['fault']} ({row['count']})" for row in found["faults"])
-    rows = {
+    rows: dict[str, str | Text] = {
         "step": f"{found['step']} of {found['steps']}",
         "phase": f"{found['phase']} for {found['phase_seconds']:.1f} s, in slot {_slot(found)}",
+        "work": describe_work(found) or "none",
+        "used by peers": _used(used, "in {} of their steps, with weight {}"),
+        **({used["problem"]: Text(used["warning"], "yellow")} if used.get("problem") else {}),
         "waiting for": _waiting(found["waiting"]),
         "late": "\n".join(map(_late, found["late"])) or "none",
         "connected": ", ".join(found["connected"]) or "none",
@@ -364,21 +393,33 @@ def _live_table(nodes: "list[NodeView]", plan: "TestnetConfig") -> Table:
             f"{node.result['steps'] if node.result else found.get('step', 0)} / {plan.values['training']['steps']}",
             number(found.get("loss"), ".4f"),
             number(found.get("accuracy"), ".4f"),
-            _end(node.exit) if node.exit is not None else found.get("phase", "starting"),
+            _end(node.exit) if node.exit is not None else _long_work(node) or found.get("phase", "starting"),
             "" if node.exit is not None else few(found.get("waiting_for", [])),
         )
     return table
 
 
+def _long_work(node: "NodeView") -> str | None:
+    """What a node does, if it starts or its phase is long enough to read about."""
+    from p2pnode.testbed.testnet.supervision import work_of
+
+    if not node.status and node.pid is None:
+        return "waits for torch and the task to load"
+    return work_of(node) if not node.status or node.status.get("phase_seconds", 0) >= 1 else None
+
+
 def _line(nodes: "list[NodeView]", plan: "TestnetConfig", seconds: float) -> str:
     known = [node for node in nodes if node.honest and node.exit is None and node.status]
     if not known:
-        return f"{seconds:4.0f} s  starting"
+        return f"{seconds:4.0f} s  starting" + "".join(
+            f", {one.name} {work}" for one in nodes[:1] if (work := _long_work(one))
+        )
     slowest = min(known, key=lambda node: node.step)
     accuracies = [node.status["accuracy"] for node in known if node.status["accuracy"] is not None]
     accuracy = f", accuracy {number(min(accuracies), '.4f')} at least" if accuracies else ""
     missing = slowest.status["waiting_for"]
     waiting = f", {slowest.name} waits for {few(missing)}" if missing else ""
+    waiting += next((f", {node.name} {work}" for node in (slowest, *known) if (work := _long_work(node))), "")
     if slowest.status["phase"] == "evaluating":
         waiting = f", {slowest.name} tests its final model"
     return f"{seconds:4.0f} s  step {slowest.step} of {plan.values['training']['steps']}{accuracy}{waiting}"

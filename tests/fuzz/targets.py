@@ -29,6 +29,7 @@ from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError, JournalCorrupt, Malformed, NonCanonical
 from p2pnode.network.channels import ControlChannel, VectorChannel
 from p2pnode.network.codec import EVIDENCE_MAGIC, MESSAGE_BYTES_MAX, decode, decode_evidence, encode, encode_evidence
+from p2pnode.network.connectivity import Connectivity
 from p2pnode.network.peer_scores import PeerScores
 from p2pnode.network.rate_limits import PeerRateLimiter, RateLimits
 from p2pnode.protocols.faults import Fault
@@ -416,6 +417,12 @@ def _peer_scores_samples():
     return [sealed, sealed[sealed.index(b"{") :]]
 
 
+def _reads_connectivity(data, *_):
+    if (view := Connectivity.parse(data, 5)) is not None:
+        assert set(view.linked).union(*view.apart) <= set(range(5))
+    return view is not None
+
+
 _MSGPACK = (
     *(bytes([byte]) for byte in (0x80, 0x90, 0x91, 0x97, 0xA0, 0xC0, 0xC1, 0xC3, 0xC4, 0xCA, 0xCB, 0xD4, 0xE0)),
     *(bytes([prefix]) + b"\xff" * 4 for prefix in (0xC6, 0xC9, 0xDB, 0xDD, 0xDF)),
@@ -451,6 +458,7 @@ TARGETS = {
     ),
     "control-channel": Target(_reads_control_channel, _control_streams, (*_FRAMES, *_MSGPACK)),
     "vector-channel": Target(_reads_vector_channel, _vector_streams, (b"\0" * 7 + b"\x10", b"\xff" * 8)),
+    "connectivity": Target(_reads_connectivity, lambda: [b'{"linked":[1,2],"apart":[[1,2]]}'], _JSON),
     "genesis": Target(_reads_genesis, _genesis_samples, _JSON),
     "change": Target(_reads_change, _change_samples, _JSON),
     "config": Target(

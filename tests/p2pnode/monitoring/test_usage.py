@@ -1,0 +1,68 @@
+"""A site learns how its peers use it, whatever f of them report."""
+
+import asyncio
+from itertools import product
+
+import numpy as np
+import pytest
+import uvloop
+
+from p2pnode.aggregation import aggregate
+from p2pnode.aggregation.contribution import weights
+from p2pnode.monitoring.usage import WINDOW_STEPS, Usage, UsageBook
+from tests.loopback import found_network, until
+from tests.running_nodes import make, run_all
+
+HONEST = {None: Usage(50, 40, 9, 900), "shut out": Usage(50, 2, 0, 0), "trimmed away": Usage(50, 40, 9, 150)}
+LIES = (
+    Usage(0, 0, 0, 0),
+    Usage(1, 1, 1, 0),
+    Usage(2**60, 0, 0, 0),
+    Usage(9, 9, 9, 1000),
+    Usage(9, 9, 9, 0),
+    Usage(1, 9, 9, 0),
+)
+
+
+@pytest.mark.parametrize("problem", HONEST)
+@pytest.mark.parametrize(("n", "f"), [(4, 1), (5, 1), (7, 2)])
+def test_liars_neither_cause_nor_hide_a_warning(n, f, problem):
+    for lies in product(LIES, repeat=f):
+        book = UsageBook(0, n, f)
+        for peer, report in enumerate([*lies, *[HONEST[problem]] * (n - 1 - f)], start=1):
+            book.receive(peer, report)
+            assert book.summary()["problem"] in (None, problem)
+        assert (book.summary()["problem"], book.summary()["counted"]) == (problem, HONEST[problem].counted / 50)
+
+
+def test_report_covers_the_latest_steps_in_which_the_peer_could_count():
+    book = UsageBook(0, 3, 0)
+    book.record({1: 1.0, 2: 0.5})
+    for _ in range(WINDOW_STEPS):
+        book.record({}, eligible=(0, 1))
+    assert [book.report_for(peer) for peer in (1, 2)] == [Usage(WINDOW_STEPS, 0, 0, 0), Usage(1, 1, 1, 500)]
+
+
+@pytest.mark.parametrize("q", [4, 5, 9])
+def test_weight_notices_that_the_rule_cuts_what_one_site_knows(q):
+    rows = np.random.default_rng(q).standard_normal((q, 2000))
+    rows[0, :100] += 30
+    assert weights(rows, rows.mean(axis=0))[0] == pytest.approx(1, abs=0.05)
+    trimmed = weights(rows, aggregate("trimmed-mean", rows, f=1))
+    assert trimmed[0] < 0.2 < 0.7 < trimmed[1:].min()
+
+
+def test_late_site_and_its_peers_warn_that_it_did_not_count(tmp_path):
+    _, homes = found_network(tmp_path, 5, 1, steps=10, shutdown_grace_s=60.0)
+    *early, late = map(make, homes)
+
+    async def work():
+        first = asyncio.create_task(run_all(*early))
+        await until(lambda: all(node.core.done for node in early), "the others' results")
+        return await late.run(), await first
+
+    result, others = uvloop.run(work())
+    assert (result.used_by_peers["counted"], result.used_by_peers["problem"]) == (0, "shut out")
+    assert "Remedy" in late._log.of("this site is shut out")[0]["reason"]
+    assert [other.used_by_peers["counted"] for other in others] == [1] * 4
+    assert [one["peer"] for one in early[0]._log.of("peer rarely counts")] == ["node4"]
