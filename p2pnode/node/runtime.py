@@ -13,6 +13,7 @@ from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, TypeVar
 
+from p2pnode import compat
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.config.keys import NodeKey
@@ -147,6 +148,7 @@ class NodeRuntime:
         last_pass = protocol.recipe.last_pass(protocol.steps)
         self._reserved = ReservedSteps(protocol.position.step, last_pass, time.monotonic())
         self._reserving = False
+        self._began_finished = protocol.position.step >= genesis.training.steps
         self._inbox: list[Event] = []
         self._unread: defaultdict[PeerId, int] = defaultdict(int)
         self._paused: set[PeerId] = set()
@@ -368,10 +370,12 @@ class NodeRuntime:
             return
         self._usage.update(time.monotonic(), final=True)
         result = replace(self._status.result(), used_by_peers=self._history.usage.summary())
-        text = dump_json(asdict(result), indent=2) + "\n"
+        text = dump_json(compat.with_former_keys(asdict(result)), indent=2) + "\n"
         await self._write(lambda: replace_file(self.home.result, lambda fd: write_all(fd, text.encode())))
         self._result = result
         self._log.info("finished", accuracy=result.accuracy, loss=result.loss, result=str(self.home.result))
+        if self._began_finished and self.core.changes is not None:
+            await Owner(self.home, self._genesis, self._log).wait_for_more_steps(self.core.changes)
         self._post(ResultReady())
 
     async def _log_progress(self) -> None:
