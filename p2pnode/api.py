@@ -4,15 +4,16 @@ The model, data and loss are used unchanged. Training starts from the weights in
 """
 
 import asyncio
+import logging
 import threading
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
 import uvloop
 from torch import nn
-from torch.utils.data import DataLoader
 
 from p2pnode.config.home import Home, load_genesis
 from p2pnode.config.node_config import NodeConfig
@@ -25,12 +26,15 @@ from p2pnode.node.compute import OnStep
 from p2pnode.node.decisions import enter
 from p2pnode.node.status import Result
 from p2pnode.node.stop_signals import StopSignals
-from p2pnode.node.trained_model import TrainedModel
+from p2pnode.node.trained_model import save_final
+from p2pnode.training import weights
+from p2pnode.training.custom import notices
 from p2pnode.training.flat_model import unflatten
 from p2pnode.training.normalisation import set_modes
 from p2pnode.training.optimisers import MakeOptimiser
 from p2pnode.training.scoring import BatchLoss, Metric
-from p2pnode.training.user_task import make_task, unwrapped
+from p2pnode.training.trainer import Trainer
+from p2pnode.training.user_task import either_spelling, make_task, unwrapped
 from p2pnode.user_code import user_code_errors
 
 
@@ -63,6 +67,7 @@ def fit(
     test: object = None,
     metric: Metric | None = None,
     shared: bool = False,
+    optimizer: MakeOptimiser | None = None,
     optimiser: MakeOptimiser | None = None,
     personal: str | None = None,
     on_step: OnStep | None = None,
@@ -80,10 +85,12 @@ def fit(
         home: the node's folder, from `p2pnode init` or `keygen`.
         test: test data, in the same forms. None: the training data.
         metric: (outputs, labels) of all test data → the quality, a number; higher is better. None: the accuracy, if the
-            loss calls one of torch's for classes.
+            loss calls one of torch's for classes. Also an object with update, compute and reset, or a dict of several.
         shared: whether all nodes have these same data, and train on a part each.
-        optimiser: module → a `torch.optim.Optimizer` for the local steps, or a pair of one and its `lr_scheduler`,
+        optimizer: module → a `torch.optim.Optimizer` for the local steps, or a pair of one and its `lr_scheduler`,
             which advances with each gradient step. None: SGD with the momentum and the lr of the genesis.
+            Lightning's forms work, too, and count epochs.
+        optimiser: another spelling of `optimizer`.
         personal: name of a layer, such as "head", whose parameters this node trains for itself and does not exchange.
         on_step: called after every step, in a thread. `Step.stop` stops early; an exception ends the fit.
         console: log format on the terminal: "none", "people" or "json".
@@ -102,6 +109,7 @@ def fit(
         raise ConfigError(
             "fit: this thread already runs an event loop, as notebooks do. Remedy: await p2pnode.fit_async(…)"
         )
+    optimiser = either_spelling(optimizer, optimiser)
     in_main = threading.current_thread() is threading.main_thread()  # only the main thread receives signals
     with StopSignals() if in_main else nullcontext() as signals:
         return uvloop.run(
@@ -118,6 +126,7 @@ async def fit_async(
     test: object = None,
     metric: Metric | None = None,
     shared: bool = False,
+    optimizer: MakeOptimiser | None = None,
     optimiser: MakeOptimiser | None = None,
     personal: str | None = None,
     on_step: OnStep | None = None,
@@ -127,6 +136,7 @@ async def fit_async(
 
     Signals are left to the caller. Cancelling the task stops the node cleanly.
     """
+    optimiser = either_spelling(optimizer, optimiser)
     return await _fit(model, data, loss, Path(home), test, metric, shared, optimiser, personal, on_step, console, None)
 
 
@@ -163,27 +173,31 @@ async def _fit(
         )
     modes = {layer: layer.training for layer in model.modules()}
     devices = {parameter.device for parameter in model.parameters()}
-    with home.lock():
+    with home.lock(), ExitStack() as workers:
         log = open_log(home.log, config.name, console, bytes_max=config.log_bytes_max)
-        local_batch = config.local_batch or genesis.training.local_batch
-        if isinstance(data, DataLoader) and data.batch_size != local_batch:
-            log.warning("batch size", of_the_loader=data.batch_size, of_this_node=local_batch)
+        unused = [*notices.of_call(model, plain), *_replaced_weights(home, plain)]
         ask = cache(passphrase_prompt())  # for each network that the node takes part in
         try:
             while True:
                 with user_code_errors():
                     node = build_node(home, log, ask=ask, task=task, on_step=on_step)
+                trainer = node.worker.trainer
+                assert isinstance(trainer, Trainer)
+                workers.callback(trainer.close)
+                trainer.notices.add(*unused)
+                if console == "none":
+                    trainer.notices.send_to(logging.getLogger("p2pnode").warning)
                 if signals is not None:
                     signals.call(node.stop)
                 result = await node.run()
                 genesis = load_genesis(home, config)
                 if node.decision is None:
                     break
+                workers.close()
                 enter(home, genesis, node.decision)
                 unflatten(model)
             if result is not None:
-                about = genesis.training.task, node.worker.model_step, genesis.network.hex()
-                TrainedModel(home.path, *about, node.worker.trainer).export(home.model)
+                save_final(home, genesis, plain, node.worker.model_step)
         finally:
             if len(devices) == 1:
                 device = devices.pop()
@@ -200,3 +214,12 @@ async def _fit(
         tuple(sorted(home.evidence.glob("*.evidence"))),
         result,
     )
+
+
+def _replaced_weights(home: Home, module: nn.Module) -> Iterator[str]:
+    begins = home.start.exists() and not home.checkpoint.exists()
+    if begins and notices.seem_trained(module, weights.read(home.start)[0]):
+        yield (
+            f"model: its weights are replaced by the network's initial ones, from {home.start}. Remedy: if yours are "
+            "pretrained, save them by safetensors.torch.save_model, and create the network with --start FILE"
+        )

@@ -68,6 +68,7 @@ class Home:
     model = _File("model.safetensors", "The weights by name that `p2pnode.fit` finished with, for `p2pnode export`.")
     data = _File("data.json", "The data with which the run began, in short, and the common statistics, JSON.")
     alone = _File("alone.safetensors", "The model that this site trained alone on its table, for comparison.")
+    description = _File("model.json", "The configuration of a Hugging Face model, for `p2pnode export` to a folder.")
     outbox = _File("outbox", "Folder of the node's own latest vectors, which it sends again after a crash.")
     evidence = _File(
         "evidence",

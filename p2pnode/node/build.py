@@ -109,6 +109,11 @@ def build_node(
         own = task() if callable(task) else task
         stages.append("builds its model and data")
         trainer = build_trainer(home, genesis, config, me, own, prepare, private)
+        trainer.notices.send_to(lambda text: log.warning("not as set up", reason=text))
+        of_the_loader, of_this_node = trainer.batch_sizes
+        if of_the_loader not in (None, of_this_node):
+            log.warning("batch size", of_the_loader=of_the_loader, of_this_node=of_this_node)
+        trainer.start_workers()
         stages.append("rehearses a step")
         rehearse(trainer)
         return trainer

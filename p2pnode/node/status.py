@@ -34,6 +34,7 @@ class Result:
 
     Args:
         accuracy, loss: of the final model, on the whole test set; None where it is no finite number.
+        metrics: the same by name; see `Evaluation`.
         privacy: what the node's vectors reveal about any of its samples, by `epsilon` and `delta`; None without limit.
         steps: how many the node took part in. Steps that it skipped to catch up are not among them.
         first_step_at, last_step_at: when the first and the last step were taken, seconds since the epoch.
@@ -61,6 +62,7 @@ class Result:
     seconds: float
     phases: dict[str, float]
     used_by_peers: dict[str, Any] = field(default_factory=dict, kw_only=True)
+    metrics: dict[str, float | None] = field(default_factory=dict, kw_only=True)
 
 
 class NodeStatus:
@@ -193,6 +195,7 @@ class NodeStatus:
             _peak_rss_mib(),
             time.monotonic() - self._began,
             self._phases.seconds(),
+            metrics={name: finite(value) for name, value in evaluation.metrics.items()},
         )
 
     def not_ready_reason(self) -> str | None:

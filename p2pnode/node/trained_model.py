@@ -104,9 +104,9 @@ def load_from_home(home: Home, source: str | None = None) -> TrainedModel:
 def save_final(home: Home, genesis: Genesis, module: nn.Module, step: int) -> None:
     """Keep the model that a script finished with, so that `export_from_home` needs none of its code."""
     if (description := pretrained.describe(module)) is None:
-        home.model.with_suffix(".json").unlink(missing_ok=True)
+        home.description.unlink(missing_ok=True)
     else:
-        description.save(home.model.with_suffix(".json"))
+        description.save(home.description)
     _write(home.model, module, {**_about(genesis, step), "seed": genesis.seed}, home.start)
 
 
@@ -128,11 +128,7 @@ def export_from_home(
         tensors, metadata = weights.read(home.model)
         if {name: str(value) for name, value in now.items()}.items() <= metadata.items():
             if folder:
-                description = (
-                    pretrained.Description.load(home.model.with_suffix(".json"))
-                    if home.model.with_suffix(".json").exists()
-                    else None
-                )
+                description = pretrained.Description.load(home.description) if home.description.exists() else None
                 pretrained.write_folder(out, _required(description, out), tensors)
                 return _exported(out, now)
             if not whole or weights.is_whole(metadata):

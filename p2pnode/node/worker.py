@@ -2,8 +2,8 @@
 
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from typing import TypeAlias
 
 import numpy as np
@@ -34,6 +34,7 @@ class Step:
         of: how many there are.
         loss: of the batch of this node's last gradient; None before its first, and with privacy.
         accuracy, test_loss: of the last evaluation on the way; None before the first.
+        metrics: all results of that evaluation by name, such as `perplexity`.
         evaluated: whether that was after this step.
         stop: ends this node's run early, but not the network's. The node takes part until its peers stop as well, for
             `shutdown_grace_s` at most, and then leaves as after Ctrl-C.
@@ -46,6 +47,7 @@ class Step:
     test_loss: float | None
     evaluated: bool
     stop: Callable[[], None]
+    metrics: Mapping[str, float] = field(default_factory=dict, hash=False)
 
 
 OnStep: TypeAlias = Callable[[Step], object]
@@ -130,14 +132,18 @@ class Worker(ABC):
         due = bool(every) and steps % every == 0 and steps < self._steps
         seen = self._evaluate(steps, self._config.evaluate_samples) if due else None
         if seen is not None:
-            self._log.info("evaluated", step=steps, accuracy=seen.accuracy, loss=seen.loss)
+            named = {"metrics": dict(seen.metrics)} if seen.metrics.keys() - {"accuracy"} else {}
+            self._log.info("evaluated", step=steps, accuracy=seen.accuracy, loss=seen.loss, **named)
         if isinstance(self.trainer, Trainer) and not self.trainer.built_in and str(steps).strip("0") == "1":
             require_no_memory(self.trainer, steps)  # after 1, 10, 100, … steps
         if self._on_step is not None and not self.enough:
             last = self.evaluation
             accuracy, loss = (None, None) if last is None else (last.accuracy, last.loss)
             batch_loss = self.trainer.batch_loss
-            self._on_step(Step(steps, self._steps, batch_loss, accuracy, loss, seen is not None, self._leave_early))
+            metrics = {} if last is None else last.metrics
+            self._on_step(
+                Step(steps, self._steps, batch_loss, accuracy, loss, seen is not None, self._leave_early, metrics)
+            )
 
     def _leave_early(self) -> None:
         self.enough = True

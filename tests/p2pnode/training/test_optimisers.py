@@ -184,7 +184,7 @@ class Forgetful(SGD):
         (lambda _: AdamW([nn.Parameter(X)]), "it holds parameters that are not the module's"),
         (lambda module: AdamW(module[2].parameters()), r"it leaves out 2 trainable parameters, such as 0\.weight"),
         (lambda module: torch.optim.LBFGS(module.parameters()), "LBFGS cannot take 50 gradient.*closure"),
-        (lambda module: (one := SGD(module.parameters()), lr_scheduler.ReduceLROnPlateau(one)), "SGD cannot.*metrics"),
+        (lambda module: (one := SGD(module.parameters()), one), "there are several"),
         (lambda module: (one := SGD(module.parameters()), lr_scheduler.OneCycleLR(one, 1, 48)), "SGD cannot.*is 48"),
         (lambda module: Forgetful(module.parameters()), r"Forgetful .*its state_dict\(\) lacks a part"),
     ],
@@ -210,5 +210,5 @@ def test_frozen_parameters_may_be_among_those_of_the_optimiser():
 def test_recipes_that_agree_on_gradients_refuse_an_own_optimiser(name):
     recipe = build_recipe(name, Committee(3, 0))
     a_trainer(None, recipe=recipe)
-    with pytest.raises(ConfigError, match=rf"nodes of {name} agree on gradients.*\(dsgd, trimmed, monna, ce"):
+    with pytest.raises(ConfigError, match=rf"nodes of {name} agree on gradients.*\(dsgd, trimmed, "):
         a_trainer(recipe=recipe)
