@@ -7,11 +7,18 @@ import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 from hashlib import sha256
-from itertools import pairwise
-from typing import TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
+from p2pnode.protocols import votes
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import STEP_MAX, Digest, PeerId, Signature, SigningRequest, Verify
+from p2pnode.protocols.votes import Prepare as Prepare
+from p2pnode.protocols.votes import Signatures as Signatures
+from p2pnode.protocols.votes import Wish as Wish
+from p2pnode.protocols.votes import all_hold, all_signed
+from p2pnode.protocols.votes import commit as commit
+from p2pnode.protocols.votes import prepare as prepare
+from p2pnode.protocols.votes import verify_decision as verify_decision
 
 DOCUMENT_BYTES_MAX = 8192
 """Largest document. With it, an `Offer` of the largest network fits into a message."""
@@ -24,10 +31,6 @@ STOP_SPREAD_MAX = 160
 power cut. So Byzantine members cannot put off a change by more."""
 
 _INTEGER = struct.Struct(">Q")
-
-Signatures: TypeAlias = tuple[tuple[PeerId, Signature], ...]
-"""(member, signature), strictly increasing."""
-
 
 # The signer must never forget these, whatever step the network has reached: so they all belong to the last one.
 
@@ -56,21 +59,6 @@ def step_of_stop(statement: bytes) -> int:
     return int(step)
 
 
-def prepare(network: bytes, ballot: int, digest: Digest) -> SigningRequest:
-    """The member prepares no other change in this ballot."""
-    return _vote("prepare", network, ballot, digest)
-
-
-def commit(network: bytes, ballot: int, digest: Digest) -> SigningRequest:
-    """The member holds a `Prepared` of this change and ballot. It prepares another change only if shown a later one."""
-    return _vote("commit", network, ballot, digest)
-
-
-def _vote(phase: str, network: bytes, ballot: int, digest: Digest) -> SigningRequest:
-    statement = b"p2pnode/%b/v1\0" % phase.encode() + network + _INTEGER.pack(ballot) + digest
-    return SigningRequest(STEP_MAX, f"{phase} {ballot}", statement)
-
-
 @dataclass(frozen=True, slots=True)
 class Change:
     """The end of a network: `step` and all later ones belong to the next network, which `document` describes."""
@@ -91,20 +79,7 @@ class Carried:
     approvals: Signatures
 
     def holds(self, network: bytes, committee: Committee, verify: Verify) -> bool:
-        return _all_signed(self.approvals, approval(network, self.document), committee, verify)
-
-
-@dataclass(frozen=True, slots=True)
-class Prepared:
-    """A quorum prepared this change in this ballot, so none prepared another one."""
-
-    ballot: int
-    change: Change
-    signatures: Signatures
-
-    def holds(self, network: bytes, committee: Committee, verify: Verify) -> bool:
-        request = prepare(network, self.ballot, self.change.digest)
-        return _all_signed(self.signatures, request, committee, verify)
+        return all_signed(self.approvals, approval(network, self.document), committee, verify)
 
 
 # Messages.
@@ -128,13 +103,6 @@ class Stop:
 
 
 @dataclass(frozen=True, slots=True)
-class Wish:
-    """member → all: I want to enter this ballot, or a later one."""
-
-    ballot: int
-
-
-@dataclass(frozen=True, slots=True)
 class Offer:
     """leader → all: prepare this document, from the last step of these stops on.
 
@@ -153,88 +121,26 @@ class Offer:
         return Change(self.carried.document, max(step for _, step, _ in self.stops))
 
     def holds(self, network: bytes, committee: Committee, verify: Verify) -> bool:
-        votes = [(member, stop(network, step).statement, signature) for member, step, signature in self.stops]
+        stops = [(member, stop(network, step).statement, signature) for member, step, signature in self.stops]
         return (
             are_close([step for _, step, _ in self.stops], committee)
-            and _all_hold(votes, committee.gather_quorum, committee, verify)
+            and all_hold(stops, committee.gather_quorum, committee, verify)
             and self.carried.holds(network, committee, verify)
         )
 
 
-@dataclass(frozen=True, slots=True)
-class Renewal:
-    """leader → all: prepare again what a quorum prepared in an earlier ballot."""
-
-    ballot: int
-    prepared: Prepared
-
-    @property
-    def change(self) -> Change:
-        return self.prepared.change
-
-    def holds(self, network: bytes, committee: Committee, verify: Verify) -> bool:
-        return self.prepared.ballot < self.ballot and self.prepared.holds(network, committee, verify)
-
-
-@dataclass(frozen=True, slots=True)
-class Prepare:
-    """member → all: I prepare the change with this digest in this ballot."""
-
-    ballot: int
-    digest: Digest
-    signature: Signature
-
-
-@dataclass(frozen=True, slots=True)
-class Commit:
-    """member → all: I commit to this change."""
-
-    prepared: Prepared
-    signature: Signature
-
-
-@dataclass(frozen=True, slots=True)
-class Decision:
-    """member → all, and to each peer on a new link: a quorum committed to this change in this ballot.
-
-    It proves the change to anyone who has the genesis: `verify_decision`.
-    """
-
-    ballot: int
-    change: Change
-    signatures: Signatures
-
+if TYPE_CHECKING:
+    Prepared: TypeAlias = votes.Prepared[Change]
+    Renewal: TypeAlias = votes.Renewal[Change]
+    Commit: TypeAlias = votes.Commit[Change]
+    Decision: TypeAlias = votes.Decision[Change]
+else:  # classes, for `isinstance`
+    Prepared, Renewal, Commit, Decision = votes.Prepared, votes.Renewal, votes.Commit, votes.Decision
 
 ChangeMessage: TypeAlias = Approval | Stop | Wish | Offer | Renewal | Prepare | Commit | Decision
-
-
-def verify_decision(decision: Decision, network: bytes, committee: Committee, verify: Verify) -> bool:
-    """Whether this network ends so. No other decision of the network can hold, unless more than f members lie."""
-    request = commit(network, decision.ballot, decision.change.digest)
-    return _all_signed(decision.signatures, request, committee, verify)
 
 
 def are_close(steps: Sequence[int], committee: Committee) -> bool:
     """Whether f+1 stops, one of an honest member, are at most `STOP_SPREAD_MAX` steps before the last one."""
     supported = sorted(steps, reverse=True)[committee.ready_amplification_quorum - 1 :]
     return bool(supported) and max(steps) - supported[0] <= STOP_SPREAD_MAX
-
-
-def _all_signed(signatures: Signatures, request: SigningRequest, committee: Committee, verify: Verify) -> bool:
-    """Whether an echo quorum signed one statement."""
-    votes = [(member, request.statement, signature) for member, signature in signatures]
-    return _all_hold(votes, committee.echo_quorum, committee, verify)
-
-
-def _all_hold(
-    votes: Sequence[tuple[PeerId, bytes, Signature]], quorum: int, committee: Committee, verify: Verify
-) -> bool:
-    """Whether so many different members signed, each its own statement."""
-    signers = [member for member, _, _ in votes]
-    return (
-        quorum <= len(signers) <= committee.n
-        and all(one < other for one, other in pairwise(signers))
-        and signers[0] >= 0
-        and signers[-1] < committee.n
-        and all(verify(*vote) for vote in votes)
-    )

@@ -3,46 +3,37 @@
     owner: APPROVAL(document) → all, at any time, for any number of documents
     member: once it knows a quorum's approvals of one document: STOP(its step + margin) → all, once
     leader of the ballot: on n−f stops: OFFER(document, last of these stops) → all
-    member: on the first valid offer of a ballot: PREPARE → all
-    member: on ⌊(n+f)/2⌋+1 equal prepares: lock the change, COMMIT(prepares) → all
-    member: on ⌊(n+f)/2⌋+1 equal commits: DECISION(commits) → all
-
-A ballot that takes too long is followed by another one with the next leader, which offers the change of the latest
-prepares that it knows. A member with a lock prepares only what was prepared in the lock's ballot or a later one.
+    members: decide one offer, by `p2pnode.protocols.ballots`
 
 Guarantees, for n ≥ 3f+1 over authenticated links, with S the step of the decision:
 
-* one history: no two honest members decide differently, under any schedule. Two quorums share an honest member, which
-  prepares one change a ballot. After a quorum committed, too few members without its lock are left to prepare another;
+* one history: no two honest members decide differently, under any schedule;
 * the step is agreed: no honest member completes step S or a later one. Of n−f stops, n−2f are honest. So at most 2f
   members take part in step S, and a step needs n−f. Nor has anyone completed it before: one of its n−2f honest
   participants would be among the stops. A recipe that waits for fewer members must wait for 2f+1 at least;
 * no late end: f+1 stops are near S, so it is near the step of an honest member;
 * owners decide: a quorum of members approved the document;
-* progress: if n−f honest members approve one document, and messages take less than a twelfth of the longest ballot,
-  all honest members decide. Approvals of several documents exclude nothing, and a document that loses is void.
+* progress: if n−f honest members approve one document, and the delay of messages has a bound, all honest members
+  decide. Approvals of several documents exclude nothing, and a document that loses is void.
 
 From the first stops on, training needs a decision, and so a network that becomes timely.
-
-Two rules keep honest members together without a clock that they share. A member wants a new ballot if its time is over,
-or if f+1 members want it; it enters when n−f want it. If one honest member enters, all do so two message delays later.
-And every lock travels with its proof in COMMIT. So a new leader knows the locks of all honest members after a short
-wait, and liars cannot block it with a change that they let one member lock.
 
 Crashes: the caller stores `Memory` when told to, before it sends anything else. The signer must never forget a vote.
 
 Cost: five message delays after the last approval; at most 5(n−1) messages of each member and n−1 offers in the first
 ballot, 3(n−1) and n−1 offers in each further one.
 
-Source: the ballots follow Castro and Liskov, "Practical Byzantine fault tolerance", 1999, and Buchman, Kwon, Milosevic,
-arXiv 1807.04938 (Tendermint), where locks replace the proof of a new view. The stops, and their proof, are our own.
+The stops, and their proof, are our own.
 """
 
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TypeAlias
 
+from p2pnode.protocols.ballots import Ballots, Votes
+from p2pnode.protocols.ballots import BallotTimer as BallotTimer
+from p2pnode.protocols.ballots import StartTimer as StartTimer
 from p2pnode.protocols.change import (
     DOCUMENT_BYTES_MAX,
     STOP_KEY,
@@ -51,29 +42,23 @@ from p2pnode.protocols.change import (
     Carried,
     Change,
     ChangeMessage,
-    Commit,
     Decision,
     Offer,
-    Prepare,
     Prepared,
     Renewal,
     Signatures,
     Stop,
-    Wish,
     approval,
     are_close,
-    commit,
     document_digest,
-    prepare,
     step_of_stop,
     stop,
-    verify_decision,
 )
-from p2pnode.protocols.committee import RECONFIGURATION, Committee
+from p2pnode.protocols.committee import RECONFIGURATION
 from p2pnode.protocols.effects import ReportFault
 from p2pnode.protocols.errors import UsageError
 from p2pnode.protocols.faults import Fault
-from p2pnode.protocols.header import Digest, PeerId, Signature, SigningRequest, Verify
+from p2pnode.protocols.header import Digest, PeerId, Signature
 from p2pnode.protocols.protocol import Context
 
 OPEN_DOCUMENTS_MAX = 8
@@ -85,12 +70,6 @@ NEW_DOCUMENTS_MAX = 128
 
 BALLOT_S = 4.0
 """Seconds of the first ballot. Each further one takes as much longer."""
-
-BALLOT_GROWTH_MAX = 64
-"""Ballots grow to so many times the first one."""
-
-OFFER_SHARE = 0.25
-"""Share of a ballot that its leader waits for the locks of others. The first ballot has none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,22 +87,6 @@ class Memory:
     ballot: int = 0
     lock: Prepared | None = None
     decision: Decision | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class BallotTimer:
-    """The end of a ballot, or of its leader's wait."""
-
-    ballot: int
-    ends: bool
-
-
-@dataclass(frozen=True, slots=True)
-class StartTimer:
-    """Call `expired(timer)` after so many seconds."""
-
-    timer: BallotTimer
-    seconds: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,11 +113,8 @@ class Decided:
 
 ChangeEffect: TypeAlias = SendChange | Remember | StartTimer | Decided | ReportFault
 
-_Vote: TypeAlias = tuple[int, Digest, Signature]
-"""Ballot, digest of the change, and signature."""
 
-
-class Reconfiguration:
+class Reconfiguration(Ballots[Change, Offer]):
     """One member's part in the end of one network. Outputs `Decided(decision)` once.
 
     Args:
@@ -179,9 +139,10 @@ class Reconfiguration:
     ) -> None:
         if not RECONFIGURATION.covers(party.committee):
             raise UsageError(f"a network changes only with {RECONFIGURATION}, not with {party.committee}")
-        self.party = party
-        self.memory = self._stored = memory or Memory()
-        self.ballot = self.memory.ballot
+        self._stored = memory = memory or Memory()
+        super().__init__(party, party.network, Votes(memory.ballot, memory.lock, memory.decision), BALLOT_S)
+        self._carried = memory.carried
+        self._own_stop: Stop | None = None
         self._steps = steps
         self._present_step = present_step
         self._judge = acceptable
@@ -191,26 +152,11 @@ class Reconfiguration:
         """How many of them each member was the first to approve."""
         self._approvals: dict[PeerId, dict[bytes, Signature]] = {member: {} for member in party.committee.members}
         self._stops: dict[PeerId, tuple[int, Signature]] = {}
-        self._wishes = dict.fromkeys(party.committee.members, 0) | {party.me: self.ballot}
-        self._may_offer = self.ballot == 0
-        self._offer: Offer | Renewal | None = None
-        """The first valid one of this ballot."""
-        self._prepares: dict[PeerId, _Vote] = {}
-        self._commits: dict[PeerId, _Vote] = {}
-        """Each member's vote in its latest ballot."""
-        self._prepared = self.memory.lock
-        """The latest change known to be prepared by a quorum."""
-        self._sent: dict[type[ChangeMessage], ChangeMessage] = {}
-        """The latest message of each kind."""
         self._ignored: set[PeerId] = set()
 
     @property
-    def decision(self) -> Decision | None:
-        return self.memory.decision
-
-    @property
-    def done(self) -> bool:
-        return self.decision is not None
+    def memory(self) -> Memory:
+        return Memory(self._carried, self.votes.ballot, self.votes.lock, self.votes.decision)
 
     @property
     def end(self) -> int:
@@ -264,21 +210,16 @@ class Reconfiguration:
 
     def expired(self, timer: BallotTimer) -> list[ChangeEffect]:
         """The time of a `StartTimer` is over."""
-        if self.done or timer.ballot != self.ballot:
-            return []
-        if timer.ends:
-            self._wishes[self.party.me] = max(self._wishes[self.party.me], self.ballot + 1)
-        else:
-            self._may_offer = True
-        return self._proceed()
+        return self._proceed() if self._expire(timer) else []
 
     def retransmit(self, peer: PeerId) -> list[ChangeEffect]:
         """Repeat what `peer` may have missed while its link was down. A member that has decided says only this."""
         if self.decision is not None:
             return [SendChange(self.decision, peer)]
         approvals = [Approval(*approved) for approved in self._approvals[self.party.me].items()]
-        offers = [self._offer] if self._offer is not None and self._leader(self.ballot) == self.party.me else []
-        return [SendChange(message, peer) for message in [*approvals, *self._sent.values(), *offers]]
+        stops = [] if self._own_stop is None else [self._own_stop]
+        messages: list[ChangeMessage] = [*approvals, *stops, *self._said()]
+        return [SendChange(message, peer) for message in messages]
 
     # Messages: each method returns whether the message is valid.
 
@@ -288,21 +229,8 @@ class Reconfiguration:
                 return self._take_approval(sender, document, signature)
             case Stop(step, signature, carried):
                 return self._take_stop(sender, step, signature) and self._take_carried(carried)
-            case Wish(ballot):
-                self._wishes[sender] = max(self._wishes[sender], ballot)
-                return True
-            case Offer() | Renewal():
-                return self._take_offer(sender, message)
-            case Prepare(ballot, digest, signature):
-                return self._take_vote(self._prepares, prepare, sender, (ballot, digest, signature))
-            case Commit(prepared, signature):
-                vote = prepared.ballot, prepared.change.digest, signature
-                return self._take_prepared(prepared) and self._take_vote(self._commits, commit, sender, vote)
-            case Decision():
-                if not verify_decision(message, *self._checks):
-                    return False
-                self.memory = replace(self.memory, decision=message)
-                return True
+            case _:
+                return self._take_ballot(sender, message)
 
     def _take_approval(self, sender: PeerId, document: bytes, signature: Signature) -> bool:
         if document_digest(document) not in self._judged:
@@ -326,46 +254,12 @@ class Reconfiguration:
 
     def _take_carried(self, carried: Carried) -> bool:
         """Learn of a carried document. One is enough."""
-        if self.memory.carried is not None:
+        if self._carried is not None:
             return True
         if not carried.holds(*self._checks):
             return False
         if self._acceptable(carried.document):
-            self.memory = replace(self.memory, carried=carried)
-        return True
-
-    def _take_offer(self, sender: PeerId, offer: Offer | Renewal) -> bool:
-        if sender != self._leader(offer.ballot):
-            return False
-        if offer.ballot != self.ballot or self._offer is not None:
-            return True
-        if not offer.holds(*self._checks) or offer.change.step > self._steps:
-            return False
-        if self._acceptable(offer.change.document):
-            self._offer = offer
-        return True
-
-    def _take_prepared(self, prepared: Prepared) -> bool:
-        if self._prepared is not None and prepared.ballot <= self._prepared.ballot:
-            return True
-        if not prepared.holds(*self._checks):
-            return False
-        self._prepared = prepared
-        return True
-
-    def _take_vote(
-        self,
-        votes: dict[PeerId, _Vote],
-        request: Callable[[bytes, int, Digest], SigningRequest],
-        sender: PeerId,
-        vote: _Vote,
-    ) -> bool:
-        ballot, digest, signature = vote
-        if sender in votes and ballot <= votes[sender][0]:
-            return True
-        if not self.party.verify(sender, request(self.party.network, ballot, digest).statement, signature):
-            return False
-        votes[sender] = vote
+            self._carried = carried
         return True
 
     # Rules: each acts once when its condition holds.
@@ -374,18 +268,17 @@ class Reconfiguration:
         """Apply all rules. What must be remembered comes first."""
         out: list[ChangeEffect] = []
         if not self.done:
-            for rule in (self._stop, self._change_ballot, self._make_offer, self._prepare, self._lock):
-                out += rule()
-            self._count_commits()
+            said: list[ChangeMessage | StartTimer] = [*self._stop(), *self._vote()]
+            out = [one if isinstance(one, StartTimer) else SendChange(one) for one in said]
         if self.decision is not None:
             out = [SendChange(self.decision), Decided(self.decision)]
-        if self.memory is not self._stored:
+        if self.memory != self._stored:
             self._stored = self.memory
             out.insert(0, Remember(self.memory))
         return out
 
-    def _stop(self) -> list[ChangeEffect]:
-        me, carried = self.party.me, self.memory.carried
+    def _stop(self) -> list[Stop | StartTimer]:
+        me, carried = self.party.me, self._carried
         if carried is None or me in self._stops:
             return []
         promised = self.party.signer.reserved(STOP_KEY)
@@ -395,76 +288,21 @@ class Reconfiguration:
         if signature is None:
             return []
         self._stops[me] = step, signature
-        return [*self._say(Stop(step, signature, carried)), *self._start_timers()]
+        self._own_stop = Stop(step, signature, carried)
+        return [self._own_stop, *self._start_timers()]
 
-    def _change_ballot(self) -> list[ChangeEffect]:
-        me, committee = self.party.me, self.party.committee
-        others_want = sorted(self._wishes.values(), reverse=True)[committee.ready_amplification_quorum - 1]
-        self._wishes[me] = wish = max(self._wishes[me], others_want)
-        ballot = sorted(self._wishes.values(), reverse=True)[committee.gather_quorum - 1]
-        said = self._say(Wish(wish)) if wish else []
-        if ballot <= self.ballot:
-            return said
-        self.ballot, self._offer, self._may_offer = ballot, None, False
-        return [*said, *self._start_timers()]
+    # What the ballots decide.
 
-    def _make_offer(self) -> list[ChangeEffect]:
-        """Offer what may be decided already; else the document that this member knows to be carried."""
-        if self._leader(self.ballot) != self.party.me or not self._may_offer or self._offer is not None:
-            return []
-        if self._prepared is not None:
-            if self._prepared.ballot < self.ballot:
-                self._offer = Renewal(self.ballot, self._prepared)
-        elif self.memory.carried is not None and (stops := self._earliest_stops()):
-            self._offer = Offer(self.ballot, self.memory.carried, stops)
-        return [SendChange(self._offer)] if self._offer is not None else []
+    def _new_offer(self) -> Offer | None:
+        if self._carried is None or not (stops := self._earliest_stops()):
+            return None
+        return Offer(self.ballot, self._carried, stops)
 
-    def _prepare(self) -> list[ChangeEffect]:
-        offer = self._offer
-        if offer is None or self._has_voted(self._prepares, self.ballot) or not self._respects_lock(offer):
-            return []
-        digest = offer.change.digest
-        signature = self.party.signer.sign(prepare(self.party.network, self.ballot, digest))
-        if signature is None:  # it prepared another one before a crash
-            return []
-        self._prepares[self.party.me] = self.ballot, digest, signature
-        self.memory = replace(self.memory, ballot=self.ballot)
-        return self._say(Prepare(self.ballot, digest, signature))
+    def _holds(self, offer: Offer | Renewal) -> bool:
+        return offer.holds(*self._checks) and offer.change.step <= self._steps
 
-    def _respects_lock(self, offer: Offer | Renewal) -> bool:
-        """Whether a quorum prepared the offered change in the lock's ballot or a later one."""
-        lock = self.memory.lock
-        return lock is None or (isinstance(offer, Renewal) and offer.prepared.ballot >= lock.ballot)
-
-    def _lock(self) -> list[ChangeEffect]:
-        """Lock what a quorum prepared in this ballot, and commit to it."""
-        self._count_prepares()
-        prepared = self._prepared
-        if prepared is not None and prepared.ballot == self.ballot and prepared is not self.memory.lock:
-            self.memory = replace(self.memory, ballot=self.ballot, lock=prepared)
-        lock = self.memory.lock
-        if lock is None or self._has_voted(self._commits, lock.ballot):
-            return []
-        digest = lock.change.digest
-        signature = self.party.signer.sign(commit(self.party.network, lock.ballot, digest))
-        if signature is None:
-            return []
-        self._commits[self.party.me] = lock.ballot, digest, signature
-        return self._say(Commit(lock, signature))
-
-    def _count_prepares(self) -> None:
-        if self._offer is None or (self._prepared is not None and self._prepared.ballot >= self.ballot):
-            return
-        change = self._offer.change
-        if signatures := self._quorum(self._prepares, self.ballot, change):
-            self._prepared = Prepared(self.ballot, change, signatures)
-
-    def _count_commits(self) -> None:
-        if self._prepared is None:
-            return
-        ballot, change = self._prepared.ballot, self._prepared.change
-        if signatures := self._quorum(self._commits, ballot, change):
-            self.memory = replace(self.memory, decision=Decision(ballot, change, signatures))
+    def _supports(self, offer: Offer | Renewal) -> bool:
+        return self._acceptable(offer.change.document)
 
     # Parts of the rules.
 
@@ -474,35 +312,14 @@ class Reconfiguration:
             self._judged[digest] = self._judge(document)
         return self._judged[digest]
 
-    @property
-    def _checks(self) -> tuple[bytes, Committee, Verify]:
-        return self.party.network, self.party.committee, self.party.verify
-
-    def _leader(self, ballot: int) -> PeerId:
-        return PeerId(ballot % self.party.committee.n)
-
-    def _say(self, message: ChangeMessage) -> list[ChangeEffect]:
-        """Send a message to all, unless it is the last one of its kind."""
-        if self._sent.get(type(message)) == message:
-            return []
-        self._sent[type(message)] = message
-        return [SendChange(message)]
-
-    def _start_timers(self) -> list[ChangeEffect]:
-        seconds = BALLOT_S * min(self.ballot + 1, BALLOT_GROWTH_MAX)
-        timers: list[ChangeEffect] = [StartTimer(BallotTimer(self.ballot, ends=True), seconds)]
-        if self._leader(self.ballot) == self.party.me and not self._may_offer:
-            timers.append(StartTimer(BallotTimer(self.ballot, ends=False), OFFER_SHARE * seconds))
-        return timers
-
     def _add_approval(self, member: PeerId, document: bytes, signature: Signature) -> None:
         approved = self._approvals[member]
         approved[document] = signature
         if len(approved) > OPEN_DOCUMENTS_MAX:
             del approved[next(iter(approved))]
         approvals, quorum = self._approvals_of(document), self.party.committee.echo_quorum
-        if self.memory.carried is None and len(approvals) >= quorum:
-            self.memory = replace(self.memory, carried=Carried(document, approvals[:quorum]))
+        if self._carried is None and len(approvals) >= quorum:
+            self._carried = Carried(document, approvals[:quorum])
 
     def _approvals_of(self, document: bytes) -> Signatures:
         everyone = self._approvals.items()  # in the order of members
@@ -517,12 +334,3 @@ class Reconfiguration:
             if are_close([step for step, _, _ in chosen], committee):
                 return tuple(sorted((member, step, signature) for step, member, signature in chosen))
         return ()
-
-    def _has_voted(self, votes: dict[PeerId, _Vote], ballot: int) -> bool:
-        return self.party.me in votes and votes[self.party.me][0] == ballot
-
-    def _quorum(self, votes: dict[PeerId, _Vote], ballot: int, change: Change) -> Signatures:
-        """The signatures of a quorum on this change in this ballot, or none."""
-        wanted, quorum = (ballot, change.digest), self.party.committee.echo_quorum
-        signatures = sorted((member, vote[2]) for member, vote in votes.items() if vote[:2] == wanted)
-        return tuple(signatures[:quorum]) if len(signatures) >= quorum else ()

@@ -21,7 +21,6 @@ from p2pnode.protocols.effects import ReportFault
 from p2pnode.protocols.errors import UsageError
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.reconfiguration import (
-    BALLOT_GROWTH_MAX,
     BALLOT_S,
     NEW_DOCUMENTS_MAX,
     OPEN_DOCUMENTS_MAX,
@@ -181,8 +180,8 @@ def test_member_wants_a_ballot_that_one_honest_member_wants_and_enters_with_a_qu
     assert one.handle(1, Wish(6)) == [StartTimer(BallotTimer(6, ends=True), 7 * BALLOT_S)]
 
 
-def test_ballots_grow_up_to_a_limit():
-    assert enter(member(3), 10**6)[-1] == StartTimer(BallotTimer(10**6, ends=True), BALLOT_GROWTH_MAX * BALLOT_S)
+def test_ballots_grow_without_a_ceiling():
+    assert enter(member(3), 10**6)[-1] == StartTimer(BallotTimer(10**6, ends=True), (10**6 + 1) * BALLOT_S)
 
 
 def test_new_leader_waits_for_locks_and_renews_the_latest():

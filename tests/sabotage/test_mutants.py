@@ -812,10 +812,10 @@ MUTANTS = {
     "echo quorum + 1, reconfiguration": Mutant(off("echo_quorum", 1), reconfigured, "liveness", 10, 5),
     "stops with one member too few": Mutant(off("gather_quorum", -1), reconfigured, "step", 55, 50),
     "prepares in spite of its lock": Mutant(prepares_in_spite_of_its_lock, reconfigured, "one history", 60, 55),
-    "commits in a ballot that it left": Mutant(commits_in_a_ballot_that_it_left, reconfigured, "one history", 10, 5),
+    "commits in a ballot that it left": Mutant(commits_in_a_ballot_that_it_left, reconfigured, "one history", 240, 235),
     "offers something new in each ballot": Mutant(offers_something_new, reconfigured, "liveness", 5),
     "breaks its promise to stop": Mutant(breaks_its_promise_to_stop, reconfigured, "step", 10, 5),
-    "accepts any end": Mutant(accepts_any_end, reconfigured, "no late end", 25, 20),
+    "accepts any end": Mutant(accepts_any_end, reconfigured, "no late end", 95, 90),
     "trusts approvals": Mutant(trusts_approvals, reconfigured, "owners", 55, 50),
     "votes before the disk knows": Mutant(votes_before_the_disk_knows, reconfigured, "honesty", 5),
     # Over crashes.
