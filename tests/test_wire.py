@@ -72,6 +72,7 @@ from p2pnode.protocols.effects import (
 )
 from p2pnode.protocols.faults import Equivocation
 from p2pnode.protocols.header import FLOAT32, Header, PeerId, SignedHeader, Slot
+from p2pnode.protocols.rounds.messages import RoundMessage
 from p2pnode.storage.vector_store import Admission
 from p2pnode.vectors import digest_of
 from tests.loopback import PATIENCE_S, LogBook, found_network, until
@@ -161,6 +162,7 @@ def messages():
         "Stop": Stop(7, SOME, CARRIED),
         "Heartbeat": Heartbeat((PeerId(1),)),
         "Usage": Usage(10, 8, 2, 1000),
+        "RoundMessage": RoundMessage(Slot(7, 1), Wish(2)),
         "Wish": Wish(2),
         "Offer": Offer(1, CARRIED, ((PeerId(1), 7, SOME),)),
         "Renewal": Renewal(2, PREPARED),

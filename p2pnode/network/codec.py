@@ -14,6 +14,7 @@ import msgpack
 from p2pnode.config.batch_signatures import LENGTHS
 from p2pnode.errors import Malformed, NonCanonical
 from p2pnode.monitoring.usage import FULL_WEIGHT, Usage
+from p2pnode.protocols.ballots import Votes
 from p2pnode.protocols.change import (
     DOCUMENT_BYTES_MAX,
     Approval,
@@ -57,6 +58,18 @@ from p2pnode.protocols.header import (
     Slot,
 )
 from p2pnode.protocols.reconfiguration import Memory
+from p2pnode.protocols.rounds.messages import (
+    Choice,
+    Fetch,
+    Lacks,
+    Listing,
+    Missing,
+    ModelCertificate,
+    RoundMessage,
+    Seal,
+    UnionOffer,
+    Vouch,
+)
 
 MESSAGE_BYTES_MAX = 128 * 1024
 """Fits a certificate of the largest network, at 70 bytes an echo. Batch-signed echoes have up to 327 bytes, in networks
@@ -107,7 +120,9 @@ class Heartbeat:
     unlinked: tuple[PeerId, ...] = ()
 
 
-WireMessage: TypeAlias = Message | Hello | Want | Have | Done | Evidence | ChangeMessage | Heartbeat | Usage
+WireMessage: TypeAlias = (
+    Message | Hello | Want | Have | Done | Evidence | ChangeMessage | Heartbeat | Usage | RoundMessage
+)
 
 _Reader: TypeAlias = Callable[[Any], Any]
 """Checks a decoded field, and makes its value. Raises Malformed."""
@@ -116,6 +131,8 @@ _Reader: TypeAlias = Callable[[Any], Any]
 def encode(message: WireMessage) -> bytes:
     """The canonical encoding of a message."""
     fields = _values(message.proof if isinstance(message, Evidence) else message)
+    if isinstance(message, RoundMessage):
+        fields[1] = [_BODY_TAGS[type(message.body)], *_values(message.body)]
     data: bytes = msgpack.packb([_TAGS[type(message)], *fields], default=_flat)
     return data
 
@@ -129,7 +146,7 @@ def decode(data: bytes) -> WireMessage:
     """
     if len(data) > MESSAGE_BYTES_MAX:
         raise Malformed(f"a message of {len(data)} bytes; the maximum is {MESSAGE_BYTES_MAX}")
-    message = _message(_unpack(data))
+    message: WireMessage = _message(_unpack(data), _KINDS)
     if encode(message) != data:
         raise NonCanonical(f"a second encoding of a {type(message).__name__}")
     return message
@@ -177,6 +194,27 @@ def decode_memory(data: bytes) -> Memory:
     )
 
 
+def encode_kept(record: Votes[Choice] | ModelCertificate) -> bytes:
+    """A node's votes in a round, or the certificate after the last one, for its disk."""
+    data: bytes = msgpack.packb(_values(record), default=_flat)
+    return data
+
+
+def decode_kept(data: bytes) -> Votes[Choice] | ModelCertificate:
+    """Decode what `encode_kept` made.
+
+    Raises:
+        Malformed: if the bytes are damaged.
+    """
+    match _tuple(_unpack(data)):
+        case model, signatures:
+            return ModelCertificate(_digest(model), _signatures(signatures))
+        case ballot, lock, decision:
+            locked = None if lock is None else _prepared_choice(lock)
+            return Votes(_ballot(ballot), locked, None if decision is None else _decided_choice(decision))
+    raise Malformed("neither votes nor a certificate")
+
+
 def _values(record: Any) -> list[Any]:  # noqa: ANN401
     """The fields of a dataclass, in their order."""
     return [getattr(record, name) for name in record.__match_args__]
@@ -202,13 +240,13 @@ def _unpack(data: bytes) -> Any:  # noqa: ANN401
         raise Malformed(f"not a message: {error or type(error).__name__}") from error
 
 
-def _message(value: Any) -> WireMessage:  # noqa: ANN401
+def _message(value: Any, kinds: "dict[int, _Kind]") -> Any:  # noqa: ANN401
     if not isinstance(value, tuple) or not value:
         raise Malformed("a message is an array that begins with its tag")
     tag, *fields = value
     if type(tag) is not int:
         raise Malformed("a tag is an integer")
-    kind = _KINDS.get(tag)
+    kind = kinds.get(tag)
     if kind is None or len(kind.fields) != len(fields):
         raise Malformed(f"no message has tag {tag} and {len(fields)} fields")
     values = [read(field) for read, field in zip(kind.fields, fields, strict=True)]
@@ -296,38 +334,35 @@ def _pairs(first: _Reader, second: _Reader) -> _Reader:
     )
 
 
-def _change(value: Any) -> Change:  # noqa: ANN401
-    document, step = _array(value, 2)
-    return Change(_document(document), _step(step))
+def _record(make: Callable[..., Any], *fields: _Reader) -> _Reader:
+    return lambda value: make(*(read(one) for read, one in zip(fields, _array(value, len(fields)), strict=True)))
 
 
-def _carried(value: Any) -> Carried:  # noqa: ANN401
-    document, approvals = _array(value, 2)
-    return Carried(_document(document), _signatures(approvals))
+def _statements(content: _Reader) -> _Reader:
+    """Reads (member, what it signed, signature) of several members."""
+    statement = _record(lambda *parts: parts, _member, content, _signature)
+    return lambda value: tuple(map(statement, _tuple(value)))
 
 
-def _prepared(value: Any) -> Prepared:  # noqa: ANN401
-    ballot, change, signatures = _array(value, 3)
-    return Prepared(_ballot(ballot), _change(change), _signatures(signatures))
-
-
-def _decision(value: Any) -> Decision:  # noqa: ANN401
-    ballot, change, signatures = _array(value, 3)
-    return Decision(_ballot(ballot), _change(change), _signatures(signatures))
-
-
-def _stops(value: Any) -> tuple[tuple[PeerId, int, Signature], ...]:  # noqa: ANN401
-    stops = (_array(stop, 3) for stop in _tuple(value))
-    return tuple((_member(member), _step(step), _signature(signature)) for member, step, signature in stops)
+def _body(value: Any) -> Any:  # noqa: ANN401
+    return _message(value, _BODIES)
 
 
 _signatures = _pairs(_member, _signature)
+_change = _record(Change, _document, _step)
+_carried = _record(Carried, _document, _signatures)
+_prepared = _record(Prepared, _ballot, _change, _signatures)
+_decision = _record(Decision, _ballot, _change, _signatures)
+_stops = _statements(_step)
+_choice = _record(Choice, _digest, _pairs(_member, _digest))
+_prepared_choice = _record(Prepared, _ballot, _choice, _signatures)
+_decided_choice = _record(Decision, _ballot, _choice, _signatures)
 
 
 class _Kind(NamedTuple):
     """A kind of message: its class, its name in `/status`, and the reader of each field after the tag."""
 
-    make: type[WireMessage]
+    make: type
     name: str
     fields: tuple[_Reader, ...]
 
@@ -355,9 +390,27 @@ _KINDS = {
     20: _Kind(Decision, "decision", (_ballot, _change, _signatures)),
     21: _Kind(Heartbeat, "heartbeat", (_members,)),
     22: _Kind(Usage, "usage", (_step, _step, _step, partial(_integer, most=FULL_WEIGHT))),
+    23: _Kind(RoundMessage, "round", (_slot, _body)),
 }
 """Kinds by tag. `docs/reference/wire.md` describes them."""
 
+_BODIES = {
+    **{tag: _KINDS[tag] for tag in (1, 2, 3, 4, 15, 18)},
+    5: _Kind(Fetch, "fetch", (_digest, _nbytes)),
+    6: _Kind(Lacks, "lacks", (_digest,)),
+    7: _Kind(Vouch, "vouch", (_digest, _step)),
+    8: _Kind(Listing, "listing", (_members, _signature)),
+    9: _Kind(Missing, "missing", (_members,)),
+    10: _Kind(Seal, "seal", (_digest, _signature)),
+    11: _Kind(ModelCertificate, "model certificate", (_digest, _signatures)),
+    16: _Kind(UnionOffer, "offer", (_ballot, _choice, _statements(_members))),
+    17: _Kind(Renewal, "renewal", (_ballot, _prepared_choice)),
+    19: _Kind(Commit, "commit", (_prepared_choice, _signature)),
+    20: _Kind(Decision, "decision", (_ballot, _choice, _signatures)),
+}
+"""What a `RoundMessage` carries, by tag."""
+
+_BODY_TAGS = {kind.make: tag for tag, kind in _BODIES.items()}
 _TAGS = {kind.make: tag for tag, kind in _KINDS.items()}
 
 KINDS = {kind.make: kind.name for kind in _KINDS.values()}

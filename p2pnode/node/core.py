@@ -34,6 +34,7 @@ from p2pnode.node.events import (
     Disconnected,
     Ends,
     Event,
+    Finish,
     FlushEchoes,
     GraceOver,
     GradientReady,
@@ -66,6 +67,7 @@ from p2pnode.node.events import (
 )
 from p2pnode.node.progress.patience import Patience
 from p2pnode.node.progress.resync import ModelAge
+from p2pnode.node.rounds.steps import RoundHandler, RoundsStart, StepsInRounds
 from p2pnode.node.step_protocol import StepProtocol
 from p2pnode.node.stragglers import StragglerDetector
 from p2pnode.node.transfers import VectorTransfers
@@ -90,6 +92,9 @@ from p2pnode.protocols.reconfiguration import (
     Reconfiguration,
     StartTimer,
 )
+from p2pnode.protocols.rounds.downloads import Source
+from p2pnode.protocols.rounds.effects import After, Notice, RoundEvent, RoundReceived, RoundsOver, RoundTimer
+from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import Admission, VectorStore
 from p2pnode.vectors import Vector, WireVector
@@ -121,6 +126,7 @@ class CoreStart:
         ban_s, score_half_life_s, scores, now: of `PeerScores`, as they are at the time `now`.
         changes: what the node remembers of the network's change.
         model_step: completed steps of its model; None never resynchronises it.
+        rounds: where its rounds begin, if the recipe has any.
     """
 
     member: PeerId
@@ -138,6 +144,7 @@ class CoreStart:
     now: float
     changes: Memory
     model_step: int | None = None
+    rounds: RoundsStart | None = None
 
 
 class EventHandler(Protocol):
@@ -160,6 +167,7 @@ class NodeCore:
         handler: takes the protocol's events in its place, in a Byzantine node.
         stragglers_every_s: seconds between two looks for stragglers.
         changes: the node's part in changing the network; None if it cannot change.
+        rounds: its part in rounds on one common state, if the recipe has any. They begin where `protocol` finishes.
     """
 
     def __init__(
@@ -173,9 +181,13 @@ class NodeCore:
         handler: EventHandler | None = None,
         stragglers_every_s: float = STRAGGLERS_EVERY_S,
         changes: Reconfiguration | None = None,
+        rounds: Rounds | None = None,
     ) -> None:
         self.protocol = protocol
         self.changes = changes
+        self.rounds = rounds
+        self.round_handler: RoundHandler | None = rounds
+        """Takes the events of the rounds. A Byzantine node replaces it."""
         self._end = protocol.end
         self.vectors = vectors
         self.partials = partials
@@ -186,7 +198,7 @@ class NodeCore:
         """Whether the final model is evaluated."""
         self._me = protocol.party.me
         self._recipe: Recipe = protocol.recipe
-        self._handler: EventHandler = handler or protocol
+        self.handler: EventHandler = handler or protocol
         self._transfers = VectorTransfers(vectors, partials)
         self._batcher = EchoBatcher(protocol.recipe if sign_batch else None, protocol.party.committee)
         self._patience = Patience(protocol)
@@ -216,6 +228,11 @@ class NodeCore:
         A vector whose header is still on its way waits. So does a vector of a later slot, unless it blocks one that the
         node requested from this peer: then the node drops it.
         """
+        if self.rounds is not None:
+            if self.rounds.downloads.admits(Source(peer, slot, digest, nbytes)):
+                return Admission.TAKE
+            if slot.step >= self.rounds.plan.first.step:
+                return Admission.DISCARD
         admission = self.vectors.admit(peer, slot, digest, nbytes)
         if admission is not Admission.WAIT or slot <= self.protocol.lookahead_slot:
             return admission
@@ -241,6 +258,7 @@ class NodeCore:
                 self._take(event)
         if (aggregate := self._patience.release()) is not None:
             self._compute(aggregate)
+        self._run_rounds()
         self.stragglers.note(now)
         if self.protocol.defers or self._paused:
             self._apply_backpressure({event.sender for event in events if isinstance(event, Received)})
@@ -275,6 +293,9 @@ class NodeCore:
             self._sign_batch(requests)
 
     def _take(self, event: Event) -> None:
+        if isinstance(event, RoundEvent):
+            self._take_round(event)
+            return
         match event:
             case VectorReceived(digest) if not self.vectors.has(digest):
                 pass  # the node skipped steps in this batch, and pruned it; if another step needs it, it comes again
@@ -288,8 +309,12 @@ class NodeCore:
                 self._run_protocol(VectorInvalid(digest))
             case VectorIncomplete(sender, digest):
                 self._request(sender, digest, offset=0)
+                if self.rounds is not None:
+                    self.rounds.downloads.interrupted(sender, digest)
             case Disconnected(peer, malformed):
                 self.connected.discard(peer)
+                if self.rounds is not None:
+                    self.rounds.disconnected(peer)
                 self._patience.lost(peer)
                 if malformed:
                     self._report(ReportFault(peer, Fault.MALFORMED))
@@ -299,6 +324,8 @@ class NodeCore:
                 self._leave_if_alone()
             case Connected(peer):
                 self.connected.add(peer)
+                if self.rounds is not None:
+                    self.rounds.connected(peer)
                 self._patience.connected(peer)
                 self._paused.discard(peer)
                 self._done_peers.discard(peer)  # it may resume after an early stop; else it repeats that it is done
@@ -323,7 +350,8 @@ class NodeCore:
                 if self.changes is not None:
                     self._change(self.changes.start())
                 self._run_protocol(event)
-                self._actions.append(SetTimer(CheckStragglers(), self._stragglers_every_s))
+                if not isinstance(self.protocol, StepsInRounds):
+                    self._actions.append(SetTimer(CheckStragglers(), self._stragglers_every_s))
             case UpdateReady(step, digest):
                 self._prefetch(step, digest)
                 self._run_protocol(event)
@@ -354,6 +382,8 @@ class NodeCore:
                 self._change(self.changes.expired(timer))
             case PatienceOver(slot):
                 self._patience.expire(slot)
+            case RoundTimer():
+                self._take_round(timer)
             case GraceOver():
                 self._actions.append(Leave())
 
@@ -406,10 +436,38 @@ class NodeCore:
             self._end = end
             self._run_protocol(end)
 
+    # Rounds.
+
+    def _take_round(self, event: RoundEvent) -> None:
+        if self.round_handler is not None:
+            self.round_handler.take(event, self._now)
+        elif isinstance(event, RoundReceived):
+            self._report(ReportFault(event.sender, Fault.OUT_OF_TURN))
+
+    def _run_rounds(self) -> None:
+        if self.rounds is None or self.round_handler is None:
+            return
+        for effect in self.round_handler.proceed(self._now):
+            match effect:
+                case After(timer, seconds):
+                    self._actions.append(SetTimer(timer, seconds))
+                case ReportFault():
+                    for spread in self.protocol.spread(effect):
+                        self._perform(spread)
+                case Notice(event, reason):
+                    self._actions.append(Log(event, {"reason": reason}, warning=True))
+                case RoundsOver():
+                    self._compute(Finish())
+                case _:
+                    self._actions.append(effect)
+        if isinstance(self.protocol, StepsInRounds):
+            self.protocol.follow()
+            self.partials.forget(self.rounds.downloads.wants)
+
     # Effects of the protocol.
 
     def _run_protocol(self, event: StepEvent) -> None:
-        for effect in self._handler.handle(event):
+        for effect in self.handler.handle(event):
             self._perform(effect)
 
     def _perform(self, effect: NodeEffect) -> None:
@@ -443,6 +501,8 @@ class NodeCore:
                 self._actions.append(Log("left behind", {"step": step}, warning=True))
             case Aggregate(gathered) if self._patience.hold(effect):
                 self._actions.append(SetTimer(PatienceOver(gathered.slot), self._recipe.patience_s))
+            case Finish() if self.rounds is not None and self.protocol.end.step >= self.rounds.plan.first.step:
+                self.rounds.start()
             case Deliver():
                 raise AssertionError(f"the protocol keeps {effect} to itself")
             case _:
@@ -482,6 +542,8 @@ class NodeCore:
     def _report(self, report: ReportFault) -> None:
         """Record a fault, and ban the peer if its score reaches the limit."""
         self._actions.append(report)
+        if self.rounds is not None and report.evidence is not None:
+            self.rounds.attendance.convicted.add(report.peer)
         if report.peer == self._me:  # another process uses this node's key
             return
         if seconds := self.scores.penalize(report.peer, report.fault, self._now):
@@ -533,11 +595,22 @@ def create_core(
     age = None
     if start.model_step is not None and tamper is None:
         age = ModelAge(recipe.slices, start.model_step, start.proposed, start.model_step == 0 < genesis.first_step)
-    protocol = StepProtocol(context, recipe, steps, start.retained, start.first_step, start.proposed, start.proofs, age)
+    rounds = None
+    if start.rounds is not None:
+        rounds = Rounds(context, start.rounds.plan, start.rounds.position, start.rounds.kept, partials.offset)
+        rounds.attendance.convicted.update(start.proofs)
+    if rounds is not None and recipe.consensus is not None:
+        protocol: StepProtocol = StepsInRounds(rounds, recipe, start.proofs)
+    else:
+        protocol = StepProtocol(
+            context, recipe, steps, start.retained, start.first_step, start.proposed, start.proofs, age
+        )
     handler = tamper(protocol, vectors, genesis) if tamper else None
     changes = None
     if can_change(genesis):
         changes = Reconfiguration(
-            context, steps, lambda: protocol.position.step, partial(applies, genesis), start.changes
+            context, steps, lambda: protocol.present_step, partial(applies, genesis), start.changes
         )
-    return NodeCore(protocol, vectors, partials, scores, start.grace_s, sign_batch, handler, changes=changes)
+    return NodeCore(
+        protocol, vectors, partials, scores, start.grace_s, sign_batch, handler, changes=changes, rounds=rounds
+    )

@@ -9,6 +9,7 @@ from p2pnode.protocols.change import ChangeMessage
 from p2pnode.protocols.effects import Aggregate, Effect, Evidence, Hello, Message, ReportFault, Send, SendAll
 from p2pnode.protocols.header import Digest, Header, PeerId, Slot
 from p2pnode.protocols.reconfiguration import BallotTimer, Decided, Remember, SendChange
+from p2pnode.protocols.rounds.effects import RoundAction, RoundEvent, RoundTimer
 from p2pnode.vectors import Vector, WireVector
 
 # Events of the protocol.
@@ -203,7 +204,7 @@ class GraceOver:
     """Wait no longer for peers that are not done."""
 
 
-Timer: TypeAlias = FlushEchoes | RequestVector | CheckStragglers | PatienceOver | GraceOver | BallotTimer
+Timer: TypeAlias = FlushEchoes | RequestVector | CheckStragglers | PatienceOver | GraceOver | BallotTimer | RoundTimer
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,6 +224,7 @@ Event: TypeAlias = (
     | VectorIncomplete
     | ResultReady
     | TimerExpired
+    | RoundEvent
 )
 """Events of the core."""
 
@@ -396,6 +398,7 @@ Action: TypeAlias = (
     | Decided
     | Log
     | Leave
+    | RoundAction
 )
 """Everything that the runtime performs. `ReportFault` is to be recorded, with its evidence on disk. The memory of
-`Remember` must be durable before anything is sent."""
+`Remember`, and the record of `Keep`, must be durable before anything is sent."""

@@ -26,8 +26,10 @@ from p2pnode.network import codec
 from p2pnode.network.peer_scores import PeerScores, bans_max
 from p2pnode.node import events, transfers
 from p2pnode.node.core import CoreStart, NodeCore, create_core
+from p2pnode.node.rounds import steps
 from p2pnode.protocols import effects, faults, header
 from p2pnode.protocols.header import Digest, Slot
+from p2pnode.protocols.rounds import effects as round_effects
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.spill_file import SpillFile
 from p2pnode.storage.vector_store import Admission, VectorStore
@@ -50,7 +52,7 @@ _ORACLE = ("sign", "reserve", "reserved")
 
 _TYPES: dict[str, type] = {
     name: value
-    for module in (codec, effects, events, faults, header, transfers)
+    for module in (codec, effects, events, faults, header, round_effects, steps, transfers)
     for name, value in vars(module).items()
     if isinstance(value, type) and (is_dataclass(value) or issubclass(value, Enum | tuple))
 } | {"Admission": Admission, "CoreStart": CoreStart}

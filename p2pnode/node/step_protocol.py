@@ -149,6 +149,11 @@ class StepProtocol:
         return self.end.decided and self.position.step >= self.end.step
 
     @property
+    def present_step(self) -> int:
+        """The last step in which the node took part, also before a restart."""
+        return self.position.step
+
+    @property
     def missing_peers(self) -> tuple[PeerId, ...]:
         """Members whose vector the current slot lacks, while it waits for a quorum."""
         if (slot := self.resync_slot) is not None:
@@ -290,6 +295,10 @@ class StepProtocol:
                 return self._aggregated(digest) if slot == self.position else []
             case ModelReady(slot, digest) | GradientReady(slot, digest):
                 return self._settled(digest) if slot == self.position and self.working else []
+
+    def spread(self, report: ReportFault) -> list[NodeEffect]:
+        """A fault that another protocol of this node found, and the messages that spread its proof."""
+        return self._translate([report])
 
     def _resume(self, peer: PeerId) -> list[NodeEffect]:
         """Repeat what a peer may have missed, on a new link. A convicted one, which may return often, gets less."""

@@ -29,14 +29,14 @@ class Plan:
         first_step, steps: the network takes the steps from `first_step` to `steps` − 1.
         update_bytes: the length of an update, for each kind of round that the network has.
         state_bytes: the length of the common state.
-        patience_s: seconds that a member with n−f updates waits for the others; None adapts to the pace of the round.
+        patience_s: seconds that a member with n−f updates waits for the others.
     """
 
     first_step: int
     steps: int
     update_bytes: Mapping[int, int]
     state_bytes: int
-    patience_s: float | None = None
+    patience_s: float
 
     @property
     def first(self) -> Slot:

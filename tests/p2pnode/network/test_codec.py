@@ -4,7 +4,7 @@ import random
 import sys
 from contextlib import suppress
 from dataclasses import replace
-from typing import get_args
+from typing import get_args, get_origin
 
 import msgpack
 import pytest
@@ -58,6 +58,20 @@ from p2pnode.protocols.effects import (
 )
 from p2pnode.protocols.faults import Equivocation
 from p2pnode.protocols.header import FLOAT32, LENGTH_MAX, STEP_MAX, Header, SignedHeader, Slot
+from p2pnode.protocols.rounds.messages import (
+    Body,
+    Choice,
+    Fetch,
+    Lacks,
+    Listing,
+    Missing,
+    ModelCertificate,
+    RoundMessage,
+    Seal,
+    UnionOffer,
+    Vouch,
+)
+from p2pnode.protocols.rounds.plan import ROUND_MEMBERS_MAX
 
 fuzz = settings(max_examples=200)
 
@@ -91,6 +105,27 @@ ONE_OF_EACH = [
     Decision(1, PREPARED.change, PREPARED.signatures),
     Heartbeat((1,)),
     Usage(10, 8, 2, 1000),
+    RoundMessage(HEADER.slot, Vouch(b"d" * 32, 1)),
+]
+CHOSEN = Prepared(1, Choice(b"b" * 32, ((0, b"d" * 32), (200, b"e" * 32))), SIGNATURES)
+IN_ROUNDS = [
+    RoundMessage(Slot(300, 1), body)
+    for body in (
+        *ONE_OF_EACH[:4],
+        Fetch(b"d" * 32, 7),
+        Lacks(b"d" * 32),
+        Vouch(b"d" * 32, 1),
+        Listing((0, 200), b"s" * 64),
+        Missing((0, 200)),
+        Seal(b"m" * 32, b"s" * 64),
+        ModelCertificate(b"m" * 32, SIGNATURES),
+        Wish(2),
+        UnionOffer(1, CHOSEN.change, ((0, (0, 200), b"s" * 64),)),
+        Renewal(2, CHOSEN),
+        Prepare(1, b"d" * 32, b"s" * 64),
+        Commit(CHOSEN, b"s" * 64),
+        Decision(1, CHOSEN.change, SIGNATURES),
+    )
 ]
 
 
@@ -105,11 +140,25 @@ def decodes_only_to_itself(data):
 
 def test_each_kind_of_message_comes_back_from_its_encoding():
     assert {type(message) for message in ONE_OF_EACH} == set(get_args(WireMessage))
-    assert [encode(message)[1] for message in ONE_OF_EACH] == list(range(1, 23))
+    assert [encode(message)[1] for message in ONE_OF_EACH] == list(range(1, 24))
     assert [decode(encode(message)) for message in ONE_OF_EACH] == ONE_OF_EACH
 
 
-@pytest.mark.parametrize("message", ONE_OF_EACH, ids=lambda message: type(message).__name__)
+def test_each_message_of_a_round_comes_back_from_its_encoding():
+    assert {type(message.body) for message in IN_ROUNDS} == {get_origin(kind) or kind for kind in get_args(Body)}
+    assert [decode(encode(message)) for message in IN_ROUNDS] == IN_ROUNDS
+
+
+def test_offer_of_the_largest_network_with_rounds_fits_into_a_message():
+    members = tuple(range(ROUND_MEMBERS_MAX))
+    choice = Choice(bytes(32), tuple((member, bytes(32)) for member in members))
+    offer = RoundMessage(
+        Slot(STEP_MAX, 1), UnionOffer(2**32 - 1, choice, tuple((one, members, bytes(64)) for one in members))
+    )
+    assert decode(encode(offer)) == offer
+
+
+@pytest.mark.parametrize("message", ONE_OF_EACH + IN_ROUNDS, ids=lambda message: type(message).__name__)
 def test_changed_byte_gives_another_message_or_an_error(message):
     data = encode(message)
     for at in range(len(data)):

@@ -1,0 +1,226 @@
+"""The inputs and effects of `p2pnode.protocols.rounds.sequence.Rounds`, and what it knows after a restart."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import Any, TypeAlias
+
+from p2pnode.protocols.ballots import BallotTimer, Votes
+from p2pnode.protocols.effects import ReportFault
+from p2pnode.protocols.header import Digest, PeerId, Slot
+from p2pnode.protocols.rounds.messages import Choice, Members, ModelCertificate, RoundMessage
+
+
+@dataclass(frozen=True, slots=True)
+class Kept:
+    """What a member's disk has of its rounds.
+
+    Args:
+        updates: for each round, the base state of each stored update, by its digest.
+        own: the member's last update of each round.
+        unsigned: the first step for which its signer has signed nothing.
+    """
+
+    updates: Mapping[Slot, Mapping[Digest, Digest]] = field(default_factory=dict)
+    own: Mapping[Slot, Digest] = field(default_factory=dict)
+    votes: Mapping[Slot, Votes[Choice]] = field(default_factory=dict)
+    certificate: ModelCertificate | None = None
+    unsigned: int = 0
+
+
+class Wait(Enum):
+    """What a member waits for, besides ballots and downloads."""
+
+    START = "members that have not started"
+    PATIENCE = "slow members"
+    OWN_UPDATE = "its own update"
+    DECISION = "a decision that others have passed"
+    QUORUM = "peers, after its removal"
+
+
+@dataclass(frozen=True, slots=True)
+class DownloadTimer:
+    """The pause before the next holder is asked."""
+
+    number: int
+
+
+# Inputs.
+
+
+@dataclass(frozen=True, slots=True)
+class RoundTimer:
+    """The time of an `After` is over."""
+
+    slot: Slot
+    what: Wait | BallotTimer | DownloadTimer
+
+
+@dataclass(frozen=True, slots=True)
+class RoundReceived:
+    """A message came over the link to this peer."""
+
+    sender: PeerId
+    message: RoundMessage
+
+
+@dataclass(frozen=True, slots=True)
+class StateReady:
+    """The worker holds the state of this round.
+
+    Args:
+        saved: the round from which a restart would begin.
+        model: the digest of the model, if the state is the final one.
+    """
+
+    slot: Slot
+    digest: Digest
+    saved: Slot
+    model: Digest | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class UpdateKept:
+    """An update is stored, and will be durable before anything more is sent. `base` is None if it is invalid."""
+
+    slot: Slot
+    digest: Digest
+    base: Digest | None
+    own: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class StateArrived:
+    """A state that the member asked for is here. `payload` is only handed on."""
+
+    slot: Slot
+    digest: Digest
+    payload: Any = field(default=None, compare=False, repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class PeerMoved:
+    """This peer has gone on to the next network."""
+
+    peer: PeerId
+
+
+@dataclass(frozen=True, slots=True)
+class Removed:
+    """This member is not in the next network, whose members will not talk to it."""
+
+
+RoundEvent: TypeAlias = RoundTimer | RoundReceived | StateReady | UpdateKept | StateArrived | PeerMoved | Removed
+
+# Jobs of the worker, to be done in their order.
+
+
+@dataclass(frozen=True, slots=True)
+class InspectState:
+    """Report the present state. Answer: `StateReady`."""
+
+
+@dataclass(frozen=True, slots=True)
+class MakeUpdate:
+    """Compute the member's update from the present state, `base`. Answer: `UpdateKept`."""
+
+    slot: Slot
+    base: Digest
+
+
+@dataclass(frozen=True, slots=True)
+class ApplyChoice:
+    """Compute the next state from these stored updates, and `save` it if told to. Answer: `StateReady`."""
+
+    slot: Slot
+    choice: Choice
+    save: bool
+
+
+@dataclass(frozen=True, slots=True)
+class AdoptState:
+    """Replace the state by this one, and save it. Answer: `StateReady`."""
+
+    slot: Slot
+    digest: Digest
+    payload: Any = field(default=None, compare=False, repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class SendState:
+    """Send a copy of the present state, from byte `offset` on."""
+
+    to: PeerId
+    slot: Slot
+    digest: Digest
+    offset: int
+
+
+RoundJob: TypeAlias = InspectState | MakeUpdate | ApplyChoice | AdoptState | SendState
+
+# Other effects.
+
+
+@dataclass(frozen=True, slots=True)
+class SendRound:
+    """Send a message to these members. Within the protocol, None stands for all that are in the message's round."""
+
+    message: RoundMessage
+    to: Members | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class SendUpdate:
+    """Send a stored update, from byte `offset` on."""
+
+    to: PeerId
+    slot: Slot
+    digest: Digest
+    offset: int
+
+
+@dataclass(frozen=True, slots=True)
+class After:
+    """Report the timer after so many seconds."""
+
+    timer: RoundTimer
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class Hurry:
+    """The `MakeUpdate` that is under way should end soon."""
+
+
+@dataclass(frozen=True, slots=True)
+class Keep:
+    """Store this in place of the round's last one, durably, before any other effect."""
+
+    slot: Slot
+    record: Votes[Choice] | ModelCertificate
+
+
+@dataclass(frozen=True, slots=True)
+class Forget:
+    """Sign nothing more for steps before this one, and then delete what is stored of them."""
+
+    step: int
+
+
+@dataclass(frozen=True, slots=True)
+class Notice:
+    """A warning for the member's owner."""
+
+    event: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class RoundsOver:
+    """The final model is certified, or the member can go on to the next network."""
+
+
+RoundAction: TypeAlias = RoundJob | SendRound | SendUpdate | Hurry | Keep | Forget
+"""The effects that a node's core hands on as they are."""
+
+RoundEffect: TypeAlias = RoundAction | After | ReportFault | Notice | RoundsOver

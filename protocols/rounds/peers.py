@@ -1,0 +1,97 @@
+"""What a member knows of the others: in which round they are, with which state, and whether to wait for them."""
+
+from collections import Counter
+from collections.abc import Collection
+
+from p2pnode.protocols.committee import Committee
+from p2pnode.protocols.header import Digest, PeerId, Slot
+from p2pnode.protocols.rounds.messages import Members, Vouch
+
+VOUCHES_MAX = 4
+"""Latest rounds for which a member's state is kept."""
+
+MISSES_MAX = 3
+"""A member that used up the patience so often in a row is no longer waited for in every round."""
+
+RETRY_EVERY = 8
+"""Such a member is waited for in one of so many rounds, until an update of it counts again."""
+
+
+class Vouches:
+    """The states that members vouch for. Links authenticate them and nobody forwards them, so they are not signed."""
+
+    def __init__(self, committee: Committee) -> None:
+        self.at: dict[PeerId, Slot] = {}
+        """The round of each peer that has named one on its present link."""
+        self._committee = committee
+        self._serials: dict[PeerId, int] = {}
+        self._states: dict[PeerId, dict[Slot, Digest]] = {member: {} for member in committee.members}
+
+    def take(self, peer: PeerId, slot: Slot, vouch: Vouch) -> bool:
+        """Note a peer's vouch. Returns whether the peer has entered a later round."""
+        before = self.at.get(peer, Slot(-1))
+        if vouch.serial <= self._serials.get(peer, -1) or slot < before:
+            return False
+        self.at[peer], self._serials[peer] = slot, vouch.serial
+        self.note(peer, slot, vouch.state)
+        return slot > before
+
+    def note(self, member: PeerId, slot: Slot, state: Digest) -> None:
+        states = self._states[member]
+        states[slot] = state
+        if len(states) > VOUCHES_MAX:
+            del states[next(iter(states))]
+
+    def link_ended(self, peer: PeerId) -> None:
+        """The peer may return in an earlier round."""
+        self.at.pop(peer, None)
+        self._serials.pop(peer, None)
+
+    def present(self, slot: Slot) -> Members:
+        """The peers that are in this round."""
+        return tuple(sorted(peer for peer, at in self.at.items() if at == slot))
+
+    def states(self, slot: Slot) -> dict[PeerId, Digest]:
+        return {member: states[slot] for member, states in self._states.items() if slot in states}
+
+    def holders(self, slot: Slot, state: Digest | None) -> set[PeerId]:
+        return {member for member, vouched in self.states(slot).items() if vouched == state}
+
+    def vouched(self, slot: Slot) -> Digest | None:
+        """The state with the most vouches, if these are f+1, so that one is honest. The first member breaks a tie."""
+        for state, count in Counter(self.states(slot).values()).most_common(1):
+            if count >= self._committee.ready_amplification_quorum:
+                return state
+        return None
+
+    @property
+    def frontier(self) -> Slot:
+        """The latest round that f+1 peers have reached, at least one of them honest."""
+        reached = sorted(self.at.values(), reverse=True)[self._committee.ready_amplification_quorum - 1 :]
+        return reached[0] if reached else Slot(-1)
+
+
+class Attendance:
+    """Decides which members are worth waiting for. Safety never depends on it."""
+
+    def __init__(self, me: PeerId) -> None:
+        self.connected: set[PeerId] = set()
+        self.starting: set[PeerId] = set()
+        """Members that had no link yet, while the wait at the start lasts."""
+        self.convicted: set[PeerId] = set()
+        self._me = me
+        self._misses = Counter[PeerId]()
+
+    def awaited(self, slot: Slot, announced: Collection[PeerId] = ()) -> set[PeerId]:
+        """The members to wait for in a round, this one included. The updates of `announced` are on their way."""
+        retry = slot.step % RETRY_EVERY == 0
+        members = (self.connected | self.starting | {self._me}) - self.convicted
+        return {one for one in members if retry or one in announced or self._misses[one] < MISSES_MAX}
+
+    def missed(self, members: Collection[PeerId]) -> None:
+        """The patience for these members ran out."""
+        self._misses.update(members)
+
+    def counted(self, members: Collection[PeerId]) -> None:
+        for member in members:
+            del self._misses[member]

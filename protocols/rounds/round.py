@@ -1,0 +1,107 @@
+"""One round at one member: the signed echo of all updates, the wait for slow members, and the ballots.
+
+A member proposes and echoes nothing until n−f members vouch for its state. So a member with a wrong state has not yet
+spent its one proposal when it learns of that. It echoes only valid updates that name this state and are on its disk.
+So a certificate proves that an honest member can serve the update, even after a power cut.
+"""
+
+from collections.abc import Mapping
+from collections.abc import Set as AbstractSet
+
+from p2pnode.protocols.ballots import Votes
+from p2pnode.protocols.effects import AcceptVector, Certificate, Effect, FetchVector, ReportFault, Send, SendAll
+from p2pnode.protocols.faults import Fault
+from p2pnode.protocols.header import Digest, PeerId, Slot
+from p2pnode.protocols.protocol import Context
+from p2pnode.protocols.rounds.choosing import RoundBallots
+from p2pnode.protocols.rounds.effects import RoundEffect, SendRound
+from p2pnode.protocols.rounds.messages import Broadcasting, Choice, Choosing, RoundMessage
+from p2pnode.protocols.signed_echo import SignedEchoBroadcast
+
+
+class Round:
+    """The updates and votes of one round.
+
+    Args:
+        party: the member it acts as, with the length of this round's updates.
+        votes: the last that were stored.
+        bases: the base of each update that has arrived; None for an invalid one. The caller adds to them.
+    """
+
+    def __init__(self, party: Context, slot: Slot, votes: Votes[Choice], bases: Mapping[Digest, Digest | None]) -> None:
+        self.party = party
+        self.slot = slot
+        self.certificates: dict[PeerId, Certificate] = {}
+        self.ballots = RoundBallots(party, slot, votes, self.certificates)
+        self.unchecked: dict[PeerId, Digest] = {}
+        """The announced update of each member, until it has arrived and is checked."""
+        self.announced: set[PeerId] = set()
+        self.faulty: set[PeerId] = set()
+        self.proposed = False
+        self.listed = False
+        self._bases = bases
+        self._broadcasts = {origin: SignedEchoBroadcast(party, slot, origin) for origin in party.committee.members}
+
+    @property
+    def choice(self) -> Choice | None:
+        """What the round decided."""
+        decision = self.ballots.decision
+        return None if decision is None else decision.change
+
+    def propose(self, update: Digest) -> list[RoundEffect]:
+        self.proposed = True
+        return self._translate(self.party.me, self._broadcasts[self.party.me].start(update))
+
+    def handle(self, sender: PeerId, message: Broadcasting | Choosing) -> list[RoundEffect]:
+        if not isinstance(message, Broadcasting):
+            return self.ballots.handle(sender, message)
+        if message.slot != self.slot or message.origin not in self._broadcasts:
+            known = sender in self.faulty
+            self.faulty.add(sender)
+            return [] if known else [ReportFault(sender, Fault.MALFORMED)]
+        return self._translate(message.origin, self._broadcasts[message.origin].handle(sender, message))
+
+    def retransmit(self, peer: PeerId) -> list[RoundEffect]:
+        """Repeat all that a peer needs, which has entered the round or has a new link."""
+        out = [e for one in (self.party.me, peer) for e in self._translate(one, self._broadcasts[one].retransmit(peer))]
+        return out + self.ballots.retransmit(peer)
+
+    def check_updates(self) -> list[RoundEffect]:
+        """Echo the updates that have arrived, or report their origins."""
+        out: list[RoundEffect] = []
+        for origin, digest in list(self.unchecked.items()):
+            if self.ballots.base is not None and digest in self._bases:
+                del self.unchecked[origin]
+                broadcast, valid = self._broadcasts[origin], self._bases[digest] == self.ballots.base
+                effects = broadcast.payload_received(digest) if valid else broadcast.payload_invalid(digest)
+                out += self._translate(origin, effects)
+        return out
+
+    def lacking(self, members: AbstractSet[PeerId]) -> set[PeerId]:
+        """Those of the members whose certificate may still come."""
+        return set(members).difference(self.certificates, self.faulty)
+
+    def sign_list(self) -> list[RoundEffect]:
+        """Wait for no more updates. Headers without a certificate go to all: two of them prove an equivocation."""
+        self.listed = True
+        shown = [e for origin, one in self._broadcasts.items() for e in self._translate(origin, one.finalize())]
+        return shown + self.ballots.sign_list()
+
+    def _translate(self, origin: PeerId, effects: list[Effect]) -> list[RoundEffect]:
+        """Handle the effects of a broadcast. It sends no bytes by itself: each peer asks for them."""
+        if (certificate := self._broadcasts[origin].certificate) is not None:
+            self.certificates[origin] = certificate
+        out: list[RoundEffect] = []
+        for effect in effects:
+            match effect:
+                case Send(message=message) | SendAll(message=message):
+                    assert isinstance(message, Broadcasting)
+                    to = (effect.to,) if isinstance(effect, Send) else None
+                    out.append(SendRound(RoundMessage(self.slot, message), to))
+                case AcceptVector(header) | FetchVector(header):
+                    self.announced.add(origin)
+                    self.unchecked[origin] = header.digest
+                case ReportFault(peer):
+                    self.faulty.add(peer)
+                    out.append(effect)
+        return out

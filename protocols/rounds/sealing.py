@@ -1,0 +1,58 @@
+"""Collects a quorum's signatures on the final model. An honest member signs one model, so only one is certified."""
+
+from p2pnode.protocols.effects import ReportFault
+from p2pnode.protocols.faults import Fault
+from p2pnode.protocols.header import Digest, PeerId, Slot
+from p2pnode.protocols.protocol import Context
+from p2pnode.protocols.rounds.effects import Keep, RoundEffect, SendRound
+from p2pnode.protocols.rounds.messages import ModelCertificate, RoundMessage, Seal, seal
+
+
+class Sealing:
+    """One member's part. `final` is the network's last slot, and `certificate` the stored one."""
+
+    def __init__(self, party: Context, final: Slot, certificate: ModelCertificate | None) -> None:
+        self.certificate = certificate
+        self.seals: dict[PeerId, Seal] = {}
+        self._party = party
+        self._final = final
+        self._ignored: set[PeerId] = set()
+
+    def sign(self, model: Digest) -> list[RoundEffect]:
+        party = self._party
+        if self.certificate is not None or party.me in self.seals:
+            return []
+        signature = party.signer.sign(seal(party.network, self._final.step, model))
+        if signature is None:
+            return []
+        own = Seal(model, signature)
+        return [SendRound(RoundMessage(self._final, own)), *self._count(party.me, own)]
+
+    def handle(self, sender: PeerId, message: Seal | ModelCertificate) -> list[RoundEffect]:
+        party, steps = self._party, self._final.step
+        if self.certificate is not None or sender in self._ignored:
+            return []
+        if isinstance(message, ModelCertificate):
+            if message.holds(party.network, steps, party.committee, party.verify):
+                return self._certified(message)
+        elif sender in self.seals:
+            return []
+        elif party.verify(sender, seal(party.network, steps, message.model).statement, message.signature):
+            return self._count(sender, message)
+        self._ignored.add(sender)
+        return [ReportFault(sender, Fault.MALFORMED)]
+
+    def retransmit(self, peer: PeerId) -> list[RoundEffect]:
+        latest = self.certificate or self.seals.get(self._party.me)
+        return [] if latest is None else [SendRound(RoundMessage(self._final, latest), (peer,))]
+
+    def _count(self, member: PeerId, new: Seal) -> list[RoundEffect]:
+        self.seals[member] = new
+        signatures = sorted((signer, one.signature) for signer, one in self.seals.items() if one.model == new.model)
+        if len(signatures) < self._party.committee.echo_quorum:
+            return []
+        return self._certified(ModelCertificate(new.model, tuple(signatures)))
+
+    def _certified(self, certificate: ModelCertificate) -> list[RoundEffect]:
+        self.certificate = certificate
+        return [Keep(self._final, certificate), SendRound(RoundMessage(self._final, certificate))]
