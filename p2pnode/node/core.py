@@ -198,7 +198,7 @@ class NodeCore:
         """Whether the final model is evaluated."""
         self._me = protocol.party.me
         self._recipe: Recipe = protocol.recipe
-        self.handler: EventHandler = handler or protocol
+        self._handler: EventHandler = handler or protocol
         self._transfers = VectorTransfers(vectors, partials)
         self._batcher = EchoBatcher(protocol.recipe if sign_batch else None, protocol.party.committee)
         self._patience = Patience(protocol)
@@ -212,6 +212,11 @@ class NodeCore:
         self._follow_ups: list[Event] = []
         self._now = 0.0
         vectors.set_window(protocol.position, Slot(protocol.oldest_retained_step), protocol.lookahead_slot)
+
+    @property
+    def handler(self) -> EventHandler:
+        """The protocol, or the Byzantine node around it."""
+        return self._handler
 
     @property
     def phase(self) -> str:
@@ -467,7 +472,7 @@ class NodeCore:
     # Effects of the protocol.
 
     def _run_protocol(self, event: StepEvent) -> None:
-        for effect in self.handler.handle(event):
+        for effect in self._handler.handle(event):
             self._perform(effect)
 
     def _perform(self, effect: NodeEffect) -> None:

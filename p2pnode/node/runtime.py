@@ -61,13 +61,29 @@ from p2pnode.node.events import Log as LogAction
 from p2pnode.node.fault_log import FaultLog
 from p2pnode.node.owner import Owner
 from p2pnode.node.reserved_steps import ReservedSteps
+from p2pnode.node.rounds.work import Outcome as RoundOutcome
+from p2pnode.node.rounds.work import RoundWork
 from p2pnode.node.status import NodeStatus, Result
 from p2pnode.node.transfers import VectorSend
 from p2pnode.node.worker import Worker
-from p2pnode.protocols.change import Approval, ChangeMessage, Decision, document_digest
-from p2pnode.protocols.effects import Aggregate, ReportFault, Send, SendAll
+from p2pnode.protocols.change import Approval, Decision, document_digest
+from p2pnode.protocols.effects import Aggregate, Evidence, Hello, Message, ReportFault, Send, SendAll
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.reconfiguration import Decided, Reconfiguration, Remember, SendChange
+from p2pnode.protocols.rounds.effects import (
+    ApplyChoice,
+    Forget,
+    Hurry,
+    Keep,
+    PeerMoved,
+    Removed,
+    RoundAction,
+    RoundReceived,
+    SendRound,
+    SendUpdate,
+)
+from p2pnode.protocols.rounds.messages import RoundMessage
+from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.vector_store import Admission
 from p2pnode.training.trainer import Trainer
@@ -106,6 +122,7 @@ class NodeRuntime:
         log: receives the node's events.
         stopped: set to end the run.
         worker_thread: runs the worker, and has built its task: some databases serve one thread only.
+        rounds: handles the bytes of rounds, if the recipe has any.
     """
 
     def __init__(
@@ -124,6 +141,7 @@ class NodeRuntime:
         log: Log,
         stopped: asyncio.Event,
         worker_thread: ThreadPoolExecutor,
+        rounds: RoundWork | None = None,
     ) -> None:
         self.home = home
         self.config = config
@@ -143,6 +161,8 @@ class NodeRuntime:
         names = [config.name, *config.allowed_hosts]
         self._admin = AdminServer(config.admin, self.status, self._status.not_ready_reason, self.history, names)
         self._worker_thread = worker_thread
+        self._rounds = rounds
+        self._trains_in_rounds = core.protocol.recipe.consensus is not None
         self._journal_thread = ThreadPoolExecutor(1, thread_name_prefix="journal")
         protocol = core.protocol
         last_pass = protocol.recipe.last_pass(protocol.steps)
@@ -242,8 +262,10 @@ class NodeRuntime:
         for action in actions:
             if isinstance(action, Remember):  # before the votes, which mean nothing without it
                 await self._write(partial(save_memory, self.home, self._genesis.network, action.memory))
-        if self._signer.dirty:
-            await self._write(self._signer.flush)  # before any signature is sent
+            elif isinstance(action, Keep) and self._rounds is not None:
+                self._rounds.keep(action)
+        if self._signer.dirty or (self._rounds is not None and self._rounds.log.dirty):
+            await self._write(self._flush)  # before any signature is sent
         with self._phases.during("messages"):
             for action in actions:
                 self._perform(action)
@@ -252,12 +274,18 @@ class NodeRuntime:
             if self.core.vectors.revision != self._offered:
                 self._offered = self.core.vectors.revision
                 self.mesh.retry()
-        self._reserve_steps()
+        if not self._trains_in_rounds:  # a node must go on in the round in which its power was cut
+            self._reserve_steps()
         self._usage.update(time.monotonic())
 
     def _send_usage(self, peer: PeerId, report: Usage) -> None:
         if not self._new_links[peer]:
             self.mesh.send(peer, report)
+
+    def _flush(self) -> None:
+        if self._rounds is not None:  # first what the signatures are about
+            self._rounds.log.flush()
+        self._signer.flush()
 
     def _reserve_steps(self) -> None:
         """Reserve further steps in time, so that no signature waits for the disk."""
@@ -327,8 +355,44 @@ class NodeRuntime:
                 self._log.info("network changes", at_step=change.step, change=document_digest(change.document).hex())
                 if self.core.protocol.finished:  # perhaps long ago: it has stayed for its peers
                     self._follow(decision)
+                elif self._trains_in_rounds and not self._stays(decision):
+                    self._post(Removed())
             case Leave():
                 self._stop.set()
+            case _:
+                assert self._rounds is not None
+                self._perform_in_round(self._rounds, action)
+
+    def _perform_in_round(self, rounds: RoundWork, action: RoundAction) -> None:
+        match action:
+            case SendRound(message, to):
+                self.mesh.broadcast(message, to)
+            case SendUpdate():
+                self._perform(rounds.sending(action))
+            case Hurry():
+                rounds.hurry()
+            case Forget(step):
+                self._spawn(self._write(partial(self._forget_rounds, rounds, step)))
+            case Keep():
+                pass  # it is durable
+            case _:
+                self._in_worker(rounds.job(action), partial(self._round_computed, rounds, action))
+
+    def _round_computed(self, rounds: RoundWork, job: RoundAction, outcome: RoundOutcome) -> None:
+        if isinstance(job, ApplyChoice) and job.slot.exchange == TRAINING:
+            self._status.record_aggregate(job.choice.origins)
+            self._status.record_step()
+            self._history.record_step(job.slot.step, self._phases.seconds(), self.core.protocol.received_from)
+        if isinstance(result := rounds.finished(outcome), VectorSend):
+            self._perform(result)
+        else:
+            self._post(result)
+        self._computed(None)
+
+    def _forget_rounds(self, rounds: RoundWork, step: int) -> None:
+        if self._trains_in_rounds:
+            self._signer.forget(step)
+            rounds.log.forget(step)
 
     def _compute(self, action: Compute) -> None:
         match action.job:
@@ -350,12 +414,16 @@ class NodeRuntime:
         """End this run if the decision leads to another network of which this node is a member: whether it does."""
         if decision is None or self._stop.is_set():
             return self.decision is not None
-        me = self._genesis.members[self.mesh.me]
-        if me.public_key not in {member.public_key for member in successor(self._genesis, decision).members}:
+        if not self._stays(decision):
             return False
         self.decision = decision
         self._stop.set()
         return True
+
+    def _stays(self, decision: Decision) -> bool:
+        """Whether this node is a member of the next network. Raises ConfigError if the decision does not hold."""
+        me = self._genesis.members[self.mesh.me]
+        return me.public_key in {member.public_key for member in successor(self._genesis, decision).members}
 
     def _computed(self, computed: Computed | None) -> None:
         if computed is not None:
@@ -410,10 +478,12 @@ class NodeRuntime:
         self._status.record_message(peer, message)
         if isinstance(message, Want | Have | Done):
             self._post(TransferMessage(peer, message))
-        elif isinstance(message, ChangeMessage):
-            self._post(ChangeReceived(peer, message))
-        else:
+        elif isinstance(message, RoundMessage):
+            self._post(RoundReceived(peer, message))
+        elif isinstance(message, Message | Hello | Evidence):
             self._post(Received(peer, message))
+        else:
+            self._post(ChangeReceived(peer, message))
         self._unread[peer] += 1
         if self._unread[peer] == _UNREAD_MAX:
             self.mesh.pause(peer, True)
@@ -423,6 +493,10 @@ class NodeRuntime:
 
     def vector(self, peer: PeerId, digest: Digest, vector: WireVector) -> None:
         self._status.record_vector(peer)
+        incoming = None if self.core.rounds is None else self.core.rounds.downloads.incoming.get(peer)
+        if self._rounds is not None and incoming is not None:
+            self._post(self._rounds.arrived(incoming, vector))
+            return
         finite = self.core.vectors.take(digest, vector.view(self.core.vectors.array))
         if not finite:
             self._log.info("vector not finite", peer=self._names[peer])
@@ -456,7 +530,13 @@ class NodeRuntime:
         if data is None or self.decision is not None:
             return
         try:
-            self._follow(decision_of(data))
+            decision = decision_of(data)
+            if not self._trains_in_rounds or self.core.protocol.finished:
+                self._follow(decision)
+                return
+            successor(self._genesis, decision)
+            self._post(ChangeReceived(peer, decision))
+            self._post(PeerMoved(peer))  # one member's word must not make the node leave without the last state
         except (WireError, ConfigError) as error:
             self._log.warning("no proof of a change", peer=self._names[peer], reason=str(error))
 

@@ -169,6 +169,19 @@ class DurableSigner:
             recent.restart(self._since)
             self.reserved_until = until
 
+    def forget(self, before: int) -> None:
+        """Sign nothing new for steps before this one, and forget them. For a signer that reserves no steps.
+
+        It waits for the disk, and another thread may sign meanwhile, but not `flush`.
+        """
+        assert self._recent is None
+        with self._lock:
+            self.min_step = max(self.min_step, before)
+            self._signed = {slot_key: entry for slot_key, entry in self._signed.items() if entry[0] >= self.min_step}
+            unflushed = set(self._unwritten)  # what they are about may not be durable yet
+            records = [record for record in self._records() if record not in unflushed]
+        self._journal.rewrite(records)
+
     def close(self) -> None:
         """Give back the reserved steps, if the disk works, so that the next start can sign for them."""
         if self._recent is not None:

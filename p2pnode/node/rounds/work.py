@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 from functools import partial
 from threading import Event
-from typing import Protocol, TypeAlias
+from typing import Protocol, TypeAlias, runtime_checkable
 from weakref import WeakValueDictionary
 
 import blake3
@@ -12,6 +12,7 @@ import numpy as np
 from p2pnode.errors import WireError
 from p2pnode.network.codec import decode_kept, encode_kept
 from p2pnode.node.rounds.replica import Payload, Replica
+from p2pnode.node.rounds.steps import RoundHandler
 from p2pnode.node.transfers import VectorSend
 from p2pnode.protocols.header import Digest, Slot
 from p2pnode.protocols.rounds.downloads import Incoming
@@ -30,6 +31,7 @@ from p2pnode.protocols.rounds.effects import (
     UpdateKept,
 )
 from p2pnode.protocols.rounds.messages import PREFIX_BYTES, ModelCertificate, round_name
+from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.storage.round_log import Record
 from p2pnode.vectors import digest_of
 
@@ -71,26 +73,6 @@ class RoundWork:
         self._hurry = Event()
         self._copies: WeakValueDictionary[Digest, Payload] = WeakValueDictionary()
         """States that are being sent. All peers get the same copy."""
-
-    def recover(self, unsigned: int) -> Kept:
-        """Read the log. `unsigned`: as in `Kept`."""
-        updates: dict[Slot, dict[Digest, Digest]] = {}
-        own, votes, certificate = {}, {}, None
-        for kind, slot, digest, data in self.log.recover():
-            if kind != VOTES:
-                updates.setdefault(slot, {})[digest] = data[:PREFIX_BYTES].tobytes()
-                if kind == OWN_UPDATE:
-                    own[slot] = digest
-                continue
-            try:
-                kept = decode_kept(data.tobytes())
-            except WireError:  # as if the disk had lost it
-                continue
-            if isinstance(kept, ModelCertificate):
-                certificate = kept
-            else:
-                votes[slot] = kept
-        return Kept(updates, own, votes, certificate, unsigned)
 
     def arrived(self, incoming: Incoming, payload: Payload) -> RoundEvent:
         """Take the bytes that the core admitted."""
@@ -157,6 +139,34 @@ class RoundWork:
         """The parts of the state as it is sent. With its round's name, no two rounds have equal states or updates."""
         name = np.frombuffer(round_name(self._network, self.replica.position), np.uint8)
         return [name, *(part.reshape(-1).view(np.uint8) for part in self.replica.state())]
+
+
+@runtime_checkable
+class CorruptsRounds(Protocol):
+    """The handler of a Byzantine node that attacks rounds, too."""
+
+    def corrupt(self, rounds: Rounds, work: RoundWork) -> RoundHandler: ...
+
+
+def recover(log: Records, unsigned: int) -> Kept:
+    """Read the log. `unsigned`: as in `Kept`."""
+    updates: dict[Slot, dict[Digest, Digest]] = {}
+    own, votes, certificate = {}, {}, None
+    for kind, slot, digest, data in log.recover():
+        if kind != VOTES:
+            updates.setdefault(slot, {})[digest] = data[:PREFIX_BYTES].tobytes()
+            if kind == OWN_UPDATE:
+                own[slot] = digest
+            continue
+        try:
+            kept = decode_kept(data.tobytes())
+        except WireError:  # as if the disk had lost it
+            continue
+        if isinstance(kept, ModelCertificate):
+            certificate = kept
+        else:
+            votes[slot] = kept
+    return Kept(updates, own, votes, certificate, unsigned)
 
 
 def own_update(slot: Slot, base: Digest, update: Payload) -> Record:
