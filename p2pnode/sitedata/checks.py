@@ -1,0 +1,129 @@
+"""Finds faults in a user's own samples that would spoil training without an error."""
+
+import math
+import time
+from collections.abc import Iterator, Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from p2pnode.config.data_schema import DataSchema
+from p2pnode.errors import ConfigError
+from p2pnode.training.batches import Batch, call, moved
+from p2pnode.training.normalisation import set_modes
+from p2pnode.training.samples import Samples
+from p2pnode.training.task import Task
+
+_READING_S = 1.0
+"""Time for checking samples that are read on demand. Tensors are checked whole."""
+
+_SAMPLES_AT_ONCE = 32
+
+
+def tensors_in(batch: Batch) -> Iterator[Tensor]:
+    """The dense ones."""
+    if isinstance(batch, Tensor) and batch.layout == torch.strided and not batch.is_nested:
+        yield batch
+    elif isinstance(batch, Mapping | tuple | list):
+        for part in batch.values() if isinstance(batch, Mapping) else batch:
+            yield from tensors_in(part)
+
+
+def _is_finite(tensor: Tensor) -> bool:
+    """Needs no memory of the tensor's size."""
+    return not (tensor.is_floating_point() and tensor.numel()) or all(map(math.isfinite, tensor.detach().aminmax()))
+
+
+def require_finite(what: str, samples: Samples, columns: Sequence[str], task: Task) -> None:
+    """Refuse NaN and infinity, unless model and loss cope with them.
+
+    Raises:
+        ConfigError: with the first such row and column.
+    """
+    if samples.tensors is not None and all(map(_is_finite, tensors_in(samples.tensors))):
+        return
+    end = time.monotonic() + (_READING_S if samples.tensors is None else math.inf)
+    for begin in range(0, len(samples), _SAMPLES_AT_ONCE):
+        rows = torch.arange(begin, min(begin + _SAMPLES_AT_ONCE, len(samples)))
+        batch = samples.take(rows)
+        for part, inner in zip(("features", "labels"), batch, strict=True):
+            if (tensor := next((one for one in tensors_in(inner) if not _is_finite(one)), None)) is None:
+                continue
+            if _copes(task, *batch):
+                return
+            remedy = "correct or drop such rows"
+            if part == "features":
+                remedy += ", or create the network with --recipe consensus --standardize, which fills empty cells"
+            place = first_not_finite(tensor, rows, columns if part == "features" else ())
+            raise ConfigError(f"{what}: its {part} have {place}. Remedy: {remedy}")
+        if time.monotonic() > end:
+            return
+
+
+def first_not_finite(tensor: Tensor, rows: Tensor, columns: Sequence[str]) -> str:
+    index = (~tensor.isfinite()).nonzero()[0].tolist()
+    value = "NaN" if tensor[tuple(index)].isnan() else "infinity"
+    if tensor.shape[:1] != rows.shape:
+        return f"{value} in one of the rows {int(rows[0])} to {int(rows[-1])} (from 0)"
+    column = repr(columns[index[1]]) if columns and len(index) == 2 else ", ".join(map(str, index[1:]))
+    return f"{value} in row {int(rows[index[0]])}{column and f', column {column}'} (from 0)"
+
+
+@torch.no_grad()
+def _copes(task: Task, features: Batch, labels: Batch) -> bool:
+    module = task.model(seed=0)
+    modes, device = {layer: layer.training for layer in module.modules()}, next(module.parameters()).device
+    try:
+        return _is_finite(task.loss(call(module.eval(), moved(features, device)), moved(labels, device)))
+    except RuntimeError:  # torch's losses of probabilities reject NaN
+        return False
+    finally:
+        set_modes(modes)
+
+
+def require_form(what: str, features: Batch, schema: DataSchema) -> None:
+    """Check a batch's shape and dtype.
+
+    Raises:
+        ConfigError: if they are not the schema's.
+    """
+    shape = (len(schema.columns),) if schema.columns and schema.shape is None else schema.shape
+    own = (tuple(features.shape[1:]), dtype_name(features)) if isinstance(features, Tensor) else ("none", "none")
+    for name, found, expected in zip(("shape", "dtype"), own, (shape, schema.dtype), strict=True):
+        if expected not in (None, found):
+            raise ConfigError(
+                f"{what}: the features of a sample have {name} {found}, but the genesis says {expected}. Remedy: "
+                "prepare them as the other sites do"
+            )
+
+
+def dtype_name(tensor: Tensor) -> str:
+    return str(tensor.dtype).removeprefix("torch.")
+
+
+def require_common_scaling(parts: Sequence[Tensor]) -> None:
+    """Refuse features, (rows, columns), that were scaled by their own statistics, before or after the test split.
+
+    Raises:
+        ConfigError: if most columns that are no indicators show it.
+    """
+    for used in (parts[:1], parts)[: len(parts)]:
+        looked_at = range(0, used[0].shape[1], 1 + used[0].shape[1] // 64)
+        columns = (torch.cat([part[:, i] for part in used]).double() for i in looked_at)
+        signs = [_own_scaling(column) for column in columns if len(column[:1000].unique()) > 10]
+        for sign in set(filter(None, signs)):
+            if signs.count(sign) > max(1, len(signs) / 2):
+                raise ConfigError(
+                    f"data: its columns have exactly {sign}, so this site scaled them by its own statistics, and the "
+                    "same number means something else at each site. Remedy: give the raw features, and create the "
+                    "network with --recipe consensus --standardize; or, if you mean it, set own_scaling = true in "
+                    "node.toml"
+                )
+
+
+def _own_scaling(column: Tensor) -> str | None:
+    if abs(column.mean()) < 1e-5 and abs(column.std() - 1) < 1e-3 + 1 / len(column):
+        return "mean 0 and deviation 1"
+    if abs(column.min()) < 1e-7 and abs(column.max() - 1) < 1e-6 and ((column < 1e-7) | (column > 1 - 1e-6)).sum() < 5:
+        return "minimum 0 and maximum 1"
+    return None

@@ -1,0 +1,126 @@
+"""What a node tells its peers of data that the schema does not describe, so that a misfit is found before training.
+
+Up to f peers may lie. So a node refuses to train only if more than f differ from it, and else warns.
+"""
+
+import json
+from collections.abc import Sequence
+from typing import Annotated
+
+import blake3
+from pydantic import BaseModel, Field, ValidationError
+
+from p2pnode.errors import ConfigError
+from p2pnode.sitedata.wording import listed
+
+_NAMES_BYTES_MAX = 3500
+"""Two lists of names fit into a message."""
+
+_MAGNITUDES_APART = 4
+
+
+class Names(BaseModel, frozen=True):
+    """A list of names: the digest of all, and as many as fit."""
+
+    digest: str
+    count: int
+    first: tuple[Annotated[str, Field(max_length=60)], ...]
+
+    @classmethod
+    def of(cls, names: Sequence[str]) -> "Names | None":
+        first, room = [], _NAMES_BYTES_MAX
+        for name in names:
+            if (room := room - len(json.dumps(name[:60])) - 1) < 0:
+                break
+            first.append(name[:60])
+        digest = blake3.blake3(json.dumps(names).encode()).hexdigest(16)
+        return cls(digest=digest, count=len(names), first=tuple(first)) if names else None
+
+    def difference(self, theirs: "Names") -> str:
+        if (len(self.first), len(theirs.first)) == (self.count, theirs.count):
+            sides = (("here", self.first, theirs.first), ("there", theirs.first, self.first))
+            only = [f"only {at}: {listed(rest)}" for at, one, other in sides if (rest := sorted({*one} - {*other}))]
+            if only:
+                return "; ".join(only)
+        for place, (one, other) in enumerate(zip(self.first, theirs.first, strict=False)):
+            if one != other:
+                return f"number {place} is {one!r} here and {other!r} there"
+        return f"they differ after the first {min(len(self.first), len(theirs.first))}"
+
+
+class Description(BaseModel, frozen=True):
+    """A site's data, as far as known.
+
+    Args:
+        magnitude: log₂ of the features' root mean square, rounded.
+        shared: a digest of the data, if the task says that all sites have the same.
+    """
+
+    columns: Names | None = None
+    classes: Names | None = None
+    magnitude: Annotated[int, Field(ge=-500, le=500)] | None = None
+    shared: str | None = None
+
+    @property
+    def document(self) -> bytes | None:
+        """For the wire; None if there is nothing to tell."""
+        return None if self == Description() else self.model_dump_json(exclude_none=True).encode()
+
+
+class PeerData:
+    """Compares the peers' descriptions with this node's. It warns once of each peer."""
+
+    def __init__(self, own: Description, f: int) -> None:
+        self.own, self._f = own, f
+        self._misfits: set[str] = set()
+        self._warned: set[str] = set()
+
+    def hear(self, peer: str, document: bytes, *, training: bool) -> str | None:
+        """A warning, if this peer's data are unlike this node's.
+
+        Args:
+            training: whether this node has taken a step. Then it is for the newcomer to refuse.
+
+        Raises:
+            ConfigError: if more than f peers have other columns or classes.
+        """
+        try:
+            theirs = Description.model_validate_json(document)
+        except ValidationError:
+            return None
+        misfit = self._misfit(peer, theirs)
+        (self._misfits.add if misfit else self._misfits.discard)(peer)
+        if misfit and len(self._misfits) > self._f and not training:
+            raise ConfigError(misfit)
+        if peer in self._warned or not (warning := misfit or self._doubt(peer, theirs)):
+            return None
+        self._warned.add(peer)
+        return warning
+
+    def _misfit(self, peer: str, theirs: Description) -> str | None:
+        own = self.own
+        for what, one, other in (("columns", own.columns, theirs.columns), ("classes", own.classes, theirs.classes)):
+            if one is not None and other is not None and one.digest != other.digest:
+                return (
+                    f"data: {peer} has other {what} ({one.difference(other)}). Remedy: use the same {what} in the same "
+                    f"order, or create the network with --{what} A,B,…, so that nodes match them by name"
+                )
+        return None
+
+    def _doubt(self, peer: str, theirs: Description) -> str | None:
+        own = self.own
+        if own.shared and theirs.shared and own.shared != theirs.shared:
+            return (
+                f"{peer} has other data, but the task says that all share theirs, so this node trains on a part of "
+                "its own only. Remedy: write shared=False"
+            )
+        if (
+            own.magnitude is None
+            or theirs.magnitude is None
+            or abs(own.magnitude - theirs.magnitude) < _MAGNITUDES_APART
+        ):
+            return None
+        return (
+            f"features are about {2.0**own.magnitude:.2g} in size here, and {2.0**theirs.magnitude:.2g} at {peer}. "
+            "Remedy: use the same units and preprocessing"
+        )

@@ -1,0 +1,170 @@
+"""Fits a user's own data to the genesis: matches columns and classes by name, scales the features, and checks them."""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+import blake3
+import torch
+from torch import Tensor
+
+from p2pnode.config.data_schema import Column, DataSchema, name_key, value_key
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.errors import ConfigError
+from p2pnode.sitedata import checks
+from p2pnode.sitedata.description import Description, Names
+from p2pnode.sitedata.names import class_names, class_numbers, column_names, column_order
+from p2pnode.sitedata.site import CommonStatistics, Counts, Site, scale
+from p2pnode.sitedata.site_task import SiteTask
+from p2pnode.sitedata.statistics import Scaler
+from p2pnode.sitedata.wording import listed
+from p2pnode.training.batches import Batch, inputs_and_labels
+from p2pnode.training.partition import Stream, seed_sequence
+from p2pnode.training.randomness import seeded
+from p2pnode.training.registry import TASKS
+from p2pnode.training.samples import Samples
+from p2pnode.training.task import Task
+
+
+def schema_of(data: object) -> DataSchema | None:
+    """What the creator's data say of every site's; None if nothing. Images and sequences may differ in size."""
+    features = _matrix(Samples(data))
+    try:
+        schema = DataSchema(
+            shape=None if features is None else (features.shape[1],),
+            dtype=None if features is None else checks.dtype_name(features),
+            columns=tuple(Column(name=name) for name in column_names(data)),
+            classes=class_names(data),
+        )
+    except ValueError:  # too many names for a genesis, or repeated ones: the nodes compare them with each other
+        return None
+    return None if schema == DataSchema() else schema
+
+
+def at_site(task: Task, home: Home, genesis: Genesis, config: NodeConfig, me: int) -> SiteTask:
+    """The task on this site's checked data. Built-in data, and those under a genesis of version 1, are only counted.
+
+    Raises:
+        ConfigError: if the data fit neither the schema nor each other, or would spoil training.
+    """
+    rows = task.part(me, len(genesis.members), genesis.seed, genesis.training.alpha)
+    sets = {"data": task.train} | ({} if task.test is task.train else {"test": task.test})
+    counts = Counts(sum(map(len, sets.values())), len(rows), len(task.test))
+    if genesis.training.data is None and (genesis.version == 1 or task.name in TASKS):
+        return SiteTask.of(task, Site(home, genesis, counts, ""), rows)
+    schema, notes = genesis.training.data or DataSchema(), []
+    columns = tuple(column.name for column in schema.columns) or column_names(task.train.source)
+    classes = schema.classes or class_names(task.train.source)
+    if column_names(task.train.source) not in ((), columns):
+        notes.append(f"the model takes the columns in the order of the genesis: {listed(columns)}")
+    if class_names(task.train.source) not in ((), classes):
+        notes.append(f"the model's outputs are the classes of the genesis: {listed(classes)}")
+    with seeded(seed_sequence(0, Stream.SAMPLES), torch.device("cpu")):
+        sets = {what: _matched(what, samples, columns, classes, schema) for what, samples in sets.items()}
+        matrices = [matrix for samples in sets.values() if (matrix := _matrix(samples)) is not None]
+        if matrices and len(genesis.members) > 1 and not (task.shared or config.own_scaling):
+            checks.require_common_scaling([one for one in matrices if one.shape[1] == matrices[0].shape[1]])
+        digest, opening = _digest(sets["data"]), None
+        if schema.statistics is not None:
+            sets, opening = _scaled(sets, rows, columns, home, genesis)
+        for what, samples in sets.items():
+            checks.require_finite(what, samples, columns, task)
+        description = Description(columns=None if schema.columns else Names.of([*map(name_key, columns)]))
+        if genesis.training.privacy is None:  # the rest depends on single samples
+            description = Description(
+                columns=description.columns,
+                classes=None if schema.classes else Names.of([*map(value_key, classes)]),
+                magnitude=None if schema.statistics else _magnitude(sets["data"]),
+                shared=digest if task.shared else None,
+            )
+    site = Site(home, genesis, counts, digest, notes, opening, description if task.personal is None else None)
+    return SiteTask.of(replace(task, train=sets["data"], test=sets.get("test", sets["data"])), site, rows, classes)
+
+
+def _matrix(samples: Samples) -> Tensor | None:
+    """The features, if they are one matrix of floats beside the labels."""
+    match samples.tensors:
+        case [Tensor() as features, _] if features.dim() == 2 and features.layout == torch.strided:
+            return features.detach() if features.is_floating_point() else None
+    return None
+
+
+def _matched(
+    what: str, samples: Samples, columns: tuple[str, ...], classes: tuple[str, ...], schema: DataSchema
+) -> Samples:
+    own_columns, own_classes = column_names(samples.source), class_names(samples.source)
+    if columns and own_columns not in ((), columns):
+        order = column_order(what, own_columns, columns, "the genesis" if schema.columns else "the training data")
+        samples = samples.mapped(lambda batch: (batch[0][:, order], batch[1]))
+    if classes and own_classes != classes[: len(own_classes)]:
+        numbers = class_numbers(what, own_classes, classes, "the genesis" if schema.classes else "the training data")
+        samples = samples.mapped(lambda batch: _renumbered(what, batch, torch.tensor(numbers)))
+    if schema.shape or schema.dtype or schema.columns:
+        checks.require_form(what, samples.take(torch.arange(min(2, len(samples))))[0], schema)
+    return samples
+
+
+def _renumbered(what: str, batch: Batch, numbers: Tensor) -> Batch:
+    """Negative labels mark places without a class, and stay."""
+    key = "label" if isinstance(batch, Mapping) and "labels" not in batch else "labels"
+    labels = batch.get(key) if isinstance(batch, Mapping) else inputs_and_labels(batch)[1]
+    if not isinstance(labels, Tensor) or labels.is_floating_point() or labels.max() >= len(numbers):
+        raise ConfigError(
+            f"{what}: its classes must be numbered anew, but its labels are not their indices. Remedy: give it all "
+            "classes of the network, in the same order"
+        )
+    labels = torch.where(labels < 0, labels, numbers[labels.long().clamp(min=0)])
+    return {**batch, key: labels} if isinstance(batch, Mapping) else (*batch[:-1], labels)
+
+
+def _scaled(
+    sets: Mapping[str, Samples], rows: Tensor, names: Sequence[str], home: Home, genesis: Genesis
+) -> tuple[dict[str, Samples], CommonStatistics | None]:
+    """Copies of the samples, whose features follow the common statistics."""
+    raw = {}
+    for what, samples in sets.items():
+        if (features := _matrix(samples)) is None:
+            raise ConfigError(
+                f"{what}: the network standardizes columns, so it needs a matrix of floats. Remedy: give a pair "
+                "(features, labels) of tensors, arrays or data frames"
+            )
+        require_no_infinity(what, features, names)
+        raw[what] = features
+    scaled = {what: one.mapped(lambda batch: (torch.empty_like(batch[0]), batch[1])) for what, one in sets.items()}
+
+    def use(scaler: Scaler) -> None:
+        for what, samples in scaled.items():
+            inputs_and_labels(samples.tensors)[0].copy_(scaler(raw[what]))
+
+    columns = list(raw["data"][rows].double().numpy().T)
+    return scaled, scale(home, genesis, names or [*map(str, range(len(columns)))], columns, use)
+
+
+def require_no_infinity(what: str, features: Tensor, names: Sequence[str]) -> None:
+    """Check features whose NaN the statistics will fill.
+
+    Raises:
+        ConfigError: with the first row and column.
+    """
+    if features.isinf().any():
+        place = checks.first_not_finite(features.masked_fill(features.isnan(), 0), torch.arange(len(features)), names)
+        raise ConfigError(f"{what}: its features have {place}. Remedy: correct it, or write NaN for an empty cell")
+
+
+def _digest(samples: Samples) -> str:
+    """Of the number of samples, and of all those in tensors."""
+    digest = blake3.blake3(str(len(samples)).encode())
+    for tensor in checks.tensors_in(samples.tensors):
+        for part in torch.split(tensor.detach(), 1024):
+            flat = torch.empty(part.numel(), dtype=part.dtype).copy_(part.flatten())
+            digest.update(flat.view(torch.uint8).numpy().data)
+    return digest.hexdigest(16)
+
+
+def _magnitude(samples: Samples) -> int | None:
+    features = samples.take(torch.arange(0, len(samples), 1 + len(samples) // 32))[0]
+    first = next((one for one in checks.tensors_in(features) if one.is_floating_point()), None)
+    size = 0.0 if first is None else float(first.detach().float().square().nanmean().sqrt())
+    return round(math.log2(size)) if 0 < size < math.inf else None

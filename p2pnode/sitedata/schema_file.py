@@ -1,0 +1,54 @@
+"""A schema as a TOML file that its owner can edit, and what of it the peers see."""
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from p2pnode.config.data_schema import DataSchema
+from p2pnode.config.settings import check
+from p2pnode.formats import Format
+from p2pnode.user_files import SETTINGS_BYTES_MAX, read_toml
+
+SCHEMA = Format("schema")
+
+_PREFACE = """\
+# The data schema, for --schema. It becomes part of the genesis, so every member sees all of it.
+# Remove a [[columns]] entry to ignore that column. A column holds numbers unless it has categories:
+#   categories = ["female", "male"]    aliases = { f = "female" }    missing = ["0", "-999"]
+# With statistics = "schema", each column of numbers needs a centre and a scale.
+"""
+
+
+def load_schema(path: Path) -> DataSchema:
+    """Read a schema.
+
+    Raises:
+        ConfigError: if the file is missing or has a mistake.
+    """
+    values = read_toml(path, SETTINGS_BYTES_MAX, "write one with `p2pnode schema`")
+    return check(DataSchema, SCHEMA.content(values, path), path)
+
+
+def schema_text(schema: DataSchema) -> str:
+    values = schema.model_dump()
+    target, columns = values.pop("target", None), values.pop("columns", ())
+    shown = {"model": schema.model, "test_share": schema.test_share} if target else {}
+    tables = [("[target]", target)] * bool(target) + [("[[columns]]", column) for column in columns]
+    head = _PREFACE + _entries({"version": SCHEMA.version, **shown, **values})
+    return head + "".join(f"\n{name}\n{_entries(table)}" for name, table in tables)
+
+
+def _entries(table: Mapping[str, Any]) -> str:
+    """With = for :, the JSON of printable text is TOML."""
+    return "".join(f"{k} = {json.dumps(v, ensure_ascii=False, separators=(', ', ' = '))}\n" for k, v in table.items())
+
+
+def disclosure(schema: DataSchema) -> str:
+    """What the peers learn of a site's data, besides its updates."""
+    statistics = {
+        None: "",
+        "schema": ", and each column's centre and scale",
+        "agreed": ". Each site also sends them the mean and the deviation of each column of numbers",
+    }
+    return f"the peers see the schema: the names of columns, categories and classes{statistics[schema.statistics]}"

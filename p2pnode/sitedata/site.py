@@ -1,0 +1,188 @@
+"""What a running node knows of its own data, and what its home remembers of them in `data.json`."""
+
+import json
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass
+from typing import Annotated
+
+from pydantic import Field
+
+from p2pnode.config.data_schema import DataSchema
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home
+from p2pnode.config.settings import Settings, check
+from p2pnode.errors import ConfigError
+from p2pnode.files import replace_file, write_all
+from p2pnode.formats import Format
+from p2pnode.monitoring.log import Log
+from p2pnode.sitedata import statistics
+from p2pnode.sitedata.description import Description, PeerData
+from p2pnode.sitedata.statistics import AGREED, Numbers, Scaler
+from p2pnode.user_files import DOCUMENT_BYTES_MAX, read_json
+
+DATA = Format("data")
+"""Of `data.json`, and of the entry `data` in the metadata of a model's file."""
+
+
+@dataclass(frozen=True)
+class Counts:
+    """How many samples a node has, trains on and tests on. Without test data it tests on its training data."""
+
+    has: int
+    trains_on: int
+    tests_on: int
+
+
+class _Record(Settings):
+    network: str
+    samples: int = 0
+    digest: str = ""
+    statistics: Annotated[str, Field(pattern=r"^([0-9a-f]{80})*$")] | None = None
+
+
+def _recorded(home: Home, genesis: Genesis) -> _Record:
+    new = _Record(network=genesis.first_network.hex())
+    if not home.data.exists():
+        return new
+    values = read_json(home.data, DOCUMENT_BYTES_MAX, "make it readable", "delete it; the node writes it again")
+    record = check(_Record, DATA.content(values, home.data), home.data)
+    return record if record.network == new.network else new
+
+
+def _record(home: Home, genesis: Genesis, **changes: object) -> None:
+    old = _recorded(home, genesis).model_dump()
+    if old | changes != old:
+        text = json.dumps({"version": DATA.version, **old, **changes}, indent=2) + "\n"
+        replace_file(home.data, lambda fd: write_all(fd, text.encode()))
+
+
+def scaler_of(home: Home, genesis: Genesis) -> Scaler | None:
+    """The common statistics of a home's network; None if it has none, or has not agreed on them yet."""
+    schema = genesis.training.data
+    if schema is None or (schema.statistics is None and schema.target is None):
+        return None
+    if not genesis.training.opens:
+        return Scaler.of_schema(schema)
+    result = _recorded(home, genesis).statistics
+    return None if result is None else Scaler.of_result(bytes.fromhex(result))
+
+
+def export_metadata(home: Home, genesis: Genesis) -> dict[str, str]:
+    """What a model's file must carry to be of use alone: schema and statistics. It is the same at every site.
+
+    Raises:
+        ConfigError: if the home lacks the agreed statistics.
+    """
+    scaler = scaler_of(home, genesis)
+    if genesis.training.opens and scaler is None:
+        raise ConfigError(f"{home.data}: no common statistics. Remedy: run the node until it has them")
+    return {} if genesis.training.data is None else data_metadata(genesis.training.data, scaler)
+
+
+def data_metadata(schema: DataSchema, scaler: Scaler | None) -> dict[str, str]:
+    about = {"version": DATA.version, "table" if schema.target else "samples": schema.model_dump(mode="json")}
+    return {"data": json.dumps(about | (asdict(scaler) if scaler else {}), sort_keys=True)}
+
+
+class CommonStatistics:
+    """A site's part in the opening round; see `p2pnode.training.opening`.
+
+    Args:
+        names, columns: the site's training data.
+        use: rescales the site's data. Until the round is over they are scaled by its own statistics, for rehearsals.
+    """
+
+    def __init__(
+        self,
+        home: Home,
+        genesis: Genesis,
+        names: Sequence[str],
+        columns: Sequence[Numbers],
+        use: Callable[[Scaler], None],
+    ) -> None:
+        self._home, self._genesis, self._names, self._use = home, genesis, names, use
+        self._payload = statistics.report(columns)
+        self._applied: bytes | None = None
+        self.length, self.result_length = len(self._payload), len(columns) * AGREED.itemsize
+        self.warn: Callable[[str], None] = lambda _: None
+        use(scaler_of(home, genesis) or Scaler.of_result(statistics.combine([self._payload], 0)))
+
+    def propose(self) -> bytes:
+        return self._payload
+
+    def combine(self, payloads: Sequence[bytes], f: int) -> bytes:
+        return statistics.combine(payloads, f)
+
+    def apply(self, result: bytes) -> None:
+        if result == self._applied:
+            return
+        _record(self._home, self._genesis, statistics=result.hex())
+        self._use(Scaler.of_result(result))
+        self._applied = result
+        for doubt in statistics.doubts(self._names, self._payload, result, self._genesis.f):
+            self.warn(doubt)
+
+
+def scale(
+    home: Home, genesis: Genesis, names: Sequence[str], columns: Sequence[Numbers], use: Callable[[Scaler], None]
+) -> CommonStatistics | None:
+    """Scale a site's data as the genesis says. Returns its part in the opening round, if there is one."""
+    if genesis.training.opens:
+        return CommonStatistics(home, genesis, names, columns, use)
+    if (scaler := scaler_of(home, genesis)) is not None:
+        use(scaler)
+    return None
+
+
+class Site:
+    """A node's checked data. Creating it changes nothing in the home.
+
+    Args:
+        digest: changes with the training data.
+        notes: what the owner should know.
+    """
+
+    def __init__(
+        self,
+        home: Home,
+        genesis: Genesis,
+        counts: Counts,
+        digest: str,
+        notes: Sequence[str] = (),
+        opening: CommonStatistics | None = None,
+        description: Description | None = None,
+    ) -> None:
+        self.home, self.genesis, self.counts, self.opening, self._digest = home, genesis, counts, opening, digest
+        self.peers = PeerData(description or Description(), genesis.f)
+        self.notes = [*notes, *self._surprises()]
+
+    def begin(self, log: Log) -> None:
+        """Report the data, and remember them. The log of a private run has nothing that depends on single samples."""
+
+        def warn(note: str) -> None:
+            self.notes.append(note)
+            log.warning("data", note=note)
+
+        log.info("samples", **asdict(self.counts))
+        notes, self.notes = self.notes, []
+        for note in notes if self.genesis.training.privacy is None else ():
+            warn(note)
+        if self.opening is not None:
+            self.opening.warn = warn
+        if self._digest:
+            _record(self.home, self.genesis, samples=self.counts.has, digest=self._digest)
+
+    def _surprises(self) -> list[str]:
+        found, before = [], _recorded(self.home, self.genesis)
+        if before.digest not in ("", self._digest):
+            found.append(
+                f"the data have changed since this node last ran: {before.samples:,} samples then, {self.counts.has:,} "
+                "now. It goes on with the new ones. Remedy: if that is a mistake, restore them"
+            )
+        average = self.genesis.training.average_samples
+        if average is not None and self.counts.trains_on > average * len(self.genesis.members):
+            found.append(
+                f"this node has {self.counts.trains_on:,} samples, more than average_samples = {average:g} assumes of "
+                "all members together. Remedy: create the network with the true average"
+            )
+        return found

@@ -1,0 +1,74 @@
+"""A task with its site's checked data, which can tell whether joining was worth it."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, fields, replace
+
+from torch import Tensor, nn
+
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.errors import ConfigError
+from p2pnode.sitedata.baseline import score, train_alone
+from p2pnode.sitedata.comparison import Comparison, Scores, compare_scores
+from p2pnode.sitedata.site import Site, export_metadata, scaler_of
+from p2pnode.training import weights
+from p2pnode.training.flat_model import copied
+from p2pnode.training.task import Task
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class SiteTask(Task):
+    """A task at one site.
+
+    Attributes:
+        rows: the site's part of the training set.
+        classes: their names, if known.
+        untrained: a copy of the initial model, if the site also trains alone. `factory` may return the live one.
+    """
+
+    site: Site
+    rows: Tensor
+    classes: tuple[str, ...] = ()
+    untrained: nn.Module | None = None
+
+    @classmethod
+    def of(cls, task: Task, site: Site, rows: Tensor, classes: tuple[str, ...] = ()) -> "SiteTask":
+        parts = {field.name: getattr(task, field.name) for field in fields(Task) if field.name != "opening"}
+        return cls(**parts, opening=site.opening, site=site, rows=rows, classes=classes)
+
+    @property
+    def is_table(self) -> bool:
+        schema = self.site.genesis.training.data
+        return schema is not None and schema.target is not None
+
+    def comparing(self, wanted: bool | None) -> "SiteTask":
+        """The same task, ready to train alone as well if that is wanted; by default on a table.
+
+        Raises:
+            ConfigError: if there are no test data.
+        """
+        if not (self.is_table if wanted is None else wanted):
+            return self
+        if self.test is self.train:
+            raise ConfigError("compare: on its training data, a site alone always looks good. Remedy: give test=")
+        return replace(self, untrained=copied(self.model(self.site.genesis.seed)))
+
+    def compare(self, joined: nn.Module, config: NodeConfig, stopped: Callable[[], bool]) -> Comparison | None:
+        """Train alone, and compare; None if that is not wanted, or was stopped.
+
+        Raises:
+            TrainingError, ConfigError: if a model diverged.
+        """
+        home, genesis, untrained = self.site.home, self.site.genesis, self.untrained
+        if untrained is None:
+            return None
+        alone = train_alone(replace(self, factory=lambda: copied(untrained)), self.rows, genesis, config, stopped)
+        if stopped():
+            return None
+        if self.is_table:
+            weights.write(home.alone, alone, {"task": self.name, **export_metadata(home, genesis)})
+        return compare_scores(self.score(alone), self.score(joined), self.classes)
+
+    def score(self, module: nn.Module) -> Scores:
+        """On the site's test data; the errors of a table are in the unit of its target."""
+        scaler = scaler_of(self.site.home, self.site.genesis) if self.is_table and not self.classes else None
+        return score(module, self, None if scaler is None else scaler.scale[-1])
