@@ -46,11 +46,13 @@ def name_key(name: str) -> str:
 
 
 def value_key(value: str) -> str:
-    """What two spellings of a category share: `Male ` is `male`, and `1,0` is `1`."""
+    """What two spellings of a category share: `Male.` is `male`, and `1,0` is `1`."""
     plain = tidy(unicodedata.normalize("NFKC", value)).casefold().replace("’", "'").replace("−", "-")
     if fullmatch(r"[+-]?(0|[1-9][0-9]{0,17})([.,]0{1,2}|\.0{4,})?", plain):
         return str(int(Decimal(plain.replace(",", "."))))
-    return plain
+    if fullmatch(r"-?[0-9]+,[0-9]{1,2}", plain):
+        return plain.replace(",", ".")
+    return sub(r"(?<=[^\W\d]{2})\.$", "", plain)
 
 
 def _require_distinct(what: str, keys: Iterable[str]) -> None:
@@ -149,6 +151,8 @@ class DataSchema(_Sparse):
             lacking = [one.name for one in self.quantities if None in (one.centre, one.scale)]
             if lacking or not self.columns:
                 raise ValueError(f"centre and scale are missing for {', '.join(lacking) or 'all columns'}")
+        elif any((one.centre, one.scale) != (None, None) for one in self.quantities):
+            raise ValueError('centre and scale need statistics = "schema"')
         return self
 
     @property

@@ -179,7 +179,10 @@ def _utf8(path: Path) -> tuple[bytes, tuple[str, ...]]:
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         data = data.decode("utf-32" if data.startswith(codecs.BOM_UTF32_LE) else "utf-16").encode()
     if b"\0" in data:
-        raise ConfigError(f"{path}: neither text, xlsx nor Parquet. Remedy: save it as CSV in UTF-8, or as xlsx")
+        line = data.count(b"\n", 0, data.index(0)) + 1
+        raise ConfigError(
+            f"{path}: neither xlsx, Parquet nor text: line {line} has a zero byte. Remedy: save it as CSV or xlsx"
+        )
     if not data.isascii():
         try:
             data.decode()

@@ -29,6 +29,9 @@ from p2pnode.sitedata.wording import listed
 CATEGORIES_MAX = 50
 """A column with more texts holds names or free text. The schema would show them to the peers."""
 
+_RARE = 3
+"""A category of fewer rows may be a typing error."""
+
 _FEW = 10
 """A target of so few whole numbers has classes."""
 
@@ -163,7 +166,18 @@ class _Guess:
                     f"{listed([*others.values()])}. If they mean the same, list `aliases` in the schema"
                 )
                 break
-        return check(Column, {"name": name, "categories": [*texts.categories().values()]}, self._files[0].cells.path)
+        categories = texts.categories()
+        rows: Counter[str] = Counter()
+        for text, count in zip(texts.texts.to_pylist(), texts.counts.tolist(), strict=True):
+            rows[value_key(text)] += count
+        letters = {key: re.sub(r"[ _.*'-]", "", key) if key[-1].isalpha() else key for key in categories}
+        alike = Counter(letters.values())
+        if odd := [text for key, text in categories.items() if rows[key] < _RARE or alike[letters[key]] > 1]:
+            self.notes.append(
+                f"column {name!r}: rare or nearly equal values count as categories of their own: {listed(odd)}. "
+                "Correct any typing errors, or list `aliases` in the schema"
+            )
+        return check(Column, {"name": name, "categories": [*categories.values()]}, self._files[0].cells.path)
 
 
 def _why_useless(name: str, texts: _Texts) -> str | None:
@@ -177,6 +191,8 @@ def _why_useless(name: str, texts: _Texts) -> str | None:
     if 2 * matching(texts.texts, _DATE).sum() > different:
         return "it has dates; make numbers of them, such as an age"
     different = different if different > CLASSES_MAX else len(texts.categories())
+    if different < 2:
+        return "it has only one value; --categories keeps it"
     if different > CATEGORIES_MAX or (different > _FEW / 2 and 2 * different > filled):
         return f"{different:,} different texts look like names or free text; --categories keeps it"
     return None

@@ -1,0 +1,213 @@
+"""The options that describe the sites' data: tables, their schema, and common statistics."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, fields, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+import typer
+
+from p2pnode.cli.console import print_status
+from p2pnode.cli.options import names
+from p2pnode.config.data_schema import TABLE_TASK, DataSchema
+from p2pnode.config.recipe_templates import RECIPES
+from p2pnode.config.settings import check
+from p2pnode.errors import ConfigError
+from p2pnode.sitedata.schema_file import disclosure, load_schema
+from p2pnode.sitedata.wording import listed
+from p2pnode.training.registry import TaskDefaults
+
+if TYPE_CHECKING:
+    from p2pnode.cli.genesis_options import Learning
+    from p2pnode.node.task_setup import TaskSpec
+
+TABLE_DEFAULTS = TaskDefaults(
+    TABLE_TASK, "the sites' tables", False, steps=600, local_batch=64, momentum=0.0, lr=0.1, lr_decay_every=100
+)
+
+Decimal = Annotated[
+    Literal["point", "comma"] | None, typer.Option(help="Decimal mark of the tables; default: as each file shows.")
+]
+Compare = Annotated[
+    bool | None, typer.Option(help="Each site also trains alone, to see whether joining helped; default: for tables.")
+]
+RecipeForData = Annotated[
+    str | None,
+    typer.Option(
+        help=f"Protocol and aggregation of a step: {', '.join(RECIPES)}. Default: trimmed; consensus for tables and "
+        "--standardize."
+    ),
+]
+
+
+@dataclass(frozen=True)
+class Layout:
+    """What to know of tables to infer their schema."""
+
+    target: Annotated[
+        str | None, typer.Option(help="Column to predict; 'NAME>NUMBER' makes two classes of its numbers.")
+    ] = None
+    columns: Annotated[
+        str | None, typer.Option(help="Column names, a list: of tables without a header, or of your data frames.")
+    ] = None
+    ignore: Annotated[str | None, typer.Option(help="Columns to leave out, a list.")] = None
+    categories: Annotated[str | None, typer.Option(help="Columns whose values are categories, a list.")] = None
+    model: Annotated[Literal["linear", "mlp"] | None, typer.Option(help="Model of tables; default: linear.")] = None
+    decimal: Decimal = None
+
+
+@dataclass(frozen=True)
+class Data(Layout):
+    """The sites' data."""
+
+    table: Annotated[
+        list[Path] | None, typer.Option(help="A site's table: CSV, TSV, xlsx or Parquet. Repeat it for each site.")
+    ] = None
+    test_table: Annotated[
+        list[Path] | None, typer.Option(help="Test rows, one file for each --table; default: a quarter of its rows.")
+    ] = None
+    schema: Annotated[Path | None, typer.Option(help="Data schema, from `p2pnode schema`; default: inferred.")] = None
+    classes: Annotated[
+        str | None, typer.Option(help="Class names of your own task, a list, in the order of the model's outputs.")
+    ] = None
+    standardize: Annotated[
+        bool, typer.Option("--standardize", help="Scale and impute your own task's features by common statistics.")
+    ] = False
+
+
+@dataclass(frozen=True)
+class DataPlan:
+    """What the options on data decide.
+
+    Args:
+        sites: for each table, entries for the `node.toml` of its site. Files are `Path`s.
+    """
+
+    recipe: str
+    schema: DataSchema | None = None
+    sites: Sequence[dict[str, Any]] = field(default_factory=list)
+
+    @property
+    def defaults(self) -> TaskDefaults | None:
+        """The training settings, if the data are tables. Long gradients limit the rate of a squared error."""
+        if self.schema is None or self.schema.target is None:
+            return None
+        if self.schema.target.classes:
+            return TABLE_DEFAULTS
+        return replace(TABLE_DEFAULTS, lr=min(0.03, 0.5 / len(self.schema.columns)))
+
+
+def plan_data(data: Data, learning: "Learning", recipe: str | None, spec: "TaskSpec | None") -> DataPlan:
+    """Find the schema, check all tables against it, and tell the owner.
+
+    Raises:
+        ConfigError: if options contradict each other, or a table does not fit.
+    """
+    schema = None if data.schema is None else load_schema(data.schema)
+    if schema is not None:
+        _refuse(data, ("target", "columns", "ignore", "categories", "classes"), "--schema decides this")
+    if data.table or (schema is not None and schema.target is not None):
+        plan = _plan_tables(data, learning, recipe or "consensus", schema)
+    else:
+        _refuse(data, ("target", "ignore", "categories", "model", "decimal", "test_table"), "there is no --table")
+        if spec is None:
+            _refuse(data, ("schema", "columns", "classes", "standardize"), "it is for tables and your own --task")
+        schema = _own_schema(data, schema or (spec.schema if spec and learning.privacy is None else None))
+        plan = DataPlan(recipe or ("consensus" if schema and schema.statistics == "agreed" else "trimmed"), schema)
+    if plan.schema is not None and (plan.schema.columns or plan.schema.classes or plan.schema.statistics):
+        print_status("[bold]shared[/]", disclosure(plan.schema))
+    return plan
+
+
+def _refuse(options: "Data | Learning", unwanted: Sequence[str], reason: str) -> None:
+    for option in fields(options):
+        if option.name in unwanted and getattr(options, option.name) not in (option.default, []):
+            raise ConfigError(f"--{option.name.replace('_', '-')}: {reason}. Remedy: leave it out")
+
+
+def _own_schema(data: Data, known: DataSchema | None) -> DataSchema | None:
+    values = {} if known is None else known.model_dump()
+    if data.columns:
+        values |= {"columns": [{"name": name} for name in names(data.columns)], "shape": None}
+    if data.classes:
+        values["classes"] = names(data.classes)
+    if data.standardize:
+        values.setdefault("statistics", "agreed")
+    return check(DataSchema, values, "settings") if values else None
+
+
+def inferred_schema(tables: Sequence[Path], layout: Layout) -> DataSchema:
+    """The schema of these tables. Prints its guesses."""
+    from p2pnode.sitedata.tables.inference import Hints, infer_schema
+
+    if not layout.target:
+        raise ConfigError("--target is missing. Remedy: name the column to predict")
+    header, ignore, categories = (
+        names(one) if one else () for one in (layout.columns, layout.ignore, layout.categories)
+    )
+    schema, notes = infer_schema(tables, Hints(layout.target, header, ignore, categories, layout.decimal))
+    for note in notes:
+        print_status("[yellow]note[/]", note)
+    return schema.model_copy(update={"model": layout.model or schema.model})
+
+
+def check_tables(schema: DataSchema, data: Data) -> list[bytes]:
+    """Read each table as its node will, and print what is there. Returns the statistics of each."""
+    from p2pnode.sitedata.statistics import report
+    from p2pnode.sitedata.tables.rows import load_table, quantities, target_of
+
+    target, reports = target_of(schema), []
+    print_status("[bold]target[/]", f"{target.name!r}: {listed(target.classes) or 'a number'}")
+    for kind, having in (("numbers", False), ("categories", True)):
+        if found := [one.name for one in schema.columns if bool(one.categories) == having]:
+            print_status(f"[bold]{kind}[/]", listed(found))
+    for path, test in _files(data):
+        table = load_table(schema, path, test, data.decimal)
+        counts = f"{table.samples:,} rows, trains on {len(table.train):,}, tests on {len(table.test):,}"
+        print_status("[bold]table[/]", f"{path}: {counts}")
+        for note in table.notes:
+            print_status("[yellow]note[/]", note)
+        reports.append(report(quantities(table.train, schema)))
+    return reports
+
+
+def _files(data: Data) -> list[tuple[Path, Path | None]]:
+    tables, tests = data.table or [], data.test_table
+    if tests and len(tests) != len(tables):
+        raise ConfigError(f"--test-table: {len(tests)} files for {len(tables)} tables. Remedy: give one for each")
+    return [(table, tests[i] if tests else None) for i, table in enumerate(tables)]
+
+
+def _plan_tables(data: Data, learning: "Learning", recipe: str, schema: DataSchema | None) -> DataPlan:
+    _refuse(learning, ("task", "data_dir", "alpha", "start"), "the tables are the task, and each is one site's data")
+    _refuse(data, ("classes",), "the target of a table has the classes")
+    if schema is not None and schema.target is None:
+        raise ConfigError(f"{data.schema}: no [target]. Remedy: write the schema of tables with `p2pnode schema`")
+    if learning.privacy is not None and (schema is None or (schema.quantities and schema.statistics != "schema")):
+        raise ConfigError(
+            "--privacy: inferred categories and statistics would reveal single rows. Remedy: write a file for --schema "
+            'with `p2pnode schema`, and put in statistics = "schema" and public categories, centres and scales'
+        )
+    schema = schema or inferred_schema(data.table or [], data)
+    reports = check_tables(schema, data)
+    values = schema.model_dump() | {"model": data.model or schema.model}
+    if schema.statistics is None and schema.quantities:
+        values["statistics"] = "agreed"
+        if reports and recipe in RECIPES and not RECIPES[recipe].consensus:
+            _fix_statistics(values, schema, reports)
+    sites = [
+        {"table": path.resolve(), "test_table": test and test.resolve(), "decimal": data.decimal}
+        for path, test in _files(data)
+    ]
+    return DataPlan(recipe, check(DataSchema, values, data.schema or "settings"), sites)
+
+
+def _fix_statistics(values: dict[str, Any], schema: DataSchema, reports: Sequence[bytes]) -> None:
+    """Put the statistics of the tables at hand into a schema's values, for a recipe that cannot agree on any."""
+    from p2pnode.sitedata.statistics import Scaler, combine
+
+    scaler = Scaler.of_result(combine(reports, 0))
+    columns = {column["name"]: column for column in (*values["columns"], values["target"])}
+    for column, centre, scale in zip(schema.quantities, scaler.centre, scaler.scale, strict=True):
+        columns[column.name] |= {"centre": centre, "scale": scale}
+    values["statistics"] = "schema"

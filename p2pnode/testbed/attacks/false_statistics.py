@@ -1,0 +1,44 @@
+"""Lies in the opening round. Undefended, the common scale grows until all honest features look alike."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from p2pnode.errors import ConfigError
+from p2pnode.sitedata.statistics import REPORT
+from p2pnode.training.opening import Opening
+from p2pnode.training.task import Task
+
+
+class FalseStatistics:
+    """Reports each mean `factor` deviations too high, and each deviation `factor` times as large."""
+
+    def __init__(self, honest: Opening, factor: float) -> None:
+        self._honest, self._factor = honest, factor
+        self.length, self.result_length = honest.length, honest.result_length
+
+    def propose(self) -> bytes:
+        report = np.frombuffer(self._honest.propose(), REPORT).copy()
+        report["deviation"] = self._factor * np.where(report["deviation"] > 0, report["deviation"], 1)
+        report["mean"] = np.nan_to_num(report["mean"]) + report["deviation"]
+        return report.tobytes()
+
+    def combine(self, payloads: Sequence[bytes], f: int) -> bytes:
+        return self._honest.combine(payloads, f)
+
+    def apply(self, result: bytes) -> None:
+        self._honest.apply(result)
+
+
+def lying(task: Task, factor: float) -> Task:
+    """The task of a member that lies about its statistics.
+
+    Raises:
+        ConfigError: if the network agrees on none.
+    """
+    if task.opening is None:
+        raise ConfigError(
+            "false-statistics: this network agrees on no statistics. Remedy: use --table or --standardize"
+        )
+    return replace(task, opening=FalseStatistics(task.opening, factor))
