@@ -1,7 +1,8 @@
 """Decentralized machine learning that tolerates Byzantine nodes.
 
 `fit` and `fit_async` train your own model with the peers of a home. `task` defines a task for the command line.
-`goodhart` tells whether a measure still stands for its goal. Torch is imported on first use.
+`goodhart` tells whether a measure still stands for its goal, and `compare` whether joining was worth it.
+Torch is imported on first use.
 """
 
 from importlib import import_module
@@ -14,6 +15,7 @@ if TYPE_CHECKING:
     from p2pnode.monitoring.goodhart import goodhart as goodhart
     from p2pnode.node.compute import Step as Step
     from p2pnode.node.early_stopping import EarlyStopping as EarlyStopping
+    from p2pnode.sitedata.comparison import compare as compare
     from p2pnode.training.user_task import task as task
 
 __version__ = "0.2.0"
@@ -22,13 +24,14 @@ _EXPORTS = {
     "EarlyStopping": "p2pnode.node.early_stopping",
     "Fitted": "p2pnode.api",
     "Step": "p2pnode.node.compute",
+    "compare": "p2pnode.sitedata.comparison",
     "fit": "p2pnode.api",
     "fit_async": "p2pnode.api",
     "goodhart": "p2pnode.monitoring.goodhart",
     "task": "p2pnode.training.user_task",
 }
 
-__all__ = ["EarlyStopping", "Fitted", "Step", "__version__", "fit", "fit_async", "goodhart", "task"]
+__all__ = ["EarlyStopping", "Fitted", "Step", "__version__", "compare", "fit", "fit_async", "goodhart", "task"]
 
 
 def __getattr__(name: str) -> Any:  # noqa: ANN401

@@ -15,6 +15,7 @@ from p2pnode.cli import (
     node,
     planning,
     simulation,
+    site_data,
     taggants,
     testnet,
 )
@@ -29,7 +30,7 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-for group in (testnet, planning, simulation, experiment, network_setup, node, model, taggants, evidence):
+for group in (testnet, planning, simulation, experiment, network_setup, node, model, site_data, taggants, evidence):
     app.add_typer(group.commands)
 app.add_typer(members.commands, name="members")
 

@@ -19,7 +19,7 @@ from p2pnode.errors import P2PNodeError
 from p2pnode.network.connectivity import running, unlinked_pairs
 from p2pnode.network.listener import listen
 from p2pnode.network.probe import ProbeResult, probe_own_address, probe_peers
-from p2pnode.node.task_setup import needs_code, resolve_task
+from p2pnode.node.task_setup import needs_code, site_task
 from p2pnode.protocols.header import PeerId
 from p2pnode.storage.checkpoint import load_checkpoint
 from p2pnode.storage.signer import DurableSigner
@@ -118,9 +118,19 @@ class _Examination:
         if model is not None and needs_code(genesis, config):
             self._find("task", "note", f"{model.parameters:,} parameters; p2pnode.fit brings the code, or run --task")
             return model.parameters
-        return self._try(
-            "task", lambda: resolve_task(self._home, genesis, config).dimension, lambda d: f"{d:,} parameters"
+        me = next((i for i, member in enumerate(genesis.members) if member.name == config.name), 0)
+        task = self._try(
+            "task", lambda: site_task(self._home, genesis, config, me=me), lambda one: f"{one.dimension:,} parameters"
         )
+        if task is None:
+            return None
+        counts = task.site.counts
+        self._find(
+            "data", "good", f"{counts.has:,} samples; trains on {counts.trains_on:,}, tests on {counts.tests_on:,}"
+        )
+        for note in task.site.notes:
+            self._find("data", "note", note)
+        return task.dimension
 
     def _try(self, check: str, act: Callable[[], Known], describe: Callable[[Known], str]) -> Known | None:
         """The result of `act`, or None and a finding for its error."""

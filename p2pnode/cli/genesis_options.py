@@ -12,6 +12,7 @@ import typer
 from p2pnode.aggregation import registry as rules
 from p2pnode.cli import options
 from p2pnode.cli.console import print_status
+from p2pnode.cli.data_options import DataPlan
 from p2pnode.config.recipe import require_own_steps, require_preconditioner
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.errors import ConfigError
@@ -97,7 +98,12 @@ def flatten_options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def genesis_values(
-    f: int, recipe: str, exchange: Exchange, learning: Learning, spec: "TaskSpec | None" = None
+    f: int,
+    recipe: str,
+    exchange: Exchange,
+    learning: Learning,
+    spec: "TaskSpec | None" = None,
+    data: DataPlan | None = None,
 ) -> dict[str, Any]:
     """The genesis values. Unset options come from the recipe or the task. Prints the recipe's note, if it has one."""
     named = RECIPES.get(recipe)
@@ -105,7 +111,8 @@ def genesis_values(
         print_status("[yellow]note[/]", named.note)
     if named is not None and named.consensus and f and rules.find(exchange.rule or named.rule).name == "mean":
         print_status("[yellow]note[/]", "the mean is no defence: nodes agree on one model, but one member can ruin it")
-    defaults = registry.find(learning.task) if spec is None else spec.defaults
+    data = data or DataPlan(recipe)
+    defaults = data.defaults or (registry.find(learning.task) if spec is None else spec.defaults)
     exchanged = asdict(exchange)
     if exchange.rule is not None and is_code_reference(exchange.rule):
         exchanged["rule"] = rules.find(exchange.rule).name
@@ -136,6 +143,7 @@ def genesis_values(
             "average_samples": learning.average_samples,
             "proximal": learning.proximal,
             "model": None if spec is None else spec.model,
+            **({} if data.schema is None else {"data": data.schema.model_dump()}),
         },
     }
 

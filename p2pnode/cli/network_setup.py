@@ -1,6 +1,7 @@
 """Commands to create keys and networks: `keygen`, `seal`, `unseal`, `genesis`, `init`."""
 
 import re
+from itertools import zip_longest
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -8,6 +9,7 @@ import typer
 
 from p2pnode.cli import options
 from p2pnode.cli.console import answer, print_result, print_status
+from p2pnode.cli.data_options import Compare, Data, RecipeForData, plan_data
 from p2pnode.cli.genesis_options import (
     Exchange,
     Learning,
@@ -41,6 +43,7 @@ def keygen(
     ] = None,
     task: options.UserCode = None,
     data_dir: options.DataDir = None,
+    table: Annotated[Path | None, typer.Option(help="This site's table, for a network of tables.")] = None,
     seal: Annotated[bool, typer.Option("--seal", help="Encrypt the key with a passphrase.")] = False,
     passphrase_file: options.PassphraseFile = None,
     as_json: options.AsJson = False,
@@ -54,6 +57,9 @@ def keygen(
       p2pnode keygen a --name a --address 10.0.0.1:7000
     """
     settings = {"data_dir": None if data_dir is None else str(data_dir.resolve())}
+    if table is not None:  # one in the home moves with it, also into a container
+        file, folder = table.resolve(), home.resolve()
+        settings["table"] = str(file.relative_to(folder) if file.is_relative_to(folder) else file)
     member = _member_spec(f"{name}={address}", settings | {"task": None if task is None else absolute_reference(task)})
     passphrase = passphrase_prompt(passphrase_file, new=True)() if seal else None
     card = create_home(Home(home), name, address, member.settings, listen or member.listen or address, passphrase)
@@ -71,9 +77,10 @@ def new(
     cards: Annotated[list[Path], typer.Argument(help="Join cards from `keygen`.")],
     out: Annotated[Path, typer.Option(help="File to write.")] = Path("genesis.json"),
     f: Annotated[int, typer.Option("--f", min=0, help="Nodes that may lie or be away.")] = 0,
-    recipe: options.Recipe = "trimmed",
+    recipe: RecipeForData = None,
     exchange: Exchange,
     learning: Learning,
+    data: Data,
     as_json: options.AsJson = False,
 ) -> None:
     """Create a genesis file from join cards. Copy it to every member's home.
@@ -90,7 +97,8 @@ def new(
     if out.exists():
         raise ConfigError(f"{out} exists. Remedy: choose another file; a genesis is never overwritten")
     spec = task_spec_from_options(learning)
-    values = genesis_values(f, recipe, exchange, learning, spec)
+    plan = plan_data(data, learning, recipe, spec)
+    values = genesis_values(f, plan.recipe, exchange, learning, spec, plan)
     genesis = genesis_from_cards(cards, values)
     try:
         if spec is not None:
@@ -130,6 +138,10 @@ def _print_genesis(genesis: Genesis, file: Path, *, as_json: bool) -> None:
         text += (
             f"\nlr       {training.lr:g} of the first release, as --lr {training.lr * (1 - training.momentum):g} now"
         )
+    if (schema := genesis.training.data) is not None:
+        found["data"] = schema.model_dump()
+        if schema.target is not None:
+            text += f"\ntable    {schema.target.name!r} from {len(schema.columns)} columns, {schema.model}"
     model = genesis.training.model
     if model is not None:
         found["model"] = model.model_dump()
@@ -170,9 +182,11 @@ def init(
         list[str], typer.Option(help="NAME=HOST:PORT of a member; repeat for each. An IPv6 address needs brackets.")
     ],
     f: Annotated[int, typer.Option("--f", min=0, help="Nodes that may lie or be away.")] = 0,
-    recipe: options.Recipe = "trimmed",
+    recipe: RecipeForData = None,
     exchange: Exchange,
     learning: Learning,
+    data: Data,
+    compare: Compare = None,
     as_json: options.AsJson = False,
 ) -> None:
     """Create a network: a genesis, and a home for each member. Copy each home to its machine.
@@ -186,10 +200,18 @@ def init(
     if genesis_file.exists():
         raise ConfigError(f"{out} already has a genesis. Remedy: choose another folder")
     spec = task_spec_from_options(learning)
-    values = genesis_values(f, recipe, exchange, learning, spec)
+    plan = plan_data(data, learning, recipe, spec)
+    values = genesis_values(f, plan.recipe, exchange, learning, spec, plan)
     source, weights = (None, None) if spec is None else (spec.source, spec.start)
-    settings = {"data_dir": data_folder(learning.task, learning.data_dir), "task": source}
-    genesis = create_network(out, [_member_spec(text, settings) for text in address], values, weights)
+    settings = {"data_dir": data_folder(learning.task, learning.data_dir), "task": source, "compare": compare}
+    if len(plan.sites) > len(address):
+        raise ConfigError(f"--table: {len(plan.sites)} files for {len(address)} members. Remedy: give at most one each")
+    members = [_member_spec(text, settings | (site or {})) for text, site in zip_longest(address, plan.sites)]
+    genesis = create_network(out, members, values, weights)
+    for member in members if plan.defaults else ():
+        table = member.settings.get("table")
+        has = f"has a copy of {table}" if table else 'needs table = "FILE" in its node.toml'
+        print_status("[bold]home[/]", f"{out / member.name} {has}")
     _note_of_f(genesis)
     homes = [str(out / member.name) for member in genesis.members]
     start = "p2pnode run HOME" if spec is None or source is not None else "your program with p2pnode.fit(…, home=HOME)"

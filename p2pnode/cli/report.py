@@ -1,4 +1,4 @@
-"""Makes one self-contained HTML file from the output folder of a testnet or an experiment.
+"""Makes one self-contained HTML file from the output folder of a testnet or an experiment, or from a site's home.
 
 It draws with the scripts of the node's status page.
 """
@@ -49,10 +49,21 @@ def _load(folder: Path) -> dict[str, Any]:
         return {"kind": "testnet", "title": folder.name, **_testnet(folder)}
     if (folder / FILE).exists():
         return {"kind": "experiment", "title": folder.name, **_experiment(folder / FILE)}
+    if Home(folder).result.exists():
+        return {"kind": "site", "title": folder.resolve().name, "joining": _site(Home(folder))}
     raise ConfigError(
         f"{folder}: neither {summary.name} of a finished testnet nor {FILE} of an experiment. "
         f"Remedy: name the output folder of one"
     )
+
+
+def _site(home: Home) -> dict[str, Any]:
+    result = RESULTS.content(read_json(home.result, RESULTS_BYTES_MAX, "make it readable"), home.result)
+    if not isinstance(result.get("comparison"), dict):
+        raise ConfigError(
+            f"{home.result}: no comparison. Remedy: set compare = true in {home.config}, and run it again"
+        )
+    return {"measure": result["comparison"].get("measure"), "sites": [result], "all": None}
 
 
 def _testnet(folder: Path) -> dict[str, Any]:
@@ -141,7 +152,10 @@ def _pair(spread: Spread | None) -> tuple[float, float | None] | None:
 def _page(data: Mapping[str, Any]) -> str:
     """The HTML with all data and scripts, and a policy that allows only these scripts."""
     scripts = filter(None, [plotly_file()])
-    texts = [file.read_text(encoding="utf-8") for file in (*scripts, ASSETS / "draw.js", ASSETS / "report.js")]
+    texts = [
+        file.read_text(encoding="utf-8")
+        for file in (*scripts, ASSETS / "draw.js", ASSETS / "joining.js", ASSETS / "report.js")
+    ]
     hashes = " ".join(f"'sha256-{base64.b64encode(sha256(text.encode()).digest()).decode()}'" for text in texts)
     page = (ASSETS / "index.html").read_text(encoding="utf-8")
     parts = {

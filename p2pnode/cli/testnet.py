@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from p2pnode.aggregation.registry import own_rule_file
-from p2pnode.cli import tables
+from p2pnode.cli import site_data, tables
 from p2pnode.cli.console import answer, people, print_status
+from p2pnode.cli.data_options import Compare, Data, RecipeForData, plan_data
 from p2pnode.cli.genesis_options import (
     Exchange,
     Learning,
@@ -20,7 +21,7 @@ from p2pnode.cli.genesis_options import (
     genesis_values,
     task_spec_from_options,
 )
-from p2pnode.cli.options import AsJson, Recipe, TensorboardDir, names, one_of
+from p2pnode.cli.options import AsJson, TensorboardDir, names, one_of
 from p2pnode.config.home import NetworkFolder
 from p2pnode.errors import EXIT_FAILED, EXIT_INTERRUPTED, ConfigError
 from p2pnode.json_text import dump_json
@@ -42,8 +43,11 @@ commands = typer.Typer()
 class Committee:
     """The nodes of the testnet."""
 
-    nodes: Annotated[int, typer.Option(min=1, help="Number of nodes.")] = 7
-    byzantine: Annotated[int, typer.Option(min=0, help="Number of Byzantine nodes among them.")] = 1
+    nodes: Annotated[int | None, typer.Option(min=1, help="Number of nodes; default: 7.")] = None
+    byzantine: Annotated[
+        int | None,
+        typer.Option(min=0, help="Byzantine nodes among them; default: 1. With --table: further nodes; default: 0."),
+    ] = None
     f: Annotated[
         int | None, typer.Option("--f", help="Nodes that may lie or be away; default: --byzantine, 0 for dsgd.")
     ] = None
@@ -57,6 +61,15 @@ class Committee:
     poisoned_share: Annotated[
         float, typer.Option(min=0, max=1, help="Share of poisons among the samples of every honest node.")
     ] = 0.0
+
+    def sizes(self, tables: int) -> tuple[int, int]:
+        """The number of all nodes, and of the Byzantine ones."""
+        if not tables:
+            return self.nodes or 7, 1 if self.byzantine is None else self.byzantine
+        nodes = tables + (self.byzantine or 0)
+        if self.nodes not in (None, nodes):
+            raise ConfigError(f"--nodes {self.nodes}: the tables and --byzantine make {nodes}. Remedy: leave it out")
+        return nodes, nodes - tables
 
 
 @dataclass(frozen=True)
@@ -90,9 +103,11 @@ def run_testnet(
     context: typer.Context,
     out: Annotated[Path, typer.Option(help="Folder for the genesis, homes and summary.json.")] = Path("runs/testnet"),
     committee: Committee,
-    recipe: Recipe = "trimmed",
+    recipe: RecipeForData = None,
     exchange: Exchange,
     learning: Learning,
+    data: Data,
+    compare: Compare = None,
     machines: Machines,
     stall: Annotated[float, typer.Option(help="Stop after this many seconds without a step.")] = 60.0,
     evaluations: Annotated[
@@ -117,17 +132,19 @@ def run_testnet(
 
       p2pnode testnet --task examples/own_cnn.py:task --nodes 5
 
+      p2pnode testnet --table a.csv --table b.xlsx --target outcome
+
       sudo p2pnode testnet --engine netns --link-mbit 100 --link-delay 20
 
       p2pnode testnet --perturb random
     """
-    plan = _plan(out, committee, recipe, exchange, learning, stall, tensorboard)
+    plan = replace(_plan(out, committee, recipe, exchange, learning, data, stall, tensorboard), compare=compare)
     plan = plan if evaluations is None else replace(plan, evaluations=evaluations)
     if machines.engine == "containers":
         _check_containers(plan, learning.task)
     perturbations = _perturbations(plan, perturbing, machines.engine)
     began = context.find_object(float)
-    with _provider(machines, committee.nodes) as provider:
+    with _provider(machines, plan.nodes) as provider:
         placed = replace(plan, provider=provider or plan.provider)
         summary = _run(placed, perturbations, time.time() if began is None else began, quiet=as_json, page=page)
     if as_json:
@@ -136,7 +153,12 @@ def run_testnet(
         answer.print(tables.summary(summary, answer.width))
         if perturbations is not None:
             answer.print(tables.perturbations(summary))
+        if "joining" in summary:
+            answer.print(site_data.joining(summary["joining"]))
         answer.print(tables.closing(summary, NetworkFolder(plan.out).summary), soft_wrap=True)
+    for node, notes in summary.get("data_notes", {}).items():
+        for note in notes:
+            print_status("[yellow]note[/]", f"{node}: {note}")
     for failure in summary.get("failures", ()):
         print_status("[bold red]broken[/]", failure)
     if summary.get("failures"):
@@ -146,15 +168,16 @@ def run_testnet(
 def _plan(
     out: Path,
     committee: Committee,
-    recipe: str,
+    recipe: str | None,
     exchange: Exchange,
     learning: Learning,
+    data: Data,
     stall: float,
     tensorboard: Path | None,
 ) -> "TestnetConfig":
     from p2pnode.testbed.testnet.testnet import TestnetConfig
 
-    nodes, byzantine = committee.nodes, committee.byzantine
+    nodes, byzantine = committee.sizes(len(data.table or ()))
     f = committee.f if committee.f is not None else (0 if recipe == "dsgd" else byzantine)
     if byzantine >= nodes:
         raise ConfigError(
@@ -167,8 +190,13 @@ def _plan(
         raise ConfigError(
             f"--task {learning.task}: a model without data. Remedy: name a p2pnode.task(model, data, loss)"
         )
-    values = genesis_values(f, recipe, exchange, learning, spec)
+    plan = plan_data(data, learning, recipe, spec)
+    values = genesis_values(f, plan.recipe, exchange, learning, spec, plan)
+    if plan.defaults is not None and not plan.sites:
+        raise ConfigError(f"--schema {data.schema}: it is of tables. Remedy: add --table FILE for each site")
     attacks = names(committee.attack or f"alie,equivocate={values['training']['steps'] // 2}")
+    if committee.attack is None and plan.schema is not None and plan.schema.statistics == "agreed":
+        attacks += ("false-statistics",)
     check_attacks(attacks)
     if byzantine > f:
         print_status("[yellow]note[/]", f"{byzantine} Byzantine, but the recipe tolerates {f}: learning may fail")
@@ -188,6 +216,7 @@ def _plan(
         start=start,
         tensorboard=tensorboard,
         poisoned_share=committee.poisoned_share,
+        sites=plan.sites,
     )
 
 

@@ -2,6 +2,7 @@
 
 import json
 import secrets
+import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -26,7 +27,7 @@ class MemberSpec:
     Args:
         name: its name in the genesis.
         address: host:port at which the others reach it.
-        settings: further entries of its `node.toml`.
+        settings: further entries of its `node.toml`. `create_network` copies each `Path` among them into the home.
         listen: host:port that it listens on, if not `address`.
     """
 
@@ -141,11 +142,14 @@ def create_network(
     try:
         folder.mkdir(parents=True, exist_ok=True)
         genesis.save(genesis_file)
-        for member, identity, config in zip(genesis.members, identities, configs, strict=True):
+        for place, member, identity, config in zip(places, genesis.members, identities, configs, strict=True):
             home = Home(folder / member.name)
             home.path.mkdir(mode=0o700)
             _write_home(home, identity, member, config)
             genesis.save(home.genesis)
+            for key, copy in _copies(place).items():
+                (home.path / key).mkdir()
+                shutil.copyfile(place.settings[key], home.path / copy)
             if start is not None:
                 home.start.write_bytes(start)
     except OSError as error:
@@ -162,8 +166,12 @@ def _write_home(home: Home, identity: NodeKey, card: Member, config: str, passph
     sync(home.path.absolute().parent)
 
 
+def _copies(place: MemberSpec) -> dict[str, str]:
+    return {key: f"{key}/{file.name}" for key, file in place.settings.items() if isinstance(file, Path)}
+
+
 def _config(place: MemberSpec) -> str:
-    entries = {"name": place.name, "listen": place.listen or place.address, **place.settings}
+    entries = {"name": place.name, "listen": place.listen or place.address, **place.settings, **_copies(place)}
     values = {key: value for key, value in entries.items() if value is not None}
     check(NodeConfig, values, f"settings of {place.name}")
     return "".join(f"{key} = {_toml(value)}\n" for key, value in values.items())

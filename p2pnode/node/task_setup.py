@@ -15,10 +15,13 @@ from typing import Any
 
 from torch import nn
 
+from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.genesis import Genesis, ModelFingerprint
-from p2pnode.config.home import Home
+from p2pnode.config.home import Home, member_index
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError
+from p2pnode.sitedata.own_data import at_site, schema_of
+from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.training import weights
 from p2pnode.training.preconditioning import trainer_class
 from p2pnode.training.privacy import PrivateSums
@@ -40,6 +43,7 @@ class TaskSpec:
         start: the initial weights, as a safetensors file.
         own_optimiser: whether it replaces SGD with the genesis' momentum and lr.
         personal: the part of the model that is not exchanged; None if all is.
+        schema: what the task's data say of every site's, if its code has loaded them.
     """
 
     defaults: TaskDefaults
@@ -48,6 +52,7 @@ class TaskSpec:
     start: bytes
     own_optimiser: bool = False
     personal: str | None = None
+    schema: DataSchema | None = None
 
 
 @user_code_errors()
@@ -75,6 +80,7 @@ def describe_task(text: str, data_dir: Path | None, seed: int, start: Path | Non
         weights.load_weights(module, given, start)
         base &= weights.left_out(module, given)
     defaults = defaults_of(text)
+    data = None if own_task is None else own_task.train
     return TaskSpec(
         defaults,
         absolute_reference(text) if own_task is not None and own_task.loss is not None else None,
@@ -82,6 +88,7 @@ def describe_task(text: str, data_dir: Path | None, seed: int, start: Path | Non
         weights.to_safetensors(module, {"task": defaults.name}, start=True, base=base),
         own_optimiser=chosen.optimiser is not None,
         personal=chosen.personal,
+        schema=None if data is None or callable(data) or chosen.personal else schema_of(data),
     )
 
 
@@ -118,6 +125,26 @@ def resolve_task(home: Home, genesis: Genesis, config: NodeConfig, given: Task |
 
     checked = [make()]  # a pretrained model takes long to load, so the trainer gets this one
     return replace(task, factory=lambda: checked.pop() if checked else make())
+
+
+def site_task(
+    home: Home, genesis: Genesis, config: NodeConfig, given: Task | None = None, me: int | None = None
+) -> SiteTask:
+    """The task of `resolve_task`, or that of the home's table, on data that were checked against the genesis.
+
+    Raises:
+        ConfigError: as in `resolve_task`; or if the data do not fit.
+    """
+    if genesis.training.data is not None and genesis.training.data.target is not None:
+        from p2pnode.sitedata.tables.task import table_task  # Arrow takes memory that other nodes can spare
+
+        if given is not None or config.task is not None:
+            raise ConfigError(f"task: {home.genesis} is of tables, without code. Remedy: p2pnode run {home.path}")
+        return table_task(home, genesis, config)
+    if config.table is not None:
+        raise ConfigError(f"table: {home.genesis} is not of tables. Remedy: create it with --table or --schema")
+    me = member_index(home, genesis, config.name) if me is None else me
+    return at_site(resolve_task(home, genesis, config, given), home, genesis, config, me)
 
 
 def load_start(home: Home, genesis: Genesis, module: nn.Module, personal: str | None = None) -> nn.Module:
@@ -161,11 +188,13 @@ def build_trainer(
         ConfigError: as in `resolve_task`; or if the device is missing, or there is too little data.
         TrainingError: if the model cannot be flattened into one vector.
     """
-    task = resolve_task(home, genesis, config, given)
+    task = given if isinstance(given, SiteTask) else site_task(home, genesis, config, given, me)
     training = genesis.training
     if config.local_batch is not None:
         training = training.model_copy(update={"local_batch": config.local_batch})
-    indices = task.part(me, len(genesis.members), genesis.seed, training.alpha)
+    indices = task.rows
+    if task.is_table:  # a small site takes all its rows
+        training = training.model_copy(update={"local_batch": min(training.local_batch, len(indices))})
     return trainer_class(genesis.resolved_recipe)(
         task if prepare is None else prepare(task),
         indices,

@@ -40,6 +40,8 @@ def require_finite(what: str, samples: Samples, columns: Sequence[str], task: Ta
     Raises:
         ConfigError: with the first such row and column.
     """
+    if samples.workers:  # only its own processes may open such a data set
+        return
     if samples.tensors is not None and all(map(_is_finite, tensors_in(samples.tensors))):
         return
     end = time.monotonic() + (_READING_S if samples.tensors is None else math.inf)

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 
 import blake3
 import torch
@@ -76,7 +77,7 @@ def at_site(task: Task, home: Home, genesis: Genesis, config: NodeConfig, me: in
             description = Description(
                 columns=description.columns,
                 classes=None if schema.classes else Names.of([*map(value_key, classes)]),
-                magnitude=None if schema.statistics else _magnitude(sets["data"]),
+                magnitude=None if schema.statistics or task.train.workers else _magnitude(sets["data"]),
                 shared=digest if task.shared else None,
             )
     site = Site(home, genesis, counts, digest, notes, opening, description if task.personal is None else None)
@@ -100,13 +101,13 @@ def _matched(
         samples = samples.mapped(lambda batch: (batch[0][:, order], batch[1]))
     if classes and own_classes != classes[: len(own_classes)]:
         numbers = class_numbers(what, own_classes, classes, "the genesis" if schema.classes else "the training data")
-        samples = samples.mapped(lambda batch: _renumbered(what, batch, torch.tensor(numbers)))
-    if schema.shape or schema.dtype or schema.columns:
+        samples = samples.mapped(partial(_renumbered, what, torch.tensor(numbers)))
+    if (schema.shape or schema.dtype or schema.columns) and not samples.workers:
         checks.require_form(what, samples.take(torch.arange(min(2, len(samples))))[0], schema)
     return samples
 
 
-def _renumbered(what: str, batch: Batch, numbers: Tensor) -> Batch:
+def _renumbered(what: str, numbers: Tensor, batch: Batch) -> Batch:
     """Negative labels mark places without a class, and stay."""
     key = "label" if isinstance(batch, Mapping) and "labels" not in batch else "labels"
     labels = batch.get(key) if isinstance(batch, Mapping) else inputs_and_labels(batch)[1]

@@ -12,6 +12,7 @@ from p2pnode.sitedata.comparison import Comparison, Scores, compare_scores
 from p2pnode.sitedata.site import Site, export_metadata, scaler_of
 from p2pnode.training import weights
 from p2pnode.training.flat_model import copied
+from p2pnode.training.opening import Opening
 from p2pnode.training.task import Task
 
 
@@ -21,18 +22,20 @@ class SiteTask(Task):
 
     Attributes:
         rows: the site's part of the training set.
+        opening: its part in the round before training, if the network has one.
         classes: their names, if known.
         untrained: a copy of the initial model, if the site also trains alone. `factory` may return the live one.
     """
 
     site: Site
     rows: Tensor
+    opening: Opening | None
     classes: tuple[str, ...] = ()
     untrained: nn.Module | None = None
 
     @classmethod
     def of(cls, task: Task, site: Site, rows: Tensor, classes: tuple[str, ...] = ()) -> "SiteTask":
-        parts = {field.name: getattr(task, field.name) for field in fields(Task) if field.name != "opening"}
+        parts = {field.name: getattr(task, field.name) for field in fields(Task)}
         return cls(**parts, opening=site.opening, site=site, rows=rows, classes=classes)
 
     @property

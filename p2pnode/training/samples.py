@@ -6,8 +6,9 @@ A restarted node must draw the same batches again. So the genesis seed draws the
 the collate function, the workers, and the weights or subset of its sampler count, not its order or batch size.
 """
 
+import copy
 from collections.abc import Callable, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
@@ -45,9 +46,31 @@ def _arrays_as_tensors(given: object) -> object:
     """Tensors of a tuple of arrays or data frames, with float64 in the dtype of new models. Anything else unchanged."""
     match given:
         case tuple() | [_, _] if all(hasattr(part, "to_numpy") or isinstance(part, np.ndarray) for part in given):
-            parts = [torch.from_numpy(np.array(part)) for part in given]
+            parts = [torch.from_numpy(_numbers(part)) for part in given]
             return tuple(part.to(torch.get_default_dtype()) if part.dtype == torch.float64 else part for part in parts)
     return given
+
+
+def _numbers(part: Any) -> npt.NDArray[Any]:  # noqa: ANN401  an array, a series or a data frame
+    """A frame's columns may differ in type, and have pandas' NA."""
+    array = np.array(part)
+    if array.dtype.kind in "biufc":
+        return array
+    if hasattr(part, "iloc") and array.ndim == 2:
+        return np.column_stack([_numbers(column) for _, column in part.items()]).astype(np.float64)
+    try:
+        if array.dtype.kind != "O":
+            raise TypeError(array.dtype)  # noqa: TRY301
+        return np.array(part.to_numpy(object, na_value=np.nan) if hasattr(part, "iloc") else array, np.float64)
+    except (TypeError, ValueError) as error:
+        raise ConfigError(
+            f"data: {f'column {part.name!r}' if hasattr(part, 'name') else 'an array'} is not of numbers ({error}). "
+            "Remedy: encode it by one list of categories for all sites, or train on the file by --table"
+        ) from error
+
+
+def _collate_and_change(collate: Callable[[Any], Batch], change: Callable[[Batch], Batch], samples: object) -> Batch:
+    return change(collate(samples))
 
 
 class Samples:
@@ -93,6 +116,26 @@ class Samples:
 
     def __len__(self) -> int:
         return len(self._dataset) if self._tensors is None else samples_in(self._tensors)
+
+    @property
+    def source(self) -> object:
+        """The data set, arrays or data frames as they were given, with any names of columns and classes."""
+        return self._source
+
+    @property
+    def tensors(self) -> Batch | None:
+        """All samples as one batch; None if they are read when needed."""
+        return self._tensors
+
+    def mapped(self, change: Callable[[Batch], Batch]) -> "Samples":
+        """The same samples, drawn in the same way, with a change to each batch."""
+        other = copy.copy(self)
+        vars(other).pop("labels", None)
+        if self._tensors is None:
+            other._collate = partial(_collate_and_change, self._collate, change)
+        else:
+            other._tensors = change(self._tensors)
+        return other
 
     @property
     def draws(self) -> bool:

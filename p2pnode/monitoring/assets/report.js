@@ -81,12 +81,13 @@
 
   function draw() {
     if (data.kind === "testnet") testnet();
-    else experiment();
+    else if (data.kind === "experiment") experiment();
   }
 
   document.title = `${data.title}: p2pnode report`;
   at("title").textContent = data.title;
-  for (const part of document.querySelectorAll("[data-for]")) part.hidden = part.dataset.for !== data.kind;
+  for (const part of document.querySelectorAll("[data-for]")) part.hidden = !part.dataset.for.split(" ").includes(data.kind);
+  drawJoining(at("joining"), data.joining ?? data.summary?.joining);
   at("observer").addEventListener("change", observed);
   at("exchange").addEventListener("change", observed);
   matchMedia("(prefers-color-scheme: dark)").addEventListener("change", draw);

@@ -6,6 +6,7 @@ from dataclasses import replace
 import numpy as np
 
 from p2pnode.errors import ConfigError
+from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.sitedata.statistics import REPORT
 from p2pnode.training.opening import Opening
 from p2pnode.training.task import Task
@@ -37,7 +38,7 @@ def lying(task: Task, factor: float) -> Task:
     Raises:
         ConfigError: if the network agrees on none.
     """
-    if task.opening is None:
+    if not isinstance(task, SiteTask) or task.opening is None:
         raise ConfigError(
             "false-statistics: this network agrees on no statistics. Remedy: use --table or --standardize"
         )

@@ -3,18 +3,21 @@
 from collections.abc import Collection
 from dataclasses import replace
 
+from p2pnode.testbed.attacks.false_statistics import lying
 from p2pnode.testbed.attacks.gradient_inversion import Poisoner
 from p2pnode.testbed.attacks.registry import parse
 from p2pnode.training.task import Task
 
 
 def poisoned(task: Task, attacks: Collection[str]) -> Task:
-    """The task with flipped labels for `label-flip`, and poisons in its batches for `poison`, else unchanged."""
+    """The task under those of the attacks that change labels, batches or statistics."""
     for attack in map(parse, attacks):
         if attack.name == "label-flip":
             task = flipped(task)
         if attack.name == "poison":
             task = replace(task, tamper=Poisoner(float(attack.parameter or 0)))
+        if attack.name == "false-statistics":
+            task = lying(task, float(attack.parameter or 0))
     return task
 
 

@@ -34,6 +34,7 @@ ATTACKS: dict[str, str] = {
     "stale": "its own honest vector of some steps ago",
     "label-flip": "trains honestly on flipped labels: the first class for the last, and so on",
     "poison": "trains honestly on valid samples that were made to undo the others' training",
+    "false-statistics": "reports far too large means and deviations for the common statistics",
     "silent": "sends nothing",
     "equivocate": "sends different vectors to different peers, and echoes all vectors of colluding nodes",
     "withhold": "sends its vector to some random peers only",
@@ -50,7 +51,7 @@ ON_THE_PROTOCOL = frozenset(
 )
 """Attacks that do not change vectors or labels. They combine with those that do."""
 
-ON_THE_DATA = frozenset({"label-flip", "poison"})
+ON_THE_DATA = frozenset({"label-flip", "poison", "false-statistics"})
 """Attacks on what a node trains on. The node itself may be honest."""
 
 ALIASES: dict[str, str] = {
@@ -127,6 +128,7 @@ PARAMETERS: dict[str, Parameter] = {
     "huge": Parameter("the number", 1e30),
     "stale": Parameter("steps", 5, whole=True),
     "poison": Parameter("the share of poisons among its samples", 1, most=1),
+    "false-statistics": Parameter("deviations by which it lies", 1000, most=1e12),
     "equivocate": Parameter("the first step in which it does", 0),
 }
 """Defaults: `alie`, `ipm` and `random` as in the published code of ByzantineMomentum, ByzFL and MoNNA; `mimic` as in

@@ -89,13 +89,17 @@ def _load(order: dict[str, Any]) -> None:
     import torch
 
     torch.set_num_threads(1)  # a thread pool does not survive a fork
+    from p2pnode.config.data_schema import TABLE_TASK
     from p2pnode.node import process  # noqa: F401
     from p2pnode.testbed.attacks import byzantine_node  # noqa: F401
     from p2pnode.testbed.testnet import netns  # noqa: F401
     from p2pnode.training.registry import TASKS
 
     built_in = order["source"] is None and order["task"] in TASKS
-    found = _try_task(order) if built_in else _in_a_fork(lambda: _try_task(order))
+    if order["source"] is None and order["task"] == TABLE_TASK:  # each node reads its own; Arrow loads pandas
+        found: dict[str, Any] = {"loaded": True, "libraries": ["p2pnode.sitedata.tables.task", "pandas"]}
+    else:
+        found = _try_task(order) if built_in else _in_a_fork(lambda: _try_task(order))
     if not built_in and torch.backends.cuda.is_built():  # type: ignore[no-untyped-call]
         found |= {"libraries": [], "shared": False}  # even a call of torch.cuda.is_available() spoils later forks
     for name in found.pop("libraries", []):

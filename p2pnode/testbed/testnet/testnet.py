@@ -11,9 +11,10 @@ import os
 import statistics
 import sys
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -64,6 +65,8 @@ class TestnetConfig:
         start: the initial model, if the genesis names one.
         tensorboard: folder of the nodes' TensorBoard files.
         poisoned_share: the share of poisons among the samples of every honest node, in [0, 1].
+        sites: the settings of each honest node's table. Byzantine nodes train on these tables too, in turn.
+        compare: as in `NodeConfig`.
     """
 
     out: Path
@@ -81,6 +84,8 @@ class TestnetConfig:
     start: bytes | None = None
     tensorboard: Path | None = None
     poisoned_share: float = 0.0
+    sites: Sequence[dict[str, Any]] = ()
+    compare: bool | None = None
 
 
 Watcher = Callable[[list[NodeView]], None]
@@ -133,6 +138,10 @@ class Testnet:
                 self._orders.close()
                 await listening
         summary = self._sum_up()
+        if compared := [node for node in self.honest if (node.result or {}).get("comparison")]:
+            from p2pnode.testbed.testnet.pooling import worth_joining  # imports torch
+
+            summary["joining"] = worth_joining(compared)
         NetworkFolder(self.plan.out).summary.write_text(dump_json(summary, indent=2) + "\n")
         return summary
 
@@ -151,7 +160,12 @@ class Testnet:
             "ban_s": plan.ban_s,
             "handshake_s": max(NodeConfig.model_fields["handshake_s"].default, _LINK_S * math.comb(plan.nodes, 2)),
         }
-        members = plan.provider.place(self.nodes, settings)
+        members = [
+            replace(member, settings={**member.settings, **site, "compare": plan.compare if node.honest else False})
+            for member, node, site in zip(
+                plan.provider.place(self.nodes, settings), self.nodes, cycle(plan.sites or [{}])
+            )
+        ]
         archive_previous_run(plan.out)
         self.genesis = create_network(plan.out, members, plan.values, plan.start)
 
@@ -323,11 +337,16 @@ class Testnet:
             "accuracy_min": min(accuracies) if measured else None,
             "accuracy_mean": statistics.mean(accuracies) if measured else None,
             "disagreement": disagreement(finished),
+            "data_notes": {one["name"]: notes for one in results if (notes := self._new_notes(one))},
             "honest": [_node_row(node) for node in self.honest],
             "attackers": [_attacker_row(node.name, finished) for node in self.nodes if not node.honest],
             "evidence": [row for node in self.honest for row in _evidence_rows(node)],
             "failures": failed_runs(results, self.genesis.f),
         }
+
+    def _new_notes(self, result: dict[str, Any]) -> list[str]:
+        """A node's notes on its data. Those on its table's file were shown when the network was created."""
+        return [note for note in result.get("data_notes", ()) if not note.startswith(str(self.plan.out))]
 
 
 async def _poll(session: aiohttp.ClientSession, node: NodeView) -> None:

@@ -85,7 +85,7 @@ def test_errors_name_the_cause_and_a_remedy(text, parts):
 
 
 def test_every_attack_has_one_kind():
-    assert set(ATTACKS) == VECTOR_ATTACKS | ON_THE_PROTOCOL | {"label-flip", "poison"}
+    assert set(ATTACKS) == VECTOR_ATTACKS | ON_THE_PROTOCOL | {"label-flip", "poison", "false-statistics"}
     assert not VECTOR_ATTACKS & ON_THE_PROTOCOL
     assert set(ALIASES.values()) | set(PARAMETERS) <= set(ATTACKS)
     assert not set(ALIASES) & set(ATTACKS)
