@@ -206,6 +206,8 @@ async def _fit(
                     loss.to(device)
             unflatten(model)
             set_modes(modes)
+    if console == "none" and result is not None and (warning := result.used_by_peers.get("warning")):
+        logging.getLogger("p2pnode").warning("%s: %s", config.name, warning)
     return Fitted(
         model,
         result is not None,

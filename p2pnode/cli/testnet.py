@@ -2,7 +2,7 @@
 
 import signal
 import time
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -23,7 +23,7 @@ from p2pnode.cli.genesis_options import (
 )
 from p2pnode.cli.options import AsJson, TensorboardDir, names, one_of
 from p2pnode.config.home import NetworkFolder
-from p2pnode.errors import EXIT_FAILED, EXIT_INTERRUPTED, ConfigError
+from p2pnode.errors import EXIT_FAILED, EXIT_INTERRUPTED, ConfigError, P2PNodeError
 from p2pnode.json_text import dump_json
 from p2pnode.testbed.attacks.registry import ATTACKS, check_attacks
 from p2pnode.training.registry import TASKS
@@ -109,7 +109,7 @@ def run_testnet(
     data: Data,
     compare: Compare = None,
     machines: Machines,
-    stall: Annotated[float, typer.Option(help="Stop after this many seconds without a step.")] = 60.0,
+    stall: Annotated[float, typer.Option(help="Stop after this many seconds in which all nodes only wait.")] = 60.0,
     evaluations: Annotated[
         int | None, typer.Option(min=1, help="How often each node tests its model on the way; default: 20 times.")
     ] = None,
@@ -287,20 +287,36 @@ def _run(
 
     from p2pnode.testbed.testnet.dashboard import TestnetDashboard
     from p2pnode.testbed.testnet.perturbed_testnet import PerturbedTestnet
-    from p2pnode.testbed.testnet.testnet import Testnet
+    from p2pnode.testbed.testnet.supervision import describe_stop
+    from p2pnode.testbed.testnet.testnet import NodeView, Testnet
+
+    nodes: list[NodeView] = []
+
+    def stop(task: "asyncio.Task[Any]") -> None:
+        if not task.cancelling():  # supervisors repeat their signals
+            task.cancel()
+            print_status("[yellow]stopping[/]", "the nodes end their gradients and save; Ctrl-C kills them")
+            loop = asyncio.get_running_loop()
+            loop.call_later(1.0, loop.add_signal_handler, signal.SIGINT, kill)  # wrappers pass one Ctrl-C on twice
+
+    def kill() -> None:
+        for node in nodes:
+            with suppress(OSError, P2PNodeError):  # it has ended
+                plan.provider.signal(node, signal.SIGKILL)
 
     async def run() -> dict[str, Any]:
         with tables.Progress(people, plan, quiet=quiet) as progress:
             task = asyncio.current_task()
             assert task is not None
             for number in stop_signals():
-                asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+                asyncio.get_running_loop().add_signal_handler(number, stop, task)
             if perturbations is None:
                 net = Testnet(plan, began, progress.show)
             else:
                 net = PerturbedTestnet(
                     plan, began, progress.show, perturbations, lambda line: print_status("[yellow]fault[/]", line)
                 )
+            nodes.extend(net.nodes)
             if not page:
                 return await net.run()
             async with TestnetDashboard(net.nodes) as dashboard:
@@ -311,5 +327,5 @@ def _run(
         return uvloop.run(run())
     except asyncio.CancelledError:
         again = f"`p2pnode run {plan.out}/NODE` continues each; the same command begins anew"
-        print_status("[yellow]interrupted[/]", f"all nodes were stopped; {plan.out} has their checkpoints. {again}")
+        print_status("[yellow]interrupted[/]", f"{describe_stop(nodes, plan.out)}. {again}")
         raise typer.Exit(EXIT_INTERRUPTED) from None

@@ -30,6 +30,7 @@ from p2pnode.json_text import dump_json
 from p2pnode.node.network_creation import MemberSpec, build_genesis, create_network
 from p2pnode.testbed.testnet.processes import ProcessProvider
 from p2pnode.testbed.testnet.provider import NodeView, Provider, TestnetFailed, free_ports
+from p2pnode.testbed.testnet.supervision import BUSY_STALLS, work_of
 
 __all__ = ("EVALUATIONS", "Ask", "NodeView", "Testnet", "TestnetConfig", "TestnetFailed", "Watcher", "free_ports")
 
@@ -56,7 +57,7 @@ class TestnetConfig:
         nodes: number of nodes; the last `byzantine` of them are Byzantine.
         attacks: what the Byzantine nodes do.
         data_dir: folder of the task's files.
-        stall_s: give up after this time without a step of an honest node.
+        stall_s: give up after this time without a step of an honest node, unless a node starts, computes or receives.
         evaluations: most times that each node evaluates its model.
         provider: where the nodes run. Enter it before the testnet runs.
         ban_s: length of a first ban. By default nobody is banned, so that attacks last to the end.
@@ -112,7 +113,8 @@ class Testnet:
         self.genesis: Genesis | None = None
         self._fork_server: asyncio.subprocess.Process | None = None
         self._moved = (0, 0.0)
-        """Steps taken by all honest nodes, and when that number last changed."""
+        """Steps and gradients of all honest nodes, and when that number last changed."""
+        self._busy_at = -math.inf
 
     @property
     def honest(self) -> list[NodeView]:
@@ -278,10 +280,21 @@ class Testnet:
             raise TestnetFailed("every honest node was killed")
         self._check_fork_server()
         progress = sum(node.step + 1 for node in self.honest if node.status) + sum(n.over for n in self.honest)
+        progress += sum(node.status.get("gradients", 0) for node in self.honest)
+        now, limit = time.monotonic(), self.plan.stall_s
+        alive = (node for node in self.nodes if not node.status or now - node.heard_at <= limit)
+        if any(work_of(node) for node in alive if node.honest or self._is_awaited(node)):
+            self._busy_at = now
         if progress != self._moved[0]:
-            self._moved = (progress, time.monotonic())
-        elif time.monotonic() - self._moved[1] > self.plan.stall_s:
-            raise TestnetFailed(f"no step in {self.plan.stall_s:g} s: {self._why_stalled()}")
+            self._moved = (progress, now)
+            return
+        for since, seconds in ((max(self._moved[1], self._busy_at), limit), (self._moved[1], BUSY_STALLS * limit)):
+            if now - since > seconds:
+                remedy = "Remedy: if the nodes only need more time, raise --stall"
+                raise TestnetFailed(f"no step in {seconds:g} s: {self._why_stalled()}. {remedy}")
+
+    def _is_awaited(self, node: NodeView) -> bool:
+        return any(node.name in other.status.get("waiting_for", ()) for other in self.honest)
 
     def _check_fork_server(self) -> None:
         assert self._fork_server is not None
@@ -294,6 +307,7 @@ class Testnet:
             for node in self.honest
             if not node.over and node.status.get("waiting_for")
         ]
+        causes += [f"{node.name} {work}" for node in self.nodes if (work := work_of(node))]
         if dead := [node.name for node in self.nodes if node.exit is not None]:
             causes.append(f"{', '.join(dead)} ended")
         return "; ".join(causes) or "no node waits for another"
@@ -407,7 +421,17 @@ def _why_failed(home: Home) -> str:
 
 def _node_row(node: NodeView) -> dict[str, Any]:
     result = node.result or {"steps": node.step}
-    keys = ("accuracy", "loss", "privacy", "steps", "failure", "bytes_sent", "bytes_received", "peak_rss_mib")
+    keys = (
+        "accuracy",
+        "loss",
+        "privacy",
+        "steps",
+        "failure",
+        "bytes_sent",
+        "bytes_received",
+        "peak_rss_mib",
+        "used_by_peers",
+    )
     return {"name": node.name, **{key: result.get(key) for key in keys}, "exit": node.exit}
 
 

@@ -58,6 +58,7 @@ SUMMARY = {
             "bytes_received": 22 * 2**20,
             "peak_rss_mib": 240.0,
             "exit": 0,
+            "used_by_peers": {"counted": 0.8, "weight": 1.0, "problem": None},
         }
     ],
 }
@@ -70,7 +71,7 @@ def test_summary_fits_narrow_terminals(width):
         console.print(tables.summary(SUMMARY, width))
     (row,) = (line for line in capture.get().splitlines() if "node0" in line)
     assert [cell.strip() for cell in row.strip("│ ").split("│")] == [
-        "node0", "0.9750", "0.0756", "200", "23.0", "22.0", "240", "0",
+        "node0", "0.9750", "0.0756", "200", "80% 100%", "23.0", "22.0", "240", "0",
     ]  # fmt: skip
 
 
