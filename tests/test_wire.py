@@ -27,6 +27,7 @@ from p2pnode.errors import WireError
 from p2pnode.monitoring.usage import Usage
 from p2pnode.network import codec
 from p2pnode.network.codec import (
+    Described,
     Done,
     Have,
     Heartbeat,
@@ -162,6 +163,7 @@ def messages():
         "Stop": Stop(7, SOME, CARRIED),
         "Heartbeat": Heartbeat((PeerId(1),)),
         "Usage": Usage(10, 8, 2, 1000),
+        "Described": Described(b"{}"),
         "RoundMessage": RoundMessage(Slot(7, 1), Wish(2)),
         "Wish": Wish(2),
         "Offer": Offer(1, CARRIED, ((PeerId(1), 7, SOME),)),

@@ -88,7 +88,7 @@ def _run_trials(planned: "Experiment", store: "Store", engine: str, workers: int
 
 @commands.command("report")
 def make_report(
-    folder: Annotated[Path, typer.Argument(help="Output folder of a testnet or an experiment.")],
+    folder: Annotated[Path, typer.Argument(help="Output folder of a testnet or an experiment, or a site's home.")],
     out: Annotated[Path | None, typer.Option(help="File to write; default: report.html in the folder.")] = None,
     as_json: AsJson = False,
 ) -> None:

@@ -120,8 +120,15 @@ class Heartbeat:
     unlinked: tuple[PeerId, ...] = ()
 
 
+@dataclass(frozen=True, slots=True)
+class Described:
+    """What the sender's data look like, where the genesis does not say; see `p2pnode.sitedata.description`."""
+
+    document: bytes
+
+
 WireMessage: TypeAlias = (
-    Message | Hello | Want | Have | Done | Evidence | ChangeMessage | Heartbeat | Usage | RoundMessage
+    Message | Hello | Want | Have | Done | Evidence | ChangeMessage | Heartbeat | Usage | Described | RoundMessage
 )
 
 _Reader: TypeAlias = Callable[[Any], Any]
@@ -391,6 +398,7 @@ _KINDS = {
     21: _Kind(Heartbeat, "heartbeat", (_members,)),
     22: _Kind(Usage, "usage", (_step, _step, _step, partial(_integer, most=FULL_WEIGHT))),
     23: _Kind(RoundMessage, "round", (_slot, _body)),
+    24: _Kind(Described, "described", (_document,)),
 }
 """Kinds by tag. `docs/reference/wire.md` describes them."""
 

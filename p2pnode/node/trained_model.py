@@ -1,18 +1,22 @@
 """Loads, exports and evaluates a trained model, from a home or a file."""
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import nn
 
+from p2pnode.config.data_schema import TABLE_TASK
 from p2pnode.config.genesis import Genesis, Training
 from p2pnode.config.home import Home, load_genesis, member_index
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.json_text import finite
 from p2pnode.node.task_setup import build_trainer
+from p2pnode.sitedata.own_data import as_exported
+from p2pnode.sitedata.site import export_metadata
 from p2pnode.storage.checkpoint import Checkpoint, load_checkpoint
 from p2pnode.training import weights
 from p2pnode.training.custom import pretrained
@@ -36,6 +40,7 @@ class TrainedModel:
         step: completed steps; None if unknown.
         network: the network's id in hexadecimal; None if unknown.
         trainer: holds the model, with its running statistics if it has any.
+        data: metadata with the schema and the statistics of its inputs.
     """
 
     where: Path
@@ -43,6 +48,7 @@ class TrainedModel:
     step: int | None
     network: str | None
     trainer: Trainer
+    data: Mapping[str, str] = field(default_factory=dict)
 
     def export(self, out: Path, *, folder: bool = False, whole: bool = False) -> dict[str, Any]:
         """Write the weights by name; see `export_from_home`."""
@@ -52,7 +58,7 @@ class TrainedModel:
             pretrained.write_folder(out, _required(pretrained.describe(module), out), weights.untied(module))
         else:
             start = Home(self.where).start if self.where.is_dir() else self.where
-            _write(out, module, {**metadata, "seed": self.trainer.seed}, None if whole else start)
+            _write(out, module, {**metadata, **self.data, "seed": self.trainer.seed}, None if whole else start)
         return _exported(out, metadata)
 
     @user_code_errors()
@@ -98,7 +104,8 @@ def load_from_home(home: Home, source: str | None = None) -> TrainedModel:
     checkpoint = _checkpoint(home, genesis)
     trainer.restore({name: torch.from_numpy(array) for name, array in checkpoint.tensors.items()})
     trainer.calibrate()
-    return TrainedModel(home.path, genesis.training.task, checkpoint.step, genesis.network.hex(), trainer)
+    data = export_metadata(home, genesis)
+    return TrainedModel(home.path, genesis.training.task, checkpoint.step, genesis.network.hex(), trainer, data)
 
 
 def save_final(home: Home, genesis: Genesis, module: nn.Module, step: int) -> None:
@@ -107,7 +114,12 @@ def save_final(home: Home, genesis: Genesis, module: nn.Module, step: int) -> No
         home.description.unlink(missing_ok=True)
     else:
         description.save(home.description)
-    _write(home.model, module, {**_about(genesis, step), "seed": genesis.seed}, home.start)
+    _write(
+        home.model,
+        module,
+        {**_about(genesis, step), **export_metadata(home, genesis), "seed": genesis.seed},
+        home.start,
+    )
 
 
 def export_from_home(
@@ -192,7 +204,12 @@ def load_from_file(file: Path, text: str | None, data_dir: Path | None, device: 
     name = text or metadata.get("task")
     if name is None:
         raise ConfigError(f"{file}: does not say of what task it is. Remedy: add --task")
+    if name == TABLE_TASK:
+        raise ConfigError(
+            f"{file}: a model of tables has no test data of its own. Remedy: p2pnode predict {file} TABLE"
+        )
     task = _task_of(file, name, data_dir) if text is None else load_task(name, data_dir)
+    task = as_exported(task, metadata, file)
     rows = torch.arange(len(task.train))
     schedule = Training(steps=1, local_batch=min(_CALIBRATION_BATCH, len(rows)), momentum=0.0, lr=1.0)
     seed = metadata.get("seed", "")  # draws the constants that the file lacks

@@ -1,6 +1,7 @@
 """Trains a model without the network, and scores models sample by sample, for `comparison`."""
 
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import replace
 
 import torch
@@ -39,11 +40,13 @@ def train_alone(
         autocast=config.autocast,
         micro_batches=config.micro_batches,
     )
-    for step in range(recipe.gradient_steps(training.steps)):
-        if stopped():
-            break
-        trainer.adopt(trainer.step(step))
-    trainer.calibrate()
+    with closing(trainer):
+        trainer.start_workers()
+        for step in range(recipe.gradient_steps(training.steps)):
+            if stopped():
+                break
+            trainer.adopt(trainer.step(step))
+        trainer.calibrate()
     return trainer.module
 
 

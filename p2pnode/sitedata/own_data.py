@@ -4,6 +4,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 import blake3
 import torch
@@ -17,7 +18,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.sitedata import checks
 from p2pnode.sitedata.description import Description, Names
 from p2pnode.sitedata.names import class_names, class_numbers, column_names, column_order
-from p2pnode.sitedata.site import CommonStatistics, Counts, Site, scale
+from p2pnode.sitedata.site import CommonStatistics, Counts, Site, read_metadata, scale
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.sitedata.wording import listed
@@ -82,6 +83,18 @@ def at_site(task: Task, home: Home, genesis: Genesis, config: NodeConfig, me: in
             )
     site = Site(home, genesis, counts, digest, notes, opening, description if task.personal is None else None)
     return SiteTask.of(replace(task, train=sets["data"], test=sets.get("test", sets["data"])), site, rows, classes)
+
+
+def as_exported(task: Task, metadata: Mapping[str, str], file: Path) -> Task:
+    """The task with its data matched and scaled as the model in this file expects them."""
+    schema, scaler = read_metadata(metadata, file)
+
+    def prepared(what: str, samples: Samples) -> Samples:
+        columns = tuple(column.name for column in schema.columns) or column_names(task.train.source)
+        samples = _matched(what, samples, columns, schema.classes, schema)
+        return samples.mapped(lambda batch: (scaler(batch[0]), batch[1])) if scaler.centre else samples
+
+    return replace(task, train=prepared("data", task.train), test=prepared("test", task.test))
 
 
 def _matrix(samples: Samples) -> Tensor | None:

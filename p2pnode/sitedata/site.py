@@ -1,9 +1,10 @@
 """What a running node knows of its own data, and what its home remembers of them in `data.json`."""
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
-from typing import Annotated
+from pathlib import Path
+from typing import Annotated, Any
 
 from pydantic import Field
 
@@ -11,11 +12,12 @@ from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.config.settings import Settings, check
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, TrainingError
 from p2pnode.files import replace_file, write_all
 from p2pnode.formats import Format
 from p2pnode.monitoring.log import Log
 from p2pnode.sitedata import statistics
+from p2pnode.sitedata.comparison import Comparison
 from p2pnode.sitedata.description import Description, PeerData
 from p2pnode.sitedata.statistics import AGREED, Numbers, Scaler
 from p2pnode.user_files import DOCUMENT_BYTES_MAX, read_json
@@ -80,8 +82,31 @@ def export_metadata(home: Home, genesis: Genesis) -> dict[str, str]:
 
 
 def data_metadata(schema: DataSchema, scaler: Scaler | None) -> dict[str, str]:
-    about = {"version": DATA.version, "table" if schema.target else "samples": schema.model_dump(mode="json")}
+    about = {"version": DATA.version, "schema": schema.model_dump(mode="json")}
     return {"data": json.dumps(about | (asdict(scaler) if scaler else {}), sort_keys=True)}
+
+
+class _Exported(Settings):
+    described: DataSchema = Field(alias="schema")
+    centre: list[float] = Field([])
+    scale: list[Annotated[float, Field(gt=0)]] = Field([])
+
+
+def read_metadata(metadata: Mapping[str, str], file: Path) -> tuple[DataSchema, Scaler]:
+    """The schema and the statistics in a model's file; empty ones if it has none.
+
+    Raises:
+        ConfigError: if they are damaged.
+    """
+    damaged = ConfigError(f"{file}: its data schema is damaged. Remedy: export it again")
+    try:
+        values = dict(json.loads(metadata.get("data", '{"schema": {}}')))
+    except (ValueError, TypeError, RecursionError) as error:
+        raise damaged from error
+    about = check(_Exported, DATA.content(values, file), file)
+    if len(about.centre) != len(about.scale):
+        raise damaged
+    return about.described, Scaler(tuple(about.centre), tuple(about.scale))
 
 
 class CommonStatistics:
@@ -140,6 +165,9 @@ class Site:
     Args:
         digest: changes with the training data.
         notes: what the owner should know.
+
+    Attributes:
+        compare: trains alone, and compares with the final model; None if that is not wanted.
     """
 
     def __init__(
@@ -155,6 +183,7 @@ class Site:
         self.home, self.genesis, self.counts, self.opening, self._digest = home, genesis, counts, opening, digest
         self.peers = PeerData(description or Description(), genesis.f)
         self.notes = [*notes, *self._surprises()]
+        self.compare: Callable[[], Comparison | None] | None = None
 
     def begin(self, log: Log) -> None:
         """Report the data, and remember them. The log of a private run has nothing that depends on single samples."""
@@ -171,6 +200,20 @@ class Site:
             self.opening.warn = warn
         if self._digest:
             _record(self.home, self.genesis, samples=self.counts.has, digest=self._digest)
+
+    def conclude(self, log: Log) -> dict[str, Any]:
+        """The fields of the node's result that concern its data. It may train, so the worker's thread calls it."""
+        comparison = None
+        if self.compare is not None:
+            log.info("trains alone, for comparison")
+            try:
+                comparison = self.compare()
+            except (TrainingError, ConfigError) as error:
+                self.notes.append(f"no comparison with training alone: {error}")
+                log.warning("data", note=self.notes[-1])
+        if comparison is not None:
+            log.info("compared", verdict=comparison.summary)
+        return {"samples": self.counts, "data_notes": tuple(self.notes), "comparison": comparison}
 
     def _surprises(self) -> list[str]:
         found, before = [], _recorded(self.home, self.genesis)

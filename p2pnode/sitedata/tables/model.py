@@ -1,19 +1,15 @@
 """The model of a table, as its exported file holds it: weights, schema and statistics."""
 
-import json
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
-from typing import Annotated
 
 import numpy as np
-from pydantic import Field
 from safetensors import SafetensorError, safe_open
 
 from p2pnode.config.data_schema import DataSchema
-from p2pnode.config.settings import Settings, check
 from p2pnode.errors import ConfigError
-from p2pnode.sitedata.site import DATA
+from p2pnode.sitedata.site import read_metadata
 from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.sitedata.tables.rows import features, inputs_of, target_of
 from p2pnode.user_files import require_size
@@ -27,12 +23,6 @@ _REMEDY = "name the file that `p2pnode export HOME FILE` wrote"
 def layer_sizes(schema: DataSchema) -> list[tuple[int, int]]:
     """Inputs and outputs of each linear layer. A ReLU lies between two."""
     return list(pairwise((inputs_of(schema), *_HIDDEN[schema.model], len(target_of(schema).classes) or 1)))
-
-
-class _About(Settings):
-    table: DataSchema
-    centre: list[float]
-    scale: list[Annotated[float, Field(gt=0)]]
 
 
 @dataclass(frozen=True, eq=False)
@@ -53,24 +43,23 @@ class TableModel:
         require_size(path, _BYTES_MAX, _REMEDY)
         try:
             with safe_open(path, framework="numpy") as file:
-                values = DATA.content(dict(json.loads((file.metadata() or {}).get("data", "{}"))), path)
-                about = check(_About, values, path) if "table" in values else None
-                if about is None or about.table.target is None:
+                schema, scaler = read_metadata(file.metadata() or {}, path)
+                if schema.target is None:
                     raise ConfigError(f"{path}: not trained by --table. Remedy: load its weights into your own model")
-                sizes = layer_sizes(about.table)
+                sizes = layer_sizes(schema)
                 layers = [
                     (file.get_tensor(f"{2 * i}.weight").astype(float), file.get_tensor(f"{2 * i}.bias").astype(float))
                     for i in range(len(sizes))
                 ]
-        except (OSError, SafetensorError, ValueError, TypeError, RecursionError) as error:
+        except (OSError, SafetensorError, ValueError, TypeError) as error:
             raise ConfigError(f"{path}: not a model's file ({str(error)[:200]!r}). Remedy: {_REMEDY}") from error
         if (
             [(weight.shape, bias.shape) for weight, bias in layers] != [((out, into), (out,)) for into, out in sizes]
-            or not len(about.centre) == len(about.scale) == len(about.table.quantities)
+            or len(scaler.centre) != len(schema.quantities)
             or not all(np.isfinite(part).all() for layer in layers for part in layer)
         ):
             raise ConfigError(f"{path}: its numbers do not fit its schema, or are not finite. Remedy: export it again")
-        return cls(about.table, Scaler(tuple(about.centre), tuple(about.scale)), layers)
+        return cls(schema, scaler, layers)
 
     def predict(self, rows: Numbers) -> Numbers:
         """(rows, classes) probabilities, or (rows, 1) values of the target."""

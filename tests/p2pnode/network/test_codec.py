@@ -20,6 +20,7 @@ from p2pnode.network.codec import (
     EVIDENCE_MAGIC,
     HELD_MAX,
     MESSAGE_BYTES_MAX,
+    Described,
     Done,
     Have,
     Heartbeat,
@@ -106,6 +107,7 @@ ONE_OF_EACH = [
     Heartbeat((1,)),
     Usage(10, 8, 2, 1000),
     RoundMessage(HEADER.slot, Vouch(b"d" * 32, 1)),
+    Described(b"{}"),
 ]
 CHOSEN = Prepared(1, Choice(b"b" * 32, ((0, b"d" * 32), (200, b"e" * 32))), SIGNATURES)
 IN_ROUNDS = [
@@ -140,7 +142,7 @@ def decodes_only_to_itself(data):
 
 def test_each_kind_of_message_comes_back_from_its_encoding():
     assert {type(message) for message in ONE_OF_EACH} == set(get_args(WireMessage))
-    assert [encode(message)[1] for message in ONE_OF_EACH] == list(range(1, 24))
+    assert [encode(message)[1] for message in ONE_OF_EACH] == list(range(1, 25))
     assert [decode(encode(message)) for message in ONE_OF_EACH] == ONE_OF_EACH
 
 
