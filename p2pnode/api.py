@@ -99,6 +99,7 @@ def fit(
         ConfigError: if the home is invalid, or the model differs from the genesis.
         UserCodeError: if user code (model, data, loss, metric or `on_step`) raised StopIteration, SystemExit or their
             like. Its other exceptions are passed on.
+        RunFailed: if the node skipped or discarded most of its steps.
         P2PNodeError: if the node failed.
     """
     try:
@@ -208,6 +209,8 @@ async def _fit(
             set_modes(modes)
     if console == "none" and result is not None and (warning := result.used_by_peers.get("warning")):
         logging.getLogger("p2pnode").warning("%s: %s", config.name, warning)
+    if result is not None:
+        result.require_success()
     return Fitted(
         model,
         result is not None,

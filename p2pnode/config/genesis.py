@@ -351,7 +351,8 @@ class Genesis(Settings):
         Raises:
             ConfigError: if no theorem covers it at this n and f.
         """
-        return self.recipe.recipe(self.committee)
+        recipe = self.recipe.recipe(self.committee)
+        return recipe.with_gradients_only() if self.version == 1 else recipe
 
     @property
     def network(self) -> bytes:

@@ -3,7 +3,7 @@
 `build_recipe` is the theorem guard: it rejects a configuration that no theorem covers, and names the numbers.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fractions import Fraction
 from typing import Literal, get_args
 
@@ -20,7 +20,7 @@ from p2pnode.config.consensus import (
     require_reproducible,
     resolve_consensus,
 )
-from p2pnode.config.recipe_templates import MODEL_RECIPES, RECIPES, ExchangeTemplate, Placement, RecipeTemplate, What
+from p2pnode.config.recipe_templates import MODEL_RECIPES, RECIPES, ExchangeTemplate, Placement, What
 from p2pnode.config.settings import require_known
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.best_effort import BestEffortBroadcast
@@ -164,6 +164,16 @@ class Recipe:
         return any(BROADCASTS[exchange.broadcast].total for exchange in self.exchanges)
 
     @property
+    def exchanges_models(self) -> bool:
+        """Whether a node that missed steps gets its peers' model."""
+        return any(exchange.what == "model" for exchange in self.exchanges)
+
+    def with_gradients_only(self) -> "Recipe":
+        """Without the exchanges of models, if all nodes gather the same gradients. They agree while none misses one."""
+        gradients = tuple(one for one in self.exchanges if one.what == "gradient" and one.stragglers_allowed == 0)
+        return replace(self, exchanges=gradients or self.exchanges)
+
+    @property
     def exchanges_one_model(self) -> bool:
         """Whether a step exchanges a model and nothing else, so that it may be a slice of it."""
         return [exchange.what for exchange in self.exchanges] == ["model"] and not self.preconditioned
@@ -221,8 +231,11 @@ class Recipe:
         """Whether a node saves its model after `taken` of a run's steps: after each `every`-th one; 0 saves none.
 
         With several slices it also saves before the last pass. Peers retain all of that pass, so a node that restarts
-        can still take it. No later step would bring the slices that an older checkpoint lacks.
+        can still take it. No later step would bring the slices that an older checkpoint lacks. Without any exchange
+        of models, it saves after every step.
         """
+        if not self.exchanges_models:
+            return True
         return every > 0 and (taken % every == 0 or (self.slices > 1 and taken == self.last_pass(steps)))
 
     def exchanging(self, members: Committee) -> Committee:
@@ -267,8 +280,8 @@ def build_recipe(
     Args:
         broadcast, rule, …: see `p2pnode.config.genesis.RecipeSettings`.
         rounds: sub-rounds of each averaging agreement; see `ExchangeTemplate` for the default.
-        gather: "all" waits for every member, as server-based papers do: all nodes then hold one model, and exchange no
-            models after gradients.
+        gather: "all" waits for every member, as server-based papers do: all nodes then hold one model. Only with f > 0,
+            which simulates a trusted server, do they exchange no models after gradients.
         guarded: False skips the theorem guard, for simulations of what then breaks.
 
     Raises:
@@ -314,7 +327,7 @@ def build_recipe(
     dealt = resolve_circle(committee, template.circle if circle is None else circle, guarded=guarded)
     committee = dealt or committee
     allowed = _stragglers_allowed(committee, gather, redundancy)
-    parts = _parts(template, allowed)
+    parts = template.parts
     if dealt is not None:
         check_circle(dealt, parts, own_rule.name, consistent=BROADCASTS[broadcast].consistent, rounds=rounds)
     exchanges = []
@@ -324,7 +337,7 @@ def build_recipe(
         if guarded:
             _check_theorem(committee, part, broadcast, part_rule, allowed)
         counts = _sub_rounds(committee, part, broadcast, part_rule.name, allowed) if dealt is None else (1,)
-        if rounds is not None and (part.rounds != "once" or len(parts) == 1):
+        if rounds is not None and (part.rounds != "once" or len(parts) == 1 or allowed == 0):
             counts = (rounds,)
         exchanges.append(Exchange(part.what, broadcast, part_rule.name, counts, allowed))
     recipe = Recipe(
@@ -343,7 +356,7 @@ def build_recipe(
     _check_local_work(recipe)
     _check_slices(recipe)
     _check_wire(recipe)
-    return recipe
+    return recipe.with_gradients_only() if committee.f else recipe
 
 
 def _check_centre(part: ExchangeTemplate, rule: Rule) -> None:
@@ -368,12 +381,6 @@ def _stragglers_allowed(committee: Committee, gather: Wait | None, redundancy: i
             f"redundancy = {redundancy}: a node must wait for at least one of {committee.n} members. Remedy: lower it"
         )
     return redundancy
-
-
-def _parts(template: RecipeTemplate, stragglers_allowed: int | None) -> tuple[ExchangeTemplate, ...]:
-    """The template's exchanges. Nodes that all gather the same vectors hold one model, and need only gradients."""
-    gradients = tuple(part for part in template.parts if part.what == "gradient")
-    return gradients if stragglers_allowed == 0 and gradients else template.parts
 
 
 def _check_local_work(recipe: Recipe) -> None:
@@ -466,9 +473,10 @@ def proven(recipe: Recipe, committee: Committee) -> tuple[Bound, ...]:
     if recipe.consensus is not None:
         return (SIGNED_ECHO_BROADCAST,)
     allowed = recipe.exchanges[0].stragglers_allowed
+    parts = [part for part in RECIPES[recipe.name].parts if recipe.exchanges_models or part.what == "gradient"]
     return tuple(
         _bound(max(1, committee.f), part, exchange.broadcast, rules.find(exchange.rule), allowed)
-        for part, exchange in zip(_parts(RECIPES[recipe.name], allowed), recipe.exchanges, strict=True)
+        for part, exchange in zip(parts, recipe.exchanges, strict=True)
     )
 
 

@@ -145,12 +145,14 @@ def build_node(
         if (checkpoint := load_checkpoint(home.checkpoint, genesis.first_network, report)) is not None:
             worker.restore(checkpoint)
         proposed, first_step = {}, max(genesis.first_step, worker.model_step)
+    reached = max(genesis.first_step, worker.model_step, outbox.next_step - 1)
+    worker.work.resume(reached, trained=worker.model_step > 0)
     ring = SignatureVerifier([bytes.fromhex(member.public_key) for member in genesis.members])
     keys = VerificationCache(ring, _CACHED_SIGNATURES_MAX)
     verify, timed_signer = timed(keys, phases), TimedSigner(signer, phases)
     faults = FaultLog(home, genesis, config, verify, log)
     changes = load_memory(home, genesis.network, signer)
-    start = _core_start(genesis, config, me, vectors, first_step, proposed, faults, changes)
+    start = _core_start(genesis, config, me, vectors, first_step, proposed, faults, changes, worker.model_step)
     sign_batch = _batch_signing(signer, phases) if batch_signatures.enabled_for(genesis.committee.n) else None
     partials: PartialTransfers[Any] = PartialTransfers()
     core = create_core(genesis, start, timed_signer, verify, vectors, partials, faults.scores, sign_batch, tamper)
@@ -177,6 +179,7 @@ def _core_start(
     proposed: dict[Slot, Digest],
     faults: FaultLog,
     changes: Memory,
+    model_step: int,
 ) -> CoreStart:
     return CoreStart(
         member=me,
@@ -193,6 +196,7 @@ def _core_start(
         scores=faults.scores.dump(genesis.network, now := time.monotonic(), 0.0),
         now=now,
         changes=changes,
+        model_step=model_step,
     )
 
 

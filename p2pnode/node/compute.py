@@ -96,12 +96,16 @@ class ComputeWorker(Worker):
         """Do one job; None if it has no result for the core."""
         match action.job:
             case ComputeUpdate(step):
+                self._begin(step)
                 with self._phases.during("gradient"):
                     vector = self._local.train(step)
                 return self._propose(Slot(step), vector, lambda digest: UpdateReady(step, digest))
             case PrefetchGradient(step):
                 with self._phases.during("gradient"):
                     self._local.prefetch_gradient(step, action.vectors[0])
+            case Aggregate(gathered, into) as job if job.resynchronises:
+                vector = self._resynchronise(gathered.slot, list(action.vectors))
+                return self._propose(into, vector, lambda digest: Aggregated(gathered.slot, digest))
             case Aggregate(gathered, into):
                 vector = self._aggregate(gathered, list(action.vectors))
                 return self._propose(into, vector, lambda digest: Aggregated(gathered.slot, digest))
@@ -135,6 +139,18 @@ class ComputeWorker(Worker):
             return
         tensors = {name: tensor.numpy() for name, tensor in self.trainer.state(copied=False).items()}
         self._write_checkpoint(Checkpoint(self.model_step, tensors))
+
+    def _begin(self, step: int) -> None:
+        self.work.begin(step)
+        if step > self.model_step and not self._recipe.exchanges_models:
+            self.work.diverge()
+            self._log.warning("model is stale", model_step=self.model_step, reason=self.work.failure)
+
+    def _resynchronise(self, slot: Slot, rows: list[WireVector]) -> Vector:
+        self._begin(slot.step)
+        self._log.info("resynchronises", step=slot.step, model_step=self.model_step, peers=len(rows))
+        with self._phases.during("aggregation"):
+            return self._local.resynchronise(slot.step, slot.exchange, rows)
 
     def _aggregate(self, gathered: Gathered, rows: list[WireVector]) -> Vector:
         own = [index for index, (peer, _) in enumerate(gathered.values) if peer == self._me]

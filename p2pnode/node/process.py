@@ -143,6 +143,8 @@ async def _run(node: NodeRuntime, log: Log, signals: StopSignals, tensorboard: P
         if metrics is not None:
             metrics.cancel()
             await metrics
+        if result is not None and node.decision is None:
+            result.require_success()
         if stay and result is not None and node.decision is None:
             stopped = asyncio.Event()
             signals.call(stopped.set)

@@ -11,6 +11,7 @@ from typing import Any
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
+from p2pnode.errors import RunFailed
 from p2pnode.json_text import finite
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.network.codec import KINDS, WireMessage
@@ -44,6 +45,8 @@ class Result:
         peak_rss_mib: the most memory that the process held.
         seconds: from the start of the run until its result.
         phases: the same, by what the node did or waited for; see `p2pnode.node.runtime.PHASES`.
+        skipped, discarded: steps that the node missed, and steps whose update or aggregate was not finite.
+        failure: cause and remedy, if these are most of its steps; None for a successful run.
         used_by_peers: how often and how much the peers used this site: `counted`, `weight`, and perhaps a `warning`.
     """
 
@@ -61,8 +64,16 @@ class Result:
     peak_rss_mib: float
     seconds: float
     phases: dict[str, float]
+    skipped: int = field(default=0, kw_only=True)
+    discarded: int = field(default=0, kw_only=True)
+    failure: str | None = field(default=None, kw_only=True)
     used_by_peers: dict[str, Any] = field(default_factory=dict, kw_only=True)
     metrics: dict[str, float | None] = field(default_factory=dict, kw_only=True)
+
+    def require_success(self) -> None:
+        """Raise `RunFailed` if the run is a failure."""
+        if self.failure is not None:
+            raise RunFailed(self.failure)
 
 
 class NodeStatus:
@@ -101,8 +112,7 @@ class NodeStatus:
         """The latest snapshot. Thread-safe."""
         self._slot = core.protocol.position
         self._since = self._began = 0.0
-        # A node without a model has just joined a network that others began.
-        self._steps_taken = self._slot.step - (genesis.first_step if worker.saved_step < 0 else 0)
+        self._steps_taken = worker.work.taken
         self._first_step_at = self._last_step_at = 0.0
         self._vectors: Counter[PeerId] = Counter()
         self._aggregated: Counter[PeerId] = Counter()
@@ -196,6 +206,9 @@ class NodeStatus:
             time.monotonic() - self._began,
             self._phases.seconds(),
             metrics={name: finite(value) for name, value in evaluation.metrics.items()},
+            skipped=self._worker.work.skipped,
+            discarded=self._worker.work.discarded,
+            failure=self._worker.work.failure,
         )
 
     def not_ready_reason(self) -> str | None:

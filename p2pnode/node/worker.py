@@ -14,6 +14,7 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer
+from p2pnode.node.progress.work import WorkRecord
 from p2pnode.node.rounds.replica import Replica
 from p2pnode.protocols.header import PeerId
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
@@ -89,6 +90,7 @@ class Worker(ABC):
         """Completed steps of the trainer's model."""
         self.saved_step = -1
         """Completed steps of the last checkpoint."""
+        self.work = WorkRecord(home.work, genesis.first_network, genesis.first_step)
         self._checkpoint = home.checkpoint
         self._first_network = genesis.first_network
         self._steps = genesis.training.steps
@@ -126,6 +128,7 @@ class Worker(ABC):
         self.saved_step = checkpoint.step
 
     def _end_step(self, steps: int) -> None:
+        self.work.complete(steps - 1)
         if self._timer.step_ended() or self._recipe.needs_checkpoint(steps, self._steps, self._config.checkpoint_every):
             self.save_checkpoint()  # before the evaluation, which may be long
         every = self._config.evaluate_every
@@ -166,4 +169,6 @@ class Worker(ABC):
         return self.evaluation
 
     def _report_discarded(self, what: str, step: int, why: str) -> None:
+        if what in ("update", "aggregate"):
+            self.work.discard(step)
         self._log.warning(f"{what} discarded", step=step, reason=why)

@@ -32,17 +32,17 @@ class WorkRecord:
     Args:
         path: keeps the counts.
         network: `Genesis.first_network`. Counts of another network are ignored.
-        first_step: the first step in which the node was a member.
-        reached: the step in which it was when it last stopped.
+        first_step: of the present network, where a joiner begins.
 
     Raises:
         ConfigError: if the file is damaged, or a later release wrote it.
     """
 
-    def __init__(self, path: Path, network: bytes, first_step: int, reached: int) -> None:
+    def __init__(self, path: Path, network: bytes, first_step: int) -> None:
         self._path = path
         self._network = network.hex()
-        self._first_step, self._next_step = first_step, reached
+        self._first_step = self._next_step = first_step
+        self._loaded = False
         self.skipped = self.discarded = 0
         self._diverged = False
         self._discarded_step = -1
@@ -51,8 +51,15 @@ class WorkRecord:
         remedy = "delete it; the node then forgets which steps it lost"
         saved = check(_Saved, WORK.content(read_json(path, _BYTES_MAX, remedy, remedy), path), path)
         if saved.network == self._network:
-            self._first_step, self._next_step = saved.first_step, max(reached, saved.next_step)
+            self._first_step, self._next_step = saved.first_step, saved.next_step
+            self._loaded = True
             self.skipped, self.discarded, self._diverged = saved.skipped, saved.discarded, saved.diverged
+
+    def resume(self, reached: int, *, trained: bool) -> None:
+        """The node was in this step when it last stopped. Without a `trained` model, it may be a joiner."""
+        self._next_step = max(self._next_step, reached)
+        if trained and not self._loaded:
+            self._first_step = 0
 
     @property
     def taken(self) -> int:

@@ -90,6 +90,7 @@ class RoundWorker(Worker, LearningReplica):
             with self._phases.during("monitoring"):
                 self._history.record_round(slot.step, self.contributions, self.learner.batch_loss)
         else:
+            self.work.discard(slot.step)
             self._warn_once(
                 "model unchanged",
                 f"fewer than {2 * self._f + 1} members had an update: the others' training has ended or diverged. "
@@ -101,6 +102,7 @@ class RoundWorker(Worker, LearningReplica):
         with self._phases.during("aggregation"):
             super().adopt(slot, state)
         self.model_step = slot.step
+        self.work.begin(slot.step)
 
     def restore(self, checkpoint: Checkpoint) -> None:
         super().restore(checkpoint)

@@ -19,18 +19,20 @@ from p2pnode.node.progress.work import WorkRecord
 def test_most_steps_must_count_and_restarts_change_no_count(tmp_path, taken, discarded, failure):
     reached = 0
     for step in sorted([*taken, *taken]):
-        work = WorkRecord(tmp_path / "work", b"a", 0, reached)
+        work = WorkRecord(tmp_path / "work", b"a", 0)
+        work.resume(reached, trained=True)
         if step in discarded:
             work.discard(step)
         work.complete(step)
         reached = step + 1
     assert work.taken == len(taken)
     assert work.failure is None if failure is None else failure in work.failure
-    assert WorkRecord(tmp_path / "work", b"another network", 0, 10).failure is None
+    assert WorkRecord(tmp_path / "work", b"another network", 0).failure is None
 
 
 def test_joiner_owes_no_step_from_before_its_time(tmp_path):
-    work = WorkRecord(tmp_path / "work", b"a", 90, 90)
+    work = WorkRecord(tmp_path / "work", b"a", 90)
+    work.resume(90, trained=False)
     work.complete(90)
     assert (work.taken, work.failure, list(tmp_path.iterdir())) == (1, None, [])
 
@@ -39,4 +41,4 @@ def test_joiner_owes_no_step_from_before_its_time(tmp_path):
 def test_damaged_or_newer_record_is_refused(tmp_path, text, reason):
     (tmp_path / "work").write_text(text)
     with pytest.raises(ConfigError, match=reason):
-        WorkRecord(tmp_path / "work", b"a", 0, 0)
+        WorkRecord(tmp_path / "work", b"a", 0)

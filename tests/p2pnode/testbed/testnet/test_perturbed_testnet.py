@@ -216,7 +216,9 @@ def test_summary_has_each_outcome_and_the_failures(tmp_path, monkeypatch):
         net.recovered = [Recovery(0.1, 0.2)]
         net.nodes[1].honest = False
         evidence = [{"accused": name} for name in ("node0", "node1", "node2")]
-        monkeypatch.setattr(Testnet, "_sum_up", lambda self: {"evidence": evidence, "disagreement": 0.0, "f": 1})
+        monkeypatch.setattr(
+            Testnet, "_sum_up", lambda self: {"evidence": evidence, "disagreement": 0.0, "f": 1, "failures": []}
+        )
         return net._sum_up()
 
     summary = asyncio.run(work())
