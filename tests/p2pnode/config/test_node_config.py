@@ -62,5 +62,5 @@ def test_mistake_is_rejected_with_key_value_reason_and_remedy(tmp_path, line, wa
 def test_unreadable_file_is_rejected(tmp_path):
     with pytest.raises(ConfigError, match=r"No such file or directory\. Remedy: make a home with `p2pnode init`"):
         NodeConfig.load(tmp_path / "node.toml")
-    with pytest.raises(ConfigError, match="not TOML"):
-        load(tmp_path, b"\xff\xfe")
+    with pytest.raises(ConfigError, match="not UTF-8"):
+        load(tmp_path, b"\xff")

@@ -101,7 +101,7 @@ def uncovered(home, genesis):
         (no_key, r"key\.pem: No such file or directory; make one with `p2pnode keygen`"),
         (other_certificate, r"cert\.pem: not the certificate of node0; copy it from"),
         (no_certificate, r"cert\.pem: not the certificate of node0; copy it from"),
-        (no_genesis, r"genesis\.json: No such file or directory; make one with `p2pnode init`"),
+        (no_genesis, r"genesis\.json: No such file or directory\. Remedy: make one with `p2pnode init`"),
         (large_batch, r"local_batch: 10000 samples cannot be drawn .*Remedy: choose 718 or fewer"),
         (uncovered, r"f = 1: .*n ≥ 4f\+1.*Remedy: use n ≥ 5 nodes"),
     ],

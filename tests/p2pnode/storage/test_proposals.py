@@ -79,5 +79,7 @@ def test_owner_reads_what_the_node_knew_last(tmp_path):
     assert files.load_proposals(home) == state
     path = Home(tmp_path).proposals
     path.write_bytes(path.read_bytes()[:-9])
-    with pytest.raises(ConfigError, match=r"proposals\.json: not JSON .*; delete it, and the running node writes it"):
+    with pytest.raises(
+        ConfigError, match=r"proposals\.json: not JSON .*Remedy: delete it, and the running node writes it"
+    ):
         files.load_proposals(home)
