@@ -27,6 +27,8 @@ from p2pnode.node.decisions import enter
 from p2pnode.node.status import Result
 from p2pnode.node.stop_signals import StopSignals
 from p2pnode.node.trained_model import save_final
+from p2pnode.sitedata.site import scaler_of
+from p2pnode.sitedata.statistics import Scaler
 from p2pnode.training import weights
 from p2pnode.training.custom import notices
 from p2pnode.training.flat_model import unflatten
@@ -48,6 +50,7 @@ class Fitted:
         accuracy, loss: of the final model on the whole test data; None if not finished, or not finite.
         evidence: proofs of equivocation, for `p2pnode verify-evidence`.
         result: the content of `result.json`; None if not finished.
+        scaler: the common statistics, if the network has any. Predict by `model(scaler(features))`.
     """
 
     model: nn.Module
@@ -56,6 +59,7 @@ class Fitted:
     loss: float | None
     evidence: tuple[Path, ...]
     result: Result | None
+    scaler: Scaler | None = None
 
 
 def fit(
@@ -188,6 +192,8 @@ async def _fit(
                 trainer.notices.add(*unused)
                 if console == "none":
                     trainer.notices.send_to(logging.getLogger("p2pnode").warning)
+                    if node.site is not None:
+                        node.site.show_notes(logging.getLogger("p2pnode").warning)
                 if signals is not None:
                     signals.call(node.stop)
                 result = await node.run()
@@ -218,6 +224,7 @@ async def _fit(
         None if result is None else result.loss,
         tuple(sorted(home.evidence.glob("*.evidence"))),
         result,
+        scaler_of(home, genesis),
     )
 
 

@@ -31,14 +31,17 @@ from p2pnode.node.recording import record
 from p2pnode.node.rounds.worker import RoundWorker
 from p2pnode.node.runtime import PHASES, NodeRuntime
 from p2pnode.node.step_protocol import StepProtocol
-from p2pnode.node.task_setup import build_trainer
+from p2pnode.node.task_setup import build_trainer, site_task
 from p2pnode.protocols.header import Digest, PeerId, SigningRequest, Slot
 from p2pnode.protocols.reconfiguration import Memory
+from p2pnode.sitedata.site import Site
+from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.storage.checkpoint import Outbox, load_checkpoint
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.spill_file import SpillFile
 from p2pnode.storage.vector_store import VectorStore
+from p2pnode.training.opening import Opening
 from p2pnode.training.rehearsal import rehearse
 from p2pnode.training.task import Task
 from p2pnode.training.trainer import Trainer
@@ -102,13 +105,19 @@ def build_node(
     signer = DurableSigner(key, home.journal, genesis.network)
     private = partial(private_sums, home, genesis, key, _used_steps(signer, outbox, genesis.network))
 
+    stopped = asyncio.Event()
     stages = ["loads its task"]
 
     @user_code_errors()
-    def build_and_rehearse() -> Trainer:
+    def build_and_rehearse() -> tuple[Trainer, Site, Opening | None]:
         own = task() if callable(task) else task
         stages.append("builds its model and data")
-        trainer = build_trainer(home, genesis, config, me, own, prepare, private)
+        own = site_task(home, genesis, config, own, me).comparing(config.compare)
+        own = own if prepare is None else prepare(own)
+        assert isinstance(own, SiteTask)
+        trainer = build_trainer(home, genesis, config, me, own, private=private)
+        if own.untrained is not None:
+            own.site.compare = partial(own.compare, trainer.module, config, stopped.is_set)
         trainer.notices.send_to(lambda text: log.warning("not as set up", reason=text))
         of_the_loader, of_this_node = trainer.batch_sizes
         if of_the_loader not in (None, of_this_node):
@@ -116,12 +125,13 @@ def build_node(
         trainer.start_workers()
         stages.append("rehearses a step")
         rehearse(trainer)
-        return trainer
+        return trainer, own.site, own.opening
 
     worker_thread = ThreadPoolExecutor(1, thread_name_prefix="worker")
     try:
         with reminding(lambda seconds: log.info("starting", doing=stages[-1], seconds=seconds)):
-            trainer = worker_thread.submit(build_and_rehearse).result()
+            trainer, site, opening = worker_thread.submit(build_and_rehearse).result()
+        site.begin(log)
         length = recipe.slice_length(trainer.vector.numel())
     except BaseException:
         signer.close()
@@ -131,7 +141,6 @@ def build_node(
     proposals = ProposalStore(outbox, vectors, signer.is_reserved, recipe.dtype, phases, log)
     names = [member.name for member in genesis.members]
     history = History(names, me, recipe, genesis.f, length, time_share=config.monitoring_time_share)
-    stopped = asyncio.Event()
     worker: ComputeWorker | RoundWorker
     if recipe.consensus is None:
         worker = ComputeWorker(
@@ -141,7 +150,9 @@ def build_node(
         proposed = {slot: digest for slot, digest in proposals.recover().items() if slot.step >= signer.min_step}
         first_step = _resume(worker, home, genesis, proposed, signer, report)
     else:
-        worker = RoundWorker(home, genesis, config, trainer, phases, history, log, on_step, stopped.is_set)
+        worker = RoundWorker(
+            home, genesis, config, trainer, phases, history, log, on_step, stopped.is_set, opening=opening
+        )
         if (checkpoint := load_checkpoint(home.checkpoint, genesis.first_network, report)) is not None:
             worker.restore(checkpoint)
         proposed, first_step = {}, max(genesis.first_step, worker.model_step)
@@ -159,9 +170,11 @@ def build_node(
     if config.record and tamper is None:
         record(core, timed_signer, start, genesis, home.new_recording())
     verifier = ParallelVerifier(keys, phases)
-    return NodeRuntime(
+    node = NodeRuntime(
         home, genesis, config, key, core, worker, signer, verifier, faults, phases, history, log, stopped, worker_thread
     )
+    node.site = site
+    return node
 
 
 def _used_steps(signer: DurableSigner, outbox: Outbox, network: bytes) -> dict[bytes, int]:

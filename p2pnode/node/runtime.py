@@ -28,7 +28,7 @@ from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.monitoring.server import AdminServer
 from p2pnode.monitoring.usage import Usage
 from p2pnode.monitoring.usage_reports import UsageReporter
-from p2pnode.network.codec import Done, Have, Want, WireMessage
+from p2pnode.network.codec import Described, Done, Have, Want, WireMessage
 from p2pnode.network.mesh import Mesh
 from p2pnode.node.certificate_checks import ParallelVerifier
 from p2pnode.node.compute import Computed, ComputeWorker
@@ -84,6 +84,7 @@ from p2pnode.protocols.rounds.effects import (
 )
 from p2pnode.protocols.rounds.messages import RoundMessage
 from p2pnode.protocols.rounds.plan import TRAINING
+from p2pnode.sitedata.site import Site
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.vector_store import Admission
 from p2pnode.training.trainer import Trainer
@@ -95,6 +96,9 @@ Outcome = TypeVar("Outcome")
 _LOG_PROGRESS_EVERY_S = 5.0
 
 _SERVE_OWNER_EVERY_S = 1.0
+
+_STAY_AFTER_REFUSAL_S = 3.0
+"""A node that refuses its peers' data keeps its links so long, so that they all learn the cause."""
 
 _UNREAD_MAX = 256
 """Messages of one peer that may wait for the core, while the disk is slow or other peers send much. At this number the
@@ -149,6 +153,10 @@ class NodeRuntime:
         self.worker = worker
         self.mesh = Mesh(core.protocol.party.me, home, genesis, config, self, log, key, core.partials)
         self.faults = faults
+        self.site: Site | None = None
+        """The node's data; None if only the user's own loop knows them."""
+        self._first_model_step = worker.model_step
+        self._refusing = False
         self._names = [member.name for member in genesis.members]
         self._signer = signer
         self._verifier = verifier
@@ -434,10 +442,14 @@ class NodeRuntime:
 
     async def _conclude(self) -> None:
         """Save the result, and tell the peers that this node is done."""
+        of_the_data: dict[str, Any] = {}
+        if self.site is not None:
+            conclude = user_code_errors()(partial(self.site.conclude, self._log))
+            of_the_data = await asyncio.get_running_loop().run_in_executor(self._worker_thread, conclude)
         if self._stop.is_set():  # the evaluation may be incomplete; the next run repeats it
             return
         self._usage.update(time.monotonic(), final=True)
-        result = replace(self._status.result(), used_by_peers=self._history.usage.summary())
+        result = replace(self._status.result(), used_by_peers=self._history.usage.summary(), **of_the_data)
         text = dump_json(compat.with_former_keys(asdict(result)), indent=2) + "\n"
         await self._write(lambda: replace_file(self.home.result, lambda fd: write_all(fd, text.encode())))
         self._result = result
@@ -472,6 +484,11 @@ class NodeRuntime:
     # What the links bring: `p2pnode.network.mesh.Delegate`.
 
     def received(self, peer: PeerId, message: WireMessage) -> None:
+        if isinstance(message, Described):
+            self._compare_data(peer, message.document)
+            return
+        if self._refusing:
+            return
         if isinstance(message, Usage):
             self._history.usage.receive(peer, message)
             return
@@ -487,6 +504,22 @@ class NodeRuntime:
         self._unread[peer] += 1
         if self._unread[peer] == _UNREAD_MAX:
             self.mesh.pause(peer, True)
+
+    def _compare_data(self, peer: PeerId, document: bytes) -> None:
+        async def refuse(error: ConfigError) -> None:
+            self._log.error("refused", reason=str(error))
+            await asyncio.sleep(_STAY_AFTER_REFUSAL_S)
+            raise error
+
+        if self.site is None or self._refusing:
+            return
+        training = self.worker.model_step > self._first_model_step
+        try:
+            if warning := self.site.peers.hear(self._names[peer], document, training=training):
+                self.site.warn(self._log, warning)
+        except ConfigError as error:
+            self._refusing = True
+            self._spawn(refuse(error))
 
     def admit_vector(self, peer: PeerId, slot: Slot, digest: Digest, nbytes: int) -> Admission:
         return self.core.admit(peer, slot, digest, nbytes)
@@ -510,6 +543,8 @@ class NodeRuntime:
 
     def connected(self, peer: PeerId) -> None:
         self._log.info("connected", peer=self._names[peer])
+        if self.site is not None and (document := self.site.peers.own.document):
+            self.mesh.send(peer, Described(document))  # before all that a step needs
         self._paused.discard(peer)
         self._new_links[peer] += 1
         self._post(Connected(peer))

@@ -21,6 +21,8 @@ from p2pnode.node.fault_log import FaultLog
 from p2pnode.node.worker import Worker
 from p2pnode.protocols.change import document_digest
 from p2pnode.protocols.header import PeerId, Slot
+from p2pnode.sitedata.comparison import Comparison
+from p2pnode.sitedata.site import Counts
 
 VECTOR = "vector"
 """Stands for a peer's last message where that was a vector."""
@@ -47,6 +49,8 @@ class Result:
         phases: the same, by what the node did or waited for; see `p2pnode.node.runtime.PHASES`.
         skipped, discarded: steps that the node missed, and steps whose update or aggregate was not finite.
         failure: cause and remedy, if these are most of its steps; None for a successful run.
+        samples, data_notes: how many samples the node has, trains on and tests on; and its warnings about them.
+        comparison: of the final model with one that the site trained alone; None unless `compare` is on.
         used_by_peers: how often and how much the peers used this site: `counted`, `weight`, and perhaps a `warning`.
     """
 
@@ -69,6 +73,9 @@ class Result:
     failure: str | None = field(default=None, kw_only=True)
     used_by_peers: dict[str, Any] = field(default_factory=dict, kw_only=True)
     metrics: dict[str, float | None] = field(default_factory=dict, kw_only=True)
+    samples: Counts | None = field(default=None, kw_only=True)
+    data_notes: tuple[str, ...] = field(default=(), kw_only=True)
+    comparison: Comparison | None = field(default=None, kw_only=True)
 
     def require_success(self) -> None:
         """Raise `RunFailed` if the run is a failure."""

@@ -3,6 +3,7 @@
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -183,23 +184,30 @@ class Site:
         self.home, self.genesis, self.counts, self.opening, self._digest = home, genesis, counts, opening, digest
         self.peers = PeerData(description or Description(), genesis.f)
         self.notes = [*notes, *self._surprises()]
+        self.show: Callable[[str], object] = lambda _: None
         self.compare: Callable[[], Comparison | None] | None = None
 
     def begin(self, log: Log) -> None:
         """Report the data, and remember them. The log of a private run has nothing that depends on single samples."""
-
-        def warn(note: str) -> None:
-            self.notes.append(note)
-            log.warning("data", note=note)
-
         log.info("samples", **asdict(self.counts))
         notes, self.notes = self.notes, []
         for note in notes if self.genesis.training.privacy is None else ():
-            warn(note)
+            self.warn(log, note)
         if self.opening is not None:
-            self.opening.warn = warn
+            self.opening.warn = partial(self.warn, log)
         if self._digest:
             _record(self.home, self.genesis, samples=self.counts.has, digest=self._digest)
+
+    def warn(self, log: Log, note: str) -> None:
+        self.notes.append(note)
+        log.warning("data", note=note)
+        self.show(note)
+
+    def show_notes(self, show: Callable[[str], object]) -> None:
+        """Also pass all notes, past and future, to a user who does not see the log."""
+        self.show = show
+        for note in self.notes:
+            show(note)
 
     def conclude(self, log: Log) -> dict[str, Any]:
         """The fields of the node's result that concern its data. It may train, so the worker's thread calls it."""
@@ -209,8 +217,7 @@ class Site:
             try:
                 comparison = self.compare()
             except (TrainingError, ConfigError) as error:
-                self.notes.append(f"no comparison with training alone: {error}")
-                log.warning("data", note=self.notes[-1])
+                self.warn(log, f"no comparison with training alone: {error}")
         if comparison is not None:
             log.info("compared", verdict=comparison.summary)
         return {"samples": self.counts, "data_notes": tuple(self.notes), "comparison": comparison}
