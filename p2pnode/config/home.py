@@ -70,6 +70,7 @@ class Home:
     alone = _File("alone.safetensors", "The model that this site trained alone on its table, for comparison.")
     description = _File("model.json", "The configuration of a Hugging Face model, for `p2pnode export` to a folder.")
     outbox = _File("outbox", "Folder of the node's own latest vectors, which it sends again after a crash.")
+    rounds = _File("rounds", "Folder of the updates and votes of recent rounds, and the final model's signatures.")
     evidence = _File(
         "evidence",
         "Folder of proofs of equivocation, one for each Byzantine node, and the genesis that verifies it.",

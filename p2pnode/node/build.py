@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -28,16 +29,20 @@ from p2pnode.node.fault_log import FaultLog
 from p2pnode.node.own_proposals import ProposalStore
 from p2pnode.node.private_run import private_sums
 from p2pnode.node.recording import record
+from p2pnode.node.rounds.steps import RoundsStart
+from p2pnode.node.rounds.work import CorruptsRounds, RoundWork, recover
 from p2pnode.node.rounds.worker import RoundWorker
 from p2pnode.node.runtime import PHASES, NodeRuntime
 from p2pnode.node.step_protocol import StepProtocol
 from p2pnode.node.task_setup import build_trainer, site_task
 from p2pnode.protocols.header import Digest, PeerId, SigningRequest, Slot
 from p2pnode.protocols.reconfiguration import Memory
+from p2pnode.protocols.rounds.effects import Kept
 from p2pnode.sitedata.site import Site
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.storage.checkpoint import Outbox, load_checkpoint
 from p2pnode.storage.partial_transfers import PartialTransfers
+from p2pnode.storage.round_log import RoundLog
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.spill_file import SpillFile
 from p2pnode.storage.vector_store import VectorStore
@@ -102,8 +107,10 @@ def build_node(
     report = _UnusableFiles(home, log)
     # The vectors that a killed process left are durable before the signer gives up the reservation of their steps.
     outbox = Outbox(home.outbox, genesis.network, report, 1 + recipe.retained_steps)
+    round_log = RoundLog(home.rounds, genesis.network, report)
+    kept = recover(round_log)
     signer = DurableSigner(key, home.journal, genesis.network)
-    private = partial(private_sums, home, genesis, key, _used_steps(signer, outbox, genesis.network))
+    private = partial(private_sums, home, genesis, key, _used_steps(signer, outbox, kept, genesis.network))
 
     stopped = asyncio.Event()
     stages = ["loads its task"]
@@ -164,23 +171,45 @@ def build_node(
     faults = FaultLog(home, genesis, config, verify, log)
     changes = load_memory(home, genesis.network, signer)
     start = _core_start(genesis, config, me, vectors, first_step, proposed, faults, changes, worker.model_step)
+    rounds = None
+    if (replica := worker.replica) is not None:
+        rounds = RoundWork(replica, round_log, genesis.network)
+        kept = replace(kept, unsigned=signer.unsigned_steps.get(genesis.network, 0))
+        start = replace(start, rounds=RoundsStart(replica.plan, replica.position, kept))
     sign_batch = _batch_signing(signer, phases) if batch_signatures.enabled_for(genesis.committee.n) else None
     partials: PartialTransfers[Any] = PartialTransfers()
     core = create_core(genesis, start, timed_signer, verify, vectors, partials, faults.scores, sign_batch, tamper)
+    if rounds is not None and core.rounds is not None and isinstance(core.handler, CorruptsRounds):
+        core.round_handler = core.handler.corrupt(core.rounds, rounds)
     if config.record and tamper is None:
         record(core, timed_signer, start, genesis, home.new_recording())
     verifier = ParallelVerifier(keys, phases)
     node = NodeRuntime(
-        home, genesis, config, key, core, worker, signer, verifier, faults, phases, history, log, stopped, worker_thread
+        home,
+        genesis,
+        config,
+        key,
+        core,
+        worker,
+        signer,
+        verifier,
+        faults,
+        phases,
+        history,
+        log,
+        stopped,
+        worker_thread,
+        rounds,
     )
     node.site = site
     return node
 
 
-def _used_steps(signer: DurableSigner, outbox: Outbox, network: bytes) -> dict[bytes, int]:
+def _used_steps(signer: DurableSigner, outbox: Outbox, kept: Kept, network: bytes) -> dict[bytes, int]:
     """For each network, the first step of which the node has sent nothing, and saved nothing to send."""
     steps = signer.unsigned_steps
-    return steps | {network: max(steps.get(network, 0), outbox.next_step)} if outbox.next_step else steps
+    saved = max([outbox.next_step, *(slot.step + 1 for slot in kept.own)])
+    return steps | {network: max(steps.get(network, 0), saved)} if saved else steps
 
 
 def _core_start(
@@ -273,6 +302,7 @@ class _UnusableFiles:
 
     def __init__(self, home: Home, log: Log) -> None:
         self._checkpoint = home.checkpoint
+        self._rounds = home.rounds
         self._log = log
         self._reported: set[Path] = set()
 
@@ -283,6 +313,8 @@ class _UnusableFiles:
         if path == self._checkpoint:
             instead = "go on with the first model, until an exchange brings that of the peers"
             lost = "what this node learned since"
+        elif path.parent == self._rounds:
+            instead, lost = "fetch it from the peers", "an update or a decision"
         else:
             instead = "compute this vector again, and say nothing in its slot if it comes out otherwise"
             lost = "one vector of this node"

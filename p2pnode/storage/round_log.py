@@ -69,6 +69,8 @@ class RoundLog(RecordFile):
         Raises:
             NewerFormat: if a later release wrote a file.
         """
+        if not self.path.exists():
+            return
         make_folder(self.path)
         with disk_errors(self.path):
             for path, step, network in self._files():
@@ -125,6 +127,8 @@ class RoundLog(RecordFile):
         self._places = {key: place for key, place in kept if key[0].step >= step or key in self._in_memory}
 
     def _append(self, path: Path, records: list[Record]) -> None:
+        if not self._places:
+            make_folder(self.path)
         fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
         try:
             end = size = os.lseek(fd, 0, os.SEEK_END)
@@ -163,7 +167,7 @@ class RoundLog(RecordFile):
         return self.path / f"{step - step % FILE_STEPS:020}-{self._network}"
 
     def _files(self) -> list[tuple[Path, int, str]]:
-        named = ((path, _NAME.fullmatch(path.name)) for path in sorted(self.path.iterdir()))
+        named = ((path, _NAME.fullmatch(path.name)) for path in sorted(self.path.glob("*")))
         return [(path, int(name[1]), name[2]) for path, name in named if name]
 
 

@@ -148,8 +148,8 @@ class CorruptsRounds(Protocol):
     def corrupt(self, rounds: Rounds, work: RoundWork) -> RoundHandler: ...
 
 
-def recover(log: Records, unsigned: int) -> Kept:
-    """Read the log. `unsigned`: as in `Kept`."""
+def recover(log: Records) -> Kept:
+    """Read the log. It knows nothing of `Kept.unsigned`."""
     updates: dict[Slot, dict[Digest, Digest]] = {}
     own, votes, certificate = {}, {}, None
     for kind, slot, digest, data in log.recover():
@@ -166,7 +166,7 @@ def recover(log: Records, unsigned: int) -> Kept:
             certificate = kept
         else:
             votes[slot] = kept
-    return Kept(updates, own, votes, certificate, unsigned)
+    return Kept(updates, own, votes, certificate)
 
 
 def own_update(slot: Slot, base: Digest, update: Payload) -> Record:
