@@ -110,7 +110,7 @@ def simulate(
 
 def _sweep(committee: Committee, exchange: Exchange, runs: Runs, training: Training) -> "Sweep":
     from p2pnode.testbed.simulation.scenario import training_settings
-    from p2pnode.testbed.simulation.sweep import ALL, ATTACKS_IN_TURN, Sweep
+    from p2pnode.testbed.simulation.sweep import ALL, ATTACKS_IN_TURN, ROUND_ATTACKS_IN_TURN, Sweep
 
     settings = asdict(training)
     train, task, data_dir, device = (settings.pop(name) for name in ("train", "task", "data_dir", "device"))
@@ -121,12 +121,13 @@ def _sweep(committee: Committee, exchange: Exchange, runs: Runs, training: Train
         data_folder(task, data_dir)
     recipe_options = asdict(exchange)
     rule, broadcast, sub_rounds = (recipe_options.pop(name) for name in ("rule", "broadcast", "sub_rounds"))
+    in_turn = ROUND_ATTACKS_IN_TURN if committee.recipe == "consensus" else ATTACKS_IN_TURN
     return Sweep(
         committee.nodes,
         committee.byzantine,
         committee.byzantine if committee.f is None else committee.f,
         committee.recipe,
-        ATTACKS_IN_TURN if runs.attack == ALL else (names(runs.attack),),
+        in_turn if runs.attack == ALL else (names(runs.attack),),
         tuple(SCHEDULES) if runs.schedule == ALL else (runs.schedule,),
         runs.steps,
         broadcast,

@@ -174,7 +174,7 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
         return isinstance(offer, Renewal) or offer.change == self._choice(offer.change.origins)
 
     def _leader(self, ballot: int) -> PeerId:
-        return super()._leader(self.slot.step + ballot)
+        return super()._leader(self.party.network[0] + self.slot.step + ballot)
 
     def _start_timers(self) -> list[StartTimer]:
         return super()._start_timers() if self._timed else []

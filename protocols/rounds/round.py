@@ -35,6 +35,7 @@ class Round:
         self.ballots = RoundBallots(party, slot, votes, self.certificates)
         self.unchecked: dict[PeerId, Digest] = {}
         """The announced update of each member, until it has arrived and is checked."""
+        self.checked: dict[PeerId, Digest] = {}
         self.announced: set[PeerId] = set()
         self.faulty: set[PeerId] = set()
         self.proposed = False
@@ -73,6 +74,8 @@ class Round:
             if self.ballots.base is not None and digest in self._bases:
                 del self.unchecked[origin]
                 broadcast, valid = self._broadcasts[origin], self._bases[digest] == self.ballots.base
+                if valid:
+                    self.checked[origin] = digest
                 effects = broadcast.payload_received(digest) if valid else broadcast.payload_invalid(digest)
                 out += self._translate(origin, effects)
         return out

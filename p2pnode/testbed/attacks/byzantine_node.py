@@ -37,6 +37,7 @@ from p2pnode.node.events import (
 from p2pnode.node.events import StepEvent as Event
 from p2pnode.node.process import Byzantine
 from p2pnode.node.resuming import RESERVED_STEPS_MAX
+from p2pnode.node.rounds.work import RoundWork
 from p2pnode.node.step_protocol import StepProtocol
 from p2pnode.protocols.broadcast import Broadcast
 from p2pnode.protocols.effects import (
@@ -58,6 +59,7 @@ from p2pnode.protocols.effects import (
     WitnessReport,
 )
 from p2pnode.protocols.header import Digest, Header, PeerId, SignedHeader, Slot
+from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.protocols.signed_echo import SignedEchoBroadcast
 from p2pnode.storage.vector_store import VectorStore
 from p2pnode.testbed.attacks.forecast import Forecast
@@ -70,7 +72,9 @@ from p2pnode.testbed.attacks.forged_messages import (
     weak_certificates,
 )
 from p2pnode.testbed.attacks.label_flipping import poisoned
-from p2pnode.testbed.attacks.registry import ON_THE_DATA, ON_THE_PROTOCOL, check_attacks, parse
+from p2pnode.testbed.attacks.registry import ON_THE_DATA, ON_THE_PROTOCOL, check_attacks, parse, require_rounds
+from p2pnode.testbed.attacks.rounds.attacker import RoundAttacker
+from p2pnode.testbed.attacks.rounds.updates import FalseUpdates
 from p2pnode.testbed.attacks.strategies import AttackStrategy, strategy_of
 from p2pnode.testbed.attacks.vector_attacks import AttackContext
 from p2pnode.vectors import Vector, digest_of, from_wire, to_wire
@@ -113,6 +117,7 @@ class ByzantineNode:
         colluders: Collection[PeerId],
         seed: int,
     ) -> None:
+        require_rounds(attacks, node.recipe.name)
         self._node = node
         self._vectors = vectors
         self._sign = sign
@@ -138,6 +143,12 @@ class ByzantineNode:
         self._own_header: Header | None = None
         self._delayed: dict[tuple[Slot, PeerId, Digest], Header] = {}
         self._recorded: deque[Message] = deque(maxlen=RECORDED_MAX)
+
+    def corrupt(self, rounds: Rounds, work: RoundWork) -> RoundAttacker:
+        """The same attacks in the node's rounds."""
+        colluders, since = self._colluders, self._equivocates_from
+        updates = FalseUpdates(rounds, work, self._node.recipe, self._strategies[0], colluders, self._generator)
+        return RoundAttacker(rounds, work, updates, self._sign, self._attacks, since, colluders, self._random)
 
     def handle(self, event: Event) -> list[NodeEffect]:
         """The effects of the honest core, changed by the attacks."""

@@ -43,10 +43,18 @@ ATTACKS: dict[str, str] = {
     "forge": "forges certificates, headers and votes, in its own name and in others'",
     "false-start": "says in each slot that it skips steps, as after a power cut",
     "replay": "repeats old messages of any slot and member",
+    "censor": "consensus: as a leader, offers the updates without the first honest member's",
+    "split": "consensus: as a leader, offers different updates to different peers, and votes for both",
+    "stall": "consensus: as a leader, offers nothing, and never votes",
+    "false-base": "consensus: its update names another state than the common one",
+    "false-state": "consensus: vouches for a false state, and sends it to nodes that join or return",
 }
 """Name of each attack → what a Byzantine node does."""
 
-ON_THE_PROTOCOL = frozenset(
+ON_ROUNDS = frozenset({"censor", "split", "stall", "false-base", "false-state"})
+"""Attacks on what only the recipe `consensus` has."""
+
+ON_THE_PROTOCOL = ON_ROUNDS | frozenset(
     {"silent", "equivocate", "withhold", "slow-drip", "selective", "forge", "false-start", "replay"}
 )
 """Attacks that do not change vectors or labels. They combine with those that do."""
@@ -197,6 +205,20 @@ def check_attacks(names: Iterable[str]) -> None:
         attack = parse(name)
         if is_code_reference(attack.name):
             load_attack(attack.name)
+
+
+def require_rounds(names: Iterable[str], recipe: str) -> None:
+    """Check that the recipe has what the attacks aim at.
+
+    Raises:
+        ConfigError: if an attack would do nothing.
+    """
+    for name in names:
+        if parse(name).name in ON_ROUNDS and recipe != "consensus":
+            raise ConfigError(
+                f"attack = {name!r}: {recipe} trains without leaders and without a common state. Remedy: choose "
+                "--recipe consensus, or another attack"
+            )
 
 
 def load_attack(name: str) -> Callable[..., Any]:

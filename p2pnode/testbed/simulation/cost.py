@@ -16,8 +16,21 @@ from p2pnode.protocols.effects import (
     WitnessReport,
 )
 from p2pnode.protocols.header import DIGEST_BYTES, NETWORK_BYTES, SIGNATURE_BYTES, Header, PeerId, SignedHeader, Slot
+from p2pnode.protocols.rounds.messages import (
+    PREFIX_BYTES,
+    Body,
+    Broadcasting,
+    Choice,
+    Fetch,
+    Listing,
+    RoundMessage,
+    UnionOffer,
+    Vouch,
+)
 from p2pnode.protocols.shown import SHOWN_TO
+from p2pnode.protocols.votes import Commit, Decision, Prepare, Prepared
 from p2pnode.testbed.simulation.scenario import Scenario
+from p2pnode.updates.payload import UpdateFormat
 from p2pnode.vectors import wire_bytes
 
 
@@ -46,6 +59,8 @@ def fault_free_cost(scenario: Scenario, length: int) -> Cost:
 
 def of_step(scenario: Scenario, length: int, step: int) -> Cost:
     """The part of `fault_free_cost` for one step, counted from 0. `scenario.steps` has no effect."""
+    if (consensus := scenario.recipe.consensus) is not None:
+        return _of_round(scenario, UpdateFormat(consensus.codec, length).nbytes, Slot(step))
     receivers, vector_bytes = scenario.exchanging.n - 1, wire_bytes(length, scenario.recipe.dtype)
     messages, size = 0, 0
     origins = 1 if scenario.alone else scenario.nodes
@@ -56,6 +71,21 @@ def of_step(scenario: Scenario, length: int, step: int) -> Cost:
             size += slots * origins * count * len(encode(message))
         size += slots * origins * receivers * vector_bytes
     return Cost(messages, size)
+
+
+def _of_round(scenario: Scenario, update_bytes: int, slot: Slot) -> Cost:
+    """Each member sends every other one its update and nine messages, and the leader its offer."""
+    n, members = scenario.nodes, scenario.committee.members
+    digest, signature = bytes(DIGEST_BYTES), bytes(SIGNATURE_BYTES)
+    choice = Choice(digest, tuple((member, digest) for member in members))
+    quorum = tuple((member, signature) for member in members[: scenario.committee.echo_quorum])
+    broadcast = _message_counts(scenario, scenario.recipe.exchanges[0], slot)
+    each: list[Body] = [message for message, _ in broadcast if isinstance(message, Broadcasting)]
+    each += [Vouch(digest, 0), Fetch(digest), Listing(members, signature), Prepare(0, digest, signature)]
+    each += [Commit(Prepared(0, choice, quorum), signature), Decision(0, choice, quorum)]
+    offer = UnionOffer(0, choice, tuple((member, members, signature) for member in members[scenario.f :]))
+    size = PREFIX_BYTES + update_bytes + sum(len(encode(RoundMessage(slot, body))) for body in each)
+    return Cost((n - 1) * (n * len(each) + 1), (n - 1) * (n * size + len(encode(RoundMessage(slot, offer)))))
 
 
 def _message_counts(scenario: Scenario, exchange: Exchange, slot: Slot) -> list[tuple[Message, int]]:

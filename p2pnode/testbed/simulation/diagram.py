@@ -7,6 +7,7 @@ from p2pnode.node.events import Event, Received, TransferMessage
 from p2pnode.node.transfers import VectorSend
 from p2pnode.protocols.effects import Evidence, Hello, WitnessReport
 from p2pnode.protocols.header import Slot
+from p2pnode.protocols.rounds.effects import RoundReceived
 from p2pnode.testbed.simulation.links import Delivery
 
 _COLUMN = 7
@@ -40,6 +41,12 @@ def _label(payload: Event | VectorSend) -> str:
     if isinstance(payload, TransferMessage):
         request = payload.message
         return f"want {_short(request.digest)}" if isinstance(request, Want) else type(request).__name__.lower()
+    if isinstance(payload, RoundReceived):
+        body = payload.message.body
+        details = "".join(
+            f", {name} {getattr(body, name)}" for name in ("origin", "origins", "ballot") if hasattr(body, name)
+        )
+        return f"{type(body).__name__} {_place(payload.message.slot)}{details}"
     if not isinstance(payload, Received):
         return type(payload).__name__.lower()
     message = payload.message

@@ -6,7 +6,7 @@ real links. One heap holds all pending events, ordered by virtual time.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from hashlib import blake2b
 from heapq import heappop, heappush
 from math import inf
@@ -48,7 +48,7 @@ from p2pnode.testbed.simulation.cost import fault_free_cost
 from p2pnode.testbed.simulation.invariants import InvariantChecker, Violation
 from p2pnode.testbed.simulation.learners import ComputeConfig
 from p2pnode.testbed.simulation.links import Beginning, Delivery, MessageDelays, VectorLink
-from p2pnode.testbed.simulation.process import RESERVED_STEPS, Disk, Process, build_core, signatures
+from p2pnode.testbed.simulation.process import RESERVED_STEPS, Disk, Learner, Process, build_core, signatures
 from p2pnode.testbed.simulation.scenario import Scenario
 from p2pnode.testbed.simulation.schedules import HEAL_AT, SCHEDULES
 from p2pnode.testbed.simulation.speeds import Speeds
@@ -99,6 +99,8 @@ class SimulatedNetwork:
         self.now = 0.0
         self.newest_first = False
         self.speeds = Speeds()
+        self.fault_stretch = 1
+        """Stretches the times of a schedule further, for steps of many message delays."""
         self._unaware: set[tuple[PeerId, PeerId]] = set()
         """(member, peer) of lost links that the member still takes for open."""
         self.blocked: set[tuple[PeerId, PeerId]] = set()
@@ -154,7 +156,7 @@ class SimulatedNetwork:
         """
         SCHEDULES[self.scenario.schedule](self)
         self._at_time(10 * HEAL_AT if self.newest_first else HEAL_AT, self._heal)
-        scale = self.speeds.fault_scale
+        scale = self.speeds.fault_scale * self.fault_stretch
         self._heap = [(key * scale, posted, time * scale, *rest) for key, posted, time, *rest in self._heap]
         for process in self._processes:
             self._enqueue(process, Started())
@@ -278,12 +280,14 @@ class SimulatedNetwork:
         members = [*self._members, *(self.scenario.byzantine_members if "twins" in self.scenario.attacks else ())]
         random, last_pass = self._stream("disks"), self.scenario.recipe.last_pass(self.scenario.steps)
         most = max(1, reserved_steps_max(last_pass))
-        disks = [Disk(self._signs[member], min(most, random.choice(RESERVED_STEPS)), last_pass) for member in members]
-        learners = [self.computers.learner(member, index) for index, member in enumerate(members)]
         return [
-            Process(member, disk, learner, self._core(member, disk, learner.length))
-            for member, disk, learner in zip(members, disks, learners, strict=True)
+            self._process(member, self.computers.learner(member, index), min(most, random.choice(RESERVED_STEPS)))
+            for index, member in enumerate(members)
         ]
+
+    def _process(self, member: PeerId, learner: Learner, reserved_steps: int) -> Process:
+        disk = Disk(self._signs[member], reserved_steps, self.scenario.recipe.last_pass(self.scenario.steps))
+        return Process(member, disk, learner, self._core(member, disk, learner.length))
 
     def _core(self, member: PeerId, disk: Disk, length: int) -> NodeCore:
         return build_core(
@@ -308,13 +312,16 @@ class SimulatedNetwork:
 
     def _revive(self, process: Process) -> None:
         process.alive = True
-        self.checks.restarted(process.core.protocol.position.step, process.disk.first_step)
-        if process.disk.checkpoint is not None:
-            process.learner.restore(process.disk.checkpoint[1])
+        self._restore(process)
         process.core = self._core(process.member, process.disk, process.learner.length)
         self._enqueue(process, Started())
         for peer in self._others[process.member]:
             self.connect(process.member, peer)
+
+    def _restore(self, process: Process) -> None:
+        self.checks.restarted(process.core.protocol.position.step, process.disk.first_step)
+        if process.disk.checkpoint is not None:
+            process.learner.restore(process.disk.checkpoint[1])
 
     # Events.
 
@@ -361,7 +368,7 @@ class SimulatedNetwork:
         if until is not None and until < 0:
             self._stop(process)
             return
-        process.disk.flush()
+        self._make_durable(process, actions)
         for action in actions[:until]:
             self._perform(process, action)
         if until is not None:
@@ -371,6 +378,9 @@ class SimulatedNetwork:
             self._admit_waiting(process)
 
     # Actions.
+
+    def _make_durable(self, process: Process, actions: Sequence[Action]) -> None:
+        process.disk.flush()
 
     def _perform(self, process: Process, action: Action) -> None:
         match action:
@@ -520,6 +530,9 @@ class SimulatedNetwork:
             self._enqueue(process, VectorIncomplete(source, sent.digest))
             return
         partials.drop(sent.digest)
+        self._store_vector(process, source, sent, vector)
+
+    def _store_vector(self, process: Process, source: PeerId, sent: VectorSend, vector: WireVector) -> None:
         if sent.digest not in self._finite:
             self._finite[sent.digest] = is_finite(vector)
         finite = process.core.vectors.take(sent.digest, vector, self._finite[sent.digest])
@@ -533,8 +546,11 @@ class SimulatedNetwork:
         if link is None or link.waiting or not link.queue or not process.alive:
             return
         sent, vector, _ = link.queue[0]
-        if sent.offset < vector.nbytes - 1 and process.core.vectors.wants(sent.digest, source):
+        if sent.offset < vector.nbytes - 1 and self._wants(process, source, sent):
             process.core.partials.keep(source, sent.digest, Beginning(vector.nbytes - 1, {source}))
+
+    def _wants(self, process: Process, source: PeerId, sent: VectorSend) -> bool:
+        return process.core.vectors.wants(sent.digest, source)
 
     def _reject_sender(self, process: Process, source: PeerId) -> None:
         """Close the link to a peer that sent an invalid vector, as a real node does."""

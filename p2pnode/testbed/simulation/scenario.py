@@ -65,8 +65,8 @@ class Scenario:
         return self.recipe.name == ONE_BROADCAST
 
     def network(self, seed: int) -> bytes:
-        """The network's name. It decides the circles, so each seed has other ones."""
-        name = b"p2pnode simulation" + (b" %d" % seed if self.recipe.circle is not None else b"")
+        """The network's name. It decides circles and leaders, so each seed has other ones."""
+        name = b"p2pnode simulation" + (b" %d" % seed if self.recipe.circle or self.recipe.consensus else b"")
         return blake2b(name, digest_size=32).digest()
 
     def origin(self, seed: int) -> PeerId:

@@ -24,14 +24,14 @@ from p2pnode.config.settings import require_known
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.protocols.header import PeerId
-from p2pnode.testbed.attacks.registry import check_attacks
+from p2pnode.testbed.attacks.registry import check_attacks, require_rounds
 from p2pnode.testbed.simulation.computers import CommittedModel
 from p2pnode.testbed.simulation.cost import fault_free_cost
 from p2pnode.testbed.simulation.diagram import diagram
 from p2pnode.testbed.simulation.invariants import Violation
 from p2pnode.testbed.simulation.learners import ComputeConfig
 from p2pnode.testbed.simulation.links import Delivery
-from p2pnode.testbed.simulation.network import SimulatedNetwork
+from p2pnode.testbed.simulation.rounds.network import network_class
 from p2pnode.testbed.simulation.scenario import Scenario, one_broadcast
 from p2pnode.testbed.simulation.schedules import SCHEDULES
 from p2pnode.testbed.worker_processes import end_with_parent, worker_context
@@ -54,6 +54,18 @@ ATTACKS_IN_TURN: tuple[tuple[str, ...], ...] = (
     ("sign-flip", "forge"),
 )
 """The attacks that `ALL` selects: each kind alone, and combinations that make it stronger."""
+
+ROUND_ATTACKS_IN_TURN = (
+    *ATTACKS_IN_TURN,
+    ("censor",),
+    ("split",),
+    ("split", "selective"),
+    ("stall",),
+    ("false-state", "censor"),
+    ("false-base", "replay"),
+    ("slow-drip", "stall"),
+)
+"""The same for `consensus`."""
 
 DIAGRAM_DELIVERIES = 60
 """A diagram shows the last deliveries, up to this many."""
@@ -139,6 +151,7 @@ class Sweep:
                 "--broadcast and --sub-rounds, or choose a recipe"
             )
         self.scenario(0).recipe.gradient_steps(self.steps)  # raises if there are none
+        require_rounds((name for attacks in self.attacks for name in attacks if name != "twins"), self.recipe)
         return self
 
     def machine(self, workers: int = 1) -> ComputeConfig:
@@ -278,7 +291,7 @@ def run_one(sweep: Sweep, seed: int, workers: int = 1, adopted: CommittedModel |
         ConfigError: if the task's files are missing.
     """
     scenario = sweep.scenario(seed)
-    network = SimulatedNetwork(scenario, seed, machine=sweep.machine(workers), committed=adopted)
+    network = network_class(scenario)(scenario, seed, machine=sweep.machine(workers), committed=adopted)
     broken = []
     try:
         network.run()
@@ -303,7 +316,8 @@ def run_one(sweep: Sweep, seed: int, workers: int = 1, adopted: CommittedModel |
 def draw(sweep: Sweep, seed: int) -> str:
     """Draw the end of a run as a diagram."""
     last: deque[Delivery] = deque(maxlen=DIAGRAM_DELIVERIES)
-    network = SimulatedNetwork(sweep.scenario(seed), seed, last.append, sweep.machine())
+    scenario = sweep.scenario(seed)
+    network = network_class(scenario)(scenario, seed, last.append, sweep.machine())
     try:
         network.run()
         ended = "every guarantee held"

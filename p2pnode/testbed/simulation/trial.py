@@ -14,7 +14,7 @@ import torch
 from p2pnode.config.genesis import Training
 from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.simulation.invariants import Violation, diameter
-from p2pnode.testbed.simulation.network import SimulatedNetwork
+from p2pnode.testbed.simulation.rounds.network import network_class
 from p2pnode.testbed.simulation.scenario import training_settings
 from p2pnode.testbed.simulation.sweep import ProgressTracker, Sweep
 from p2pnode.training.batched_gradients import BatchedGradients
@@ -167,8 +167,9 @@ def _perform(trial: Trial, workers: int, progress: Callable[[int, int], None] | 
     began = time.monotonic()
     sweep = trial.sweep()
     machine = sweep.machine(workers)
-    network = SimulatedNetwork(
-        sweep.scenario(trial.seed), trial.seed, machine=machine, committed=lambda *model: curve.adopted(*model)
+    scenario = sweep.scenario(trial.seed)
+    network = network_class(scenario)(
+        scenario, trial.seed, machine=machine, committed=lambda *model: curve.adopted(*model)
     )
     assert network.computers.training is not None
     curve = _Curve(trial, network.computers.training.cohort, sweep.nodes - sweep.byzantine, progress)

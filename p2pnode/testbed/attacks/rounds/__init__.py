@@ -1,0 +1,1 @@
+"""Attacks on rounds: on their updates, their ballots, and state transfer."""

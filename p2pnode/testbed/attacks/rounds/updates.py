@@ -1,0 +1,87 @@
+"""False updates. The peers' patience lets an attacker wait for their updates, and still be in time."""
+
+from collections.abc import Collection, Sequence
+
+import numpy as np
+import torch
+
+from p2pnode.config.recipe import Recipe
+from p2pnode.node.rounds.replica import Payload
+from p2pnode.node.rounds.work import RoundWork
+from p2pnode.protocols.header import Digest, PeerId, Slot
+from p2pnode.protocols.rounds.messages import PREFIX_BYTES
+from p2pnode.protocols.rounds.plan import TRAINING
+from p2pnode.protocols.rounds.sequence import Rounds
+from p2pnode.testbed.attacks.strategies import AttackStrategy
+from p2pnode.testbed.attacks.vector_attacks import AttackContext
+from p2pnode.updates.payload import UpdateFormat
+
+
+class FalseUpdates:
+    """Runs attacks on vectors on the updates of training rounds. They take turns by step; None trains honestly."""
+
+    def __init__(
+        self,
+        rounds: Rounds,
+        work: RoundWork,
+        recipe: Recipe,
+        strategies: Sequence[AttackStrategy | None],
+        colluders: Collection[PeerId],
+        generator: torch.Generator,
+    ) -> None:
+        self._rounds = rounds
+        self._work = work
+        self._recipe = recipe
+        self._strategies = strategies
+        self._colluders = colluders
+        self._generator = generator
+
+    def strategy(self, slot: Slot) -> AttackStrategy | None:
+        if slot.exchange != TRAINING or not self._strategies:
+            return None
+        return self._strategies[slot.step % len(self._strategies)]
+
+    def honest(self) -> dict[PeerId, Digest]:
+        """The honest updates of the present round, once all that are worth waiting for are here."""
+        current = self._rounds.round
+        assert current is not None
+        awaited = self._rounds.attendance.awaited(current.slot, current.announced).difference(self._colluders)
+        here = {one: digest for one, digest in sorted(current.checked.items()) if one not in self._colluders}
+        return here if awaited <= here.keys() else {}
+
+    def compute(self, slot: Slot, updates: dict[PeerId, Digest]) -> Payload:
+        """The false update, from honest ones: of other members, or the node's own. It makes their largest claim."""
+        strategy, form, committee = self.strategy(slot), self._format, self._rounds.party.committee
+        assert strategy is not None
+        payloads = [self.read(slot, digest) for digest in updates.values()]
+        rows = torch.from_numpy(np.stack([form.decode(payload) for payload in payloads]))
+        context = AttackContext(
+            honest=rows,
+            members=tuple(updates),
+            slot=Slot(slot.step),
+            n=committee.n,
+            f=committee.f,
+            byzantine=len(self._colluders),
+            rule=self._recipe.exchanges[0].rule,
+            generator=self._generator,
+            own=rows[0] if strategy.wants_own else None,
+        )
+        vector = strategy.compute(context).numpy()
+        payload = form.encode(vector[: form.length], max(map(form.claim, payloads)))
+        return np.concatenate([payload, vector[form.length :].view(np.uint8)])
+
+    def opposite(self, slot: Slot, update: Payload) -> Payload:
+        """Another update than this one, valid if possible."""
+        if slot.exchange == TRAINING and (form := self._format).is_valid(update):
+            return form.encode(-form.decode(update), form.claim(update))
+        other = update.copy()
+        other[0] ^= 1
+        return other
+
+    def read(self, slot: Slot, digest: Digest) -> Payload:
+        return self._work.log.read(slot, digest)[PREFIX_BYTES:]
+
+    @property
+    def _format(self) -> UpdateFormat:
+        assert self._recipe.consensus is not None
+        return UpdateFormat(self._recipe.consensus.codec, self._rounds.party.length)

@@ -1,0 +1,1 @@
+"""Simulates recipes whose steps are rounds on one common state."""

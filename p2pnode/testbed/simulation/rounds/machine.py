@@ -1,0 +1,129 @@
+"""The disk and the replica of a simulated node in rounds."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from hashlib import sha256
+from random import Random
+
+import numpy as np
+
+from p2pnode.node.rounds.replica import Payload
+from p2pnode.protocols.header import Digest, PeerId, Signature, SigningRequest, Slot
+from p2pnode.protocols.rounds.plan import TRAINING, Plan
+from p2pnode.storage.round_log import Record
+from p2pnode.testbed.simulation.process import Disk
+from p2pnode.updates.payload import Claim, UpdateFormat
+
+STATE_BYTES = sha256().digest_size
+
+
+class SimulatedLog:
+    """A `RoundLog` in memory. A restart loses what was not flushed."""
+
+    def __init__(self) -> None:
+        self.durable: dict[tuple[Slot, Digest], Payload] = {}
+        self._records: list[Record] = []
+        self._unwritten: list[Record] = []
+
+    @property
+    def dirty(self) -> bool:
+        return bool(self._unwritten)
+
+    def recover(self) -> Iterator[Record]:
+        self._unwritten = []
+        return iter(self._records)
+
+    def add(self, record: Record) -> None:
+        self._unwritten.append(record)
+
+    def flush(self) -> None:
+        self.durable |= {(one.slot, one.digest): one.data for one in self._unwritten}
+        self._records += self._unwritten
+        self._unwritten = []
+
+    def read(self, slot: Slot, digest: Digest) -> Payload:
+        unwritten = [one.data for one in self._unwritten if (one.slot, one.digest) == (slot, digest)]
+        return unwritten[0] if unwritten else self.durable[slot, digest]
+
+    def release(self, before: Slot) -> None:
+        """All is in memory anyway."""
+
+    def forget(self, step: int) -> None:
+        self._records = [one for one in self._records if one.slot.step >= step]
+        self.durable = {(one.slot, one.digest): one.data for one in self._records}
+
+
+class RoundDisk(Disk):
+    """A disk without reserved steps. Every crash loses all that was not flushed, as a power cut does."""
+
+    def __init__(self, sign: Callable[[bytes], Signature]) -> None:
+        super().__init__(sign)
+        self.log = SimulatedLog()
+        self.unsigned = 0
+        """The first step without a signature."""
+
+    def reserve(self, claim: SigningRequest) -> bool:
+        self.unsigned = max(self.unsigned, claim.step + 1)
+        return super().reserve(claim)
+
+    def flush(self) -> None:
+        self.log.flush()
+        super().flush()
+
+    def cut_power(self) -> None:
+        self._pending = {}
+
+    def forget(self, step: int) -> None:
+        self._min_step = max(self._min_step, step)
+        self.log.forget(step)
+
+
+class HashReplica:
+    """A replica whose state is the hash of all updates so far. So any two histories give different states.
+
+    Args:
+        first: its position without a checkpoint.
+        random: draws its updates, other ones after each restart.
+        errs_in: a round whose result it computes wrongly, as with faulty hardware.
+    """
+
+    def __init__(
+        self, plan: Plan, form: UpdateFormat, disk: Disk, first: Slot, random: Random, errs_in: Slot | None
+    ) -> None:
+        self.plan = plan
+        self.position, self._state = (first, b"\1" * STATE_BYTES) if disk.checkpoint is None else disk.checkpoint[1]
+        self.saved: Slot = self.position
+        self._format = form
+        self._disk = disk
+        self._random = random
+        self._errs_in = errs_in
+
+    def is_valid(self, slot: Slot, update: Payload) -> bool:
+        return slot.exchange != TRAINING or self._format.is_valid(update)
+
+    def propose(self, slot: Slot, hurry: Callable[[], bool]) -> Payload:
+        assert slot == self.position
+        if slot.exchange != TRAINING:
+            return np.frombuffer(self._random.randbytes(self.plan.update_bytes[slot.exchange]), np.uint8)
+        vector = np.array([self._random.random() for _ in range(self._format.length)], np.float32)
+        return self._format.encode(vector, Claim())
+
+    def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
+        assert slot == self.position
+        parts = [b"%d %b" % (origin, update.tobytes()) for origin, update in updates.items()]
+        self._state = sha256(b"".join([self._state, *parts, b"error" * (slot == self._errs_in)])).digest()
+        self.position = self.plan.after(slot)
+        if self._random.random() < 0.25:
+            self.save()
+
+    def state(self) -> Sequence[Payload]:
+        return [np.frombuffer(self._state, np.uint8)]
+
+    def adopt(self, slot: Slot, state: Payload) -> None:
+        self.position, self._state = slot, state.tobytes()
+
+    def save(self) -> None:
+        self.saved = self.position
+        self._disk.checkpoint = self.position.step, (self.position, self._state)
+
+    def model_digest(self) -> Digest:
+        return bytes(self._state)

@@ -1,0 +1,244 @@
+"""Performs the actions of rounds in virtual time, on the links and with the faults of `SimulatedNetwork`.
+
+Without real models, the seed also decides whether there are opening and closing rounds, and whether one honest node
+starts without a state or once computes a wrong one.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from math import inf
+from typing import Any
+
+from p2pnode.network.peer_scores import PeerScores, bans_max
+from p2pnode.node.core import NodeCore
+from p2pnode.node.events import Action
+from p2pnode.node.rounds.learning import LearningReplica
+from p2pnode.node.rounds.replica import Replica
+from p2pnode.node.rounds.steps import StepsInRounds
+from p2pnode.node.rounds.work import Outcome, RoundWork, recover
+from p2pnode.node.transfers import VectorSend
+from p2pnode.protocols.header import PeerId, Slot
+from p2pnode.protocols.protocol import Context
+from p2pnode.protocols.rounds.effects import (
+    AdoptState,
+    ApplyChoice,
+    Forget,
+    Hurry,
+    Keep,
+    MakeUpdate,
+    RoundJob,
+    RoundReceived,
+    SendRound,
+    SendUpdate,
+    StateReady,
+)
+from p2pnode.protocols.rounds.messages import ModelCertificate
+from p2pnode.protocols.rounds.plan import CLOSING, OPENING, TRAINING, Plan
+from p2pnode.protocols.rounds.sequence import Rounds
+from p2pnode.storage.checkpoint import Checkpoint
+from p2pnode.storage.partial_transfers import PartialTransfers
+from p2pnode.storage.vector_store import VectorStore
+from p2pnode.testbed.attacks.byzantine_node import ByzantineNode
+from p2pnode.testbed.simulation.computers import COMPUTE_S, CommittedModel
+from p2pnode.testbed.simulation.learners import LENGTH, ComputeConfig, SimulatedTrainer
+from p2pnode.testbed.simulation.links import Delivery
+from p2pnode.testbed.simulation.network import SimulatedNetwork
+from p2pnode.testbed.simulation.process import SCORE_HALF_LIFE_S, Disk, Learner, Process
+from p2pnode.testbed.simulation.rounds.invariants import RoundChecker
+from p2pnode.testbed.simulation.rounds.machine import STATE_BYTES, HashReplica, RoundDisk
+from p2pnode.testbed.simulation.scenario import Scenario
+from p2pnode.testbed.simulation.speeds import Speeds
+from p2pnode.updates.payload import UpdateFormat
+from p2pnode.vectors import WireVector
+
+TIMELY = Speeds(0.001, 0.001)
+"""So fast that no timer of a round runs out, unless a member is at fault. Real models train at this speed."""
+
+SPEEDS = (TIMELY, Speeds(0.1, 0.1), Speeds(0.3, 0.3), Speeds())
+
+
+class RoundNetwork(SimulatedNetwork):
+    """One run of a recipe whose steps are rounds. The arguments are those of `SimulatedNetwork`."""
+
+    def __init__(
+        self,
+        scenario: Scenario,
+        seed: int,
+        watch: Callable[[Delivery], None] | None = None,
+        machine: ComputeConfig | None = None,
+        committed: CommittedModel | None = None,
+    ) -> None:
+        assert scenario.recipe.consensus is not None
+        self.scenario, self.seed = scenario, seed
+        self.round_checks = RoundChecker(scenario)
+        self._committed = committed
+        self._work: dict[Disk, RoundWork] = {}
+        self._learners: dict[Disk, Learner] = {}
+        self._draws = random = self._stream("rounds")
+        self._format = UpdateFormat(scenario.recipe.consensus.codec, LENGTH)
+        self._victim = random.choice(scenario.honest)
+        trouble = random.choice(("", "", "joins", "errs")) if scenario.f and scenario.train is None else ""
+        self._joins = trouble == "joins"
+        self._errs_in = Slot(random.randrange(scenario.steps), TRAINING) if trouble == "errs" else None
+        kinds = [kind for kind in (OPENING, CLOSING) if random.random() < 0.25 and not self._joins]
+        lengths = {TRAINING: self._format.nbytes} | {kind: 8 + kind for kind in kinds}
+        self._plan = Plan(0, scenario.steps, lengths, STATE_BYTES, scenario.recipe.patience_s)
+        self._healed_in = self._plan.final
+        super().__init__(scenario, seed, watch, machine, committed)
+        self.speeds = TIMELY if scenario.train else random.choice(SPEEDS)
+        self.fault_stretch = random.choice((1, 4, 4 * min(scenario.steps, 64)))
+
+    def run(self) -> None:
+        super().run()
+        self.round_checks.ended(*self._timely())
+
+    def _timely(self) -> tuple[set[PeerId], Slot]:
+        """The members that must count, and from which round on: after faults, once all have counted again."""
+        timely = set(self._honest) - ({self._victim} if self._joins or self._errs_in else set())
+        if self.speeds is not TIMELY or self._plan.patience_s < 1:
+            return set(), self._plan.final
+        if self.scenario.schedule == "random":
+            return timely, self._plan.first
+        whole = [slot for slot, choice in self.round_checks.choices.items() if timely <= set(choice.origins)]
+        healed_in = self._plan.final if self.scenario.schedule == "half-open" else self._healed_in
+        return timely, min((slot for slot in whole if slot > healed_in), default=self._plan.final)
+
+    def _heal(self) -> None:
+        self._healed_in = self._plan.after(max(self.round_checks.choices, default=self._plan.first))
+        super()._heal()
+
+    # Processes.
+
+    def _process(self, member: PeerId, learner: Learner, reserved_steps: int) -> Process:
+        disk = RoundDisk(self._signs[member])
+        self._learners[disk] = learner
+        if member in self._honest:
+            self.round_checks.logs[member] = disk.log
+        return Process(member, disk, learner, self._core(member, disk, learner.length))
+
+    def _restore(self, process: Process) -> None:
+        process.disk.cut_power()
+
+    def _core(self, member: PeerId, disk: Disk, length: int) -> NodeCore:
+        assert isinstance(disk, RoundDisk)
+        scenario, recipe, committee = self.scenario, self.scenario.recipe, self.scenario.committee
+        replica = self._replica(member, disk)
+        work = self._work[disk] = RoundWork(replica, disk.log, self._network)
+        party = Context(member, committee, self._network, recipe.dtype, length, disk, self._verify)
+        partials: PartialTransfers[Any] = PartialTransfers()
+        kept = replace(recover(disk.log), unsigned=disk.unsigned)
+        rounds = Rounds(party, replica.plan, replica.position, kept, partials.offset)
+        protocol, vectors = StepsInRounds(rounds, recipe, disk.evidence), VectorStore(length, recipe.dtype)
+        scores = PeerScores(committee.n, bans_max(committee, recipe), self._ban_s, SCORE_HALF_LIFE_S)
+        attacks = [attack for attack in scenario.attacks if attack != "twins" and member not in self._honest]
+        if not attacks:
+            return NodeCore(protocol, vectors, partials, scores, inf, rounds=rounds)
+        node = ByzantineNode(protocol, vectors, disk.sign_anything, attacks, scenario.byzantine_members, self.seed)
+        core = NodeCore(protocol, vectors, partials, scores, inf, handler=node, rounds=rounds)
+        core.round_handler = node.corrupt(rounds, work)
+        return core
+
+    def _replica(self, member: PeerId, disk: Disk) -> Replica:
+        scenario, learner, is_victim = self.scenario, self._learners[disk], member == self._victim
+        if scenario.train is None:
+            first = Slot(0, OPENING) if is_victim and self._joins else self._plan.first
+            return HashReplica(self._plan, self._format, disk, first, self._draws, self._errs_in if is_victim else None)
+
+        def store(checkpoint: Checkpoint) -> None:
+            disk.checkpoint = checkpoint.step, _copied(checkpoint)
+
+        assert isinstance(learner, SimulatedTrainer)
+        replica = LearningReplica(
+            learner.trainer, scenario.recipe, scenario.train, scenario.f, self._network, store=store
+        )
+        if disk.checkpoint is None:
+            replica.save()  # the trainer outlives a crash, so a restart must find the first model
+        else:
+            replica.restore(_copied(disk.checkpoint[1]))
+        return replica
+
+    # Actions.
+
+    def _make_durable(self, process: Process, actions: Sequence[Action]) -> None:
+        for action in actions:
+            if isinstance(action, Keep):
+                self._work[process.disk].keep(action)
+                self._check_kept(process.member, action)
+        if process.crash_after == 0 and self._draws.random() < 0.5:  # between the two flushes
+            self._work[process.disk].log.flush()
+        else:
+            process.disk.flush()
+
+    def _check_kept(self, me: PeerId, kept: Keep) -> None:
+        if me not in self._honest:
+            return
+        if isinstance(kept.record, ModelCertificate):
+            self.round_checks.certified(me, kept.record)
+        elif kept.record.decision is not None:
+            self.round_checks.decided(me, kept.slot, kept.record.decision.change)
+
+    def _perform(self, process: Process, action: Action) -> None:
+        me, work = process.member, self._work[process.disk]
+        match action:
+            case SendRound(message, to):
+                if me in self._honest:
+                    self.round_checks.said(me, message)
+                self._send(process, to or (), message, RoundReceived(me, message))
+            case SendUpdate():
+                self._send_vector(process, work.sending(action))
+            case Hurry():
+                work.hurry()
+            case Forget(step) if isinstance(process.disk, RoundDisk):
+                process.disk.forget(step)
+            case _ if isinstance(action, RoundJob):
+                seconds = self._draws.expovariate(1 / COMPUTE_S) * self.speeds.message_s
+                seconds += self.speeds.gradient_s.get(me, 0.0) if isinstance(action, MakeUpdate) else 0.0
+                process.busy_until = max(self.now, process.busy_until) + seconds
+                self._at_time(process.busy_until, self._run_job, process, process.epoch, action, work.job(action))
+            case _:
+                super()._perform(process, action)
+
+    def _run_job(self, process: Process, epoch: int, job: RoundJob, compute: Callable[[], Outcome]) -> None:
+        if process.epoch != epoch:
+            return
+        work = self._work[process.disk]
+        result = work.finished(compute())
+        if isinstance(result, VectorSend):
+            self._send_vector(process, result)
+            return
+        if isinstance(result, StateReady) and process.member in self._honest:
+            self._check_state(process, job, result)
+        self._enqueue(process, result)
+
+    def _check_state(self, process: Process, job: RoundJob, ready: StateReady) -> None:
+        me, checks, work = process.member, self.round_checks, self._work[process.disk]
+        if isinstance(job, AdoptState):
+            checks.adopts(me, job.slot, ready.digest)
+        if isinstance(job, ApplyChoice):
+            checks.applies(me, job.slot, job.choice, work)
+            self.checks.completed(job.slot.step)
+            if self._committed is not None and isinstance(work.replica, LearningReplica):
+                self._committed(me, ready.slot.step, work.replica.model.vector.copy())
+        erred = me == self._victim and self._errs_in is not None and ready.slot == self._plan.after(self._errs_in)
+        checks.holds(me, ready, erred=erred)
+        assert process.core.rounds is not None
+        checks.bounded(me, process.core.rounds)
+
+    # Vectors.
+
+    def _store_vector(self, process: Process, source: PeerId, sent: VectorSend, vector: WireVector) -> None:
+        assert process.core.rounds is not None
+        incoming = process.core.rounds.downloads.incoming[source]
+        self._enqueue(process, self._work[process.disk].arrived(incoming, vector))
+
+    def _wants(self, process: Process, source: PeerId, sent: VectorSend) -> bool:
+        return process.core.rounds is not None and process.core.rounds.downloads.wants(sent.digest)
+
+
+def network_class(scenario: Scenario) -> type[SimulatedNetwork]:
+    """The simulator for a scenario's recipe."""
+    return SimulatedNetwork if scenario.recipe.consensus is None else RoundNetwork
+
+
+def _copied(checkpoint: Checkpoint) -> Checkpoint:
+    return replace(checkpoint, tensors={name: array.copy() for name, array in checkpoint.tensors.items()})
