@@ -50,8 +50,8 @@ def incoming(status: Mapping[str, Any]) -> tuple[int, int]:
 def describe_work(status: Mapping[str, Any]) -> str | None:
     """What keeps a node busy, for people; None if it only waits."""
     if (seconds := status.get("computing_seconds")) is not None:
-        numbered = status["phase"] == "training" and status["gradients"]
-        return f"computes {f'gradient {numbered} ' if numbered else ''}for {seconds:.0f} s"
+        begun = f", gradients: {status['gradients']}" if status["gradients"] else ""
+        return f"computes for {seconds:.0f} s{begun}"
     done, whole = incoming(status)
     return f"receives vectors, {done / whole:.0%} of {whole / 2**20:.1f} MiB" if whole else None
 

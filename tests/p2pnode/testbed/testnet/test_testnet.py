@@ -220,7 +220,7 @@ def test_stall_names_the_nodes_that_block_others(tmp_path):
     ("status", "work"),
     [
         ({}, "starts"),
-        ({"phase": "training", "gradients": 3, "computing_seconds": 9.0}, "computes gradient 3 for 9 s"),
+        ({"phase": "training", "gradients": 3, "computing_seconds": 9.0}, "computes for 9 s, gradients: 3"),
         ({"links": [{"receiving": [2**20, 2**22]}]}, "receives vectors, 25% of 4.0 MiB"),
     ],
 )
