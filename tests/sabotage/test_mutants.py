@@ -582,6 +582,7 @@ def rounds_slices_down(patch):
 
 def stays_in_its_circle(patch):
     patch.setattr(p2pnode.node.step_protocol, "next_step_with_circle", lambda recipe, step, *rest: step)
+    patch.setattr(p2pnode.node.step_protocol, "meeting_step", lambda earliest, steps: 0)
 
 
 def learns_to_the_end(patch):
@@ -827,7 +828,7 @@ MUTANTS = {
         skips_the_flush, simulated("trimmed", 5, TWO_FACED, TORN, steps=2), "consistency", 180, 170
     ),
     "signs for reserved steps after a power cut": Mutant(
-        signs_again_after_a_power_cut, simulated("trimmed", 5, "equivocate", "power-cut", steps=3), "consistency", 5
+        signs_again_after_a_power_cut, simulated("trimmed", 5, "equivocate", "power-cut", steps=33), "consistency", 5
     ),
     "signs for a step, not a slot": Mutant(
         signs_for_a_step_not_a_slot, simulated("jungle-rb", 4, steps=1, sub_rounds=2), "liveness", 1

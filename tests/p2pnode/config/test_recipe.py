@@ -283,11 +283,12 @@ def test_chosen_rule_replaces_the_recipes_own_under_its_full_name():
     assert "bucketing+trimmed-mean over signed-echo needs n ≥ 5f+1" in message
 
 
-def test_nodes_that_wait_for_all_exchange_no_models_after_gradients():
+def test_nodes_that_wait_for_all_exchange_models_unless_they_simulate_a_server():
     recipe = build_recipe("distributed-momentum", Committee(6, 0), gather="all")
-    assert (whats(recipe), recipe.exchanges[0].stragglers_allowed) == (["gradient"], 0)
+    assert (whats(recipe), recipe.exchanges[0].stragglers_allowed) == (["gradient", "model"], 0)
     assert recipe.exchanges[0].quorum(Committee(6, 0)) == 6
-    assert whats(build_recipe("guanyu", Committee(6, 0), gather="all")) == ["gradient"]
+    assert whats(build_recipe("guanyu", Committee(6, 1), gather="all", guarded=False)) == ["gradient"]
+    assert recipe.with_gradients_only().needs_checkpoint(1, 100, 50), "no exchange would repair an older model"
     assert whats(build_recipe("monna", Committee(6, 0), gather="all")) == ["model"]
 
 
