@@ -174,6 +174,16 @@ def _partition(split: dict[str, Any] | None) -> str:
     return f"\n{sides} nodes; no side has a quorum of {split['quorum']}: {stepped}"
 
 
+def _metrics(nodes: list[dict[str, Any]]) -> list[str]:
+    """The range of each named metric over the nodes."""
+    found: dict[str, list[float]] = {}
+    for node in nodes:
+        for name, value in (node.get("metrics") or {}).items():
+            if name != "accuracy" and value is not None:
+                found.setdefault(name, []).append(value)
+    return [f"{name:<13} {min(values):.4f} to {max(values):.4f}" for name, values in found.items()]
+
+
 def closing(result: dict[str, Any], path: Path) -> Text:
     """The result of a finished testnet in a few lines."""
     rate = number(result["steps_per_second"], ".1f")
@@ -182,6 +192,7 @@ def closing(result: dict[str, Any], path: Path) -> Text:
     least, mean = (number(result[key], ".4f") for key in ("accuracy_min", "accuracy_mean"))
     lines = [
         f"accuracy      {least} at least, {mean} on average",
+        *_metrics(result["honest"]),
         f"disagreement  {number(result['disagreement'], '.4f')}",
         *[f"privacy       {_privacy(node['privacy'])}" for node in result["honest"][:1] if node["privacy"]],
         f"time          {result['seconds']:.1f} s, first step after {result['startup_seconds']:.1f} s, {rate} steps/s",

@@ -7,6 +7,7 @@ the user's code nor the base model of an adapter.
 import json
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Literal
@@ -63,7 +64,9 @@ def describe(module: nn.Module) -> Description | None:
         classes = {each.__name__ for each in type(layer).__mro__}
         if classes & {"PeftModel", "PreTrainedModel"} and trainable <= set(layer.parameters()):
             prefix = f"{name}." if name else ""
-            return _of_adapter(layer, prefix) if getattr(layer, "peft_config", None) else _of_model(layer, prefix)
+            with suppress(AttributeError, KeyError, TypeError, ValueError):  # the weights must be saved all the same
+                return _of_adapter(layer, prefix) if getattr(layer, "peft_config", None) else _of_model(layer, prefix)
+            break
     return None
 
 
