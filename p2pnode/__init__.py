@@ -1,5 +1,6 @@
 """Decentralized machine learning that tolerates Byzantine nodes.
 
+`attach` runs a node beside your own training loop; `shard` splits its data in a testnet.
 `fit` and `fit_async` train your own model with the peers of a home. `task` defines a task for the command line.
 `goodhart` tells whether a measure still stands for its goal, and `compare` whether joining was worth it.
 Torch is imported on first use.
@@ -12,6 +13,9 @@ if TYPE_CHECKING:
     from p2pnode.api import Fitted as Fitted
     from p2pnode.api import fit as fit
     from p2pnode.api import fit_async as fit_async
+    from p2pnode.loop.network import Network as Network
+    from p2pnode.loop.network import attach as attach
+    from p2pnode.loop.shards import shard as shard
     from p2pnode.monitoring.goodhart import goodhart as goodhart
     from p2pnode.node.compute import Step as Step
     from p2pnode.node.early_stopping import EarlyStopping as EarlyStopping
@@ -23,15 +27,31 @@ __version__ = "0.2.0"
 _EXPORTS = {
     "EarlyStopping": "p2pnode.node.early_stopping",
     "Fitted": "p2pnode.api",
+    "Network": "p2pnode.loop.network",
     "Step": "p2pnode.node.compute",
+    "attach": "p2pnode.loop.network",
     "compare": "p2pnode.sitedata.comparison",
     "fit": "p2pnode.api",
     "fit_async": "p2pnode.api",
     "goodhart": "p2pnode.monitoring.goodhart",
+    "shard": "p2pnode.loop.shards",
     "task": "p2pnode.training.user_task",
 }
 
-__all__ = ["EarlyStopping", "Fitted", "Step", "__version__", "compare", "fit", "fit_async", "goodhart", "task"]
+__all__ = [
+    "EarlyStopping",
+    "Fitted",
+    "Network",
+    "Step",
+    "__version__",
+    "attach",
+    "compare",
+    "fit",
+    "fit_async",
+    "goodhart",
+    "shard",
+    "task",
+]
 
 
 def __getattr__(name: str) -> Any:  # noqa: ANN401

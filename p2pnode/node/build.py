@@ -46,10 +46,10 @@ from p2pnode.storage.round_log import RoundLog
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.spill_file import SpillFile
 from p2pnode.storage.vector_store import VectorStore
+from p2pnode.training.learner import Learner
 from p2pnode.training.opening import Opening
 from p2pnode.training.rehearsal import rehearse
 from p2pnode.training.task import Task
-from p2pnode.training.trainer import Trainer
 from p2pnode.user_code import user_code_errors
 from p2pnode.vectors import ARRAYS, wire_bytes
 
@@ -79,6 +79,7 @@ def build_node(
     ask: PassphrasePrompt = no_passphrase,
     task: Task | Callable[[], Task] | None = None,
     on_step: OnStep | None = None,
+    learner: Learner | None = None,
 ) -> NodeRuntime:
     """The node of a home, ready to run.
 
@@ -90,6 +91,7 @@ def build_node(
         ask: gives the passphrase, if the key is sealed.
         task: the owner's own task, or what builds it; None leaves it to the home and the registry.
         on_step: called after every step.
+        learner: trains in place of the built-in trainer, from the network's initial weights. It needs no task.
 
     Raises:
         ConfigError: if anything in the home is wrong or missing.
@@ -116,7 +118,9 @@ def build_node(
     stages = ["loads its task"]
 
     @user_code_errors()
-    def build_and_rehearse() -> tuple[Trainer, Site, Opening | None]:
+    def build_and_rehearse() -> tuple[Learner, Site | None, Opening | None]:
+        if learner is not None:
+            return learner, None, None
         own = task() if callable(task) else task
         stages.append("builds its model and data")
         own = site_task(home, genesis, config, own, me).comparing(config.compare)
@@ -138,8 +142,9 @@ def build_node(
     try:
         with reminding(lambda seconds: log.info("starting", doing=stages[-1], seconds=seconds)):
             trainer, site, opening = worker_thread.submit(build_and_rehearse).result()
-        site.begin(log)
-        length = recipe.slice_length(trainer.vector.numel())
+        if site is not None:
+            site.begin(log)
+        length = recipe.vector_length(trainer.length)
     except BaseException:
         signer.close()
         raise
@@ -292,7 +297,7 @@ def _resume(
     first_step = max(last_proposed, signer.min_step)
     if checkpoint is None:
         return first_step
-    worker.trainer.restore({name: torch.from_numpy(array) for name, array in checkpoint.tensors.items()})
+    worker.stepper.restore({name: torch.from_numpy(array) for name, array in checkpoint.tensors.items()})
     worker.model_step = worker.saved_step = checkpoint.step
     return max(first_step, checkpoint.step)
 

@@ -32,7 +32,9 @@ from p2pnode.node.worker import OnStep, Step, Worker
 from p2pnode.protocols.effects import Aggregate, Gathered
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.storage.checkpoint import Checkpoint
+from p2pnode.training.learner import Learner
 from p2pnode.training.local_step import LocalStep, aggregate_received
+from p2pnode.training.stepped_learner import SteppedLearner
 from p2pnode.training.trainer import Trainer
 from p2pnode.vectors import Vector, WireVector
 
@@ -68,15 +70,13 @@ class ComputeWorker(Worker):
         stopped: whether the run is to end; an evaluation then stops in the middle.
     """
 
-    trainer: Trainer
-
     def __init__(
         self,
         home: Home,
         genesis: Genesis,
         config: NodeConfig,
         me: PeerId,
-        trainer: Trainer,
+        trainer: Learner,
         proposals: ProposalStore,
         phases: PhaseTimer,
         history: History,
@@ -88,7 +88,9 @@ class ComputeWorker(Worker):
         self._me = me
         recipe = self._recipe
         f = recipe.exchanging(genesis.committee).f
-        self._local = LocalStep(trainer, recipe, f, self._steps, self._report_discarded, aggregate_received)
+        average = genesis.training.average_samples
+        self.stepper = trainer if isinstance(trainer, Trainer) else SteppedLearner(trainer, average)
+        self._local = LocalStep(self.stepper, recipe, f, self._steps, self._report_discarded, aggregate_received)
         self._circle = partial(recipe.circle_of, me, genesis.committee, genesis.network)
         self.proposals = proposals
 
@@ -125,7 +127,7 @@ class ComputeWorker(Worker):
 
     @property
     def exchanged_model(self) -> Vector:
-        return self.trainer.state(copied=False)["model"].numpy()
+        return self.stepper.state(copied=False)["model"].numpy()
 
     def load_model(self, steps: int, vector: Vector) -> None:
         """Make the outcome of the last of so many steps the trainer's model, or its slice of it."""
@@ -137,7 +139,7 @@ class ComputeWorker(Worker):
         """Keep the trainer's state on disk, unless this step's is there already: a large one takes seconds."""
         if self.model_step == self.saved_step:
             return
-        tensors = {name: tensor.numpy() for name, tensor in self.trainer.state(copied=False).items()}
+        tensors = {name: tensor.numpy() for name, tensor in self.stepper.state(copied=False).items()}
         self._write_checkpoint(Checkpoint(self.model_step, tensors))
 
     def _begin(self, step: int) -> None:

@@ -137,7 +137,7 @@ def _run_in_network(
 
 async def _run(node: NodeRuntime, log: Log, signals: StopSignals, tensorboard: Path | None, stay: bool) -> int:
     signals.call(node.stop)
-    metrics = asyncio.create_task(_write_metrics(node, log, tensorboard)) if tensorboard is not None else None
+    metrics = asyncio.create_task(write_metrics(node, log, tensorboard)) if tensorboard is not None else None
     try:
         result = await node.run()
         if metrics is not None:
@@ -159,7 +159,7 @@ async def _run(node: NodeRuntime, log: Log, signals: StopSignals, tensorboard: P
     return EXIT_GOOD
 
 
-async def _write_metrics(node: NodeRuntime, log: Log, folder: Path) -> None:
+async def write_metrics(node: NodeRuntime, log: Log, folder: Path) -> None:
     """Write metrics at intervals, and once more on cancellation. A full disk stops the writing, but not the node."""
     try:
         with closing(Scalars(folder, node.config.name)) as scalars:

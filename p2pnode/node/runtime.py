@@ -87,7 +87,6 @@ from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.sitedata.site import Site
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.vector_store import Admission
-from p2pnode.training.trainer import Trainer
 from p2pnode.user_code import describe_error, user_code_errors
 from p2pnode.vectors import Vector, WireVector, digest_of
 
@@ -595,8 +594,7 @@ class NodeRuntime:
         self._spawn(finish())
 
     def _watch_gradients(self, before: Callable[[], None]) -> None:
-        if isinstance(self.worker.trainer, Trainer):
-            self.worker.trainer.before_gradient = before
+        self.worker.trainer.before_gradient = before
 
     def _before_gradient(self) -> None:
         """A step may take minutes, and supervisors kill a node that does not stop within seconds."""

@@ -1,5 +1,6 @@
 """A node's status, its result, and the reason why it waits."""
 
+import math
 import resource
 import shutil
 import sys
@@ -23,6 +24,7 @@ from p2pnode.protocols.change import document_digest
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.sitedata.comparison import Comparison
 from p2pnode.sitedata.site import Counts
+from p2pnode.training.scoring import Evaluation
 
 VECTOR = "vector"
 """Stands for a peer's last message where that was a vector."""
@@ -195,8 +197,7 @@ class NodeStatus:
 
     def result(self) -> Result:
         """The result of the run, after the final evaluation."""
-        evaluation = self._worker.evaluation
-        assert evaluation is not None
+        evaluation = self._worker.evaluation or Evaluation(math.nan, math.nan, 1)  # a loop evaluates by itself
         return Result(
             self._name,
             finite(evaluation.accuracy),

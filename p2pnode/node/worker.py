@@ -131,7 +131,7 @@ class Worker(ABC):
         self.work.complete(steps - 1)
         if self._timer.step_ended() or self._recipe.needs_checkpoint(steps, self._steps, self._config.checkpoint_every):
             self.save_checkpoint()  # before the evaluation, which may be long
-        every = self._config.evaluate_every
+        every = self._config.evaluate_every if isinstance(self.trainer, Trainer) else 1  # a loop only reports
         due = bool(every) and steps % every == 0 and steps < self._steps
         seen = self._evaluate(steps, self._config.evaluate_samples) if due else None
         if seen is not None:
@@ -159,7 +159,10 @@ class Worker(ABC):
 
     def _evaluate(self, steps: int, samples: int | None) -> Evaluation | None:
         with self._phases.during("evaluation"):
-            self.evaluation = self.trainer.evaluate(samples, abort=self._stopped)
+            seen = self.trainer.evaluate(samples, abort=self._stopped)
+        if seen is None and samples is not None:  # the status keeps a loop's last report
+            return None
+        self.evaluation = seen
         if self.evaluation is None:
             return None
         if not self._stopped():  # a stopped evaluation covers only part of the data

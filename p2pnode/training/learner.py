@@ -16,6 +16,9 @@ class Learner(Protocol):
     parameters. A learner keeps no vector that it is given.
     """
 
+    before_gradient: Callable[[], None]
+    """Set by the node, and called once for each local step. It raises `Interrupted` to give up the round."""
+
     @property
     def module(self) -> nn.Module:
         """The live model. It is at θ from `adopt` until the next round begins."""

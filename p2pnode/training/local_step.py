@@ -15,6 +15,7 @@ from p2pnode.aggregation.fitting import measures_lengths, usable_rows
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import NonFinite
 from p2pnode.rounding import rounding_harm
+from p2pnode.training.stepped_learner import SteppedLearner
 from p2pnode.training.trainer import Trainer
 from p2pnode.vectors import Vector, WireVector, from_wire
 
@@ -37,7 +38,9 @@ class LocalStep:
         steps: of the whole run.
     """
 
-    def __init__(self, trainer: Trainer, recipe: Recipe, f: int, steps: int, warn: Warn, mixer: Mixer) -> None:
+    def __init__(
+        self, trainer: Trainer | SteppedLearner, recipe: Recipe, f: int, steps: int, warn: Warn, mixer: Mixer
+    ) -> None:
         self.trainer = trainer
         self._gradient_steps = recipe.gradient_steps(steps)
         self._updated: Vector | None = None
@@ -74,7 +77,7 @@ class LocalStep:
 
     def prefetch_gradient(self, step: int, announced: WireVector) -> None:
         """Compute the gradient of this step's batch at the model announced in the previous step."""
-        self.trainer.prefetch_gradient(step, self._announced_model(announced))
+        self._with_gradients.prefetch_gradient(step, self._announced_model(announced))
 
     def differentiate(self, step: int, model: Vector) -> Vector:
         """The gradient at an agreed model."""
@@ -82,7 +85,7 @@ class LocalStep:
 
     def descend(self, step: int, direction: Vector) -> Vector:
         """The model after a step along an agreed direction."""
-        model = self._finite(step, lambda: self.trainer.descend(step, torch.from_numpy(direction)))
+        model = self._finite(step, lambda: self._with_gradients.descend(step, torch.from_numpy(direction)))
         return self._checked(step, model) if self._recipe.exchanges[-1].what == "model" else model
 
     def resynchronise(self, step: int, exchange: int, rows: Sequence[WireVector]) -> Vector:
@@ -113,6 +116,11 @@ class LocalStep:
         centres = [None] * len(parts) if centre is None else torch.tensor_split(centre, cuts)
         vectors, kept = zip(*map(aggregate, parts, centres), strict=True)
         return np.concatenate(vectors), tuple(sorted(set.intersection(*map(set, kept))))
+
+    @property
+    def _with_gradients(self) -> Trainer:
+        assert not isinstance(self.trainer, SteppedLearner), "other learners refuse the recipes that need gradients"
+        return self.trainer
 
     def _centre(self, step: int, exchange: int, proposal: WireVector) -> Tensor | None:
         """Where the rule measures models from, if it does: the last model, or the node's proposal if that is stale."""
@@ -155,7 +163,7 @@ class LocalStep:
         return torch.from_numpy(from_wire(announced) if self._updated is None else self._updated.copy())
 
     def _direction(self, step: int, at: Tensor | None) -> Vector:
-        return self._finite(step, lambda: self.trainer.direction(step, at), torch.zeros_like)
+        return self._finite(step, lambda: self._with_gradients.direction(step, at), torch.zeros_like)
 
     def _finite(
         self, step: int, compute: Callable[[], Tensor], fallback: Callable[[Tensor], Tensor] = lambda model: model

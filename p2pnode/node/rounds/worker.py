@@ -89,7 +89,7 @@ class RoundWorker(Worker, LearningReplica):
             self.kept.update(member for member, used in self.contributions.items() if used.share != 0)
             with self._phases.during("monitoring"):
                 self._history.record_round(slot.step, self.contributions, self.learner.batch_loss)
-        else:
+        elif self.steps_taken:  # else the node's loop has ended, or its update was discarded already
             self.work.discard(slot.step)
             self._warn_once(
                 "model unchanged",

@@ -1,0 +1,1 @@
+"""Runs a node beside the user's own training loop: `p2pnode.attach`."""

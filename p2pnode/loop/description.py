@@ -1,0 +1,83 @@
+"""Asks a training script for its model: runs it up to `p2pnode.attach`, which answers and ends it. Needs no torch."""
+
+import json
+import os
+import shlex
+import subprocess
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from p2pnode.config.home import Home
+from p2pnode.errors import ConfigError
+from p2pnode.loop import environment
+
+FILE = "description.json"
+
+_SHOWN_LINES = 20
+"""Of the output of a script that fails."""
+
+_STOP_S = 10.0
+
+
+@dataclass(frozen=True)
+class Description:
+    """What a script tells about itself.
+
+    Args:
+        model: the table `training.model` of a genesis.
+        personal, steps: as given to `attach`.
+        sharded: whether it split its data by `--alpha`.
+        step_seconds: of an optimizer step, with its data; None if it took none.
+        peak_bytes: the memory of its process.
+    """
+
+    model: dict[str, Any]
+    personal: str | None
+    steps: int | None
+    sharded: bool
+    step_seconds: float | None = None
+    peak_bytes: int = 0
+
+
+def describe(command: Sequence[str], variables: Mapping[str, str], steps: int = 0) -> tuple[Description, bytes]:
+    """The description of a script after so many optimizer steps, and the file of its initial weights.
+
+    Raises:
+        ConfigError: if the command fails, or ends without attaching.
+    """
+    with TemporaryDirectory(prefix="p2pnode-") as folder:
+        home = Home(Path(folder))
+        code = _run(command, {**variables, environment.HOME: folder, environment.PROBE: str(steps)}, home.output)
+        if (answer := home.path / FILE).exists():
+            return Description(**json.loads(answer.read_bytes())), home.start.read_bytes()
+        output = "\n".join(home.output.read_text(errors="replace").splitlines()[-_SHOWN_LINES:])
+    if code:
+        raise ConfigError(f"{shlex.join(command)}: it fails with exit code {code}. Remedy: fix it\n{output}")
+    raise ConfigError(
+        f"{shlex.join(command)}: it ended without joining. Remedy: put its loop under `with p2pnode.attach(model, "
+        "optimizer):`, or give its trainer a P2PNodeCallback"
+    )
+
+
+def _run(command: Sequence[str], variables: Mapping[str, str], output: Path) -> int:
+    with output.open("wb") as file:
+        try:
+            process = subprocess.Popen(
+                command, env={**os.environ, **variables}, stdin=subprocess.DEVNULL, stdout=file, stderr=file
+            )
+        except OSError as error:
+            raise ConfigError(
+                f"{command[0]}: {error.strerror}. Remedy: write a whole command after --, such as python train.py"
+            ) from error
+    with process:
+        try:
+            return process.wait()
+        finally:
+            process.terminate()  # torchrun passes this on to its ranks
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(_STOP_S)
+            process.kill()

@@ -1,0 +1,127 @@
+"""Reads and writes the parameters of a user's module where they are, on any devices and in any floating-point dtypes.
+
+Unlike `FlatModel` it moves nothing, so optimizers, DDP's buckets and compiled graphs keep their tensors.
+"""
+
+from collections.abc import Iterator
+
+import torch
+from torch import Tensor, nn
+
+from p2pnode.errors import ConfigError, ShapeMismatch
+from p2pnode.training.flat_model import exchanged_parameters, require_finite, trainable_parameters
+from p2pnode.training.normalisation import norm_layers
+
+CHUNK = 2**18
+"""Numbers that are handled at once, unless one row of a parameter is longer. It bounds temporary memory."""
+
+
+class LiveModel:
+    """A module, seen as a (d,) float32 vector on the CPU with the layout of `FlatModel.exchanged`.
+
+    Attributes:
+        module: without the wrappers of DDP and torch.compile.
+        length: d.
+        own: the tensors that training changes and rounds do not exchange: personal parameters and running statistics.
+
+    Raises:
+        ConfigError: if it is no module, is sharded, or has no such personal part.
+        TrainingError: if it has no trainable floating-point parameters.
+    """
+
+    def __init__(self, model: nn.Module, personal: str | None = None) -> None:
+        self.module = _unwrapped(model)
+        self.personal = personal
+        self._parallel = [each for each in model.modules() if isinstance(each, nn.parallel.DistributedDataParallel)]
+        self._trainable = trainable_parameters(self.module)
+        self._exchanged = exchanged_parameters(self.module, personal)
+        self.length = sum(parameter.numel() for parameter in self._exchanged.values())
+        self.norm_layers = list(norm_layers(self.module).values())
+
+    @property
+    def own(self) -> list[Tensor]:
+        personal = [each.detach() for name, each in self._trainable.items() if name not in self._exchanged]
+        return personal + [buffer for layer in self.norm_layers for buffer in layer.buffers()]
+
+    @property
+    def changing(self) -> list[Tensor]:
+        """The exchanged parameters, and `own`."""
+        return [parameter.detach() for parameter in self._exchanged.values()] + self.own
+
+    def read(self) -> Tensor:
+        """A copy of the exchanged parameters."""
+        vector = torch.empty(self.length, dtype=torch.float32, device="cpu")
+        for values, place in self._chunks():
+            vector[place].view(values.shape).copy_(values)
+        return vector
+
+    def write(self, vector: Tensor) -> None:
+        """Set the exchanged parameters, rounded to their dtypes.
+
+        Raises:
+            ShapeMismatch: if the vector has another shape or dtype; nothing changes.
+        """
+        if vector.shape != (self.length,) or vector.dtype != torch.float32:
+            raise ShapeMismatch(f"a vector has shape {tuple(vector.shape)} and {vector.dtype}, the model {self.length}")
+        for values, place in self._chunks():
+            values.copy_(vector[place].view(values.shape))
+        torch.clear_autocast_cache()  # inside torch.autocast, the next pass would use the old weights
+
+    def add_difference(self, base: Tensor, into: Tensor, t: int) -> None:
+        """Add how far the parameters have moved since `write(base)`. Its rounding is no part of that.
+
+        Raises:
+            NonFinite: naming round t, if a parameter has NaN or infinity; `into` is unchanged.
+        """
+        for values, _ in self._chunks():
+            require_finite(values.float(), t)
+        for values, place in self._chunks():
+            into[place] += values.to("cpu", torch.float32).flatten() - base[place].to(values.dtype).float()
+
+    def require_same_parameters(self) -> None:
+        """Check that the loop trains only the parameters that it attached.
+
+        Raises:
+            ConfigError: if it has unfrozen, added or replaced one.
+        """
+        known = set(self._trainable.values())
+        for name, parameter in self.module.named_parameters():
+            if parameter.requires_grad and parameter not in known:
+                raise ConfigError(
+                    f"model: {name} was unfrozen, added or replaced after attach, so the members do not exchange it. "
+                    "Remedy: let it be trainable when you attach; you may freeze it for a while afterwards"
+                )
+
+    def require_even_ranks(self) -> None:
+        """Check that DDP does not let some ranks take fewer steps: the others would wait for them for ever.
+
+        Raises:
+            ConfigError: if it does.
+        """
+        if any(each._join_config.enable for each in self._parallel):
+            raise ConfigError(
+                "model: under DDP's join, ranks take different numbers of steps, but a round ends at all of them "
+                "together. Remedy: give each rank as many batches, as DistributedSampler does"
+            )
+
+    def _chunks(self) -> Iterator[tuple[Tensor, slice]]:
+        """Views of some rows of each parameter, and their place in the vector."""
+        begin = 0
+        for parameter in self._exchanged.values():
+            whole = parameter.detach() if parameter.ndim else parameter.detach().unsqueeze(0)
+            for values in torch.split(whole, max(1, CHUNK * len(whole) // max(1, whole.numel()))):
+                yield values, slice(begin, begin + values.numel())
+                begin += values.numel()
+
+
+def _unwrapped(model: object) -> nn.Module:
+    if not isinstance(model, nn.Module):
+        raise ConfigError(f"model: a {type(model).__name__}. Remedy: attach a torch.nn.Module")
+    if isinstance(model, nn.DataParallel | nn.parallel.DistributedDataParallel):
+        return _unwrapped(model.module)
+    if isinstance(inner := getattr(model, "_orig_mod", None), nn.Module):
+        return _unwrapped(inner)
+    kinds = {type(part).__name__ for part in (*model.modules(), *model.parameters())}
+    if kinds & {"FullyShardedDataParallel", "FlatParameter", "DTensor", "DeepSpeedEngine"}:
+        raise ConfigError("model: its parameters are sharded, but the node needs all. Remedy: use DDP within a site")
+    return model

@@ -1,0 +1,241 @@
+"""`p2pnode.attach`: lets a training loop take part in a network."""
+
+import os
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import Self, SupportsFloat
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from p2pnode.config.home import Home
+from p2pnode.errors import EXIT_GOOD, ConfigError, P2PNodeError
+from p2pnode.loop import environment
+from p2pnode.loop.live_model import LiveModel
+from p2pnode.loop.node_thread import NodeThread
+from p2pnode.loop.probe import Probe
+from p2pnode.loop.ranks import Ranks
+from p2pnode.loop.site import Position, Site, State
+from p2pnode.monitoring.levels import Console
+from p2pnode.node.status import Result
+
+
+def attach(
+    model: nn.Module,
+    optimizer: Optimizer | None,
+    home: str | Path | None = None,
+    *,
+    steps: int | None = None,
+    samples: int | None = None,
+    personal: str | None = None,
+    console: Console | None = None,
+) -> "Network":
+    """Run a node beside your own training loop: `with p2pnode.attach(model, optimizer) as network:`.
+
+    On entering the block, the model takes the network's current weights. After every `local_steps` optimizer steps,
+    `optimizer.step()` waits for the peers, and the model takes the round's outcome in place. Leaving the block waits
+    for the last round, and the model is then the final one. An exception or Ctrl-C stops the node at once instead.
+
+    Under `torchrun`, all ranks must attach and take equally many steps. They are one member.
+
+    Args:
+        model: any module, also inside DDP or torch.compile. The members exchange its trainable parameters.
+        optimizer: its steps are counted. Of several, give the one that steps last. None: call `Network.step` yourself.
+        home: the node's folder, from `p2pnode init` or `keygen`. None: the variable P2PNODE_HOME.
+        steps: the optimizer steps of your whole loop, if known. A new network then gets as many rounds as these need.
+        samples: the number of this site's training samples, for a network with `--average-samples`.
+        personal: name of a layer, such as "head", that this site trains for itself and does not exchange.
+        console: format of the node's log on the terminal: "none", "people" or "json". None: warnings only.
+
+    Raises:
+        ConfigError: if the home is invalid, the model differs from the genesis, or the network has `--privacy`.
+        P2PNodeError: from `optimizer.step()` or the end of the block, if the node failed.
+    """
+    folder = home or os.environ.get(environment.HOME)
+    if environment.PROBE in os.environ or environment.TESTNET in os.environ:
+        folder = os.environ[environment.HOME]  # a trial must not touch the real home that a script names
+    if not folder:
+        raise ConfigError(
+            f"home is missing. Remedy: set {environment.HOME} or home= to a folder from `p2pnode init`, or try the "
+            "script with `p2pnode testnet -- python SCRIPT`"
+        )
+    for name, value in (("steps", steps), ("samples", samples)):
+        if value is not None and (not isinstance(value, int) or value < 1):
+            raise ConfigError(f"{name} = {value!r}: not a positive integer. Remedy: give one, or leave it out")
+    live, place = LiveModel(model, personal), Home(Path(folder).absolute())
+    counted = None if optimizer is None else _checked(optimizer, live.module)
+    if environment.PROBE in os.environ:
+        return Network(live, counted, partial(Probe, place, live, int(os.environ[environment.PROBE]), steps))
+    return Network(live, counted, partial(NodeThread, place, live, steps, samples, console))
+
+
+class Network:
+    """A training loop's view of its network. `attach` returns it, for one `with` block."""
+
+    def __init__(self, model: LiveModel, optimizer: Optimizer | None, make_site: Callable[[], Site]) -> None:
+        self._model = model
+        self._optimizer = optimizer
+        self._make_site = make_site
+        self._site: Site | None = None
+        self._ranks: Ranks | None = None
+        self._position = Position(State.STOPPED)
+        self._final: list[Tensor] = []
+        self._knows_the_end = self._stepping = False
+        self._cleanup = ExitStack()
+
+    @property
+    def finished(self) -> bool:
+        """Whether the last round is over. Inside the block, further optimizer steps are then undone."""
+        self._knows_the_end = True
+        return self._position.state == State.FINISHED
+
+    @property
+    def round(self) -> int:
+        """The number of completed rounds. A restarted script finds its place in a schedule by it."""
+        return self._position.round
+
+    @property
+    def rounds(self) -> int:
+        """The rounds of the whole run: `--steps` of the network."""
+        return self._position.rounds
+
+    @property
+    def local_steps(self) -> int:
+        """The optimizer steps of a round. A slow site takes fewer."""
+        return self._position.local_steps
+
+    @property
+    def result(self) -> Result | None:
+        """The content of `result.json`; None before the end, and at other ranks than 0."""
+        return self._site.result if isinstance(self._site, NodeThread) else None
+
+    def step(self) -> None:
+        """Count an optimizer step, and exchange the model if it ends a round. Only for `attach(model, None)`.
+
+        Raises:
+            P2PNodeError: if the node failed.
+        """
+        if self._optimizer is not None:
+            raise ConfigError("network.step: the optimizer's steps are counted already. Remedy: remove this call")
+        self._count_step()
+
+    def report(self, **metrics: SupportsFloat) -> None:
+        """Show your evaluation, such as `accuracy=` and `loss=`, in the node's status. It stays at this site.
+
+        Once the network has finished, also after the block, the metrics go into the result.
+        """
+        if self._site is not None:
+            plain = {name: value.detach() if isinstance(value, Tensor) else value for name, value in metrics.items()}
+            self._site.report({name: float(value) for name, value in plain.items()})
+
+    def __enter__(self) -> Self:
+        if self._ranks is not None:
+            raise ConfigError("attach: its result serves one with block. Remedy: call p2pnode.attach again")
+        self._ranks = Ranks()
+        with self._cleanup as cleanup:
+            cleanup.callback(self._ranks.close)
+            self._advance(lambda site: site.start(), whole=True)
+            if self._optimizer is not None:
+                cleanup.enter_context(self._optimizer.register_step_pre_hook(self._before_step))
+                cleanup.enter_context(self._optimizer.register_step_post_hook(self._after_step))
+            self._cleanup = cleanup.pop_all()
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        with self._cleanup:
+            if self._position.state == State.FINISHED:
+                self._undo()
+                self._final = []
+            elif kind is not None:
+                self._stop()
+            else:
+                self._require_running()
+                self._advance(lambda site: site.exchange(trains=False), last=True)
+
+    def _before_step(self, *_: object) -> None:
+        self._stepping = True
+
+    def _after_step(self, *_: object) -> None:
+        if self._stepping:  # an optimizer that calls super().step() may run its hooks twice
+            self._stepping = False
+            self._count_step()
+
+    def _count_step(self) -> None:
+        if self._position.state == State.FINISHED:
+            self._undo()
+            if not self._knows_the_end and self._site is not None:
+                self._knows_the_end = True
+                self._site.warn(
+                    f"the network has finished its {self.rounds} rounds, so further optimizer steps are "
+                    "undone. Remedy: end the loop when network.finished is true, or give the network more --steps"
+                )
+            return
+        self._require_running()
+        self._model.require_even_ranks()
+        assert self._ranks is not None
+        [due] = self._ranks.numbers(self._site is not None and self._site.count_step())
+        if due:
+            self._advance(lambda site: site.exchange(trains=True))
+
+    def _advance(self, work: Callable[[Site], Position], *, whole: bool = False, last: bool = False) -> None:
+        """Let rank 0 do this work. All ranks take its position and its model, the `whole` or what rounds change."""
+        ranks, position = self._ranks, Position(State.STOPPED)
+        assert ranks is not None
+        try:
+            if ranks.leads:
+                self._site = self._site or self._make_site()
+                position = work(self._site)
+        except BaseException as error:
+            self._stop()
+            if isinstance(error, Exception):  # a signal ends the other ranks, too
+                ranks.numbers(*position)
+            raise
+        self._position = Position(*ranks.numbers(*position))
+        if self._position.state == State.STOPPED:
+            raise P2PNodeError("the node of this site failed. Remedy: see the error of rank 0")
+        if self._position.state == State.PROBED:
+            raise SystemExit(EXIT_GOOD)
+        module = self._model.module
+        ranks.tensors([*module.parameters(), *module.buffers()] if whole else self._model.changing)
+        if self._position.state == State.FINISHED and not last:
+            self._final = [tensor.to("cpu", copy=True) for tensor in self._model.changing]
+
+    def _undo(self) -> None:
+        for tensor, final in zip(self._model.changing, self._final, strict=False):
+            tensor.copy_(final)
+        torch.clear_autocast_cache()
+
+    def _stop(self) -> None:
+        self._position = self._position._replace(state=State.STOPPED)
+        if self._site is not None:
+            self._site.stop()
+
+    def _require_running(self) -> None:
+        if self._position.state != State.TRAINS:
+            raise P2PNodeError(
+                "the node does not run, so this model is not the network's. Remedy: train inside `with "
+                "p2pnode.attach(…)`, and let errors and Ctrl-C leave that block"
+            )
+
+
+def _checked(optimizer: object, module: nn.Module) -> Optimizer:
+    """The optimizer that changes the module, without the wrappers of Accelerate, Lightning and Opacus."""
+    for name in ("optimizer", "original_optimizer"):
+        if isinstance(inner := getattr(optimizer, name, None), Optimizer) and inner is not optimizer:
+            return _checked(inner, module)
+    if not isinstance(optimizer, Optimizer):
+        raise ConfigError(
+            f"optimizer: a {type(optimizer).__name__}. Remedy: give one torch.optim.Optimizer, of several the one that "
+            "steps last; or give None, and call network.step() after each step"
+        )
+    held = {each for group in optimizer.param_groups for each in group["params"] if each.requires_grad}
+    if outside := held - set(module.parameters()):
+        raise ConfigError(
+            f"optimizer: {len(outside)} of its {len(held)} parameters are not in the model, so the members would not "
+            "exchange them. Remedy: attach a module that holds all, such as an nn.ModuleDict; personal= keeps a part "
+            "at this site"
+        )
+    return optimizer

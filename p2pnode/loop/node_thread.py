@@ -1,0 +1,266 @@
+"""Runs the node of a training loop in a thread, through all changes of its network."""
+
+import asyncio
+import gc
+import json
+import math
+import os
+import signal
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import asdict, replace
+from pathlib import Path
+
+import uvloop
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home, load_genesis, load_member
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.passphrase import passphrase_prompt
+from p2pnode.config.settings import split_address
+from p2pnode.errors import ConfigError, P2PNodeError
+from p2pnode.files import replace_file, write_all
+from p2pnode.json_text import dump_json, finite
+from p2pnode.loop import environment
+from p2pnode.loop.fitness import require_fit
+from p2pnode.loop.forks import kept_from_children
+from p2pnode.loop.learner import LoopLearner
+from p2pnode.loop.live_model import LiveModel
+from p2pnode.loop.site import Position, State
+from p2pnode.monitoring.levels import Console
+from p2pnode.monitoring.log import open_log
+from p2pnode.node.build import ByzantineWrapper, build_node
+from p2pnode.node.decisions import enter, latest_genesis
+from p2pnode.node.process import write_metrics
+from p2pnode.node.runtime import NodeRuntime
+from p2pnode.node.status import Result
+from p2pnode.node.task_setup import load_start
+from p2pnode.node.trained_model import save_final
+from p2pnode.protocols.change import Decision
+from p2pnode.training import weights
+from p2pnode.training.custom import notices
+from p2pnode.training.scoring import Evaluation
+from p2pnode.user_code import describe_error
+
+_OF_THE_TRAINER = ("local_batch", "autocast", "micro_batches")
+"""Settings in `node.toml` that a loop makes by itself."""
+
+_running: "weakref.WeakSet[NodeThread]" = weakref.WeakSet()
+
+
+class NodeThread:
+    """The `Site` of a real member. It holds the home from `start` until the node ends. Arguments are as in `attach`.
+
+    Raises:
+        ConfigError: if the home is invalid, or a loop cannot join its network.
+    """
+
+    def __init__(
+        self, home: Home, model: LiveModel, steps: int | None, samples: int | None, console: Console | None
+    ) -> None:
+        self.result: Result | None = None
+        self._home, self._model, self._steps, self._samples, self._console = home, model, steps, samples, console
+        self._config = NodeConfig.load(home.config)
+        self._genesis = load_genesis(home, self._config)
+        _require_loop_network(self._genesis, home)
+        self._testnet = json.loads(os.environ.get(environment.TESTNET, "{}"))
+        self._ask = passphrase_prompt()
+        self._held = ExitStack()
+        self._thread = threading.Thread(target=self._run, name="p2pnode", daemon=True)
+        self._stop_node: Callable[[], object] = lambda: None
+        self._stopping = False
+        self._failure: BaseException | None = None
+        self._completed = 0
+
+    def start(self) -> Position:
+        home, config, module = self._home, self._config, self._model.module
+        self._held.enter_context(home.lock())
+        self._held.enter_context(_exit_on_sigterm())
+        shown = self._console or "people"
+        self._log = open_log(
+            home.log, config.name, shown, "info" if self._console else "warning", bytes_max=config.log_bytes_max
+        )
+        load_member(home, latest_genesis(home, self._genesis), config.name, self._ask)  # asks where Ctrl-C arrives
+        begins = home.start.exists() and not home.checkpoint.exists()
+        replaced = begins and notices.seem_trained(module, weights.read(home.start)[0])
+        load_start(home, self._genesis, module, self._model.personal)
+        if replaced:
+            self.warn(
+                f"model: its weights are replaced by the network's initial ones, from {home.start}. Remedy: if yours "
+                "are pretrained, create the network from this script: p2pnode init … -- python SCRIPT"
+            )
+        self._learner = LoopLearner(self._model, self._samples)
+        _running.add(self)
+        self._thread.start()
+        position = self.exchange(trains=True)
+        for text in self._surprises(position):
+            self.warn(text)
+        return position
+
+    def count_step(self) -> bool:
+        return self._learner.count_step()
+
+    def exchange(self, *, trains: bool) -> Position:
+        learner = self._learner
+        if not trains and (left := self._genesis.training.steps - learner.round - 1) > 0:
+            self.warn(
+                f"the loop has ended with {left} rounds to go. The node stays for them without an update of its own, "
+                "and takes the final model. Remedy: train until network.finished, or give the network fewer --steps"
+            )
+        if learner.serve(trains=trains):
+            return Position(State.TRAINS, learner.round, self._genesis.training.steps, learner.local_steps)
+        self._thread.join()
+        self._conclude()
+        self.stop()
+        return Position(State.FINISHED, self._completed, self._genesis.training.steps, learner.local_steps)
+
+    def report(self, metrics: Mapping[str, float]) -> None:
+        named = {name: value for name, value in metrics.items() if name != "loss"}
+        if self.result is None:
+            accuracy, loss = metrics.get("accuracy", math.nan), metrics.get("loss", math.nan)
+            self._learner.reported = Evaluation(accuracy, loss, 1, metrics=named)
+            return
+        known = self.result.metrics | {name: finite(value) for name, value in named.items()}
+        last_loss = finite(metrics["loss"]) if "loss" in metrics else self.result.loss
+        self.result = replace(self.result, accuracy=known.get("accuracy"), loss=last_loss, metrics=known)
+        text = dump_json(asdict(self.result), indent=2) + "\n"
+        replace_file(self._home.result, lambda fd: write_all(fd, text.encode()))
+
+    def warn(self, text: str) -> None:
+        self._log.warning("not as set up", reason=text)
+
+    def stop(self) -> None:
+        if self._thread.is_alive():
+            self._stopping = True
+            with suppress(RuntimeError):  # its event loop has closed
+                self._stop_node()
+            self._learner.leave()
+            self._thread.join()
+        self._held.close()
+
+    def _conclude(self) -> None:
+        if self._failure is not None:
+            raise self._failure
+        if self.result is None:
+            raise P2PNodeError(f"the node left before its network finished. Remedy: see {self._home.log}")
+        save_final(self._home, self._genesis, self._model.module, self._completed)
+        if self._completed < self._genesis.training.steps:
+            self.warn(f"the members removed this site after round {self._completed}. The model is that round's")
+        if self.result.discarded > self.result.skipped or self._genesis.resolved_recipe.consensus is None:
+            self.result.require_success()
+
+    def _surprises(self, position: Position) -> Iterator[str]:
+        """What the script or `node.toml` has set up, and this run will not do."""
+        left = (position.rounds - position.round) * position.local_steps
+        if position.state == State.FINISHED:
+            yield "the network has finished already, so the model is its final one and learns nothing more"
+        elif self._steps is not None and self._steps > left:
+            yield (
+                f"the script plans {self._steps} optimizer steps, but the network ends after {left} more. Remedy: plan "
+                "as many, resume the script from its own checkpoint, or give the network more --steps"
+            )
+        elif position.round:
+            yield (
+                f"the model continues after round {position.round}, but optimizer and schedule are as the script made "
+                "them. Remedy: restore them from its own checkpoint, or advance the schedule by network.round"
+            )
+        if self._samples is None and self._genesis.training.average_samples is not None:
+            yield "the network weights sites by their samples, and this one counts as average. Remedy: give samples="
+        if unused := [name for name in _OF_THE_TRAINER if name in self._config.model_fields_set]:
+            yield f"{self._home.config}: {', '.join(unused)}: no effect on your own loop. Remedy: set it in the script"
+
+    # In the node's thread.
+
+    def _run(self) -> None:
+        try:
+            while not self._stopping:
+                decision = uvloop.run(self._run_in_network())
+                self._stop_node = lambda: None
+                gc.collect()  # the node's vectors are as large as the model
+                if decision is None:
+                    break
+                enter(self._home, self._genesis, decision)
+        except BaseException as error:
+            self._failure = error
+            reason = str(error) if isinstance(error, P2PNodeError) else describe_error(error)
+            self._log.error("failed", reason=reason)
+        finally:
+            self._learner.node_ended()
+
+    async def _run_in_network(self) -> Decision | None:
+        node = build_node(self._home, self._log, self._tamper(), ask=self._ask, learner=self._learner)
+        self._genesis = load_genesis(self._home, self._config)
+        self._learner.local_steps = self._config.local_steps or self._genesis.resolved_recipe.local_steps
+        loop = asyncio.get_running_loop()
+        self._stop_node = lambda: loop.call_soon_threadsafe(node.stop)
+        if self._stopping:
+            node.stop()
+        folder = self._testnet.get("tensorboard")
+        metrics = None if folder is None else asyncio.create_task(write_metrics(node, self._log, Path(folder)))
+        with kept_from_children(self._home.pid, self._ports(node)):
+            result = await node.run()
+        if metrics is not None:
+            metrics.cancel()
+        self.result, self._completed = result if node.decision is None else None, node.worker.model_step
+        return node.decision
+
+    def _ports(self, node: NodeRuntime) -> set[int]:
+        addresses = (node.config.listen, node.config.admin, *(member.address for member in self._genesis.members))
+        return {split_address(address)[1] for address in addresses} - {0}
+
+    def _tamper(self) -> ByzantineWrapper | None:
+        if not self._testnet.get("attacks"):
+            return None
+        from p2pnode.testbed.attacks.byzantine_node import byzantine
+
+        behaviour = byzantine(self._home, self._testnet["attacks"], self._testnet["liars"], self._ask)
+        self._log.warning("this node is Byzantine", attacks=behaviour.attacks)
+        return behaviour.tamper
+
+
+def _require_loop_network(genesis: Genesis, home: Home) -> None:
+    training = genesis.training
+    require_fit(genesis.recipe.name, {**dict(training), "staleness": genesis.resolved_recipe.staleness})
+    if training.model is None or training.opens:
+        what = "scales its data in common" if training.opens else f"is of the built-in task {training.task}"
+        raise ConfigError(
+            f"{home.genesis}: this network {what}. Remedy: create one from the script: p2pnode init … -- python SCRIPT"
+        )
+
+
+@contextmanager
+def _exit_on_sigterm() -> Iterator[None]:
+    """Let SIGTERM leave the `with` block, so that the node saves. A handler of the script's own stays."""
+    main, process = threading.main_thread(), os.getpid()
+    if threading.current_thread() is not main or signal.getsignal(signal.SIGTERM) != signal.SIG_DFL:
+        yield
+        return
+
+    def leave(number: int, _: object) -> None:
+        if os.getpid() != process:  # a pool ends its workers so
+            os._exit(128 + number)
+        signal.signal(number, ignore)
+        sys.exit(128 + number)
+
+    def ignore(*_: object) -> None:
+        """Supervisors repeat their signals."""
+
+    signal.signal(signal.SIGTERM, leave)
+    try:
+        yield
+    finally:
+        if threading.current_thread() is main and signal.getsignal(signal.SIGTERM) in (leave, ignore):
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+
+def _stop_all() -> None:
+    for node in list(_running):
+        node.stop()
+
+
+# A script may end without leaving its block. Before `atexit`, Python would wait for the worker that waits for the loop.
+threading._register_atexit(_stop_all)  # type: ignore[attr-defined]
+os.register_at_fork(after_in_child=_running.clear)

@@ -1,0 +1,59 @@
+"""The script's side of `description.describe`: a site without a node."""
+
+import resource
+import statistics
+import sys
+import time
+from collections.abc import Mapping
+from dataclasses import asdict, replace
+from itertools import pairwise
+
+from p2pnode.config.home import Home
+from p2pnode.json_text import dump_json
+from p2pnode.loop import shards
+from p2pnode.loop.description import FILE, Description
+from p2pnode.loop.live_model import LiveModel
+from p2pnode.loop.site import Position, State
+from p2pnode.training import weights
+
+
+class Probe:
+    """A `Site` that writes the model's description into a folder, after it has timed some optimizer steps.
+
+    Args:
+        planned: the optimizer steps of the whole script, if known.
+    """
+
+    def __init__(self, home: Home, model: LiveModel, timed: int, planned: int | None) -> None:
+        self._home, self._module, self._timed = home, model.module, timed
+        fingerprint = asdict(weights.fingerprint(model.module, model.personal))
+        self._description = Description(fingerprint, model.personal, planned, shards.used_labels)
+        self._times: list[float] = []
+
+    def start(self) -> Position:
+        base = weights.frozen_base(self._module)
+        self._home.start.write_bytes(weights.to_safetensors(self._module, {}, start=True, base=base))
+        self._times.append(time.perf_counter())
+        return Position(State.TRAINS, 0, 1, self._timed) if self._timed else self.exchange(trains=False)
+
+    def count_step(self) -> bool:
+        self._times.append(time.perf_counter())
+        return len(self._times) > self._timed
+
+    def exchange(self, *, trains: bool) -> Position:
+        seconds = [end - begin for begin, end in pairwise(self._times)]
+        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 2**10)
+        found = replace(
+            self._description, step_seconds=statistics.median(seconds) if seconds else None, peak_bytes=peak
+        )
+        (self._home.path / FILE).write_text(dump_json(asdict(found)))
+        return Position(State.PROBED)
+
+    def report(self, metrics: Mapping[str, float]) -> None:
+        """A probe has nobody to tell."""
+
+    def warn(self, text: str) -> None:
+        """The real run will warn."""
+
+    def stop(self) -> None:
+        """A probe holds nothing."""

@@ -1,0 +1,37 @@
+"""Splits one data set among the members of a testnet, as if each were a site with data of its own."""
+
+import os
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import torch
+
+from p2pnode.loop import environment
+from p2pnode.training.partition import partition
+
+used_labels = False
+"""Whether this process has split data by their labels, so that `--alpha` has an effect."""
+
+
+def shard(labels: int | Sequence[Any] | np.ndarray | torch.Tensor) -> list[int]:
+    """The positions of this member's samples in a testnet. Outside a testnet, a site keeps all its samples.
+
+    No two members share a sample. The split is IID, or by Dirichlet proportions of the classes with `--alpha`.
+
+    Args:
+        labels: the class of each sample, as an integer or a name; or only the number of samples.
+
+    Raises:
+        ConfigError: if there are fewer samples than members, or `--alpha` finds no classes.
+    """
+    global used_labels
+    index, nodes = int(os.environ.get(environment.INDEX, 0)), int(os.environ.get(environment.NODES, 1))
+    seed, alpha = int(os.environ.get(environment.SEED, 0)), os.environ.get(environment.ALPHA)
+    if isinstance(labels, int) or not alpha:
+        return partition(range(labels if isinstance(labels, int) else len(labels)), index, nodes, seed, None).tolist()
+    used_labels = True
+    classes = np.asarray(labels.cpu() if isinstance(labels, torch.Tensor) else labels)
+    if classes.dtype.kind in "bOSU":
+        classes = np.unique(classes, return_inverse=True)[1]
+    return partition(torch.tensor(classes), index, nodes, seed, float(alpha)).tolist()

@@ -1,0 +1,45 @@
+"""What a training loop is attached to: its node, or the probe of a command."""
+
+from collections.abc import Mapping
+from enum import IntEnum
+from typing import NamedTuple, Protocol
+
+
+class State(IntEnum):
+    """What the loop does next."""
+
+    TRAINS = 0
+    FINISHED = 1
+    STOPPED = 2
+    PROBED = 3
+
+
+class Position(NamedTuple):
+    """Where a site is. All are integers, so that its ranks can share them."""
+
+    state: int
+    round: int = 0
+    rounds: int = 0
+    local_steps: int = 0
+
+
+class Site(Protocol):
+    """Only rank 0 has a site. The loop's thread makes all calls."""
+
+    def start(self) -> Position:
+        """Give the model the weights with which the loop begins."""
+
+    def count_step(self) -> bool:
+        """Count an optimizer step. Returns whether `exchange` is due."""
+
+    def exchange(self, *, trains: bool) -> Position:
+        """End the round, and give the model its outcome. If the loop no longer `trains`, wait for the last round."""
+
+    def report(self, metrics: Mapping[str, float]) -> None:
+        """Take the script's evaluation of the model."""
+
+    def warn(self, text: str) -> None:
+        """Tell the owner that something is not as the script set it up."""
+
+    def stop(self) -> None:
+        """Release everything, in any state."""
