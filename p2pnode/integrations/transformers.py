@@ -1,0 +1,87 @@
+"""Lets a `transformers.Trainer` join a network: `Trainer(…, callbacks=[P2PNodeCallback()])`."""
+
+from collections.abc import Sized
+from pathlib import Path
+from typing import Any
+
+from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+
+import p2pnode
+from p2pnode.errors import ConfigError
+
+
+class P2PNodeCallback(TrainerCallback):
+    """Attaches a node for the time of `Trainer.train`, which returns with the network's final model.
+
+    The trainer stops when the network finishes. Its evaluations appear in the node's status and result.
+
+    Args:
+        home, options: as in `p2pnode.attach`.
+
+    Attributes:
+        network: of the latest training; None before the first.
+    """
+
+    def __init__(self, home: str | Path | None = None, **options: Any) -> None:
+        self.network: p2pnode.Network | None = None
+        self._options = {"home": home, **options}
+        self._attached = False
+
+    def on_train_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **given: Any
+    ) -> None:
+        if args.load_best_model_at_end:
+            raise ConfigError(
+                "load_best_model_at_end: it would replace the network's final model by a checkpoint of this site. "
+                "Remedy: turn it off; metric_for_best_model still finds the best checkpoint"
+            )
+        if args.deepspeed or args.fsdp:
+            raise ConfigError("deepspeed, fsdp: they shard what the node needs whole. Remedy: use DDP within a site")
+        self.close()
+        data = getattr(given["train_dataloader"], "dataset", None)
+        known = {"steps": state.max_steps - state.global_step or None, "samples": _length(data)}
+        self.network = p2pnode.attach(given["model"], None, **(known | self._options)).__enter__()
+        self._attached = True
+
+    def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        assert self.network is not None
+        if not self.network.finished:
+            self.network.step()
+        if self.network.finished and not control.should_training_stop:
+            control.should_training_stop = True
+            control.should_save |= args.save_strategy == "steps"  # as the trainer does at its own last step
+            control.should_evaluate |= args.eval_strategy == "steps"
+        if control.should_training_stop:
+            self._leave(None)  # so the last evaluation and checkpoint have the final model
+
+    def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        self._leave(None)
+
+    def on_evaluate(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **given: Any) -> None:
+        if self.network is not None:
+            self.network.report(
+                **{
+                    name.removeprefix("eval_"): value
+                    for name, value in given["metrics"].items()
+                    if isinstance(value, int | float) and not name.endswith(("epoch", "runtime", "_time", "per_second"))
+                }
+            )
+
+    def close(self) -> None:
+        """Stop the node of a training that raised an exception, of which `Trainer` tells no callback.
+
+        The next training with this callback does so too, as does the end of the process.
+        """
+        self._leave(InterruptedError)
+
+    def _leave(self, error: type[BaseException] | None) -> None:
+        if self._attached and self.network is not None:
+            self._attached = False
+            self.network.__exit__(error)
+
+
+def _length(data: object) -> int | None:
+    try:
+        return len(data) if isinstance(data, Sized) else None
+    except TypeError:  # Accelerate's wrapper of a stream
+        return None
