@@ -1,59 +1,47 @@
-"""Fine-tune a transformer with LoRA at five sites, one of them Byzantine. Only the adapters are exchanged.
+"""Teach distilgpt2 the style of a text with LoRA, at four sites, one of them Byzantine. Only adapters are exchanged.
 
-    pip install transformers peft
-    p2pnode testnet --task examples/lora.py:task --nodes 5 --attack sign-flip --out runs/lora
+    p2pnode testnet --nodes 4 --attack sign-flip --steps 4 --out runs/lora -- python examples/lora.py input.txt
+    p2pnode export runs/lora/node0 adapter/
 
-The accuracy is the share of sentences whose mood is recognised. Without a defence (`--recipe dsgd`) the Byzantine node
-ruins it.
+It needs the extra `transformers`, and any long text, such as data/tinyshakespeare/input.txt of
+https://github.com/karpathy/char-rnn. `PeftModel.from_pretrained` loads the exported folder.
 """
 
-import random
+import argparse
+from pathlib import Path
 
 import torch
-from peft import LoraConfig, TaskType, get_peft_model
-from torch import nn
+from peft import LoraConfig, get_peft_model
 from torch.utils.data import DataLoader
-from transformers import BertConfig, BertForSequenceClassification
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import p2pnode
 
-NEUTRAL = "the a my our doctor nurse ward food room visit was seemed felt today again very quite"
-MOODS = ["sad slow cold rude late awful", "kind quick warm calm great lovely"]
-WORDS = ["[PAD]", "[CLS]", *" ".join([NEUTRAL, *MOODS]).split()]
+parser = argparse.ArgumentParser()
+parser.add_argument("text", type=Path)
+parser.add_argument("--model", default="distilbert/distilgpt2")
+parser.add_argument("--tokens", type=int, default=32)
+parser.add_argument("--batch", type=int, default=2)
+options = parser.parse_args()
 
+torch.manual_seed(0)
+device = torch.accelerator.current_accelerator(check_available=True) or "cpu"
+ids = AutoTokenizer.from_pretrained(options.model)(options.text.read_text(encoding="utf-8"), verbose=False).input_ids
+passages = torch.tensor(ids, device=device).unfold(0, options.tokens, options.tokens)
+train, test = passages[:-16], passages[-16:]
+loader = DataLoader(train[p2pnode.shard(len(train))], options.batch, shuffle=True)  # a real site has its own text
 
-def sentences(seed: int, count: int) -> DataLoader[dict[str, list[int]]]:
-    """Sentences of 5 to 11 words, three of which have a mood."""
-    draw, samples = random.Random(seed), []
-    for number in range(count):
-        words = draw.choices(NEUTRAL.split(), k=draw.randint(2, 8))
-        words += draw.choices(MOODS[number % 2].split(), k=3)
-        draw.shuffle(words)
-        samples.append({"input_ids": [WORDS.index(word) for word in ["[CLS]", *words]], "labels": number % 2})
-    return DataLoader(samples, batch_size=32, collate_fn=padded)
+base = AutoModelForCausalLM.from_pretrained(options.model)
+model = get_peft_model(base, LoraConfig(task_type="CAUSAL_LM", r=8, lora_alpha=32)).to(device).train()
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.002)
 
+with p2pnode.attach(model, optimizer) as network:
+    while not network.finished:
+        batch = next(iter(loader))
+        model(batch, labels=batch).loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
 
-def padded(samples: list[dict[str, list[int]]]) -> dict[str, torch.Tensor]:
-    rows = [torch.tensor(sample["input_ids"]) for sample in samples]
-    ids = nn.utils.rnn.pad_sequence(rows, batch_first=True)
-    labels = torch.tensor([sample["labels"] for sample in samples])
-    return {"input_ids": ids, "attention_mask": (ids != 0).long(), "labels": labels}
-
-
-def sentiment_model() -> nn.Module:
-    """A small BERT with random weights. Yours would come from `from_pretrained`."""
-    config = BertConfig(
-        vocab_size=len(WORDS),
-        hidden_size=128,
-        num_hidden_layers=2,
-        num_attention_heads=4,
-        intermediate_size=256,
-        initializer_range=0.1,
-    )
-    lora = LoraConfig(task_type=TaskType.SEQ_CLS, r=4, target_modules=["query", "value"])
-    return get_peft_model(BertForSequenceClassification(config), lora)
-
-
-task = p2pnode.task(
-    sentiment_model, sentences(0, 2000), lambda outputs, batch: outputs.loss, test=sentences(1, 400), steps=60, lr=0.02
-)
+with torch.no_grad():
+    loss = torch.stack([model.eval()(batch, labels=batch).loss for batch in test.split(2)]).mean()
+network.report(loss=loss, perplexity=loss.exp())

@@ -34,8 +34,8 @@ Compare = Annotated[
 RecipeForData = Annotated[
     str | None,
     typer.Option(
-        help=f"Protocol and aggregation of a step: {', '.join(RECIPES)}. Default: trimmed; consensus for tables and "
-        "--standardize."
+        help=f"Protocol and aggregation of a step: {', '.join(RECIPES)}. Default: trimmed; consensus for scripts, "
+        "tables and --standardize."
     ),
 ]
 

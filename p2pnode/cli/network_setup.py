@@ -1,13 +1,14 @@
 """Commands to create keys and networks: `keygen`, `seal`, `unseal`, `genesis`, `init`."""
 
 import re
+import shlex
 from itertools import zip_longest
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
-from p2pnode.cli import options
+from p2pnode.cli import options, scripts
 from p2pnode.cli.console import answer, print_result, print_status
 from p2pnode.cli.data_options import Compare, Data, RecipeForData, plan_data
 from p2pnode.cli.genesis_options import (
@@ -16,7 +17,6 @@ from p2pnode.cli.genesis_options import (
     data_folder,
     flatten_options,
     genesis_values,
-    task_spec_from_options,
 )
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import START, Home, NetworkFolder
@@ -70,10 +70,11 @@ def keygen(
     print_result({**card.model_dump(), "card": str(Home(home).member_card)}, lambda _: text, as_json=as_json)
 
 
-@genesis_commands.command()
+@genesis_commands.command(cls=scripts.TakesScript)
 @flatten_options
 def new(
     *,
+    context: typer.Context,
     cards: Annotated[list[Path], typer.Argument(help="Join cards from `keygen`.")],
     out: Annotated[Path, typer.Option(help="File to write.")] = Path("genesis.json"),
     f: Annotated[int, typer.Option("--f", min=0, help="Nodes that may lie or be away.")] = 0,
@@ -93,10 +94,15 @@ def new(
       p2pnode genesis new cards/*.json --f 1 --steps 500
 
       p2pnode genesis new cards/*.json --f 1 --task train.py:Net
+
+      p2pnode genesis new cards/*.json --f 1 -- python train.py
     """
     if out.exists():
         raise ConfigError(f"{out} exists. Remedy: choose another file; a genesis is never overwritten")
-    spec = task_spec_from_options(learning)
+    if script := scripts.script_of(context):
+        recipe = recipe or scripts.RECIPE
+        scripts.refuse_with_script({"table": data.table})
+    spec = scripts.spec_of(script, recipe, exchange, learning)
     plan = plan_data(data, learning, recipe, spec)
     values = genesis_values(f, plan.recipe, exchange, learning, spec, plan)
     genesis = genesis_from_cards(cards, values)
@@ -173,10 +179,11 @@ def unseal(home: options.HomeFolder, passphrase_file: options.PassphraseFile = N
     answer.print(f"unsealed  {path}", soft_wrap=True)
 
 
-@commands.command()
+@commands.command(cls=scripts.TakesScript)
 @flatten_options
 def init(
     *,
+    context: typer.Context,
     out: Annotated[Path, typer.Argument(help="Folder for the genesis and the homes.")],
     address: Annotated[
         list[str], typer.Option(help="NAME=HOST:PORT of a member; repeat for each. An IPv6 address needs brackets.")
@@ -191,6 +198,8 @@ def init(
 ) -> None:
     """Create a network: a genesis, and a home for each member. Copy each home to its machine.
 
+    For a script that calls p2pnode.attach, end the command with `-- python train.py`.
+
     Example:
 
       p2pnode init lan --f 1 --address a=10.0.0.1:7000 --address b=10.0.0.2:7000 --address c=10.0.0.3:7000 \\
@@ -199,7 +208,10 @@ def init(
     genesis_file = NetworkFolder(out).genesis
     if genesis_file.exists():
         raise ConfigError(f"{out} already has a genesis. Remedy: choose another folder")
-    spec = task_spec_from_options(learning)
+    if script := scripts.script_of(context):
+        recipe = recipe or scripts.RECIPE
+        scripts.refuse_with_script({"table": data.table})
+    spec = scripts.spec_of(script, recipe, exchange, learning)
     plan = plan_data(data, learning, recipe, spec)
     values = genesis_values(f, plan.recipe, exchange, learning, spec, plan)
     source, weights = (None, None) if spec is None else (spec.source, spec.start)
@@ -215,6 +227,7 @@ def init(
     _note_of_f(genesis)
     homes = [str(out / member.name) for member in genesis.members]
     start = "p2pnode run HOME" if spec is None or source is not None else "your program with p2pnode.fit(…, home=HOME)"
+    start = f"P2PNODE_HOME=HOME {shlex.join(script)}" if script else start
     result = {"network": genesis.network.hex(), "genesis": str(genesis_file), "homes": homes}
     text = f"network {result['network']}\nhomes   {', '.join(homes)}\nnext    {start}, on each machine"
     print_result(result, lambda _: text, as_json=as_json)

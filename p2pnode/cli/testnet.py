@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from p2pnode.aggregation.registry import own_rule_file
-from p2pnode.cli import site_data, tables
+from p2pnode.cli import scripts, site_data, tables
 from p2pnode.cli.console import answer, people, print_status
 from p2pnode.cli.data_options import Compare, Data, RecipeForData, plan_data
 from p2pnode.cli.genesis_options import (
@@ -19,7 +19,6 @@ from p2pnode.cli.genesis_options import (
     data_folder,
     flatten_options,
     genesis_values,
-    task_spec_from_options,
 )
 from p2pnode.cli.options import AsJson, TensorboardDir, names, one_of
 from p2pnode.config.home import NetworkFolder
@@ -96,7 +95,7 @@ class Perturbing:
     perturb_seed: Annotated[int | None, typer.Option(help="Seed of --perturb random; default: --seed.")] = None
 
 
-@commands.command("testnet")
+@commands.command("testnet", cls=scripts.TakesScript)
 @flatten_options
 def run_testnet(
     *,
@@ -132,13 +131,18 @@ def run_testnet(
 
       p2pnode testnet --task examples/own_cnn.py:task --nodes 5
 
+      p2pnode testnet --nodes 4 -- python examples/own_loop.py
+
       p2pnode testnet --table a.csv --table b.xlsx --target outcome
 
       sudo p2pnode testnet --engine netns --link-mbit 100 --link-delay 20
 
       p2pnode testnet --perturb random
     """
-    plan = replace(_plan(out, committee, recipe, exchange, learning, data, stall, tensorboard), compare=compare)
+    if script := scripts.script_of(context):
+        unused = {"table": data.table, "poisoned_share": committee.poisoned_share, "evaluations": evaluations}
+        scripts.refuse_with_script(unused | {"compare": compare})
+    plan = replace(_plan(out, committee, recipe, exchange, learning, data, stall, tensorboard, script), compare=compare)
     plan = plan if evaluations is None else replace(plan, evaluations=evaluations)
     if machines.engine == "containers":
         _check_containers(plan, learning.task)
@@ -159,6 +163,10 @@ def run_testnet(
     for node, notes in summary.get("data_notes", {}).items():
         for note in notes:
             print_status("[yellow]note[/]", f"{node}: {note}")
+    for note in summary.get("script_notes", ()):
+        print_status("[yellow]note[/]", note)
+    if script and not as_json:
+        print_status("[bold]output[/]", f"of each script in {out}/NODE/output.txt; network.report(…) fills the table")
     for failure in summary.get("failures", ()):
         print_status("[bold red]broken[/]", failure)
     if summary.get("failures"):
@@ -174,7 +182,9 @@ def _plan(
     data: Data,
     stall: float,
     tensorboard: Path | None,
+    script: tuple[str, ...] = (),
 ) -> "TestnetConfig":
+    from p2pnode.testbed.testnet.scripts import require_no_attack_on_data
     from p2pnode.testbed.testnet.testnet import TestnetConfig
 
     nodes, byzantine = committee.sizes(len(data.table or ()))
@@ -184,7 +194,10 @@ def _plan(
             f"--byzantine {byzantine}: at least one of the {nodes} nodes must be honest. "
             f"Remedy: choose {nodes - 1} or fewer"
         )
-    spec = task_spec_from_options(learning)
+    if script:
+        recipe = recipe or scripts.RECIPE
+        require_no_attack_on_data(names(committee.attack) if committee.attack else ())
+    spec = scripts.spec_of(script, recipe, exchange, learning, nodes)
     source, start = (None, None) if spec is None else (spec.source, spec.start)
     if spec is not None and source is None and is_code_reference(learning.task):
         raise ConfigError(
@@ -217,12 +230,14 @@ def _plan(
         tensorboard=tensorboard,
         poisoned_share=committee.poisoned_share,
         sites=plan.sites,
+        script=script,
     )
 
 
 def _check_containers(plan: "TestnetConfig", task: str) -> None:
     """Reject options that need access to a node's process or files."""
     for option, reason in (
+        (plan.script and "engine containers", "your script is not in the image"),
         (plan.source and f"task {task}", "your code is not in the image"),
         (any(map(is_code_reference, plan.attacks)) and "attack", "your code is not in the image"),
         (own_rule_file(plan.values["recipe"]["rule"]) and "rule", "your code is not in the image"),
@@ -326,6 +341,7 @@ def _run(
     try:
         return uvloop.run(run())
     except asyncio.CancelledError:
-        again = f"`p2pnode run {plan.out}/NODE` continues each; the same command begins anew"
+        resume = f"the script with P2PNODE_HOME={plan.out}/NODE" if plan.script else f"`p2pnode run {plan.out}/NODE`"
+        again = f"{resume} continues each; the same command begins anew"
         print_status("[yellow]interrupted[/]", f"{describe_stop(nodes, plan.out)}. {again}")
         raise typer.Exit(EXIT_INTERRUPTED) from None

@@ -180,6 +180,8 @@ def _become_node(order: dict[str, Any]) -> NoReturn:
         output = os.open(Path(order["home"]) / "output.txt", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
         for fd, target in ((os.open(os.devnull, os.O_RDONLY), 0), (output, 1), (output, 2)):
             os.dup2(fd, target)
+        if "variables" in order:
+            _prepare_script(order)
         if order.get("command") is not None:
             os.execvp(order["command"][0], order["command"])
         with _own_temporary_files():
@@ -190,6 +192,23 @@ def _become_node(order: dict[str, Any]) -> NoReturn:
         sys.stdout.flush()
         sys.stderr.flush()
         os._exit(code)
+
+
+def _prepare_script(order: dict[str, Any]) -> None:
+    os.environ.update(order["variables"])
+    os.setpgid(0, 0)  # see `_signal`
+    if order.get("namespace") is not None:
+        from p2pnode.testbed.testnet import netns
+
+        netns.enter(order["namespace"])
+
+
+def _signal(pid: int, number: int) -> None:
+    """Signal a node; or a script's whole group, since a shell does not pass signals on."""
+    try:
+        os.killpg(pid, number)
+    except OSError:
+        os.kill(pid, number)
 
 
 def _run_node(order: dict[str, Any]) -> int:
@@ -238,8 +257,8 @@ def _stop(nodes: dict[int, str]) -> None:
     """Stop every node, paused ones too."""
     for number, limit_s in ((signal.SIGTERM, STOP_S), (signal.SIGKILL, math.inf)):
         for pid in nodes:
-            os.kill(pid, number)
-            os.kill(pid, signal.SIGCONT)
+            _signal(pid, number)
+            _signal(pid, signal.SIGCONT)
         deadline = time.monotonic() + limit_s
         while nodes and time.monotonic() < deadline:
             _report_ended(nodes)

@@ -4,6 +4,7 @@ import os
 import resource
 import signal
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, ClassVar
 
 from p2pnode.node.network_creation import MemberSpec
@@ -38,7 +39,11 @@ class ProcessProvider(Provider):
         resource.prlimit(_pid(node), resource.RLIMIT_FSIZE, (FULL_BYTES, hard))
 
     def signal(self, node: NodeView, number: signal.Signals) -> None:
+        holder = node.home.lock_owner_pid() if node.script else None
         os.kill(_pid(node), number)
+        if holder is not None and holder.isdecimal() and int(holder) != node.pid:  # torchrun or a shell started it
+            with suppress(ProcessLookupError):
+                os.kill(int(holder), number)
 
 
 def _pid(node: NodeView) -> int:

@@ -40,6 +40,7 @@ class NodeView:
         pid: the process that runs the node, or the command that runs its container.
         exit: exit code; −9 after SIGKILL.
         status_address: host:port of `/status`, if it differs from the one in the node's home.
+        script: whether the process is the user's script, which goes on after its node has finished.
     """
 
     name: str
@@ -51,6 +52,7 @@ class NodeView:
     pid: int | None = None
     exit: int | None = None
     status_address: str | None = None
+    script: bool = False
 
     @property
     def step(self) -> int:
@@ -59,7 +61,7 @@ class NodeView:
     @property
     def over(self) -> bool:
         """Whether the node finished or exited."""
-        return self.result is not None or self.exit is not None
+        return (self.result is not None and not self.script) or self.exit is not None
 
     def url(self, path: str) -> str:
         """The address of a page of the node's admin server.
@@ -71,7 +73,7 @@ class NodeView:
 
     def read_result(self) -> None:
         """Read `result.json`, if the node has written it."""
-        if self.result is None and self.home.result.exists():
+        if (self.result is None or self.script) and self.home.result.exists():
             self.result = json.loads(self.home.result.read_text())
 
 

@@ -20,6 +20,8 @@ def work_of(node: NodeView) -> str | None:
     """What keeps a node busy; None if it waits or has ended."""
     if node.over:
         return None
+    if node.script and node.home.result.exists():
+        return "runs the rest of its script"
     if node.status:
         return describe_work(node.status)
     return None if node.pid is None else _start_stage(node)

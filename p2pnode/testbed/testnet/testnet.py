@@ -30,6 +30,7 @@ from p2pnode.json_text import dump_json
 from p2pnode.node.network_creation import MemberSpec, build_genesis, create_network
 from p2pnode.testbed.testnet.processes import ProcessProvider
 from p2pnode.testbed.testnet.provider import NodeView, Provider, TestnetFailed, free_ports
+from p2pnode.testbed.testnet.scripts import script_notes, script_order
 from p2pnode.testbed.testnet.supervision import BUSY_STALLS, work_of
 
 __all__ = ("EVALUATIONS", "Ask", "NodeView", "Testnet", "TestnetConfig", "TestnetFailed", "Watcher", "free_ports")
@@ -68,6 +69,7 @@ class TestnetConfig:
         poisoned_share: the share of poisons among the samples of every honest node, in [0, 1].
         sites: the settings of each honest node's table. Byzantine nodes train on these tables too, in turn.
         compare: as in `NodeConfig`.
+        script: the command of the user's script, which each member runs; empty for plain nodes.
     """
 
     out: Path
@@ -87,6 +89,7 @@ class TestnetConfig:
     poisoned_share: float = 0.0
     sites: Sequence[dict[str, Any]] = ()
     compare: bool | None = None
+    script: tuple[str, ...] = ()
 
 
 Watcher = Callable[[list[NodeView]], None]
@@ -107,7 +110,12 @@ class Testnet:
         self._began = began
         self._watch = watch
         self.nodes = [
-            NodeView(f"node{i}", Home(plan.out / f"node{i}"), honest=i < plan.nodes - plan.byzantine)
+            NodeView(
+                f"node{i}",
+                Home(plan.out / f"node{i}"),
+                honest=i < plan.nodes - plan.byzantine,
+                script=bool(plan.script),
+            )
             for i in range(plan.nodes)
         ]
         self.genesis: Genesis | None = None
@@ -129,7 +137,7 @@ class Testnet:
         """
         self._create()
         async with self._forking() as reports:
-            if self.plan.provider.preloads:
+            if self.plan.provider.preloads and not self.plan.script:
                 await self._preload(reports)
             for node in self.nodes:
                 self._start(node)
@@ -140,6 +148,8 @@ class Testnet:
                 self._orders.close()
                 await listening
         summary = self._sum_up()
+        if self.plan.script:
+            summary["script_notes"] = script_notes(self.honest)
         if compared := [node for node in self.honest if (node.result or {}).get("comparison")]:
             from p2pnode.testbed.testnet.pooling import worth_joining  # imports torch
 
@@ -157,7 +167,7 @@ class Testnet:
         settings = {
             "data_dir": plan.data_dir,
             "task": plan.source,
-            "threads": max(1, (os.cpu_count() or 1) // plan.nodes),
+            "threads": None if plan.script else max(1, (os.cpu_count() or 1) // plan.nodes),
             "evaluate_every": max(1, steps // plan.evaluations) if plan.evaluations else 0,
             "ban_s": plan.ban_s,
             "handshake_s": max(NodeConfig.model_fields["handshake_s"].default, _LINK_S * math.comb(plan.nodes, 2)),
@@ -224,6 +234,9 @@ class Testnet:
             "liars": [other.name for other in self.nodes if not other.honest],
             "tensorboard": str(folder.resolve()) if folder is not None else None,
         }
+        if self.plan.script:
+            assert self.genesis is not None
+            order = script_order(self.plan.script, order, self.nodes.index(node), self.genesis)
         self._order(self.plan.provider.start(self.nodes.index(node), order))
 
     async def _listen(self, reports: asyncio.StreamReader) -> None:
@@ -282,7 +295,7 @@ class Testnet:
         progress = sum(node.step + 1 for node in self.honest if node.status) + sum(n.over for n in self.honest)
         progress += sum(node.status.get("gradients", 0) for node in self.honest)
         now, limit = time.monotonic(), self.plan.stall_s
-        alive = (node for node in self.nodes if not node.status or now - node.heard_at <= limit)
+        alive = (node for node in self.nodes if node.script or not node.status or now - node.heard_at <= limit)
         if any(work_of(node) for node in alive if node.honest or self._is_awaited(node)):
             self._busy_at = now
         if progress != self._moved[0]:
@@ -424,6 +437,7 @@ def _node_row(node: NodeView) -> dict[str, Any]:
     keys = (
         "accuracy",
         "loss",
+        "metrics",
         "privacy",
         "steps",
         "failure",

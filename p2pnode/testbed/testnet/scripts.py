@@ -1,0 +1,48 @@
+"""Members of a testnet that are copies of the user's script."""
+
+import json
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.errors import ConfigError
+from p2pnode.loop import environment
+from p2pnode.monitoring.log import read_log
+from p2pnode.testbed.attacks.registry import ON_THE_DATA, parse
+from p2pnode.testbed.testnet.provider import NodeView, free_ports
+
+
+def require_no_attack_on_data(attacks: Iterable[str]) -> None:
+    """Raise `ConfigError` for an attack that needs the script's samples."""
+    for attack in attacks:
+        if parse(attack).name in ON_THE_DATA:
+            raise ConfigError(
+                f"--attack {attack}: it changes the data, which only the script sees. Remedy: choose another, or "
+                f"let the script corrupt its data for some {environment.INDEX}"
+            )
+
+
+def script_order(command: Sequence[str], order: Mapping[str, Any], index: int, genesis: Genesis) -> dict[str, Any]:
+    """The fork server's order that runs the script in place of this node."""
+    nodes, [port] = len(genesis.members), free_ports(1)
+    variables = {
+        **environment.of_shard(index, nodes, genesis.seed, genesis.training.alpha),
+        environment.HOME: str(Path(order["home"]).absolute()),
+        environment.TESTNET: json.dumps({key: order[key] for key in ("attacks", "liars", "tensorboard")}),
+        "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(max(1, (os.cpu_count() or 1) // nodes))),
+        "PET_MASTER_PORT": str(port),  # else the torchruns of all members would meet at one port
+        "PYTHONUNBUFFERED": "1",
+    }
+    return {**order, "command": list(command), "variables": variables}
+
+
+def script_notes(nodes: Iterable[NodeView]) -> list[str]:
+    """The nodes' warnings about their script, each once. In a testnet, nobody sees the script's terminal."""
+    names: dict[str, list[str]] = {}
+    for node in nodes:
+        lines = [line for line in read_log(node.home.log) if '"not as set up"' in line and line.endswith("}")]
+        for reason in dict.fromkeys(json.loads(line)["reason"] for line in lines):
+            names.setdefault(reason, []).append(node.name)
+    return [f"{', '.join(each)}: {reason}" for reason, each in names.items()]
