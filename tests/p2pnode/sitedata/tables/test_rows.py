@@ -1,0 +1,155 @@
+import numpy as np
+import openpyxl
+import pandas as pd
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from p2pnode.config.data_schema import Column, DataSchema
+from p2pnode.errors import ConfigError
+from p2pnode.sitedata.statistics import Scaler
+from p2pnode.sitedata.tables import files
+from p2pnode.sitedata.tables.rows import features, load_table, matrix, open_table
+
+SCHEMA = DataSchema(
+    columns=(
+        Column(name="dose", missing=("-999",)),
+        Column(name="body_mass"),
+        Column(name="city", categories=("Bern", "Zürich"), aliases={"ZH": "Zürich"}),
+    ),
+    target=Column(name="ill", categories=("0", "1")),
+    header=("dose", "body_mass", "city", "ill"),
+)
+HEADER = "dose,body_mass,city,ill\n"
+CLEAN = HEADER + "1.5,3750,Bern,0\n,4100,Zürich,1\n-0.25,980,,1\n"
+GERMAN = CLEAN.replace(",", ";").replace(".", ",")
+RIGHT = [[1.5, 3750, 0, 0], [np.nan, 4100, 1, 1], [-0.25, 980, np.nan, 1]]
+
+
+def read(path, content=None, decimal=None):
+    if content is not None:
+        path.write_bytes(content.encode() if isinstance(content, str) else content)
+    return matrix(open_table(path, SCHEMA, decimal), (*SCHEMA.columns, SCHEMA.target))
+
+
+SAVED = {
+    "clean": CLEAN,
+    "semicolons and decimal commas": GERMAN,
+    "points between thousands": GERMAN.replace("3750", "3.750"),
+    "commas between thousands": CLEAN.replace("3750", '"3,750"'),
+    "tabs in UTF-16": CLEAN.replace(",", "\t").encode("utf-16"),
+    "byte order mark": CLEAN.replace("\n", "\r\n").encode("utf-8-sig"),
+    "Windows": GERMAN.encode("cp1252"),
+    "title": "sep=;\nWho is ill, by dose\n;;;\n" + GERMAN,
+    "remarks": CLEAN + "\n,,,\nSource: our clinic\nChecked in May,,,\n",
+    "header again": CLEAN.replace("-0.25", HEADER + "-0.25"),
+    "no header": CLEAN.removeprefix(HEADER),
+    "letter case and spaces": CLEAN.upper().replace("_", " ").replace(",", " , "),
+    "marks of missing values": CLEAN.replace("\n,", "\n?,").replace(",,", ",NA,"),
+    "own marks and spellings": CLEAN.replace("\n,", "\n-999.0,").replace("Zürich", "zh").replace("Bern,0", "Bern.,0.0"),
+    "delimiters at the ends": HEADER + CLEAN.removeprefix(HEADER).replace("\n", ",\n"),
+    "other order": "".join(",".join(["x", *line.split(",")[::-1]]) + "\n" for line in CLEAN.splitlines()),
+}
+
+
+@pytest.mark.parametrize("form", SAVED)
+def test_saved_forms_give_the_clean_values(tmp_path, form):
+    np.testing.assert_array_equal(read(tmp_path / "a.csv", SAVED[form]), RIGHT)
+
+
+def test_workbooks_and_parquet_give_the_clean_values(tmp_path):
+    read(tmp_path / "a.csv", CLEAN)
+    frame = pd.read_csv(tmp_path / "a.csv").astype({"ill": float, "city": "category"})
+    frame.to_parquet(tmp_path / "a.parquet")
+    with pd.ExcelWriter(tmp_path / "a.xlsx") as book:
+        pd.DataFrame({"about": ["dose"]}).to_excel(book, sheet_name="notes")
+        frame.to_excel(book, sheet_name="data", startrow=2, startcol=1)
+    for name in ("a.parquet", "a.xlsx"):
+        np.testing.assert_array_equal(read(tmp_path / name), RIGHT)
+
+
+def test_workbook_keeps_numbers_apart_from_typed_text_and_refuses_two_tables(tmp_path):
+    book = openpyxl.Workbook()
+    book.active.append(SCHEMA.header)
+    book.active.append([1.234, "3,5", "Bern", 1])
+    book.save(tmp_path / "a.xlsx")
+    assert read(tmp_path / "a.xlsx").tolist() == [[1.234, 3.5, 0, 1]]
+    book.copy_worksheet(book.active)
+    book.save(tmp_path / "a.xlsx")
+    with pytest.raises(ConfigError, match="'Sheet', 'Sheet Copy' could be the table"):
+        read(tmp_path / "a.xlsx")
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        ("A title\n" + CLEAN + "\n# later\n2 mg,1,Bern,0\n", "row 8, column 'dose': '2 mg' is not a number"),
+        (CLEAN + "1,1,Genf,0\n", "row 5, column 'city': 'Genf' is none of 'Bern', 'Zürich'"),
+        (CLEAN + "1e99,1,Bern,0\n", "row 5, column 'dose': '1e99' is beyond"),
+        (CLEAN + '"2,5",1,Bern,0\n', "row 5, column 'dose': '2,5' is not a number with a decimal point"),
+        (CLEAN + "2,5,1,Bern,0\n", "row 5: 5 cells"),
+        (CLEAN + "2; 1; Bern; 0\n", "row 5: 1 cells"),
+        (CLEAN + "Total,8830,,2\n", "row 5: 'Total' sums up"),
+        (CLEAN.replace("Bern,0", 'Bern,"0'), "row 2: a quotation mark"),
+        (CLEAN.replace("dose", "dosis"), "no column 'dose'.*rename 'dosis'"),
+        (CLEAN.replace("city", "Dose"), "2 columns are named 'dose'"),
+        (HEADER, "no rows"),
+        (b"PAR1 and no more", "damaged"),
+        (b"PK\x03\x04 and no more", "damaged"),
+    ],
+)
+def test_refusal_names_file_row_and_column(tmp_path, content, message):
+    with pytest.raises(ConfigError, match=f"a.csv.*{message}") as refusal:
+        read(tmp_path / "a.csv", content)
+    assert "Remedy" in str(refusal.value)
+
+
+def test_number_that_fits_both_decimal_marks_is_not_guessed(tmp_path):
+    with pytest.raises(ConfigError, match=r"row 2, column 'body_mass': '3.750' may have decimals or thousands"):
+        read(tmp_path / "a.csv", HEADER.replace(",", ";") + "1;3.750;Bern;0\n")
+    assert [read(tmp_path / "a.csv", decimal=mark)[0, 1] for mark in ("point", "comma")] == [3.75, 3750]
+
+
+@settings(max_examples=40)
+@given(st.lists(st.floats(-1e9, 1e9), min_size=1, max_size=4), st.integers(0, 5), st.sampled_from([",.", ".,", " ,"]))
+def test_numbers_of_any_locale_are_right_or_refused_as_ambiguous(tmp_path_factory, numbers, digits, marks):
+    cells = [f"{number:,.{digits}f}".translate(str.maketrans(",.", marks)) for number in numbers]
+    text = HEADER.replace(",", ";") + "".join(f"1;{cell};Bern;0\n" for cell in cells)
+    try:
+        found = read(tmp_path_factory.getbasetemp() / "locale.csv", text)[:, 1].tolist()
+    except ConfigError as error:
+        found = "decimals or thousands" in str(error) and digits in (0, 3)
+    assert found in (True, [round(number, digits) for number in numbers])
+
+
+@pytest.mark.parametrize("limit", ["BYTES_MAX", "CELLS_MAX", "COLUMNS_MAX"])
+def test_too_large_table_is_refused_before_it_is_parsed(tmp_path, monkeypatch, limit):
+    monkeypatch.setattr(files, limit, 3)
+    monkeypatch.delattr(files.pyarrow.csv, "read_csv")
+    with pytest.raises(ConfigError, match="the limit is 3"):
+        read(tmp_path / "a.csv", CLEAN)
+
+
+def table(path, doses, more=""):
+    path.write_text(HEADER + "".join(f"{dose},1,Bern,1\n" for dose in doses) + more)
+    return load_table(SCHEMA, path, None, None)
+
+
+def test_split_survives_sorting_and_new_rows(tmp_path):
+    first, turned, grown = (table(tmp_path / "a", doses) for doses in (range(400), range(400)[::-1], range(-50, 500)))
+    assert 80 < len(first.test) < 120
+    np.testing.assert_array_equal(first.train, turned.train)
+    assert set(first.test[:, 0]) == set(grown.test[:, 0]) & set(range(400))
+    assert 80 < len(table(tmp_path / "a", [7] * 400).test) < 120, "equal rows are on both sides"
+
+
+def test_rows_without_target_and_codes_for_missing_values_are_reported(tmp_path):
+    found = table(tmp_path / "a", [*range(100, 130), -9], "5,1,Bern,\n")
+    assert (found.samples, len(found.train) + len(found.test)) == (32, 31)
+    assert "lack of a target: row 33" in found.notes[0]
+    assert "-9 lies far from the other values of 'dose'" in found.notes[1]
+
+
+def test_features_are_scaled_filled_clipped_and_one_hot():
+    found = features(np.array(RIGHT), SCHEMA, Scaler((1.0, 4000.0), (0.5, 100.0)))
+    assert found.tolist() == [[1, -2.5, 1, 0], [0, 1, 0, 1], [-2.5, -10, 0, 0]]
