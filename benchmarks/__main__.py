@@ -6,6 +6,7 @@ from benchmarks import (  # noqa: F401  registers its commands
     crypto,
     flood,
     goodhart,
+    hospitals,
     limits,
     link,
     monitoring,
@@ -13,6 +14,7 @@ from benchmarks import (  # noqa: F401  registers its commands
     rules,
     scale,
     slow_links,
+    tables,
     taggants,
     trace,
 )

@@ -1,4 +1,4 @@
-"""Accuracy of real nodes on the UCI heart disease data, with the features and the split of FLamby (arXiv 2210.04620)."""
+"""Accuracy of real nodes on the UCI heart disease data, with the features and split of FLamby (arXiv 2210.04620)."""
 
 import json
 import statistics

@@ -31,7 +31,7 @@ SCHEMA = DataSchema(
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A CSV file of 14 columns, on one thread. pandas reads, fills, scales and encodes, but neither checks nor splits."""
+    """14 columns, on one thread. pandas reads, fills, scales and encodes, but neither checks nor splits."""
 
     rows: int
     file_mib: float

@@ -89,12 +89,12 @@ class DataPlan:
 
     @property
     def defaults(self) -> TaskDefaults | None:
-        """The training settings, if the data are tables. Long gradients limit the rate of a squared error."""
+        """Training settings for tables. With d correlated columns, a regression diverges at lr 1/d."""
         if self.schema is None or self.schema.target is None:
             return None
-        if self.schema.target.classes:
-            return TABLE_DEFAULTS
-        return replace(TABLE_DEFAULTS, lr=min(0.03, 0.5 / len(self.schema.columns)))
+        lr = TABLE_DEFAULTS.lr if self.schema.target.classes else min(0.03, 0.5 / len(self.schema.columns))
+        local_steps = RECIPES[self.recipe].local_steps if self.recipe in RECIPES else 1
+        return replace(TABLE_DEFAULTS, lr=lr, steps=TABLE_DEFAULTS.steps // local_steps)
 
 
 def plan_data(data: Data, learning: "Learning", recipe: str | None, spec: "TaskSpec | None") -> DataPlan:

@@ -5,6 +5,7 @@ much memory.
 """
 
 import base64
+import io
 import json
 import ssl
 import struct
@@ -17,6 +18,7 @@ from unittest.mock import patch
 
 import blake3
 import numpy as np
+import pandas as pd
 from safetensors import SafetensorError, deserialize
 from safetensors.numpy import save
 
@@ -34,6 +36,11 @@ from p2pnode.network.peer_scores import PeerScores
 from p2pnode.network.rate_limits import PeerRateLimiter, RateLimits
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import SigningRequest, Slot
+from p2pnode.sitedata.description import PeerData
+from p2pnode.sitedata.schema_file import load_schema, schema_text
+from p2pnode.sitedata.tables.inference import Hints, infer_schema
+from p2pnode.sitedata.tables.model import TableModel
+from p2pnode.sitedata.tables.rows import load_table
 from p2pnode.storage.checkpoint import Checkpoint, Outbox, _checksum, load_checkpoint, save_checkpoint
 from p2pnode.storage.journal import Journal
 from p2pnode.storage.partial_transfers import PartialTransfers
@@ -43,6 +50,8 @@ from p2pnode.vectors import digest_of
 from tests.p2pnode.config.test_genesis import GENESIS, VALUES, member
 from tests.p2pnode.network.test_channels import HEAD_BYTES, FakeTransport, framed, on_wire
 from tests.p2pnode.network.test_codec import EVIDENCE, ONE_OF_EACH
+from tests.p2pnode.sitedata import test_description
+from tests.p2pnode.sitedata.tables import test_predictions, test_rows
 
 NETWORK = b"n" * 32
 IDENTITY = NodeKey.of_seed(b"the key that fuzzing signs with.")
@@ -232,6 +241,34 @@ def _reads_config(data):
     except ConfigError as error:
         return _rejected(error)
     return True
+
+
+def _accepted(read):
+    def reads(data):
+        try:
+            read(_file(data))
+        except ConfigError as error:
+            return _rejected(error)
+        return True
+
+    return reads
+
+
+def _read_table(path):
+    schema, _ = infer_schema([path], Hints("ill"))
+    load_table(schema, path, path, None)
+
+
+def _table_samples():
+    frame, book = pd.read_csv(io.StringIO(test_rows.CLEAN)), io.BytesIO()
+    frame.to_excel(book, index=False)
+    return [test_rows.CLEAN.encode(), test_rows.SAVED["title"].encode(), frame.to_parquet(), book.getvalue()]
+
+
+def _reads_description(data):
+    warning = PeerData(test_description.OWN, 1).hear("b", data, training=False)
+    assert warning is None or warning.isprintable()
+    return warning is not None
 
 
 def _armoured(data, label):
@@ -459,6 +496,12 @@ TARGETS = {
     "control-channel": Target(_reads_control_channel, _control_streams, (*_FRAMES, *_MSGPACK)),
     "vector-channel": Target(_reads_vector_channel, _vector_streams, (b"\0" * 7 + b"\x10", b"\xff" * 8)),
     "connectivity": Target(_reads_connectivity, lambda: [b'{"linked":[1,2],"apart":[[1,2]]}'], _JSON),
+    "table": Target(_accepted(_read_table), _table_samples, (b'"', b",", b";", b"\n", b"1.234", b"1e999", b"\xff\xfe")),
+    "schema": Target(_accepted(load_schema), lambda: [schema_text(test_rows.SCHEMA).encode()], _TOML),
+    "table-model": Target(
+        _accepted(TableModel.load), lambda: [save(test_predictions.WEIGHTS, test_predictions.METADATA)], _TENSORS
+    ),
+    "description": Target(_reads_description, lambda: [test_description.OTHER], _JSON),
     "genesis": Target(_reads_genesis, _genesis_samples, _JSON),
     "change": Target(_reads_change, _change_samples, _JSON),
     "config": Target(
