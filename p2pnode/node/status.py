@@ -10,6 +10,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Any
 
+from p2pnode import compat
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.errors import RunFailed
@@ -33,6 +34,7 @@ _DISK_SPARE_BYTES = 50 * 2**20
 """For logs, evidence and the journal of a node that runs. It is half of what `doctor` wants before the start."""
 
 
+@compat.former_fields
 @dataclass(frozen=True, slots=True)
 class Result:
     """The result of a node's run.

@@ -46,8 +46,8 @@ class Step:
     loss: float | None
     accuracy: float | None
     test_loss: float | None
-    evaluated: bool
-    stop: Callable[[], None]
+    evaluated: bool = False
+    stop: Callable[[], None] = lambda: None
     metrics: Mapping[str, float] = field(default_factory=dict, hash=False)
 
 
