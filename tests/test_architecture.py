@@ -11,7 +11,7 @@ ALLOWED = {
     "msgpack": ("p2pnode/network/codec.py",),
     "nacl": ("p2pnode/config/keys.py",),
     "cryptography": ("p2pnode/config/keys.py",),
-    "llvmlite": ("p2pnode/aggregation/",),
+    "llvmlite": ("p2pnode/aggregation/", "p2pnode/updates/"),
     "pickle": (),
     "marshal": (),
     "shelve": (),

@@ -12,7 +12,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import SIGNED_ECHO_BROADCAST, Committee
 from p2pnode.protocols.rounds.plan import ROUND_MEMBERS_MAX
 
-CODECS = ("int4", "int8", "float32")
+CODECS = ("int4", "int8", "float32", "sparse")
 """The encodings of an update; see `p2pnode.updates.codecs`."""
 
 _COORDINATE_RULES = ("trimmed-mean", "median")
@@ -29,6 +29,9 @@ PATIENCE_MAX_S = 86400.0
 MOMENTUM_STEPS_MIN = 5
 """With fewer local steps there is no outer momentum by default. The optimizer's own momentum then spans several rounds,
 and the two together make the model oscillate."""
+
+LOCAL_MOMENTUM_MAX = 0.9
+"""Of a built-in task by default, for the same reason."""
 
 _SENSELESS = {
     "broadcast": "it needs the certificates of signed-echo. Remedy: leave it out",

@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from typing import Any
 
+from p2pnode.config.consensus import LOCAL_MOMENTUM_MAX
 from p2pnode.config.recipe_templates import RecipeTemplate
 from p2pnode.errors import ConfigError
 from p2pnode.plugins import discover, distribution_of, load
@@ -56,6 +57,8 @@ class TaskDefaults:
         values = {name: getattr(self, name) for name in ("steps", "local_batch", "momentum", "lr_decay_every")}
         if recipe is not None and recipe.momentum is not None:
             values["momentum"] = recipe.momentum
+        if recipe is not None and recipe.consensus and self.name in TASKS:
+            values["momentum"] = min(self.momentum, LOCAL_MOMENTUM_MAX)
         values |= {name: value for name, value in chosen.items() if value is not None}
         lr = self.lr * (1 - values["momentum"]) / (1 - self.momentum)
         if recipe is not None and recipe.lr is not None:

@@ -6,7 +6,8 @@ For the aggregate g of a round's updates, the step is Nesterov's, as in DiLoCo (
 
 Where sites differ, or a member pulls against them, their updates nearly cancel. Only a long momentum then makes
 progress. Where sites agree, the same momentum would multiply the user's learning rate by 1/(1−β), and diverge. So the
-momentum is shortened to a share of a usual update's length: the model never moves much farther than a site did alone.
+momentum is shortened to a share of a usual update's length: by default, the model moves less than twice as far as a
+site did alone.
 """
 
 import math
@@ -16,6 +17,7 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pnode.aggregation.registry import find
+from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.protocols.header import PeerId
 from p2pnode.updates import kernels
@@ -25,13 +27,11 @@ from p2pnode.updates.rule import Aggregate, capped_weights
 from p2pnode.vectors import Vector
 
 MOMENTUM_REACH = 0.8
-"""The longest momentum that a round inherits, in median lengths of its updates."""
+"""The longest momentum that a round inherits, in median lengths of its updates. It is less where the local momentum
+outlasts a round, as the two together make the model oscillate."""
 
 LAST_RATE = 0.3
 """With momentum, the rate falls linearly towards this share of itself in the second half of a run."""
-
-_NEGLIGIBLE = np.float32(2.0**-60)
-"""Adding and subtracting it keeps a fading momentum from becoming subnormal, which is slow on many CPUs."""
 
 
 class Contribution(NamedTuple):
@@ -51,15 +51,15 @@ class CommonModel:
 
     Args:
         vector: (d,), the first θ. It is changed in place.
-        steps: rounds of the whole run.
-        average_samples: those of a member that states none. None gives all members the same weight.
+        training: its `average_samples` turn weights on, and are those of a member that states none.
     """
 
-    def __init__(self, vector: Vector, recipe: Recipe, f: int, steps: int, average_samples: float | None) -> None:
+    def __init__(self, vector: Vector, recipe: Recipe, training: Training, f: int) -> None:
         assert recipe.consensus is not None
         self._settings = recipe.consensus
         self._rule = find(recipe.exchanges[0].rule)
-        self._f, self._steps, self._average_samples = f, steps, average_samples
+        self._f, self._steps, self._average_samples = f, training.steps, training.average_samples
+        self._reach = MOMENTUM_REACH * min(1.0, recipe.local_steps * (1 - training.momentum))
         self.format = UpdateFormat(self._settings.codec, len(vector))
         self.vector = vector
         self.momentum = np.zeros(kernels.padded(len(vector)) if self._settings.outer_momentum else 0, np.float32)
@@ -93,14 +93,9 @@ class CommonModel:
         beta = inherited = self._settings.outer_momentum
         if beta:
             length = math.sqrt(kernels.inner_products(self.momentum[None])[0, 0])
-            if length > (reach := MOMENTUM_REACH * aggregate.usual_length):
+            if length > (reach := self._reach * aggregate.usual_length):
                 inherited *= reach / length
         for chunk, direction in aggregate:
             if beta:
-                momentum = self.momentum[chunk]
-                momentum *= np.float32(inherited)
-                momentum += direction
-                momentum += _NEGLIGIBLE
-                momentum -= _NEGLIGIBLE
-                np.add(direction, np.float32(beta) * momentum, out=direction)
-            self.vector[chunk] += np.multiply(direction, rate, out=direction)
+                kernels.nesterov(self.momentum[chunk.start :][: len(direction)], direction, inherited, beta)
+            self.vector[chunk] += np.multiply(direction, rate, out=direction)[: chunk.stop - chunk.start]

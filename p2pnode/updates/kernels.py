@@ -1,4 +1,4 @@
-"""Inner products and weighted sums of rows, compiled for this CPU, with the same bits on every CPU.
+"""The arithmetic of a round, compiled for this CPU, with the same bits on every CPU.
 
 The code names each IEEE operation and its order, on vectors of a fixed width. LLVM splits them into the registers that
 the CPU has, and may neither reorder nor fuse them. One thread runs it, on chunks that stay in the cache.
@@ -27,6 +27,9 @@ CHUNK = 256 * BLOCK
 _LANES = 32
 _FLOAT, _DOUBLE = ir.FloatType(), ir.DoubleType()
 _FLOATS, _DOUBLES = ir.VectorType(_FLOAT, _LANES), ir.VectorType(_DOUBLE, _LANES)
+
+_NEGLIGIBLE = 2.0**-60
+"""Adding and subtracting it keeps a fading momentum from becoming subnormal, which is slow on many CPUs."""
 
 _SUBNORMAL = np.ones(1, np.uint32).view(np.float32)
 
@@ -76,6 +79,12 @@ def trimmed_mean(rows: Vector, trimmed: int, out: Vector) -> None:
     assert rows.shape[1:] == out.shape
     kernel = llvm.kernel(llvm.FLOAT32, len(rows), 1, llvm.mean_of_ranks(trimmed, len(rows) - trimmed))
     kernel.bind([row.ctypes.data for row in rows], [out.ctypes.data])(0, len(out))
+
+
+def nesterov(momentum: Vector, direction: Vector, inherited: float, beta: float) -> None:
+    """m ← inherited·m + g, and then g ← g + β·m, in float32."""
+    assert momentum.shape == direction.shape
+    run(_nesterov(), len(momentum), momentum, direction, np.array([inherited, beta], np.float32))
 
 
 def compiled(write: Callable[..., None], arrays: int) -> llvm.Kernel:
@@ -132,6 +141,24 @@ def _inner_products() -> llvm.Kernel:
         for_each(builder, q, 1, lambda i: for_each(builder, builder.add(i, type_index(1)), 1, lambda j: pair(i, j)))
 
     return compiled(write, 2)
+
+
+@cache
+def _nesterov() -> llvm.Kernel:
+    def write(builder: Value, _: Value, length: Value, momentum: Value, direction: Value, factors: Value) -> None:
+        inherited, beta = (splat(builder, load_at(builder, factors, index, _FLOAT), _LANES) for index in (0, 1))
+
+        def lanes(position: Value) -> None:
+            addresses = [at(builder, array, position, _FLOAT) for array in (momentum, direction)]
+            m, g = (builder.load(address, typ=_FLOATS, align=1) for address in addresses)
+            m = builder.fadd(builder.fmul(inherited, m), g)
+            m = builder.fsub(builder.fadd(m, _FLOATS(_NEGLIGIBLE)), _FLOATS(_NEGLIGIBLE))
+            builder.store(m, addresses[0], align=1)
+            builder.store(builder.fadd(g, builder.fmul(beta, m)), addresses[1], align=1)
+
+        for_each(builder, length, _LANES, lanes)
+
+    return compiled(write, 3)
 
 
 @cache

@@ -72,7 +72,7 @@ class Aggregate:
         self.distances: Array = np.sqrt(np.maximum(given.diagonal() - 2 * along + total(self._weights * along), 0))
 
     def __iter__(self) -> Iterator[tuple[slice, Vector]]:
-        """Each chunk, and its numbers in a new array."""
+        """Each chunk, and its numbers in a new array of whole blocks."""
         for chunk, rows in self._form.decoded(self._payloads):
             out = np.empty_like(rows[0])
             if self._trimmed is None:
@@ -82,7 +82,7 @@ class Aggregate:
                 for weights, point in zip(self._points, points, strict=True):
                     kernels.weighted_sum(rows, weights, point)
                 kernels.trimmed_mean(points, self._trimmed, out)
-            yield chunk, out[: chunk.stop - chunk.start]
+            yield chunk, out
 
 
 def _pre_aggregation(part: PreAggregation, products: Array, f: int, prior: Array) -> Array:

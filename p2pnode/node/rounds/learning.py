@@ -59,7 +59,7 @@ class LearningReplica:
         discarded: Callable[[int, str], None] = lambda _step, _why: None,
     ) -> None:
         self.learner = learner
-        self.model = CommonModel(learner.vector.numpy(), recipe, f, training.steps, training.average_samples)
+        self.model = CommonModel(learner.vector.numpy(), recipe, training, f)
         self.contributions: dict[PeerId, Contribution] = {}
         self.steps_taken = 0
         self._residual = np.zeros(learner.length, np.float32)

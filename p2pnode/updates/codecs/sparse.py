@@ -1,0 +1,47 @@
+"""Updates of less than one bit a number, for links that are far slower than the computation."""
+
+import numpy as np
+
+from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes
+from p2pnode.updates.kernels import BLOCK
+from p2pnode.vectors import Vector
+
+_SCALE_MAX = int(np.float32(MAGNITUDE_MAX / BLOCK).view(np.uint32)) >> 16
+_POSITION, _NEGATIVE = BLOCK - 1, BLOCK
+_MAGNITUDE = 0x7FFF_FFFF
+
+
+class LargestSigns:
+    """A block is a scale s ≥ 0 in bfloat16, and one byte for each of its `kept` largest numbers.
+
+    The byte's lower seven bits are a position. It adds s there, or −s if its highest bit is set; these sums are exact.
+    The encoder's scale is the mean magnitude of the kept numbers. Error feedback sends the others in later rounds.
+
+    Source: top-k of chunks with error feedback and few bits a value, as in SparseLoCo (arXiv 2603.08163).
+    """
+
+    def __init__(self, kept: int) -> None:
+        self._kept = kept
+        self._block = np.dtype([("scale", "<u2"), ("entries", np.uint8, kept)])
+        self.block_bytes = self._block.itemsize
+
+    def encode(self, values: Vector, out: Bytes) -> None:
+        blocks, bits = out.view(self._block), values.view(np.uint32).reshape(-1, BLOCK)
+        # The entry replaces the lowest byte of the magnitude. So a plain sort finds it, and there are no ties.
+        keys = bits & (_MAGNITUDE - 0xFF) | (bits >> 24) & _NEGATIVE | np.arange(BLOCK, dtype=np.uint32)
+        largest = np.sort(keys)[:, -self._kept :]
+        blocks["entries"] = largest & 0xFF
+        with np.errstate(invalid="ignore"):
+            mean = largest.view(np.float32).mean(axis=1, dtype=np.float64).astype(np.float32)
+        blocks["scale"] = np.where(np.isfinite(mean), np.minimum(mean.view(np.uint32) >> 16, _SCALE_MAX), 0xFFFF)
+
+    def decode(self, data: Bytes, out: Vector) -> None:
+        blocks = data.view(self._block)
+        entries = blocks["entries"].astype(np.uint32)
+        signed = (entries & _NEGATIVE) << 24 | (blocks["scale"].astype(np.uint32) << 16)[:, None]
+        positions = np.arange(0, len(out), BLOCK)[:, None] + (entries & _POSITION)
+        out.fill(0)
+        np.add.at(out, positions.ravel(), signed.view(np.float32).ravel())
+
+    def is_valid(self, data: Bytes) -> bool:
+        return bool(data.view(self._block)["scale"].max() <= _SCALE_MAX)

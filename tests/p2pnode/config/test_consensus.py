@@ -1,0 +1,63 @@
+import pytest
+
+from p2pnode.config.recipe import build_recipe, require_own_local_steps
+from p2pnode.config.recipe_templates import RECIPES
+from p2pnode.errors import ConfigError
+from p2pnode.protocols.committee import Committee
+from p2pnode.training.registry import TASKS
+from tests.loopback import found_network
+
+
+@pytest.mark.parametrize(
+    "option",
+    [
+        {"broadcast": "plain"},
+        {"rounds": 2},
+        {"gather": "all"},
+        {"redundancy": 1},
+        {"placement": "update"},
+        {"wire": "int8"},
+        {"staleness": 1},
+        {"slices": 2},
+        {"circle": 4},
+        {"rule": "krum"},
+        {"rule": "bucketing+median"},
+        {"codec": "int3"},
+    ],
+)
+def test_senseless_option_is_refused_by_name(option):
+    with pytest.raises(ConfigError, match=rf"{next(iter(option))} = .*Remedy"):
+        build_recipe("consensus", Committee(7, 1), **option)
+
+
+@pytest.mark.parametrize("option", [{"codec": "int4"}, {"outer_lr": 1.0}, {"outer_momentum": 0.0}])
+def test_other_recipes_refuse_its_options(option):
+    with pytest.raises(ConfigError, match="choose the recipe consensus"):
+        build_recipe("trimmed", Committee(7, 1), **option)
+
+
+@pytest.mark.parametrize(("fits", "refused", "f"), [(4, 3, 1), (7, 6, 2), (128, 129, 0)])
+def test_sizes_of_a_network(fits, refused, f):
+    assert build_recipe("consensus", Committee(fits, f)).consensus is not None
+    with pytest.raises(ConfigError, match="Remedy"):
+        build_recipe("consensus", Committee(refused, f))
+
+
+@pytest.mark.parametrize(("recipe", "training"), [({"rule": "nnm+median"}, {}), ({}, {"privacy": 3.0})])
+def test_weights_are_refused_where_they_would_be_ignored_or_leak(tmp_path, recipe, training):
+    with pytest.raises(ConfigError, match="average_samples"):
+        found_network(
+            tmp_path, 1, recipe={"name": "consensus", **recipe}, training={"average_samples": 9.0, **training}
+        )
+
+
+@pytest.mark.parametrize(("recipe", "steps"), [("consensus", 11), ("ce", 2)])
+def test_own_local_steps_are_refused_where_they_would_be_ignored(recipe, steps):
+    with pytest.raises(ConfigError, match=f"local_steps = {steps}"):
+        require_own_local_steps(steps, build_recipe(recipe, Committee(4, 1)))
+
+
+@pytest.mark.parametrize(("chosen", "expected"), [(None, (0.9, 0.075)), (0.99, (0.99, 0.0075))])
+def test_built_in_tasks_momentum_fits_into_a_round_unless_chosen(chosen, expected):
+    schedule = TASKS["mnist"].schedule(RECIPES["consensus"], {"momentum": chosen})
+    assert (schedule["momentum"], schedule["lr"]) == expected

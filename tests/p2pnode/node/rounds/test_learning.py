@@ -1,0 +1,134 @@
+"""Replicas that learn in lockstep, without a protocol."""
+
+from copy import deepcopy
+
+import numpy as np
+import pytest
+import torch
+
+from p2pnode.config.genesis import Training
+from p2pnode.config.recipe import build_recipe
+from p2pnode.node.rounds.learning import LearningReplica
+from p2pnode.protocols.committee import Committee
+from p2pnode.protocols.header import Slot
+from p2pnode.protocols.rounds.plan import TRAINING
+from p2pnode.training.task import build
+from p2pnode.training.trainer import Trainer
+from p2pnode.updates.payload import Claim
+
+
+@pytest.fixture(scope="module")
+def digits():
+    return build("digits", None)
+
+
+class Largest:
+    """An opening or closing round that agrees on the largest byte."""
+
+    length = result_length = 1
+
+    def __init__(self, own=0):
+        self.own, self.result = bytes([own]), None
+
+    def propose(self):
+        return self.own
+
+    def combine(self, payloads, f):
+        return max(payloads)
+
+    def apply(self, result):
+        self.result = result[0]
+
+
+def replica(task, node, rows=None, rule=None, training=None, **options):
+    training = Training(**{"steps": 2, "local_batch": 13, "momentum": 0.9, "lr": 0.03, **(training or {})})
+    recipe = build_recipe("consensus", Committee(5, 1), rule=rule)
+    rows = task.part(node, 5, 0, None) if rows is None else rows
+    return LearningReplica(Trainer(task, rows, 0, node, training, recipe, "cpu"), recipe, training, 1, **options)
+
+
+def learn(replicas, attack=None):
+    first, form = replicas[0], replicas[0].model.format
+    while (slot := first.position) != first.plan.final:
+        updates = [one.propose(slot, lambda: False) for one in replicas]
+        if attack is not None:
+            updates.append(form.encode(attack(np.mean([*map(form.decode, updates)], axis=0)), Claim()))
+        for one in replicas:
+            one.apply(slot, dict(enumerate(updates)))
+    assert len({state(one) for one in replicas}) == 1
+    return first.learner.evaluate().accuracy
+
+
+def state(replica):
+    return b"".join(array.tobytes() for array in replica.state())
+
+
+def test_class_of_a_single_site_is_learned_but_not_by_the_median(digits):
+    _, labels = digits.train.take(rows := torch.arange(len(digits.train)))
+    owner = torch.where(labels == 9, 0, rows % 5)
+    features, answers = digits.test.take(torch.arange(len(digits.test)))
+    recalls = []
+    for rule in (None, "median"):
+        learn(sites := [replica(digits, i, rows[owner == i], rule, {"steps": 25}) for i in range(5)])
+        recalls.append((sites[1].learner.module(features[answers == 9]).argmax(1) == 9).float().mean())
+    assert recalls[0] >= 0.6
+    assert recalls[1] < 0.2
+
+
+def test_attack_that_ruins_the_mean_leaves_the_default_learning(digits):
+    def accuracy(rule):
+        return learn([replica(digits, i, None, rule, {"steps": 10}) for i in range(4)], lambda mean: -10 * mean)
+
+    assert accuracy("mean") < 0.2
+    assert accuracy(None) > 0.9
+
+
+def test_weights_help_where_one_site_has_most_samples(digits):
+    parts = torch.arange(len(digits.train)).tensor_split([13, 26, 39, 52])
+
+    def accuracy(average):
+        return learn([replica(digits, i, parts[i], None, {"steps": 15, "average_samples": average}) for i in range(5)])
+
+    assert accuracy(280.0) > accuracy(None) + 0.02
+
+
+@pytest.mark.parametrize(("limit", "hurry", "steps"), [(None, False, 10), (3, False, 3), (None, True, 1)])
+def test_slow_site_takes_fewer_steps_and_no_site_reveals_its_size(digits, limit, hurry, steps):
+    site = replica(digits, 0, local_steps=limit)
+    before = state(site)
+    assert site.model.format.claim(site.propose(site.position, lambda: hurry)) == (steps, 0)
+    assert state(site) == before
+
+
+def test_diverged_site_abstains_and_reports_it(digits):
+    reported = []
+    site = replica(digits, 0, training={"lr": 1e30}, discarded=lambda step, _: reported.append(step))
+    update = site.propose(site.position, lambda: False)
+    assert site.is_valid(site.position, update)
+    assert (site.model.format.claim(update).steps, reported) == (0, [0])
+
+
+def test_checkpoints_and_transfers_carry_the_whole_state(digits):
+    saved = []
+
+    def made(node=0, **options):
+        parts = {"opening": Largest(node), "closing": Largest(10 + node)}
+        return replica(digits, node, store=lambda one: saved.append(deepcopy(one)), **parts, **options), parts
+
+    learn(sites := [made(node)[0] for node in range(3)])
+    done = sites[0]
+    done.save()
+    done.save()
+    (checkpoint,) = saved
+    restarted, joined = made(), made()
+    restarted[0].restore(checkpoint)
+    joined[0].adopt(done.position, np.frombuffer(state(done), np.uint8))
+    for site, parts in (restarted, joined):
+        assert (site.position, state(site)) == (done.position, state(done))
+        assert torch.equal(site.learner.vector, done.learner.vector)
+        assert [part.result for part in parts.values()] == [2, 12]
+
+    continued, parts = made(network=b"next", first_step=2, training={"steps": 4})
+    continued.restore(checkpoint)
+    assert (continued.position, state(continued)) == (Slot(2, TRAINING), state(done)[:-1] + b"\0")
+    assert [part.result for part in parts.values()] == [2, None]

@@ -1,0 +1,134 @@
+import os
+import subprocess
+import sys
+import tracemalloc
+from pathlib import Path
+
+import blake3
+import numpy as np
+import pytest
+
+from p2pnode.config.genesis import Training
+from p2pnode.config.recipe import build_recipe
+from p2pnode.protocols.committee import Committee
+from p2pnode.updates.common_model import CommonModel
+from p2pnode.updates.kernels import CHUNK
+from p2pnode.updates.payload import Claim
+
+DIGEST = "259f8adfcd55eb18"
+"""If it changes, nodes of this release and of the last one compute different models from one genesis."""
+
+
+def common(length, momentum=0.9, steps=100, average_samples=None, **options):
+    training = Training(steps=steps, local_batch=1, momentum=momentum, lr=1.0, average_samples=average_samples)
+    return CommonModel(np.zeros(length, np.float32), build_recipe("consensus", Committee(5, 1), **options), training, 1)
+
+
+def advance(model, step, numbers, claims=(Claim(),) * 5):
+    rows = (np.full(len(model.vector), number, np.float32) for number in numbers)
+    return model.advance(step, dict(enumerate(map(model.format.encode, rows, claims))))
+
+
+def digest_of_rounds():
+    digest, length = blake3.blake3(), CHUNK + 200
+    for options in (
+        {},
+        {"codec": "sparse", "average_samples": 3.0},
+        {"codec": "int8", "rule": "arc+nnm+trimmed-mean"},
+        {"codec": "float32", "rule": "arc+geometric-median", "outer_momentum": 0.0},
+    ):
+        model = common(length, steps=4, **options)
+        for step in range(4):
+            bits = np.frombuffer(digest.digest(20 * length), np.uint32).reshape(5, -1) & 0x81FF_FFFF | 0x3E00_0000
+            updates = {i: model.format.encode(row, Claim(1, i)) for i, row in enumerate(bits.view(np.float32))}
+            for payload in updates.values():
+                payload[16:24].view(np.uint32)[:] = 5  # subnormal, as a number and as a scale
+            digest.update(repr(model.advance(step, updates)).encode())
+            digest.update(model.vector.tobytes() + model.momentum.tobytes())
+    return digest.hexdigest(8)
+
+
+@pytest.mark.parametrize("flush", [False, True])
+def test_bits_are_fixed_even_if_the_user_flushes_subnormal_numbers(flush):
+    import torch
+
+    flushes = torch.set_flush_denormal(flush) and flush
+    try:
+        assert digest_of_rounds() == DIGEST
+        assert (np.float32(1e-37) / np.float32(1000) == 0) == flushes
+    finally:
+        torch.set_flush_denormal(False)
+
+
+def test_bits_are_the_same_with_the_oldest_instruction_set_and_other_threads():
+    code = (
+        "import llvmlite.binding as llvm\n"
+        "llvm.get_host_cpu_name, llvm.get_host_cpu_features = lambda: 'generic', llvm.FeatureMap\n"
+        "from tests.p2pnode.updates.test_common_model import digest_of_rounds\n"
+        "print(digest_of_rounds())"
+    )
+    newer = " ".join(np.show_config("dicts")["SIMD Extensions"].get("found", ()))
+    env = os.environ | {"NPY_DISABLE_CPU_FEATURES": newer, "OMP_NUM_THREADS": "3"}
+    assert (
+        subprocess.check_output([sys.executable, "-c", code], cwd=Path(__file__).parents[3], env=env, text=True).strip()
+        == DIGEST
+    )
+
+
+@pytest.mark.parametrize("options", [{"outer_momentum": 0.0}, {"local_steps": 1}])
+def test_without_momentum_the_aggregate_is_just_added(options):
+    model = common(3, codec="float32", rule="mean", **options)
+    for step in (0, 99):
+        advance(model, step, [1, 2, 3, 4, 5])
+    assert model.vector.tolist() == [6, 6, 6]
+
+
+def test_updates_that_nearly_cancel_get_nesterovs_full_momentum():
+    model, momentum, expected = common(3, codec="float32", rule="mean"), 0, 0
+    for step in range(100):
+        advance(model, step, [100, -100, 100, -100, 5])
+        momentum = 0.95 * momentum + 1
+        expected += 0.7 * np.interp(step, [50, 100], [1, 0.3]) * (1 + 0.95 * momentum)
+    assert model.vector == pytest.approx(expected, rel=1e-5)
+
+
+@pytest.mark.parametrize(("momentum", "most"), [(0.9, 1.9), (0.99, 1.45)])
+def test_updates_that_agree_are_less_than_doubled_whatever_one_member_sends(momentum, most):
+    model = common(3, momentum, codec="float32")
+    for step in range(50):
+        advance(model, step, [1, 1, 1, 1, 1e30])
+    assert 50 < model.vector[0] < 50 * most
+
+
+def test_largest_updates_leave_even_the_undefended_model_finite():
+    model = common(3, rule="mean", outer_lr=10.0, outer_momentum=0.99)
+    for step in range(50):
+        advance(model, step, [3e38] * 5)
+    assert 1e12 < model.vector[0] < 3e38 / 1e9
+
+
+def test_abstentions_do_not_count_and_leave_no_minority_in_charge():
+    model = common(3)
+    assert advance(model, 0, [1, 1, 1, 9, 9], map(Claim, [0, 0, 0, 1, 1])) == {}
+    assert not model.vector.any()
+    assert list(advance(model, 0, [1, 1, 1, 9, 9], map(Claim, [1, 1, 0, 0, 1]))) == [0, 1, 4]
+    assert 1 < model.vector[0] < 2
+
+
+@pytest.mark.parametrize(("average", "share"), [(None, 1 / 5), (10.0, 15 / 55)])
+def test_stated_samples_count_only_if_the_genesis_says_so(average, share):
+    model = common(1, average_samples=average, codec="float32", rule="mean", outer_momentum=0.0)
+    advance(model, 0, [1, 0, 0, 0, 0], [Claim(1, samples) for samples in (15, 10, 10, 10, 0)])
+    assert model.vector[0] == pytest.approx(share)
+
+
+def test_no_update_is_decoded_whole():
+    advance(common(1), 0, range(5))  # compiles
+    model = common(40 * CHUNK)
+    updates = dict.fromkeys(range(5), model.format.encode(model.vector + 1, Claim()))
+    tracemalloc.start()
+    try:
+        model.advance(0, updates)
+        assert tracemalloc.get_traced_memory()[1] < model.vector.nbytes / 4
+    finally:
+        tracemalloc.stop()

@@ -1,0 +1,79 @@
+import numpy as np
+import pytest
+
+from p2pnode.config.consensus import CODECS
+from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
+from p2pnode.updates.kernels import CHUNK
+from p2pnode.updates.payload import Claim, UpdateFormat
+
+each_codec = pytest.mark.parametrize("codec", CODECS)
+
+
+def normal(length, seed=0):
+    return np.random.default_rng(seed).standard_normal(length, np.float32)
+
+
+@pytest.mark.parametrize(("codec", "error"), [("int4", 1 / 14), ("int8", 1 / 254), ("float32", 0)])
+@pytest.mark.parametrize("length", [1, 127, 128, 129, CHUNK + 300])
+def test_error_is_half_a_level_of_the_numbers_own_block(codec, error, length):
+    form, blocks = UpdateFormat(codec, length), np.arange(length) // 128
+    vector = normal(length) * np.float32(10) ** (blocks % 20 - 12).astype(np.float32)
+    payload = form.encode(vector, Claim(3, 70))
+    assert form.is_valid(payload)
+    assert form.claim(payload) == (3, 70)
+    largest = np.maximum.reduceat(abs(vector), range(0, length, 128))[blocks]
+    assert (abs(form.decode(payload) - vector) <= 1.01 * error * largest).all()
+
+
+@pytest.mark.parametrize(
+    ("codec", "block", "numbers"),
+    [
+        ("int4", b"\x00\x3f\x1f" + b"\x88" * 63, {0: 3.5, 64: -3.5}),
+        ("int8", b"\x00\x3f\xff\x7f" + b"\x80" * 126, {0: 63.5, 1: -0.5}),
+        ("sparse", b"\x00\x3f\x85" + b"\x7f" * 11, {5: -0.5, 127: 5.5}),
+    ],
+)
+def test_bytes_keep_their_meaning(codec, block, numbers):
+    decoded = UpdateFormat(codec, 128).decode(np.frombuffer(bytes(16) + block, np.uint8))
+    assert {index: number for index, number in enumerate(decoded) if number} == numbers
+
+
+@pytest.mark.parametrize(("codec", "bits"), [("int4", 4.13), ("sparse", 0.88)])
+def test_bits_a_parameter(codec, bits):
+    assert 8 * UpdateFormat(codec, 10**6).nbytes <= bits * 10**6
+
+
+@each_codec
+def test_error_feedback_sends_what_one_update_rounds_away(codec):
+    form, update = UpdateFormat(codec, 200), normal(200) / 50
+    update[::50] = 1
+    residual, sent = np.zeros((2, 200), np.float32)
+    for _ in range(1000):
+        residual += update
+        sent += form.decode(form.take(residual, Claim()))
+    assert abs(sent / 1000 - update).max() < 0.005
+
+
+@each_codec
+@pytest.mark.parametrize("number", [np.nan, -np.nan, np.inf, -np.inf, 3.4e38, -3.4e38, 1e-45, 0.0])
+def test_exactly_the_finite_vectors_become_valid(codec, number):
+    form, vector = UpdateFormat(codec, 300), np.zeros(300, np.float32)
+    vector[-1] = number
+    payload = form.encode(vector, Claim())
+    assert form.is_valid(payload) == np.isfinite(number)
+    assert not form.is_valid(payload[:-1])
+    assert not form.decode(payload)[:256].any()
+
+
+@each_codec
+def test_damaged_bytes_are_invalid_or_bounded(codec):
+    form, rng, valid = UpdateFormat(codec, 130), np.random.default_rng(0), 0
+    for _ in range(500):
+        payload = form.encode(normal(130) * np.float32(1e30), Claim())
+        payload[rng.integers(len(payload), size=6)] = rng.integers(256, size=6)
+        if form.is_valid(payload):
+            valid += 1
+            ((_, rows),) = form.decoded([payload])
+            assert abs(rows).max() <= MAGNITUDE_MAX
+            assert not rows[0, 130:].any()
+    assert 0 < valid < 500

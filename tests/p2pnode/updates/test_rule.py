@@ -1,0 +1,65 @@
+import numpy as np
+import pytest
+import torch
+
+from p2pnode.aggregation import aggregate, find
+from p2pnode.config.consensus import RULES
+from p2pnode.updates.kernels import CHUNK
+from p2pnode.updates.payload import Claim, UpdateFormat
+from p2pnode.updates.rule import Aggregate, capped_weights
+
+
+def aggregated(rule, rows, f, samples=None):
+    form = UpdateFormat("float32", rows.shape[1])
+    prior = capped_weights(samples or [1] * len(rows), f)
+    outcome = Aggregate(form, [form.encode(row, Claim()) for row in rows], find(rule), f, prior)
+    return np.concatenate([numbers for _, numbers in outcome])[: form.length], outcome
+
+
+@pytest.mark.parametrize("before", ["", "arc+nnm+", "nnm+clip=200+", "clip+"])
+@pytest.mark.parametrize("rule", RULES)
+def test_rule_equals_that_on_whole_vectors(before, rule):
+    rows = np.random.default_rng(0).normal(size=(7, CHUNK + 5)) * np.linspace(1, 2, 7)[:, None]
+    expected = aggregate(before + rule, torch.from_numpy(rows), f=2).numpy()
+    assert abs(aggregated(before + rule, rows, 2)[0] - expected).max() < 1e-3 * abs(expected).max()
+
+
+@pytest.mark.parametrize(("q", "f"), [(3, 1), (5, 1), (5, 2), (10, 3)])
+@pytest.mark.parametrize("size", [1e-30, 1e-3, 1e3])
+def test_false_updates_and_weights_of_any_size_leave_the_aggregate_near_the_honest_ones(q, f, size):
+    honest = np.random.default_rng(q).normal(20, size=(q - f, 50)) * size
+    centre, samples = honest.mean(axis=0), [2**64 - 1] * f + [100] * (q - f)
+    radius = np.linalg.norm(honest - centre, axis=1).max()
+    for false in (0 * centre, -centre, 1.1 * centre, 1e4 * centre, np.full(50, 3e38)):
+        rows = np.concatenate([[false] * f, honest])
+        for rule in ("huber-mean", "arc+nnm+huber-mean", "geometric-median"):
+            assert np.linalg.norm(aggregated(rule, rows, f, samples)[0] - centre) < 1.5 * radius
+    assert np.linalg.norm(aggregated("mean", rows, f, samples)[0] - centre) > 1e6 * radius
+
+
+def test_only_the_farthest_update_loses_weight():
+    rows = np.diag([1.0, 1, 1, 1.2, 10])
+    vector, outcome = aggregated("huber-mean", rows, 1)
+    assert outcome.shares[4] < 0.2 < 1 < outcome.shares[0] == outcome.shares[3]
+    assert vector == pytest.approx(outcome.shares @ rows / 5)
+    assert outcome.distances == pytest.approx(np.linalg.norm(rows - vector, axis=1))
+
+
+@pytest.mark.parametrize("rule", RULES)
+@pytest.mark.parametrize("number", [0.0, 0.25])
+def test_equal_updates_give_that_update(rule, number):
+    assert (aggregated(f"arc+{rule}", np.full((7, 3), number), 2)[0] == number).all()
+
+
+@pytest.mark.parametrize(
+    ("samples", "f", "capped"),
+    [
+        ([1345, 13, 13, 13, 13], 0, [1345, 13, 13, 13, 13]),
+        ([1345, 13, 13, 13, 13], 1, [26, 13, 13, 13, 13]),
+        ([30, 25, 20, 20], 1, [30, 25, 20, 20]),
+        ([900, 800, 10, 10], 1, [20, 20, 10, 10]),
+        ([9, 8, 7, 6, 1], 2, [1] * 5),
+    ],
+)
+def test_no_f_members_weigh_more_than_a_third(samples, f, capped):
+    assert capped_weights(samples, f) == pytest.approx(np.divide(capped, sum(capped)))
