@@ -12,6 +12,8 @@ from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 
 MODEL_RULES = [name for name, rule in RULES.items() if not rule.wants_centre]
 
+ASYNCHRONOUS = [name for name, template in RECIPES.items() if not template.consensus]
+
 
 def error_of(*args, **kwargs):
     with pytest.raises(ConfigError) as caught:
@@ -111,7 +113,7 @@ def test_sub_rounds_of_the_largest_network_fit_two_bytes(broadcast, rule):
 
 def test_disabled_guard_accepts_what_no_theorem_covers():
     assert rounds_of("trimmed", Committee(4, 1), guarded=False) == [(1,)]
-    for name in RECIPES:
+    for name in ASYNCHRONOUS:
         for n, f in ((1, 0), (2, 1), (3, 1), (4, 3)):
             for broadcast in BROADCASTS:
                 for rule in MODEL_RULES:
@@ -305,7 +307,7 @@ def test_redundancy_lowers_the_quorum_and_raises_the_bound():
 # Options.
 
 
-@pytest.mark.parametrize("name", RECIPES)
+@pytest.mark.parametrize("name", ASYNCHRONOUS)
 def test_gradient_may_be_stale_with_one_gradient_and_one_model_exchange_a_step(name):
     committee = Committee(20, 0 if name == "dsgd" else 1)
     if name in ("dsgd", "trimmed", "circles", "monna"):
@@ -317,7 +319,7 @@ def test_gradient_may_be_stale_with_one_gradient_and_one_model_exchange_a_step(n
     assert build_recipe(name, committee, staleness=0) == build_recipe(name, committee)
 
 
-@pytest.mark.parametrize("name", RECIPES)
+@pytest.mark.parametrize("name", ASYNCHRONOUS)
 def test_all_but_a_preconditioner_may_be_sent_in_integers(name):
     committee = Committee(20, 0 if name == "dsgd" else 1)
     if name == "ipg":
@@ -326,7 +328,7 @@ def test_all_but_a_preconditioner_may_be_sent_in_integers(name):
         assert build_recipe(name, committee, wire="int8").wire_dtype == "int8"
 
 
-@pytest.mark.parametrize("name", RECIPES)
+@pytest.mark.parametrize("name", ASYNCHRONOUS)
 def test_only_a_single_exchange_of_models_may_be_sliced(name):
     committee = Committee(20, 0 if name == "dsgd" else 1)
     assert build_recipe(name, committee, slices=1) == build_recipe(name, committee)

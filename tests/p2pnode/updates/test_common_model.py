@@ -24,9 +24,9 @@ def common(length, momentum=0.9, steps=100, average_samples=None, **options):
     return CommonModel(np.zeros(length, np.float32), build_recipe("consensus", Committee(5, 1), **options), training, 1)
 
 
-def advance(model, step, numbers, claims=(Claim(),) * 5):
+def advance(model, step, numbers, claims=None):
     rows = (np.full(len(model.vector), number, np.float32) for number in numbers)
-    return model.advance(step, dict(enumerate(map(model.format.encode, rows, claims))))
+    return model.advance(step, dict(enumerate(map(model.format.encode, rows, claims or [Claim()] * 5))))
 
 
 def digest_of_rounds():

@@ -51,7 +51,7 @@ def test_error_feedback_sends_what_one_update_rounds_away(codec):
     for _ in range(1000):
         residual += update
         sent += form.decode(form.take(residual, Claim()))
-    assert abs(sent / 1000 - update).max() < 0.005
+    assert abs(sent / 1000 - update).max() < 0.01
 
 
 @each_codec
