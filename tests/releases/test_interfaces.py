@@ -4,6 +4,7 @@ import ast
 import inspect
 import json
 import pkgutil
+import re
 import shutil
 import subprocess
 import sys
@@ -48,8 +49,17 @@ def test_flags_keep_their_defaults(facts, release):
         path, _, flag = whole.rpartition(" ")
         options = {name: one for one in command(path).params for name in (*one.opts, *one.secondary_opts)}
         assert flag in options, fact
-        if default and (release, whole) not in OTHER_DEFAULT:
+        if not default or (release, whole) in OTHER_DEFAULT:
+            continue
+        if options[flag].default is None:  # a later option can change it
+            assert re.search(rf"(?i)default\b.*\b{re.escape(default)}\b", options[flag].help), fact
+        else:
             assert (str(options[flag].default) or '""') == default, fact
+
+
+def test_network_without_a_table_keeps_its_default_recipe(call, tmp_path):
+    assert call("init", tmp_path, "--address", "a=127.0.0.1:7000")[0] == 0
+    assert Genesis.load(tmp_path / "genesis.json").recipe.name == "trimmed"
 
 
 def test_rules_attacks_recipes_and_tasks_keep_their_names(facts, call):

@@ -19,6 +19,7 @@ from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.files import replace_file, write_all
 from p2pnode.formats import Format
 from p2pnode.training import weights
+from p2pnode.user_files import RESULTS_BYTES_MAX, read_bytes
 
 _FORMAT = Format("model description", 1)
 
@@ -50,7 +51,7 @@ class Description(BaseModel, frozen=True):
             ConfigError: if the file is damaged, or of a newer release.
         """
         try:
-            content = json.loads(path.read_bytes())
+            content = json.loads(read_bytes(path, RESULTS_BYTES_MAX, "make it readable"))
             _FORMAT.refuse_newer(content["version"], path)
             return cls.model_validate(content)
         except (OSError, ValueError, KeyError, TypeError, ValidationError) as error:
