@@ -36,6 +36,7 @@ from p2pnode.training.learner import Learner
 from p2pnode.training.local_step import LocalStep, aggregate_received
 from p2pnode.training.stepped_learner import SteppedLearner
 from p2pnode.training.trainer import Trainer
+from p2pnode.training.weighting import weighting_harm
 from p2pnode.vectors import Vector, WireVector
 
 __all__ = ["ComputeWorker", "Computed", "OnStep", "Step"]
@@ -93,6 +94,8 @@ class ComputeWorker(Worker):
         self._local = LocalStep(self.stepper, recipe, f, self._steps, self._report_discarded, aggregate_received)
         self._circle = partial(recipe.circle_of, me, genesis.committee, genesis.network)
         self.proposals = proposals
+        if harm := weighting_harm(trainer.samples, genesis.training.average_samples, f):
+            log.warning("weights slow learning", reason=harm)
 
     def perform(self, action: Compute) -> Computed | None:
         """Do one job; None if it has no result for the core."""

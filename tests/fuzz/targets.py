@@ -46,6 +46,9 @@ from p2pnode.storage.journal import Journal
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.vector_store import Admission
+from p2pnode.updates.codecs import CODECS
+from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
+from p2pnode.updates.payload import Claim, UpdateFormat
 from p2pnode.vectors import digest_of
 from tests.p2pnode.config.test_genesis import GENESIS, VALUES, member
 from tests.p2pnode.network.test_channels import HEAD_BYTES, FakeTransport, framed, on_wire
@@ -454,6 +457,18 @@ def _peer_scores_samples():
     return [sealed, sealed[sealed.index(b"{") :]]
 
 
+_UPDATES = [UpdateFormat(codec, len(VECTOR)) for codec in CODECS]
+
+
+def _reads_update(data):
+    payload = np.frombuffer(data, np.uint8)
+    valid = [form for form in _UPDATES if form.is_valid(payload)]
+    for form in valid:
+        assert min(form.claim(payload)) >= 0
+        assert abs(form.decode(payload)).max() <= MAGNITUDE_MAX
+    return bool(valid)
+
+
 def _reads_connectivity(data, *_):
     if (view := Connectivity.parse(data, 5)) is not None:
         assert set(view.linked).union(*view.apart) <= set(range(5))
@@ -502,6 +517,9 @@ TARGETS = {
         _accepted(TableModel.load), lambda: [save(test_predictions.WEIGHTS, test_predictions.METADATA)], _TENSORS
     ),
     "description": Target(_reads_description, lambda: [test_description.OTHER], _JSON),
+    "update": Target(
+        _reads_update, lambda: [form.encode(VECTOR, Claim()).tobytes() for form in _UPDATES], (b"\x80\x7f", b"\xff" * 8)
+    ),
     "genesis": Target(_reads_genesis, _genesis_samples, _JSON),
     "change": Target(_reads_change, _change_samples, _JSON),
     "config": Target(
