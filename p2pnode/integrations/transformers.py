@@ -9,6 +9,9 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 import p2pnode
 from p2pnode.errors import ConfigError
 
+_training: dict[Path | None, "P2PNodeCallback"] = {}
+"""The attached callback of each home."""
+
 
 class P2PNodeCallback(TrainerCallback):
     """Attaches a node for the time of `Trainer.train`, which returns with the network's final model.
@@ -24,8 +27,8 @@ class P2PNodeCallback(TrainerCallback):
 
     def __init__(self, home: str | Path | None = None, **options: Any) -> None:
         self.network: p2pnode.Network | None = None
-        self._options = {"home": home, **options}
-        self._attached = False
+        self._options = options
+        self._home = None if home is None else Path(home).absolute()
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **given: Any
@@ -37,11 +40,11 @@ class P2PNodeCallback(TrainerCallback):
             )
         if args.deepspeed or args.fsdp:
             raise ConfigError("deepspeed, fsdp: they shard what the node needs whole. Remedy: use DDP within a site")
-        self.close()
+        _training.get(self._home, self).close()
         data = getattr(given["train_dataloader"], "dataset", None)
         known = {"steps": state.max_steps - state.global_step or None, "samples": _length(data)}
-        self.network = p2pnode.attach(given["model"], None, **(known | self._options)).__enter__()
-        self._attached = True
+        self.network = p2pnode.attach(given["model"], None, self._home, **(known | self._options)).__enter__()
+        _training[self._home] = self
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         assert self.network is not None
@@ -70,13 +73,13 @@ class P2PNodeCallback(TrainerCallback):
     def close(self) -> None:
         """Stop the node of a training that raised an exception, of which `Trainer` tells no callback.
 
-        The next training with this callback does so too, as does the end of the process.
+        The next training with this home does so too, as does the end of the process.
         """
         self._leave(InterruptedError)
 
     def _leave(self, error: type[BaseException] | None) -> None:
-        if self._attached and self.network is not None:
-            self._attached = False
+        if _training.get(self._home) is self and self.network is not None:
+            del _training[self._home]
             self.network.__exit__(error)
 
 

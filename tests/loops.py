@@ -1,0 +1,88 @@
+"""Small training loops, and networks for them. Several members run as threads."""
+
+import copy
+import json
+import threading
+from concurrent.futures import Future
+from dataclasses import asdict
+
+import torch
+from torch import nn
+
+import p2pnode
+from p2pnode.monitoring.log import read_log
+from p2pnode.training import weights
+from tests.loopback import PATIENCE_S, found_network
+
+EXACT = {"codec": "float32", "outer_momentum": 0.0}
+
+
+def homes_for(model, folder, nodes=1, f=0, *, rounds=3, personal=None, training=None, **recipe):
+    """The homes of a network that starts with this model, and has 4 local steps."""
+    training = {"task": "script", "model": asdict(weights.fingerprint(model, personal)), **(training or {})}
+    start = weights.to_safetensors(model, {}, start=True, base=weights.frozen_base(model))
+    recipe = {"name": "consensus", "local_steps": 4, **recipe}
+    return found_network(folder, nodes, f, steps=rounds, recipe=recipe, training=training, start=start)[1]
+
+
+def a_model():
+    return nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 1))
+
+
+class Loop:
+    """Trains a copy of a model to add four numbers."""
+
+    def __init__(self, model, seed=0):
+        self.model = copy.deepcopy(model)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.02, momentum=0.5)
+        self._generator = torch.Generator().manual_seed(seed)
+
+    def loss(self, samples=16):
+        x = torch.randn(samples, 4, generator=self._generator)
+        return (self.model(x) - x.sum(1, keepdim=True)).square().mean()
+
+    def train(self, steps=1):
+        for _ in range(steps):
+            self.loss().backward()
+            self.optimizer.step()
+            self.optimizer.zero_grad()
+        return self
+
+    def attach(self, home, **options):
+        return p2pnode.attach(self.model, self.optimizer, home.path, **options)
+
+    def run(self, home, **options):
+        with self.attach(home, **options) as network:
+            while not network.finished:
+                self.train()
+        return network
+
+    @property
+    def vector(self):
+        return vector(self.model)
+
+
+def vector(model):
+    return torch.cat([parameter.detach().flatten() for parameter in model.parameters()])
+
+
+def started(job, *arguments, **options):
+    """Run a job in a thread that cannot keep a failed test from ending."""
+    future = Future()
+
+    def run():
+        try:
+            future.set_result(job(*arguments, **options))
+        except BaseException as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return future
+
+
+def results(futures):
+    return [future.result(PATIENCE_S) for future in list(futures)]
+
+
+def warnings_of(home):
+    return [line["reason"] for line in map(json.loads, read_log(home.log)) if line["event"] == "not as set up"]

@@ -1,0 +1,64 @@
+"""The libraries are imported inside the tests: that takes seconds in each process that collects them."""
+
+import copy
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch.utils.data import DataLoader
+
+from tests.loops import EXACT, a_model, homes_for, vector
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_trainer_joins_by_its_callback(tmp_path):
+    import lightning
+    from lightning.pytorch.callbacks import LambdaCallback
+
+    from p2pnode.integrations.lightning import P2PNodeCallback
+
+    class Adder(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layers = a_model()
+
+        def training_step(self, x):
+            return (self.layers(x) - x.sum(1, keepdim=True)).square().mean()
+
+        def validation_step(self, x):
+            self.log("val_loss", self.training_step(x))
+
+        def configure_optimizers(self):
+            optimizer = torch.optim.AdamW(self.parameters(), 0.02)
+            return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)]
+
+    first, data = Adder(), torch.randn(40, 4)
+
+    def fit(*callbacks):
+        torch.manual_seed(0)
+        options = {"max_epochs": 2, "accumulate_grad_batches": 2, "gradient_clip_val": 1.0, "accelerator": "cpu"}
+        quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
+        trainer = lightning.Trainer(callbacks=list(callbacks), default_root_dir=tmp_path, **options, **quiet)
+        trainer.fit(copy.deepcopy(first), DataLoader(data, 4, shuffle=True), DataLoader(data, 40))
+        return trainer
+
+    # The only member gets the weights of the script alone.
+    [home] = homes_for(first, tmp_path / "exact", **EXACT)
+    attached = vector(fit(P2PNodeCallback(home.path)).model)
+    torch.testing.assert_close(attached, vector(fit().model), atol=1e-6, rtol=0)
+    assert torch.equal(attached, load_file(home.checkpoint)["model"])
+
+    # The last validation and checkpoint have the final model, whichever of the two ends first.
+    for rounds, steps in ((2, 8), (4, 10)):
+        [home] = homes_for(first, tmp_path / str(rounds), rounds=rounds)
+        trainer = fit(callback := P2PNodeCallback(home.path))
+        kept = Adder.load_from_checkpoint(trainer.checkpoint_callback.best_model_path)
+        assert trainer.global_step == steps
+        assert torch.equal(vector(kept), load_file(home.checkpoint)["model"])
+        assert callback.network.result.loss == pytest.approx(kept.training_step(data).item())
+
+    # An exception frees the home, and the next fit continues.
+    [home] = homes_for(first, tmp_path / "again")
+    with pytest.raises(ZeroDivisionError):
+        fit(P2PNodeCallback(home.path), LambdaCallback(on_train_epoch_end=lambda *_: 1 / 0))
+    assert fit(P2PNodeCallback(home.path)).global_step == 8

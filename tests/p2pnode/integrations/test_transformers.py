@@ -1,0 +1,55 @@
+"""The libraries are imported inside the tests: that takes seconds in each process that collects them."""
+
+import copy
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from p2pnode.errors import ConfigError
+from tests.loops import EXACT, homes_for, vector, warnings_of
+
+
+def test_trainer_joins_by_its_callback(tmp_path):
+    from transformers import BertConfig, BertForSequenceClassification, Trainer, TrainerCallback, TrainingArguments
+
+    from p2pnode.integrations.transformers import P2PNodeCallback
+
+    sizes = {"vocab_size": 20, "hidden_size": 8, "intermediate_size": 8, "max_position_embeddings": 6}
+    first = BertForSequenceClassification(BertConfig(num_hidden_layers=1, num_attention_heads=1, **sizes))
+    data = [{"input_ids": torch.randint(20, (6,)), "labels": number % 2} for number in range(20)]
+
+    def train(*callbacks, **options):
+        options |= {"num_train_epochs": 2, "per_device_train_batch_size": 2, "gradient_accumulation_steps": 2}
+        arguments = TrainingArguments(tmp_path / "out", learning_rate=0.01, warmup_steps=2, use_cpu=True, **options)
+        trainer = Trainer(copy.deepcopy(first), arguments, None, data, data, callbacks=list(callbacks))
+        trainer.train()
+        return trainer
+
+    # The only member gets the weights of the script alone.
+    [home] = homes_for(first, tmp_path / "exact", **EXACT)
+    trainer = train(callback := P2PNodeCallback(home.path))
+    torch.testing.assert_close(vector(trainer.model), vector(train().model), atol=1e-6, rtol=0)
+    assert torch.equal(vector(trainer.model), load_file(home.checkpoint)["model"])
+    assert trainer.evaluate()["eval_loss"] == callback.network.result.loss
+
+    # The trainer's last checkpoint has the final model, whichever of the two ends first.
+    for rounds, steps in ((2, 8), (4, 10)):
+        [home] = homes_for(first, tmp_path / str(rounds), rounds=rounds)
+        assert train(P2PNodeCallback(home.path)).state.global_step == steps
+        kept = BertForSequenceClassification.from_pretrained(tmp_path / "out" / f"checkpoint-{steps}")
+        assert torch.equal(vector(kept), load_file(home.checkpoint)["model"])
+        assert len(warnings_of(home)) == 1
+
+    class Fails(TrainerCallback):
+        def on_epoch_end(self, *_, **__):
+            raise ZeroDivisionError
+
+    # After an exception, a new callback continues, as when a notebook's cell runs again.
+    [home] = homes_for(first, tmp_path / "again")
+    with pytest.raises(ZeroDivisionError):
+        train(P2PNodeCallback(home.path), Fails())
+    assert train(P2PNodeCallback(home.path)).state.global_step == 8
+
+    with pytest.raises(ConfigError, match="load_best_model_at_end"):
+        train(callback, load_best_model_at_end=True, eval_strategy="steps")

@@ -1,0 +1,47 @@
+import copy
+
+import pytest
+import torch
+from torch import nn
+
+from p2pnode.errors import NonFinite
+from p2pnode.loop import live_model
+from p2pnode.loop.live_model import LiveModel
+from p2pnode.training.flat_model import FlatModel
+
+
+@pytest.fixture
+def module(monkeypatch):
+    monkeypatch.setattr(live_model, "CHUNK", 7)
+    layers = nn.Sequential(nn.Conv2d(3, 4, 2), nn.Linear(3, 5).bfloat16(), nn.Linear(3, 5).bfloat16(), nn.Linear(2, 2))
+    layers[2].weight, layers.scale = layers[1].weight, nn.Parameter(torch.tensor(2.0))
+    layers[3].bias.requires_grad = False
+    return layers.to(memory_format=torch.channels_last)
+
+
+def test_layout_is_that_of_the_built_in_trainer_and_no_tensor_moves(module):
+    flat, live = FlatModel(copy.deepcopy(module), torch.device("cpu")), LiveModel(module)
+    places = [(each.data_ptr(), each.stride()) for each in module.parameters()]
+    assert torch.equal(live.read(), flat.exchanged)
+    flat.load(values := torch.randn(live.length))
+    live.write(values)
+    assert all(map(torch.equal, module.parameters(), flat.module.parameters()))
+    assert places == [(each.data_ptr(), each.stride()) for each in module.parameters()]
+
+
+def test_rounding_to_the_models_dtype_is_no_update(module):
+    live = LiveModel(module)
+    base, into = torch.randn(live.length), torch.zeros(live.length)
+    live.write(base)
+    module.scale.data += 1
+    live.add_difference(base, into, 0)
+    assert into[0] == pytest.approx(1)
+    assert not into[1:].any()
+
+
+def test_infinite_parameter_leaves_the_residual_unchanged(module):
+    live = LiveModel(module)
+    module[3].weight.data[1, 1], into = torch.inf, torch.zeros(live.length)
+    with pytest.raises(NonFinite):
+        live.add_difference(torch.ones(live.length), into, 0)
+    assert not into.any()
