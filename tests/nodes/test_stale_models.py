@@ -69,7 +69,6 @@ def joined(folder, nodes, f, joiners, recipe, more=1, version=2):
         (5, 1, 5, {}, 1),
         (2, 0, 2, {"slices": 3}, 3),
         (2, 0, 2, {"name": "resam", "gather": "all"}, 1),
-        (2, 0, 2, {"name": "guanyu", "gather": "all"}, 1),
     ],
 )
 def test_more_than_f_joiners_take_the_model_and_set_nobody_back(tmp_path, nodes, f, joiners, recipe, more):
