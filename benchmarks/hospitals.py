@@ -18,7 +18,7 @@ from p2pnode.errors import ConfigError
 
 SITES = ("cleveland", "hungarian", "switzerland", "va")
 
-_ATTACKED = "--byzantine 1 --attack sign-flip,false-statistics"
+_ATTACKED = "--byzantine 1 --attack alie,false-statistics"
 NETWORKS = ("--f 1", f"--f 1 {_ATTACKED}", f"--f 0 --rule mean {_ATTACKED}")
 """Options of `testnet`: four honest sites, then a Byzantine fifth with and without the defence."""
 

@@ -1,7 +1,8 @@
 """What a running node knows of its own data, and what its home remembers of them in `data.json`."""
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
@@ -131,7 +132,11 @@ class CommonStatistics:
         self._applied: bytes | None = None
         self.length, self.result_length = len(self._payload), len(columns) * AGREED.itemsize
         self.warn: Callable[[str], None] = lambda _: None
-        use(scaler_of(home, genesis) or Scaler.of_result(statistics.combine([self._payload], 0)))
+        self.rescale(scaler_of(home, genesis) or Scaler.of_result(statistics.combine([self._payload], 0)))
+
+    def rescale(self, scaler: Scaler) -> None:
+        self._use(scaler)
+        self.scaler = scaler
 
     def propose(self) -> bytes:
         return self._payload
@@ -143,7 +148,7 @@ class CommonStatistics:
         if result == self._applied:
             return
         _record(self._home, self._genesis, statistics=result.hex())
-        self._use(Scaler.of_result(result))
+        self.rescale(Scaler.of_result(result))
         self._applied = result
         for doubt in statistics.doubts(self._names, self._payload, result, self._genesis.f):
             self.warn(doubt)
@@ -186,6 +191,24 @@ class Site:
         self.notes = [*notes, *self._surprises()]
         self.show: Callable[[str], object] = lambda _: None
         self.compare: Callable[[], Comparison | None] | None = None
+
+    @property
+    def scaler(self) -> Scaler | None:
+        """By which its data are scaled now."""
+        return scaler_of(self.home, self.genesis) if self.opening is None else self.opening.scaler
+
+    @contextmanager
+    def scaled_as(self, *sites: "Site") -> Iterator[None]:
+        """Inside, the data have the statistics of these sites alone. A baseline must owe nothing to the network."""
+        if self.opening is None:
+            yield
+            return
+        agreed, reports = self.opening.scaler, [site.opening.propose() for site in sites if site.opening is not None]
+        self.opening.rescale(Scaler.of_result(statistics.combine(reports, 0)))
+        try:
+            yield
+        finally:
+            self.opening.rescale(agreed)
 
     def begin(self, log: Log) -> None:
         """Report the data, and remember them. The log of a private run has nothing that depends on single samples."""

@@ -9,7 +9,7 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.baseline import score, train_alone
 from p2pnode.sitedata.comparison import Comparison, Scores, compare_scores
-from p2pnode.sitedata.site import Site, export_metadata, scaler_of
+from p2pnode.sitedata.site import Site, data_metadata
 from p2pnode.training import weights
 from p2pnode.training.flat_model import copied
 from p2pnode.training.opening import Opening
@@ -64,14 +64,16 @@ class SiteTask(Task):
         home, genesis, untrained = self.site.home, self.site.genesis, self.untrained
         if untrained is None:
             return None
-        alone = train_alone(replace(self, factory=lambda: copied(untrained)), self.rows, genesis, config, stopped)
-        if stopped():
-            return None
-        if self.is_table:
-            weights.write(home.alone, alone, {"task": self.name, **export_metadata(home, genesis)})
-        return compare_scores(self.score(alone), self.score(joined), self.classes)
+        with self.site.scaled_as(self.site):
+            alone = train_alone(replace(self, factory=lambda: copied(untrained)), self.rows, genesis, config, stopped)
+            if stopped():
+                return None
+            if self.is_table and (schema := genesis.training.data):
+                weights.write(home.alone, alone, {"task": self.name, **data_metadata(schema, self.site.scaler)})
+            scores = self.score(alone)
+        return compare_scores(scores, self.score(joined), self.classes)
 
     def score(self, module: nn.Module) -> Scores:
         """On the site's test data; the errors of a table are in the unit of its target."""
-        scaler = scaler_of(self.site.home, self.site.genesis) if self.is_table and not self.classes else None
+        scaler = self.site.scaler if self.is_table and not self.classes else None
         return score(module, self, None if scaler is None else scaler.scale[-1])

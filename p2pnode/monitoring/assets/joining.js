@@ -26,11 +26,12 @@ function drawJoining(into, worth) {
 
   // The interval as a bar around the line of no change. All bars have one scale.
   function bar(one) {
-    const [frame, line, dot] = [element("div", undefined, `interval ${state(one)}`), element("i"), element("b")];
+    const [frame, line, dot] = [element("div", undefined, "interval"), element("i"), element("b")];
     const at = (value) => 50 + (48 * value) / reach;
     const [low, high] = one.interval ?? [0, 0];
     Object.assign(line.style, { left: `${at(low)}%`, width: `${at(high) - at(low)}%` });
     dot.style.left = `${at(one.joined - one.alone)}%`;
+    frame.classList.add(state(one));
     frame.append(line, dot);
     return frame;
   }

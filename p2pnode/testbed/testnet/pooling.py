@@ -1,6 +1,7 @@
 """Adds to the sites' own comparisons what only a testnet can know: the model of all their data in one place."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,6 @@ from p2pnode.config.home import load_genesis
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import NonFinite
 from p2pnode.node.task_setup import site_task
-from p2pnode.node.trained_model import load_from_home
 from p2pnode.sitedata.baseline import train_alone
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.testbed.testnet.provider import NodeView
@@ -27,34 +27,48 @@ def worth_joining(nodes: Sequence[NodeView]) -> dict[str, Any]:
     genesis = load_genesis(nodes[0].home, configs[0])
     torch.set_num_threads(configs[0].threads or 1)
     tasks = [site_task(node.home, genesis, config) for node, config in zip(nodes, configs, strict=True)]
-    whole = tasks[0]  # with code, every node of a testnet loads the same data
-    if whole.is_table:
-        parts = [task.train.take(task.rows) for task in tasks]
-        whole = replace(whole, train=Samples(tuple(map(torch.cat, zip(*parts, strict=True)))))
-    try:
-        pooled = train_alone(whole, torch.arange(len(whole.train)), genesis, configs[0], lambda: False, len(nodes))
-    except NonFinite:
-        pooled = None
+    with _scaled_as(tasks, tasks):
+        pooled = _pooled_model(tasks, configs[0])
+        pooled_at, pooled_on_all = [_mean(pooled, [task]) for task in tasks], _mean(pooled, tasks)
     sites: list[dict[str, Any]] = [
         {
             "name": node.name,
             "table": config.table and Path(config.table).name,
             **{key: (node.result or {})[key] for key in ("samples", "data_notes", "comparison")},
-            "pooled": _mean(pooled, [task]),
+            "pooled": quality,
         }
-        for node, config, task in zip(nodes, configs, tasks, strict=True)
+        for node, config, quality in zip(nodes, configs, pooled_at, strict=True)
     ]
     everyone = None
-    if whole.is_table:
-        for site, node in zip(sites, nodes, strict=True):
-            alone = weights.load_weights(whole.model(0), weights.read(node.home.alone)[0], node.home.alone)
-            site["alone_on_all"] = _mean(alone, tasks)
-        everyone = {
-            "samples": sum(len(task.test) for task in tasks),
-            "joined": _mean(load_from_home(nodes[0].home).trainer.module, tasks),
-            "pooled": _mean(pooled, tasks),
-        }
+    if tasks[0].is_table:
+        for site, task in zip(sites, tasks, strict=True):
+            file = task.site.home.alone
+            with _scaled_as(tasks, [task]):
+                site["alone_on_all"] = _mean(weights.load_weights(task.model(0), weights.read(file)[0], file), tasks)
+        samples = [len(task.test) for task in tasks]
+        joined = np.average([site["comparison"]["overall"]["joined"] for site in sites], weights=samples)
+        everyone = {"samples": sum(samples), "joined": float(joined), "pooled": pooled_on_all}
     return {"measure": sites[0]["comparison"]["measure"], "sites": sites, "all": everyone}
+
+
+def _pooled_model(tasks: Sequence[SiteTask], config: NodeConfig) -> nn.Module | None:
+    """None if it diverges."""
+    whole = tasks[0]  # with code, every node of a testnet loads the same data
+    if whole.is_table:
+        parts = [task.train.take(task.rows) for task in tasks]
+        whole = replace(whole, train=Samples(tuple(map(torch.cat, zip(*parts, strict=True)))))
+    try:
+        return train_alone(whole, torch.arange(len(whole.train)), whole.site.genesis, config, lambda: False, len(tasks))
+    except NonFinite:
+        return None
+
+
+@contextmanager
+def _scaled_as(tasks: Sequence[SiteTask], those: Sequence[SiteTask]) -> Iterator[None]:
+    with ExitStack() as stack:
+        for task in tasks:
+            stack.enter_context(task.site.scaled_as(*(other.site for other in those)))
+        yield
 
 
 def _mean(module: nn.Module | None, tasks: Sequence[SiteTask]) -> float | None:
