@@ -68,7 +68,6 @@ OuterMomentum = Annotated[
         f"0 below {MOMENTUM_STEPS_MIN} local steps."
     ),
 ]
-BuiltInTask = Annotated[str, typer.Option("--task", help=f"Task to learn: {', '.join(TASKS)}.")]
 Task = Annotated[
     str, typer.Option(help=f"Task to learn: {', '.join(TASKS)}; or your code, as FILE.py:NAME or MODULE:NAME.")
 ]

@@ -6,21 +6,26 @@ from typing import Annotated
 
 import typer
 
-from p2pnode.cli import options, tables
+from p2pnode.cli import options, scripts, tables
 from p2pnode.cli.console import print_result, print_status
-from p2pnode.cli.genesis_options import Exchange, Learning, data_folder, genesis_values
+from p2pnode.cli.data_options import RecipeForData
+from p2pnode.cli.genesis_options import Exchange, Learning, data_folder, genesis_values, task_spec_from_options
 from p2pnode.errors import ConfigError
 
 LISTS = ("rules", "attacks", "recipes", "tasks")
 
+_TIMED_STEPS = 5
+"""Optimizer steps that a script takes for `plan`."""
+
 commands = typer.Typer()
 
 
-@commands.command()
+@commands.command(cls=scripts.TakesScript)
 def plan(
+    context: typer.Context,
     nodes: Annotated[int, typer.Option(min=1, help="Number of nodes.")] = 7,
     byzantine: Annotated[int, typer.Option(min=0, help="f, the nodes that may lie or be away.")] = 1,
-    recipe: options.Recipe = "trimmed",
+    recipe: RecipeForData = None,
     rule: options.Rule = None,
     broadcast: options.Broadcast = None,
     sub_rounds: options.SubRounds = None,
@@ -29,7 +34,9 @@ def plan(
     staleness: options.Staleness = None,
     slices: options.Slices = None,
     circle: options.Circle = None,
-    task: options.BuiltInTask = "digits",
+    codec: options.Codec = None,
+    outer_momentum: options.OuterMomentum = None,
+    task: options.Task = "digits",
     data_dir: options.DataDir = None,
     steps: options.Steps = None,
     local_batch: options.LocalBatch = None,
@@ -46,7 +53,7 @@ def plan(
     ] = None,
     as_json: options.AsJson = False,
 ) -> None:
-    """Estimate what a network tolerates and costs: theorem, bytes, memory and time per step.
+    """Estimate what a network tolerates and costs: theorem, bytes, memory, disk and time per step.
 
     With --privacy, it also finds the least batch with which the rule stands the noise.
 
@@ -59,6 +66,8 @@ def plan(
       p2pnode plan --nodes 5 --task mnist --data-dir data/mnist --link 1Gbit
 
       p2pnode plan --nodes 9 --byzantine 2 --privacy 16 --steps 30 --local-batch 8
+
+      p2pnode plan --nodes 4 --link 100Mbit -- python examples/own_loop.py
     """
     from p2pnode.testbed.planning.cost_model import bits_per_second
     from p2pnode.testbed.planning.plan import plan
@@ -73,13 +82,22 @@ def plan(
         staleness=staleness,
         slices=slices,
         circle=circle,
+        codec=codec,
+        outer_momentum=outer_momentum,
     )
     learning = Learning(task, data_dir, steps=steps, local_batch=local_batch, momentum=momentum, vectors=vectors)
     learning = replace(learning, privacy=privacy, delta=delta)
     folder = data_folder(task, data_dir)
-    values = genesis_values(byzantine, recipe, exchange, learning)
+    script = scripts.script_of(context)
+    recipe = recipe or (scripts.RECIPE if script else "trimmed")
+    spec, own = (
+        scripts.script_spec(script, recipe, exchange, learning, nodes, _TIMED_STEPS)
+        if script
+        else (task_spec_from_options(learning), task)
+    )
+    values = genesis_values(byzantine, recipe, exchange, learning, spec)
     print_status("measuring", "this machine")
-    estimate = plan(values, nodes, None if folder is None else Path(folder), rate)
+    estimate = plan(values, nodes, None if folder is None else Path(folder), rate, own, len(spec.start) if spec else 0)
     print_result(estimate, tables.forecast, as_json=as_json)
 
 

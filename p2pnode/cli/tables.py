@@ -336,6 +336,7 @@ def _least(limit: Mapping[str, Any]) -> str:
 def _costs(plan: dict[str, Any]) -> Table:
     """What a network tolerates and costs."""
     level, ahead = (plan[key] / 2**20 for key in ("memory_bytes", "memory_ahead_bytes"))
+    needs = {name: _mib(nbytes) for name, nbytes in plan["footprint"].items()}
     where = "all on this machine" if plan["link"] is None else f"one machine each, {plan['link'] / 1e6:g} Mbit/s"
     rows = {
         f"{one['what']} by {one['rule']} over {one['broadcast']}": (
@@ -345,6 +346,8 @@ def _costs(plan: dict[str, Any]) -> Table:
     } | {
         "sent and received per step": f"{plan['bytes'] / 1e6:.3g} MB, {plan['words']} messages per node",
         "vectors in memory": f"{level:.1f} MiB per node; {ahead:.1f} MiB if all others are a slot ahead",
+        "peak memory": "{training_bytes} MiB to train alone, and {memory_bytes} MiB for the node".format(**needs),
+        "home on disk": "{disk_bytes} MiB at the end, {disk_peak_bytes} MiB at most".format(**needs),
         "time per step": f"{_duration(plan['seconds'])}, {plan['steps_per_second']:.3g} steps/s; {where}",
         "without protection": f"{_duration(plan['seconds_undefended'])} (dsgd): × {plan['slowdown']:.2f}",
         "CPU time per step": ", ".join(f"{name} {_duration(seconds)}" for name, seconds in plan["share"].items()),

@@ -48,6 +48,9 @@ from p2pnode.user_code import describe_error
 _OF_THE_TRAINER = ("local_batch", "autocast", "micro_batches")
 """Settings in `node.toml` that a loop makes by itself."""
 
+_LARGE = 2**20
+"""Parameters from which an ended node's vectors are worth a garbage collection."""
+
 _running: "weakref.WeakSet[NodeThread]" = weakref.WeakSet()
 
 
@@ -179,7 +182,8 @@ class NodeThread:
             while not self._stopping:
                 decision = uvloop.run(self._run_in_network())
                 self._stop_node = lambda: None
-                gc.collect()  # the node's vectors are as large as the model
+                if self._model.length >= _LARGE:
+                    gc.collect()
                 if decision is None:
                     break
                 enter(self._home, self._genesis, decision)

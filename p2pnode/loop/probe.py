@@ -1,8 +1,6 @@
 """The script's side of `description.describe`: a site without a node."""
 
-import resource
 import statistics
-import sys
 import time
 from collections.abc import Mapping
 from dataclasses import asdict, replace
@@ -14,6 +12,7 @@ from p2pnode.loop import shards
 from p2pnode.loop.description import FILE, Description
 from p2pnode.loop.live_model import LiveModel
 from p2pnode.loop.site import Position, State
+from p2pnode.monitoring.memory import peak_bytes
 from p2pnode.training import weights
 
 
@@ -42,9 +41,8 @@ class Probe:
 
     def exchange(self, *, trains: bool) -> Position:
         seconds = [end - begin for begin, end in pairwise(self._times)]
-        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 2**10)
         found = replace(
-            self._description, step_seconds=statistics.median(seconds) if seconds else None, peak_bytes=peak
+            self._description, step_seconds=statistics.median(seconds) if seconds else None, peak_bytes=peak_bytes()
         )
         (self._home.path / FILE).write_text(dump_json(asdict(found)))
         return Position(State.PROBED)

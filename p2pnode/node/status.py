@@ -1,9 +1,7 @@
 """A node's status, its result, and the reason why it waits."""
 
 import math
-import resource
 import shutil
-import sys
 import time
 from collections import Counter
 from collections.abc import Collection
@@ -15,6 +13,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.errors import RunFailed
 from p2pnode.json_text import finite
+from p2pnode.monitoring.memory import peak_bytes
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.network.codec import KINDS, WireMessage
 from p2pnode.network.mesh import Mesh
@@ -343,5 +342,4 @@ def place(slot: Slot) -> dict[str, int]:
 
 
 def _peak_rss_mib() -> float:
-    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    return round(peak / (2**20 if sys.platform == "darwin" else 2**10), 1)
+    return round(peak_bytes() / 2**20, 1)

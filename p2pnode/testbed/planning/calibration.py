@@ -22,19 +22,15 @@ import numpy as np
 import torch
 import uvloop
 
-from p2pnode.config.genesis import Training
 from p2pnode.config.home import Home
 from p2pnode.config.keys import NodeKey, SignatureVerifier
-from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.recipe import Recipe
 from p2pnode.network.tls import client_context, server_context
 from p2pnode.node.network_creation import MemberSpec, create_network
 from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.planning.cost_model import Aggregation, Calibration
+from p2pnode.testbed.planning.subject import Subject
 from p2pnode.training.local_step import aggregate_received
-from p2pnode.training.preconditioning import trainer_class
-from p2pnode.training.privacy import seeded_sums
-from p2pnode.training.task import Task
 from p2pnode.vectors import digest_of, is_finite
 
 ROUNDS = 4
@@ -54,8 +50,6 @@ STREAM_CHUNK_BYTES = 2**18
 MESSAGES = 300
 MESSAGE = bytes(150)
 """As long as a signed header."""
-
-EVALUATED: int = NodeConfig.model_fields["evaluate_samples"].default
 
 _SPIN = """
 import sys, time
@@ -80,8 +74,7 @@ class BackgroundLoad:
 
 
 def calibrate(
-    task: Task,
-    training: Training,
+    subject: Subject,
     recipe: Recipe,
     nodes: int,
     f: int,
@@ -95,15 +88,14 @@ def calibrate(
     Args:
         here: whether all nodes share this machine.
         tls: whether TLS protects vectors.
-
-    Raises:
-        ConfigError: if the batch is larger than a node's part of the data.
     """
+    length = recipe.vector_length(subject.parameters)
     threads = torch.get_num_threads()
     torch.set_num_threads(max(1, (os.cpu_count() or 1) // nodes) if here else threads)
     try:
         with TemporaryDirectory() as folder:
-            parts = _parts(task, training, recipe, nodes, f, aggregations)
+            parts = _parts(length, f, aggregations)
+            parts.update(subject.parts.items())
             contexts = tls_contexts(Path(folder) / "net")
             with _background_load(nodes - 1 if here else 0) as load:
                 rounds = [
@@ -113,24 +105,17 @@ def calibrate(
     finally:
         torch.set_num_threads(threads)
     seconds = {part: fmean(one[part] for one in rounds) for part in rounds[0]}
-    length = recipe.vector_length(task.dimension)
     aggregating = {one: seconds.pop(one) * length / _aggregated_length(one, length) for one in aggregations}
-    seconds["hashing"] /= 4 * length
+    seconds["hashing"] /= 4 * min(length, AGGREGATED_MAX)
+    seconds.update(subject.seconds.items())
     return Calibration(aggregating=aggregating, cores=load.cores, **cast(dict[str, float], seconds))
 
 
-def _parts(
-    task: Task, training: Training, recipe: Recipe, nodes: int, f: int, aggregations: set[Aggregation]
-) -> dict[Part, Callable[[], object]]:
-    indices = task.part(0, nodes, 0, training.alpha)
-    private = seeded_sums(training, recipe, len(indices), 0, 0)
-    trainer = trainer_class(recipe)(task, indices, 0, 0, training, recipe, "cpu", private=private)
-    vector = np.random.default_rng(0).standard_normal(recipe.slice_length(len(trainer.vector)), np.float32)
+def _parts(length: int, f: int, aggregations: set[Aggregation]) -> dict[Part, Callable[[], object]]:
+    vector = np.random.default_rng(0).standard_normal(min(length, AGGREGATED_MAX), np.float32)
     key = NodeKey.generate()
     verifier, signature = SignatureVerifier([key.public_key]), key.sign(MESSAGE)
-    return {one: _aggregation(one, len(vector), f) for one in aggregations} | {
-        "gradient": lambda: trainer.step(training.steps - 1),
-        "evaluation": lambda: trainer.evaluate(EVALUATED),
+    return {one: _aggregation(one, length, f) for one in aggregations} | {
         "hashing": lambda: digest_of(vector) and is_finite(vector),
         "signing": lambda: key.sign(MESSAGE),
         "checking": lambda: verifier(PeerId(0), MESSAGE, signature),

@@ -11,6 +11,7 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.recipe import build_recipe
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
+from p2pnode.loop.description import Description
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.testbed.planning.calibration import calibrate
 from p2pnode.testbed.planning.cost_model import (
@@ -21,18 +22,29 @@ from p2pnode.testbed.planning.cost_model import (
     tally,
     tolerated,
 )
+from p2pnode.testbed.planning.footprint import footprint
 from p2pnode.testbed.planning.privacy import privacy_plan
 from p2pnode.testbed.planning.proposal import propose
+from p2pnode.testbed.planning.subject import of_script, of_task
 from p2pnode.testbed.testnet.testnet import EVALUATIONS
-from p2pnode.training.task import build
+from p2pnode.training.user_task import load_task
 
 
-def plan(values: Mapping[str, Any], nodes: int, data_dir: Path | None, link: float | None) -> dict[str, Any]:
+def plan(
+    values: Mapping[str, Any],
+    nodes: int,
+    data_dir: Path | None,
+    link: float | None,
+    own: str | Description | None = None,
+    start_bytes: int = 0,
+) -> dict[str, Any]:
     """Forecast a network's tolerance, traffic, memory and speed.
 
     Args:
         values: `f`, `recipe`, `vectors`, `training` of its genesis.
         link: bits per second of each node's link; None if all nodes share this machine.
+        own: the code of the user's own task, or what their script has measured.
+        start_bytes: of its initial weights.
 
     Raises:
         ConfigError: if a value is wrong, or no theorem covers them.
@@ -48,36 +60,43 @@ def plan(values: Mapping[str, Any], nodes: int, data_dir: Path | None, link: flo
     training = check(Training, values["training"], "settings")
     committee = Committee(nodes, f)
     recipe = check(RecipeSettings, values["recipe"], "settings").recipe(committee)
-    task = build(training.task, data_dir)
-    private = None
     if training.privacy is not None:
         require_constant_batches(recipe)
-        samples = len(task.part(0, nodes, 0, training.alpha))
-        figures = privacy_plan(training, recipe, recipe.exchanging(committee), task.dimension, samples)
+    if isinstance(own, Description):
+        subject = of_script(own, recipe)
+    else:
+        subject = of_task(load_task(own or training.task, data_dir), training, recipe, nodes)
+    private = None
+    if training.privacy is not None:
+        figures = privacy_plan(training, recipe, recipe.exchanging(committee), subject.parameters, subject.samples)
         private = {name: asdict(figure) for name, figure in figures.items()}
     evaluations = EVALUATIONS if link is None else training.steps // NodeConfig.model_fields["evaluate_every"].default
-    length = recipe.vector_length(task.dimension)
+    length = recipe.vector_length(subject.parameters)
     network = Workload(committee, recipe, length, training.steps, evaluations)
     nobody = Committee(nodes, 0)
     plain = build_recipe("dsgd", nobody, wire=recipe.wire_dtype, local_steps=recipe.local_steps, slices=recipe.slices)
     undefended = replace(network, committee=nobody, recipe=plain)
     aggregations = {*network.aggregations, *undefended.aggregations}
     tls = values["vectors"] == "tls"
-    machine = calibrate(task, training, recipe, nodes, network.exchanging.f, aggregations, here=link is None, tls=tls)
+    machine = calibrate(subject, recipe, nodes, network.exchanging.f, aggregations, here=link is None, tls=tls)
     seconds, without = (step_seconds(one, machine, link) for one in (network, undefended))
     proposal = propose(network, training, machine, link)
     counts, (level, ahead) = tally(network), memory(network)
+    needs = footprint(
+        recipe, network.exchanging.n, training.steps, subject.parameters, start_bytes, subject.trainer_bytes
+    )
     return {
         "nodes": nodes,
         "f": f,
         "recipe": recipe.name,
         "task": training.task,
-        "parameters": task.dimension,
+        "parameters": subject.parameters,
         "exchanges": tolerated(network),
         "bytes": counts.bytes,
         "words": counts.messages,
         "memory_bytes": level,
         "memory_ahead_bytes": ahead,
+        "footprint": {"training_bytes": subject.peak_bytes, **asdict(needs)},
         "link": link,
         "seconds": seconds,
         "steps_per_second": 1 / seconds,
