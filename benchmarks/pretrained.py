@@ -1,0 +1,78 @@
+"""What sites with different data gain by fine-tuning a pretrained model together: `examples/banking77.py`."""
+
+import sys
+from collections.abc import Iterator
+from contextlib import redirect_stdout
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Annotated
+
+import torch
+import typer
+
+from benchmarks.app import AsJson, app, report, tracked
+from benchmarks.loops import testnet
+from p2pnode.cli.options import names, one_of
+from p2pnode.training.partition import partition
+from p2pnode.user_code import import_object
+
+EXAMPLE = Path(__file__).parents[1] / "examples" / "banking77.py"
+SITES, HONEST, ALPHA = 5, 4, 0.5
+
+NETWORKS = {"undefended": "--rule mean", "consensus": ""}
+RUNS = ("alone", "pooled", *NETWORKS)
+
+
+@dataclass(frozen=True)
+class Row:
+    """`attacked_rounds` had the Byzantine site's update among those that the rule got."""
+
+    run: str
+    accuracy: float | None
+    loss: float | None
+    attacked_rounds: int | None = None
+
+
+@app.command()
+def pretrained(
+    data_dir: Annotated[Path, typer.Option(help="Folder of Banking77.")],
+    runs: Annotated[str, typer.Option(help="A list of runs.")] = ",".join(RUNS),
+    script: Annotated[str, typer.Option(help="Further arguments of the example, for all runs.")] = "",
+    network: Annotated[str, typer.Option(help="Further options of the testnets.")] = "",
+    as_json: AsJson = False,
+) -> None:
+    """MiniLM at five sites, one with sign-flip: a site alone, the honest sites' data pooled, and two networks.
+
+    All take as many optimizer steps. The pool's batch is as large as those of the honest sites together.
+    """
+    chosen, arguments = [one_of("runs", run, RUNS) for run in names(runs)], [str(data_dir), *script.split()]
+
+    def rows() -> Iterator[Row]:
+        for run in tracked(chosen):
+            yield _together(run, network, arguments) if run in NETWORKS else _central(run, arguments)
+
+    report(rows(), as_json, "all-MiniLM-L6-v2 on Banking77")
+
+
+def _central(run: str, arguments: list[str]) -> Row:
+    sites = range(HONEST if run == "pooled" else 1)
+    options = import_object(f"{EXAMPLE}:parser").parse_args(arguments)
+    options.batch *= len(sites)
+    trainer = import_object(f"{EXAMPLE}:make_trainer")(options)
+    data = trainer.train_dataset
+    labels = torch.tensor([sample["labels"] for sample in data])
+    trainer.train_dataset = [data[i] for site in sites for i in partition(labels, site, SITES, 0, ALPHA)]
+    with redirect_stdout(sys.stderr):
+        trainer.train()
+        seen = trainer.evaluate()
+    return Row(run, seen["eval_accuracy"], seen["eval_loss"])
+
+
+def _together(run: str, options: str, arguments: list[str]) -> Row:
+    sites = f"--nodes {SITES} --byzantine {SITES - HONEST} --alpha {ALPHA} --attack sign-flip"
+    with TemporaryDirectory() as folder:
+        summary = testnet(
+            Path(folder), f"{sites} {NETWORKS[run]} {options}", [sys.executable, str(EXAMPLE), *arguments]
+        )
+    return Row(run, summary["accuracy_min"], summary["honest"][0]["loss"], summary["attackers"][0]["aggregated"])
