@@ -1,0 +1,90 @@
+"""Checks the data of a user's own training loop. The loop reads them itself, so a misfit is refused, not matched."""
+
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader
+
+from p2pnode.config.data_schema import DataSchema, name_key, value_key
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.errors import ConfigError
+from p2pnode.sitedata import checks, statistics
+from p2pnode.sitedata.description import Description, Names
+from p2pnode.sitedata.names import class_names, column_names
+from p2pnode.sitedata.own_data import digest_of, feature_matrix, require_no_infinity
+from p2pnode.sitedata.site import Counts, Site, scale
+from p2pnode.sitedata.statistics import Numbers, Scaler
+from p2pnode.training.samples import Samples
+
+_GIVE_DATA = "Remedy: write attach(…, data=features) with the raw features as floats, (rows, columns)"
+
+
+class LoopData:
+    """The argument `data` of `attach`: features, a pair of features and labels, a data set or its loader."""
+
+    def __init__(self, data: object) -> None:
+        self._columns, self._classes = column_names(data), class_names(data)
+        if isinstance(data, Tensor | np.ndarray) or hasattr(data, "to_numpy"):
+            data = (data, data)  # no check needs labels
+        self._samples = Samples(data.dataset if isinstance(data, DataLoader) else data)
+        self._features = feature_matrix(self._samples)
+
+    def __len__(self) -> int:
+        return len(self._samples)
+
+    def own_scaler(self) -> Scaler:
+        """The statistics of these data alone, for a trial without a network."""
+        return Scaler.of_result(statistics.combine([statistics.report(self._numbers())], 0))
+
+    def at_site(self, home: Home, genesis: Genesis, config: NodeConfig, *, personal: bool) -> Site:
+        """Check the data. With a `personal` layer, sites may differ in columns and classes.
+
+        Raises:
+            ConfigError: if they do not fit the genesis, or would spoil training.
+        """
+        schema, features, opening = genesis.training.data or DataSchema(), self._features, None
+        columns, classes = Names.of([*map(name_key, self._columns)]), Names.of([*map(value_key, self._classes)])
+        _require_same("columns", columns, [name_key(column.name) for column in schema.columns])
+        _require_same("classes", classes, [*map(value_key, schema.classes)])
+        if features is not None:
+            checks.require_form("data", features, schema)
+            if len(genesis.members) > 1 and not config.own_scaling:
+                checks.require_common_scaling([features])
+        if schema.statistics is not None:
+            numbers = self._numbers()
+            opening = scale(home, genesis, self._columns or [*map(str, range(len(numbers)))], numbers, lambda _: None)
+        elif features is not None and not features.isfinite().all():
+            place = checks.first_not_finite(features, torch.arange(len(features)), self._columns)
+            raise ConfigError(f"data: it has {place}. Remedy: correct it, or create the network with --standardize")
+        description = None if personal else Description(columns=columns, classes=classes)
+        return Site(home, genesis, Counts(len(self), len(self), 0), digest_of(self._samples), (), opening, description)
+
+    def _numbers(self) -> list[Numbers]:
+        if self._features is None:
+            raise ConfigError(f"data: the network standardizes columns. {_GIVE_DATA}")
+        require_no_infinity("data", self._features, self._columns)
+        return list(self._features.double().numpy().T)
+
+
+def require_data(genesis: Genesis, data: LoopData | None) -> None:
+    """Check that a loop shows its data if the genesis says anything of them.
+
+    Raises:
+        ConfigError: if it does not.
+    """
+    schema = genesis.training.data
+    if data is None and schema is not None and (schema.statistics or schema.columns or schema.classes):
+        remedy = _GIVE_DATA if schema.statistics else "Remedy: write attach(…, data=training_data)"
+        raise ConfigError(f"data is missing: the genesis has a schema that each site must check. {remedy}")
+
+
+def _require_same(what: str, own: Names | None, expected: Sequence[str]) -> None:
+    if own is not None and (theirs := Names.of(expected)) is not None and own != theirs:
+        raise ConfigError(
+            f"data: the genesis has other {what} ({own.difference(theirs)}). Remedy: give your loop the {what} that "
+            "`p2pnode genesis show --json` lists, in that order"
+        )
