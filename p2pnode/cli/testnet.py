@@ -208,7 +208,7 @@ def _plan(
     if plan.defaults is not None and not plan.sites:
         raise ConfigError(f"--schema {data.schema}: it is of tables. Remedy: add --table FILE for each site")
     attacks = names(committee.attack or f"alie,equivocate={values['training']['steps'] // 2}")
-    if committee.attack is None and plan.schema is not None and plan.schema.statistics == "agreed":
+    if committee.attack is None and not script and plan.schema is not None and plan.schema.statistics == "agreed":
         attacks += ("false-statistics",)
     check_attacks(attacks)
     if byzantine > f:

@@ -21,6 +21,8 @@ from p2pnode.loop.ranks import Ranks
 from p2pnode.loop.site import Position, Site, State
 from p2pnode.monitoring.levels import Console
 from p2pnode.node.status import Result
+from p2pnode.sitedata.loop_data import LoopData
+from p2pnode.sitedata.statistics import Scaler
 
 
 def attach(
@@ -30,6 +32,7 @@ def attach(
     *,
     steps: int | None = None,
     samples: int | None = None,
+    data: object = None,
     personal: str | None = None,
     console: Console | None = None,
 ) -> "Network":
@@ -47,6 +50,8 @@ def attach(
         home: the node's folder, from `p2pnode init` or `keygen`. None: the variable P2PNODE_HOME.
         steps: the optimizer steps of your whole loop, if known. A new network then gets as many rounds as these need.
         samples: the number of this site's training samples, for a network with `--average-samples`.
+        data: this site's training data: its raw features, a data set or a loader. The node checks them against the
+            genesis and the peers. A network with `--standardize` computes `Network.scaler` from them.
         personal: name of a layer, such as "head", that this site trains for itself and does not exchange.
         console: format of the node's log on the terminal: "none", "people" or "json". None: warnings only.
 
@@ -67,9 +72,11 @@ def attach(
             raise ConfigError(f"{name} = {value!r}: not a positive integer. Remedy: give one, or leave it out")
     live, place = LiveModel(model, personal), Home(Path(folder).absolute())
     counted = None if optimizer is None else _checked(optimizer, live.module)
+    shown = None if data is None else LoopData(data)
+    samples = samples or (None if shown is None else len(shown))
     if environment.PROBE in os.environ:
-        return Network(live, counted, partial(Probe, place, live, int(os.environ[environment.PROBE]), steps))
-    return Network(live, counted, partial(NodeThread, place, live, steps, samples, console))
+        return Network(live, counted, partial(Probe, place, live, int(os.environ[environment.PROBE]), steps, shown))
+    return Network(live, counted, partial(NodeThread, place, live, steps, samples, console, shown))
 
 
 class Network:
@@ -84,7 +91,24 @@ class Network:
         self._position = Position(State.STOPPED)
         self._final: list[Tensor] = []
         self._knows_the_end = self._stepping = False
+        self._scaler: Scaler | None = None
+        self._scaler_unused = False
         self._cleanup = ExitStack()
+
+    @property
+    def scaler(self) -> Scaler:
+        """The members' common statistics. `network.scaler(features)` scales them, and fills empty cells.
+
+        Raises:
+            ConfigError: before the block, or if the network has none.
+        """
+        if self._scaler is None:
+            raise ConfigError(
+                "network.scaler: there are no common statistics. Remedy: create the network with --standardize, give "
+                "attach(…, data=features), and use it inside the with block"
+            )
+        self._scaler_unused = False
+        return self._scaler
 
     @property
     def finished(self) -> bool:
@@ -138,6 +162,7 @@ class Network:
         with self._cleanup as cleanup:
             cleanup.callback(self._ranks.close)
             self._advance(lambda site: site.start(), whole=True)
+            self._share_scaler(self._ranks)
             if self._optimizer is not None:
                 cleanup.enter_context(self._optimizer.register_step_pre_hook(self._before_step))
                 cleanup.enter_context(self._optimizer.register_step_post_hook(self._after_step))
@@ -154,6 +179,15 @@ class Network:
             else:
                 self._require_running()
                 self._advance(lambda site: site.exchange(trains=False), last=True)
+
+    def _share_scaler(self, ranks: Ranks) -> None:
+        own = None if self._site is None else self._site.scaler()
+        [columns] = ranks.numbers(0 if own is None else len(own.centre))
+        if columns:
+            rows = [(0.0,) * columns] * 2 if own is None else [own.centre, own.scale]
+            shared = torch.tensor(rows, dtype=torch.float64, device="cpu")
+            ranks.tensors([shared])
+            self._scaler, self._scaler_unused = Scaler(*map(tuple, shared.tolist())), True
 
     def _before_step(self, *_: object) -> None:
         self._stepping = True
@@ -174,6 +208,9 @@ class Network:
                 )
             return
         self._require_running()
+        if self._scaler_unused and self._site is not None:
+            self._scaler_unused = False
+            self._site.warn("the loop ignores the common statistics. Remedy: train on network.scaler(features)")
         self._model.require_even_ranks()
         assert self._ranks is not None
         [due] = self._ranks.numbers(self._site is not None and self._site.count_step())

@@ -12,6 +12,7 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 
 import uvloop
@@ -40,6 +41,9 @@ from p2pnode.node.status import Result
 from p2pnode.node.task_setup import load_start
 from p2pnode.node.trained_model import save_final
 from p2pnode.protocols.change import Decision
+from p2pnode.sitedata.loop_data import LoopData, require_data
+from p2pnode.sitedata.site import scaler_of
+from p2pnode.sitedata.statistics import Scaler
 from p2pnode.training import weights
 from p2pnode.training.custom import notices
 from p2pnode.training.scoring import Evaluation
@@ -62,13 +66,21 @@ class NodeThread:
     """
 
     def __init__(
-        self, home: Home, model: LiveModel, steps: int | None, samples: int | None, console: Console | None
+        self,
+        home: Home,
+        model: LiveModel,
+        steps: int | None,
+        samples: int | None,
+        console: Console | None,
+        data: LoopData | None,
     ) -> None:
         self.result: Result | None = None
         self._home, self._model, self._steps, self._samples, self._console = home, model, steps, samples, console
         self._config = NodeConfig.load(home.config)
         self._genesis = load_genesis(home, self._config)
         _require_loop_network(self._genesis, home)
+        require_data(self._genesis, data)
+        self._check_data = None if data is None else partial(data.at_site, personal=model.personal is not None)
         self._testnet = json.loads(os.environ.get(environment.TESTNET, "{}"))
         self._ask = passphrase_prompt()
         self._held = ExitStack()
@@ -102,6 +114,9 @@ class NodeThread:
         for text in self._surprises(position):
             self.warn(text)
         return position
+
+    def scaler(self) -> Scaler | None:
+        return scaler_of(self._home, self._genesis)
 
     def count_step(self) -> bool:
         return self._learner.count_step()
@@ -172,6 +187,8 @@ class NodeThread:
             )
         if self._samples is None and self._genesis.training.average_samples is not None:
             yield "the network weights sites by their samples, and this one counts as average. Remedy: give samples="
+        if self._config.compare:
+            yield "compare: the node cannot repeat your loop. Remedy: train alone yourself, and call p2pnode.compare"
         if unused := [name for name in _OF_THE_TRAINER if name in self._config.model_fields_set]:
             yield f"{self._home.config}: {', '.join(unused)}: no effect on your own loop. Remedy: set it in the script"
 
@@ -195,7 +212,9 @@ class NodeThread:
             self._learner.node_ended()
 
     async def _run_in_network(self) -> Decision | None:
-        node = build_node(self._home, self._log, self._tamper(), ask=self._ask, learner=self._learner)
+        node = build_node(
+            self._home, self._log, self._tamper(), ask=self._ask, learner=self._learner, check_data=self._check_data
+        )
         self._genesis = load_genesis(self._home, self._config)
         self._learner.local_steps = self._config.local_steps or self._genesis.resolved_recipe.local_steps
         loop = asyncio.get_running_loop()
@@ -228,8 +247,8 @@ class NodeThread:
 def _require_loop_network(genesis: Genesis, home: Home) -> None:
     training = genesis.training
     require_fit(genesis.recipe.name, {**dict(training), "staleness": genesis.resolved_recipe.staleness})
-    if training.model is None or training.opens:
-        what = "scales its data in common" if training.opens else f"is of the built-in task {training.task}"
+    if training.model is None:
+        what = f"is of the built-in task {training.task}"
         raise ConfigError(
             f"{home.genesis}: this network {what}. Remedy: create one from the script: p2pnode init … -- python SCRIPT"
         )

@@ -7,12 +7,15 @@ from dataclasses import asdict, replace
 from itertools import pairwise
 
 from p2pnode.config.home import Home
+from p2pnode.errors import ConfigError
 from p2pnode.json_text import dump_json
 from p2pnode.loop import shards
 from p2pnode.loop.description import FILE, Description
 from p2pnode.loop.live_model import LiveModel
 from p2pnode.loop.site import Position, State
 from p2pnode.monitoring.memory import peak_bytes
+from p2pnode.sitedata.loop_data import LoopData
+from p2pnode.sitedata.statistics import Scaler
 from p2pnode.training import weights
 
 
@@ -23,7 +26,8 @@ class Probe:
         planned: the optimizer steps of the whole script, if known.
     """
 
-    def __init__(self, home: Home, model: LiveModel, timed: int, planned: int | None) -> None:
+    def __init__(self, home: Home, model: LiveModel, timed: int, planned: int | None, data: LoopData | None) -> None:
+        self._data = data
         self._home, self._module, self._timed = home, model.module, timed
         fingerprint = asdict(weights.fingerprint(model.module, model.personal))
         self._description = Description(fingerprint, model.personal, planned, shards.used_labels)
@@ -34,6 +38,12 @@ class Probe:
         self._home.start.write_bytes(weights.to_safetensors(self._module, {}, start=True, base=base))
         self._times.append(time.perf_counter())
         return Position(State.TRAINS, 0, 1, self._timed) if self._timed else self.exchange(trains=False)
+
+    def scaler(self) -> Scaler | None:
+        try:
+            return None if self._data is None else self._data.own_scaler()
+        except ConfigError:  # the real run refuses such data, if its network has statistics
+            return None
 
     def count_step(self) -> bool:
         self._times.append(time.perf_counter())

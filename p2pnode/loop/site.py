@@ -4,6 +4,8 @@ from collections.abc import Mapping
 from enum import IntEnum
 from typing import NamedTuple, Protocol
 
+from p2pnode.sitedata.statistics import Scaler
+
 
 class State(IntEnum):
     """What the loop does next."""
@@ -28,6 +30,9 @@ class Site(Protocol):
 
     def start(self) -> Position:
         """Give the model the weights with which the loop begins."""
+
+    def scaler(self) -> Scaler | None:
+        """The common statistics, after `start`; None if the network has none."""
 
     def count_step(self) -> bool:
         """Count an optimizer step. Returns whether `exchange` is due."""

@@ -80,6 +80,7 @@ def build_node(
     task: Task | Callable[[], Task] | None = None,
     on_step: OnStep | None = None,
     learner: Learner | None = None,
+    check_data: Callable[[Home, Genesis, NodeConfig], Site] | None = None,
 ) -> NodeRuntime:
     """The node of a home, ready to run.
 
@@ -92,6 +93,7 @@ def build_node(
         task: the owner's own task, or what builds it; None leaves it to the home and the registry.
         on_step: called after every step.
         learner: trains in place of the built-in trainer, from the network's initial weights. It needs no task.
+        check_data: checks the data of that learner, if they are known.
 
     Raises:
         ConfigError: if anything in the home is wrong or missing.
@@ -120,7 +122,8 @@ def build_node(
     @user_code_errors()
     def build_and_rehearse() -> tuple[Learner, Site | None, Opening | None]:
         if learner is not None:
-            return learner, None, None
+            checked = None if check_data is None else check_data(home, genesis, config)
+            return learner, checked, None if checked is None else checked.opening
         own = task() if callable(task) else task
         stages.append("builds its model and data")
         own = site_task(home, genesis, config, own, me).comparing(config.compare)

@@ -32,7 +32,7 @@ from p2pnode.training.task import Task
 
 def schema_of(data: object) -> DataSchema | None:
     """What the creator's data say of every site's; None if nothing. Images and sequences may differ in size."""
-    features = _matrix(Samples(data))
+    features = feature_matrix(Samples(data))
     try:
         schema = DataSchema(
             shape=None if features is None else (features.shape[1],),
@@ -65,10 +65,10 @@ def at_site(task: Task, home: Home, genesis: Genesis, config: NodeConfig, me: in
         notes.append(f"the model's outputs are the classes of the genesis: {listed(classes)}")
     with seeded(seed_sequence(0, Stream.SAMPLES), torch.device("cpu")):
         sets = {what: _matched(what, samples, columns, classes, schema) for what, samples in sets.items()}
-        matrices = [matrix for samples in sets.values() if (matrix := _matrix(samples)) is not None]
+        matrices = [matrix for samples in sets.values() if (matrix := feature_matrix(samples)) is not None]
         if matrices and len(genesis.members) > 1 and not (task.shared or config.own_scaling):
             checks.require_common_scaling([one for one in matrices if one.shape[1] == matrices[0].shape[1]])
-        digest, opening = _digest(sets["data"]), None
+        digest, opening = digest_of(sets["data"]), None
         if schema.statistics is not None:
             sets, opening = _scaled(sets, rows, columns, home, genesis)
         for what, samples in sets.items():
@@ -97,7 +97,7 @@ def as_exported(task: Task, metadata: Mapping[str, str], file: Path) -> Task:
     return replace(task, train=prepared("data", task.train), test=prepared("test", task.test))
 
 
-def _matrix(samples: Samples) -> Tensor | None:
+def feature_matrix(samples: Samples) -> Tensor | None:
     """The features, if they are one matrix of floats beside the labels."""
     match samples.tensors:
         case [Tensor() as features, _] if features.dim() == 2 and features.layout == torch.strided:
@@ -139,7 +139,7 @@ def _scaled(
     """Copies of the samples, whose features follow the common statistics."""
     raw = {}
     for what, samples in sets.items():
-        if (features := _matrix(samples)) is None:
+        if (features := feature_matrix(samples)) is None:
             raise ConfigError(
                 f"{what}: the network standardizes columns, so it needs a matrix of floats. Remedy: give a pair "
                 "(features, labels) of tensors, arrays or data frames"
@@ -167,7 +167,7 @@ def require_no_infinity(what: str, features: Tensor, names: Sequence[str]) -> No
         raise ConfigError(f"{what}: its features have {place}. Remedy: correct it, or write NaN for an empty cell")
 
 
-def _digest(samples: Samples) -> str:
+def digest_of(samples: Samples) -> str:
     """Of the number of samples, and of all those in tensors."""
     digest = blake3.blake3(str(len(samples)).encode())
     for tensor in checks.tensors_in(samples.tensors):
