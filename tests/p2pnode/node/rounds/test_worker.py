@@ -22,6 +22,7 @@ task = p2pnode.task(
     lambda: nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 2)),
     (x, (x.sum(1) > 0).long()),
     nn.functional.cross_entropy,
+    test=(-x, (x.sum(1) < 0).long()),
     name="halves",
     optimizer=lambda module: torch.optim.AdamW(module.parameters(), 0.03),
     personal={personal!r},
