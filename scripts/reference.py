@@ -13,6 +13,7 @@ from typing import Any
 import typer
 
 from p2pnode.cli import app
+from p2pnode.config.data_schema import Column, DataSchema
 from p2pnode.config.genesis import Genesis, Member, ModelFingerprint, PreviousEpoch, RecipeSettings, Training
 from p2pnode.config.home import Home, NetworkFolder
 from p2pnode.config.node_config import NodeConfig
@@ -33,6 +34,8 @@ FILES: dict[str, tuple[str, dict[str, type[Settings]]]] = {
             "": Genesis,
             "recipe": RecipeSettings,
             "training": Training,
+            "training.data": DataSchema,
+            "training.data.columns": Column,
             "training.model": ModelFingerprint,
             "previous": PreviousEpoch,
             "members": Member,

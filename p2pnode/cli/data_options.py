@@ -164,7 +164,8 @@ def check_tables(schema: DataSchema, data: Data) -> list[bytes]:
     for path, test in _files(data):
         table = load_table(schema, path, test, data.decimal)
         counts = f"{table.samples:,} rows, trains on {len(table.train):,}, tests on {len(table.test):,}"
-        print_status("[bold]table[/]", f"{path}: {counts}")
+        empty = sum(int((rows != rows).sum()) for rows in (table.train, table.test))
+        print_status("[bold]table[/]", f"{path}: {counts}; {empty:,} empty cells")
         for note in table.notes:
             print_status("[yellow]note[/]", note)
         reports.append(report(quantities(table.train, schema)))

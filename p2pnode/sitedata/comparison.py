@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from p2pnode.errors import ConfigError
+from p2pnode.sitedata.wording import listed
 
 Measure: TypeAlias = Literal["accuracy", "mean absolute error", "loss"]
 
@@ -89,6 +90,8 @@ def compare_scores(alone: Scores, joined: Scores, classes: Sequence[str] = ()) -
         by_class[name] = _difference(measure, alone.values[rows], joined.values[rows])
     form = ".1%" if measure == "accuracy" else ".4g"
     figures = f"{measure} {overall.joined:{form}} joined, {overall.alone:{form}} alone"
+    if by_class and (untested := [name for name in classes if name not in by_class]):
+        figures += f". This site has no test samples of {listed(untested)}"
     low, high = overall.interval or (0, 0)
     better = overall.joined > overall.alone if measure == "accuracy" else overall.joined < overall.alone
     if low <= 0 <= high:

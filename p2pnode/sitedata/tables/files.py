@@ -307,15 +307,30 @@ def _workbook(path: Path, search: _HeaderSearch) -> Cells:
             closing(openpyxl.load_workbook(file, read_only=True, data_only=True)) as book,
         ):
             sheets = [sheet for sheet in book.worksheets if sheet.sheet_state == "visible"]
-            rows = list(_sheet_rows(path, _sheet_of_table(path, sheets, search)))
+            sheet = _sheet_of_table(path, sheets, search)
+            rows = list(_sheet_rows(path, sheet))
+            with sheet._get_source() as source:
+                markup = source.read()
     except ConfigError:
         raise
     except Exception as error:  # openpyxl passes on whatever its zip and XML readers raise
         raise _damaged(path, error) from error
     width = max(map(len, rows), default=0)
     names, skipped = search.find([row + [""] * (width - len(row)) for row in rows[:_HEAD_ROWS]])
+    _require_no_hidden_values(path, markup, skipped)
     columns = [_trimmed(pa.array(cells[skipped:], pa.string())) for cells in zip_longest(*rows, fillvalue="")]
     return Cells(path, names, columns, np.arange(skipped, len(rows)) + 1)
+
+
+def _require_no_hidden_values(path: Path, markup: bytes, header: int) -> None:
+    """Refuse cells that show a value in a spreadsheet, and would be read as empty."""
+    for merged in re.finditer(rb'mergeCell ref="([A-Z]{1,3}([0-9]{1,7}):[A-Z]{1,3}([0-9]{1,7}))"', markup):
+        if header < int(merged[2]) < int(merged[3]):
+            raise ConfigError(f"{path}: the cells {merged[1].decode()} are merged. Remedy: give each row its value")
+    if formula := re.search(rb'<c r="(\w{2,10})"(?: s="\d{1,9}")?><f>[^<]*</f>(?:<v ?/>|<v></v>)?</c>', markup):
+        raise ConfigError(
+            f"{path}: the formula in {formula[1].decode()} has no result. Remedy: open and save it in a spreadsheet"
+        )
 
 
 def _sheet_of_table(path: Path, sheets: Sequence[Any], search: _HeaderSearch) -> Any:  # noqa: ANN401

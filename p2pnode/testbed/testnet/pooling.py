@@ -1,6 +1,8 @@
 """Adds to the sites' own comparisons what only a testnet can know: the model of all their data in one place."""
 
-from collections.abc import Iterator, Sequence
+import asyncio
+import threading
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -21,14 +23,22 @@ from p2pnode.training import weights
 from p2pnode.training.samples import Samples
 
 
-def worth_joining(nodes: Sequence[NodeView]) -> dict[str, Any]:
+async def worth_joining(nodes: Sequence[NodeView]) -> dict[str, Any]:
     """The entry `joining` of the summary, for honest nodes whose results have a comparison."""
+    cancelled = threading.Event()
+    try:
+        return await asyncio.to_thread(_worth_joining, nodes, cancelled.is_set)
+    finally:
+        cancelled.set()
+
+
+def _worth_joining(nodes: Sequence[NodeView], stopped: Callable[[], bool]) -> dict[str, Any]:
     configs = [NodeConfig.load(node.home.config) for node in nodes]
     genesis = load_genesis(nodes[0].home, configs[0])
     torch.set_num_threads(configs[0].threads or 1)
     tasks = [site_task(node.home, genesis, config) for node, config in zip(nodes, configs, strict=True)]
     with _scaled_as(tasks, tasks):
-        pooled = _pooled_model(tasks, configs[0])
+        pooled = _pooled_model(tasks, configs[0], stopped)
         pooled_at, pooled_on_all = [_mean(pooled, [task]) for task in tasks], _mean(pooled, tasks)
     sites: list[dict[str, Any]] = [
         {
@@ -51,14 +61,14 @@ def worth_joining(nodes: Sequence[NodeView]) -> dict[str, Any]:
     return {"measure": sites[0]["comparison"]["measure"], "sites": sites, "all": everyone}
 
 
-def _pooled_model(tasks: Sequence[SiteTask], config: NodeConfig) -> nn.Module | None:
+def _pooled_model(tasks: Sequence[SiteTask], config: NodeConfig, stopped: Callable[[], bool]) -> nn.Module | None:
     """None if it diverges."""
     whole = tasks[0]  # with code, every node of a testnet loads the same data
     if whole.is_table:
         parts = [task.train.take(task.rows) for task in tasks]
         whole = replace(whole, train=Samples(tuple(map(torch.cat, zip(*parts, strict=True)))))
     try:
-        return train_alone(whole, torch.arange(len(whole.train)), whole.site.genesis, config, lambda: False, len(tasks))
+        return train_alone(whole, torch.arange(len(whole.train)), whole.site.genesis, config, stopped, len(tasks))
     except NonFinite:
         return None
 

@@ -153,7 +153,7 @@ class Testnet:
         if compared := [node for node in self.honest if (node.result or {}).get("comparison")]:
             from p2pnode.testbed.testnet.pooling import worth_joining  # imports torch
 
-            summary["joining"] = worth_joining(compared)
+            summary["joining"] = await worth_joining(compared)
         NetworkFolder(self.plan.out).summary.write_text(dump_json(summary, indent=2) + "\n")
         return summary
 

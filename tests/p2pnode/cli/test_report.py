@@ -2,12 +2,13 @@ import asyncio
 import base64
 import json
 import re
+from dataclasses import asdict
 from hashlib import sha256
 
 import pytest
 from typer.testing import CliRunner
 
-from p2pnode import cli
+from p2pnode import cli, compare
 from p2pnode.cli import report
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.experiments.results import Record
@@ -135,7 +136,17 @@ def test_report_renders_without_network_requests(tmp_path):
     (tmp_path / "chromium").mkdir()
     files = [report.write(make(tmp_path / make.__name__)) for make in (a_testnet, an_experiment)]
 
+    comparison = asdict(compare([0] * 20, [1] * 20, [0] * 20, [EVIL, "other"]))
+    samples = {"has": 80, "trains_on": 60, "tests_on": 20}
+    result = {"name": "a", "comparison": comparison, "samples": samples, "data_notes": [EVIL]}
+    (tmp_path / "result.json").write_text(json.dumps(result))
+
     async def work(browser):
+        async with tab(browser, report.write(tmp_path).as_uri()) as page:
+            await page.until("document.readyState === 'complete'")
+            shown = await page.text("#joining")
+            assert all(part in shown for part in ("training alone is better", f"class {EVIL}", "samples of 'other'"))
+            assert page.errors == []
         for file, expected in zip(files, (["node0", "90.0 %"], [f"rule {EVIL}", "alie"]), strict=True):
             async with tab(browser, file.as_uri()) as page:
                 await page.until("document.readyState === 'complete'")

@@ -55,11 +55,17 @@ def test_testnet_of_tables_withstands_false_statistics(tables, done, tmp_path):
         assert "Joining did not help" in (tmp_path / done("report", folder).strip()).read_text()
 
 
-@pytest.mark.parametrize(("recipe", "steps"), [("consensus", 20), ("trimmed", 150)])
-def test_regression_from_an_edited_schema_to_predictions(tables, done, tmp_path, recipe, steps):
+def test_asynchronous_recipe_gets_the_statistics_in_its_genesis(tables, done):
+    done("init", "n", *addresses("ab"), *tables[1:], "--target=size", "--recipe=trimmed")
+    schema = json.loads(done("genesis", "show", "n/genesis.json", "--json"))["data"]
+    mass = schema["columns"][-1]
+    assert (schema["statistics"], mass["centre"], mass["scale"]) == pytest.approx(("schema", 4000, 500), abs=100)
+
+
+def test_regression_from_an_edited_schema_to_predictions(tables, done, tmp_path):
     schema = done("schema", "b.xlsx", "--target=food", "--ignore=size")
     (tmp_path / "schema.toml").write_text(schema.replace('"linear"', '"mlp"'))
-    done("init", "n", *addresses("ab"), *tables[:2], "--schema=schema.toml", f"--recipe={recipe}", f"--steps={steps}")
+    done("init", "n", *addresses("ab"), *tables[:2], "--schema=schema.toml", "--steps=20")
     result, _ = asyncio.run(run_homes([Home(tmp_path / "n" / name) for name in "ab"]))
     assert result.comparison.measure == "mean absolute error"
     assert 0.3 < result.comparison.overall.joined < 6

@@ -104,6 +104,17 @@ def test_refusal_names_file_row_and_column(tmp_path, content, message):
     assert "Remedy" in str(refusal.value)
 
 
+def test_workbook_cells_that_only_seem_empty_are_refused(tmp_path):
+    book = openpyxl.Workbook()
+    for row in (SCHEMA.header, [1, 2, "Bern", 1], [1, "=B2+1", "Bern", 1]):
+        book.active.append(row)
+    for message in ("formula in B3 has no result", "C2:C3 are merged"):
+        book.save(tmp_path / "a.xlsx")
+        with pytest.raises(ConfigError, match=message):
+            read(tmp_path / "a.xlsx")
+        book.active.merge_cells("C2:C3")
+
+
 def test_number_that_fits_both_decimal_marks_is_not_guessed(tmp_path):
     with pytest.raises(ConfigError, match=r"row 2, column 'body_mass': '3.750' may have decimals or thousands"):
         read(tmp_path / "a.csv", HEADER.replace(",", ";") + "1;3.750;Bern;0\n")
