@@ -6,7 +6,7 @@ import numpy as np
 from torch import Tensor
 
 from p2pnode.aggregation.coordinate import median
-from p2pnode.aggregation.points import FARTHEST, Array, RuleResult, WeightedPoints
+from p2pnode.aggregation.points import Array, RuleResult, WeightedPoints
 from p2pnode.aggregation.pre_aggregation import shortening
 from p2pnode.aggregation.reproducible import huber_weights
 
@@ -37,8 +37,8 @@ def geometric_median(points: WeightedPoints) -> RuleResult:
 
 def huber_mean(points: WeightedPoints, f: int) -> RuleResult:
     """The mean on which the f farthest points pull only as hard as the next one; see `huber_weights`."""
-    points = _within_reach(points) if f and points.squared.max() >= FARTHEST else points
-    return points.mean(huber_weights(points.squared, f, np.ones(len(points))))
+    points = _within_reach(points) if f else points
+    return points.mean(huber_weights(points.squared / -2, f, np.ones(len(points))))
 
 
 def _within_reach(points: WeightedPoints) -> WeightedPoints:

@@ -37,7 +37,7 @@ def squared_distances(products: Array) -> Array:
     return squared
 
 
-def huber_weights(squared: Array, f: int, prior: Array) -> Array:
+def huber_weights(products: Array, f: int, prior: Array) -> Array:
     """The weights of a mean on which the f farthest points pull only as hard as the next one.
 
     This is Huber's estimator of location (Annals of Mathematical Statistics 35, 1964), or the fixed point of centred
@@ -48,24 +48,24 @@ def huber_weights(squared: Array, f: int, prior: Array) -> Array:
     centre, however far the others are.
 
     Args:
-        squared: (q, q), squared distances, q > 2f.
+        products: (q, q), the inner products of q > 2f points; or −½ times their squared distances, if none is far.
         prior: (q,) > 0, the weights in a plain mean.
     """
     if not f:
         return prior / total(prior)
-    weights: Array = np.eye(len(prior))[np.argmin(np.sort(squared)[:, -1 - f])]
+    weights: Array = np.eye(len(prior))[np.argmin(np.sort(squared_distances(products))[:, -1 - f])]
     for _ in range(HUBER_STEPS):
-        distances = _distances(squared, weights)
+        distances = distances_from(products, weights)
         weights = _reweighted(prior, distances, np.sort(distances)[-1 - f])
     return weights
 
 
-def median_weights(squared: Array, f: int, prior: Array) -> Array:
+def median_weights(products: Array, f: int, prior: Array) -> Array:
     """The weights of the geometric median, by the smoothed Weiszfeld algorithm of RFA (arXiv 1912.13445)."""
-    weights = huber_weights(squared, f, prior)
-    least = _SMOOTHING * np.sort(_distances(squared, weights))[-1 - f]
+    weights = huber_weights(products, f, prior)
+    least = _SMOOTHING * np.sort(distances_from(products, weights))[-1 - f]
     for _ in range(MEDIAN_STEPS if least else 0):
-        weights = _reweighted(prior, _distances(squared, weights), least)
+        weights = _reweighted(prior, distances_from(products, weights), least)
     return weights
 
 
@@ -79,7 +79,12 @@ def _reweighted(prior: Array, distances: Array, radius: float) -> Array:
     return weights / total(weights)
 
 
-def _distances(squared: Array, weights: Array) -> Array:
-    """Of each point from the weighted mean: ‖Σ wⱼ·xⱼ − xᵢ‖² = (Dw)ᵢ − ½ wᵀDw."""
-    reach = total(squared * weights[:, None])
-    return np.sqrt(np.maximum(reach - total(weights * reach) / 2, 0))
+def distances_from(products: Array, weights: Array) -> Array:
+    """Of each point from a weighted sum: ‖Σ wⱼ·xⱼ − xᵢ‖² = Gᵢᵢ − 2(Gw)ᵢ + wᵀGw.
+
+    A far point of small weight adds only small terms. In a formula on squared distances it adds huge ones that cancel,
+    and their rounding would let an attacker choose the honest points' distances.
+    """
+    along = total(products * weights[:, None])
+    distances: Array = np.sqrt(np.maximum(products.diagonal() - 2 * along + total(weights * along), 0))
+    return distances

@@ -63,13 +63,12 @@ class Aggregate:
             self._points = product(_pre_aggregation(part, products, f, prior), self._points)
             products = product(product(self._points, given), self._points.T)
         weigh = reproducible.median_weights if name == "geometric-median" else reproducible.huber_weights
-        of_points = prior if name == "mean" else weigh(squared_distances(products), f, prior)
+        of_points = prior if name == "mean" else weigh(products, f, prior)
         self._weights = total(self._points * of_points[:, None])
         self._trimmed = {"trimmed-mean": f, "median": (q - 1) // 2}.get(name)
 
         self.shares = self._weights / prior if self._trimmed is None else None
-        along = total(given * self._weights[:, None])
-        self.distances: Array = np.sqrt(np.maximum(given.diagonal() - 2 * along + total(self._weights * along), 0))
+        self.distances = reproducible.distances_from(given, self._weights)
 
     def __iter__(self) -> Iterator[tuple[slice, Vector]]:
         """Each chunk, and its numbers in a new array of whole blocks."""

@@ -15,7 +15,7 @@ from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.kernels import CHUNK
 from p2pnode.updates.payload import Claim
 
-DIGEST = "259f8adfcd55eb18"
+DIGEST = "6370d76a89d9c1c0"
 """If it changes, nodes of this release and of the last one compute different models from one genesis."""
 
 

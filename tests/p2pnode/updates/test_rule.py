@@ -63,3 +63,12 @@ def test_equal_updates_give_that_update(rule, number):
 )
 def test_no_f_members_weigh_more_than_a_third(samples, f, capped):
     assert capped_weights(samples, f) == pytest.approx(np.divide(capped, sum(capped)))
+
+
+@pytest.mark.parametrize("rule", ["huber-mean", "geometric-median", "nnm+huber-mean"])
+def test_far_update_cannot_hide_the_honest_distances_in_rounding(rule):
+    rng = np.random.default_rng(0)
+    for size in np.logspace(-25, 0, 26):
+        honest, direction = rng.normal(size=(4, 50)) * size, rng.uniform(-1, 1, 50)
+        near, far = (aggregated(rule, np.vstack([honest, direction * length]), 1)[0] for length in (1e5 * size, 1e12))
+        assert abs(far - near).max() < 1e-3 * size
