@@ -11,6 +11,7 @@ from benchmarks import (  # noqa: F401  registers its commands
     link,
     loops,
     monitoring,
+    own_optimizer,
     pretrained,
     rounds,
     rules,
