@@ -99,7 +99,7 @@ class NodeThread:
             home.log, config.name, shown, "info" if self._console else "warning", bytes_max=config.log_bytes_max
         )
         load_member(home, latest_genesis(home, self._genesis), config.name, self._ask)  # asks where Ctrl-C arrives
-        begins = home.start.exists() and not home.checkpoint.exists()
+        begins = home.start.exists() and not home.checkpoint.exists() and not self._testnet
         replaced = begins and notices.seem_trained(module, weights.read(home.start)[0])
         load_start(home, self._genesis, module, self._model.personal)
         if replaced:

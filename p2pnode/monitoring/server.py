@@ -76,6 +76,8 @@ class AdminServer:
     async def stop(self) -> None:
         if self._runner is not None:
             await self._runner.cleanup()
+        # aiohttp caches its handlers for ever. Through these functions it would keep the node, with all its vectors.
+        self._status, self._history, self._not_ready_reason = dict, lambda _: {}, lambda: "stopped"
 
     async def _get_status(self, _: web.Request) -> web.Response:
         return web.json_response(compat.with_former_keys(self._status()), dumps=dump_json)
