@@ -26,7 +26,7 @@ from p2pnode.config.keys import NodeKey
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.recipe import BROADCASTS
 from p2pnode.monitoring.log import open_log
-from p2pnode.network.codec import Done, Have, Want, WireMessage
+from p2pnode.network.codec import Have, Want, WireMessage
 from p2pnode.network.mesh import Mesh
 from p2pnode.node.events import (
     Aggregated,
@@ -40,15 +40,16 @@ from p2pnode.node.events import (
 )
 from p2pnode.node.events import StepEvent as Event
 from p2pnode.node.step_protocol import StepProtocol
-from p2pnode.protocols.change import ChangeMessage
 from p2pnode.protocols.effects import (
     AcceptVector,
     Aggregate,
     Certificate,
     Echo,
+    Evidence,
     FetchVector,
     HeaderEcho,
     Hello,
+    Message,
     Proposal,
     ReportFault,
     Send,
@@ -221,7 +222,7 @@ class Peer:
     # Callbacks of the mesh.
 
     def received(self, peer: PeerId, message: WireMessage) -> None:
-        if isinstance(message, Have | Done | ChangeMessage):
+        if not isinstance(message, Want | Message | Hello | Evidence):
             return
         match message:
             case Want(slot, digest):

@@ -98,7 +98,7 @@ class LiveModel:
         Raises:
             ConfigError: if it does.
         """
-        if any(each._join_config.enable for each in self._parallel):
+        if any(each._join_config.enable for each in self._parallel):  # type: ignore[union-attr]
             raise ConfigError(
                 "model: under DDP's join, ranks take different numbers of steps, but a round ends at all of them "
                 "together. Remedy: give each rank as many batches, as DistributedSampler does"

@@ -15,6 +15,7 @@ from p2pnode.errors import ConfigError, DiskError, JournalCorrupt, JournalMissin
 from p2pnode.files import make_folder, replace_file, write_all
 from p2pnode.formats import DECISION, VOTES
 from p2pnode.network.codec import decode, decode_memory, encode, encode_memory
+from p2pnode.protocols import votes
 from p2pnode.protocols.change import STOP_KEY, Decision, verify_decision
 from p2pnode.protocols.reconfiguration import Memory
 from p2pnode.storage.journal import REMEDY
@@ -42,7 +43,7 @@ def decision_of(data: bytes) -> Decision:
         WireError: if it is none.
     """
     message = decode(data)
-    if not isinstance(message, Decision):
+    if not isinstance(message, votes.Decision):
         raise WireError(f"a {type(message).__name__} in place of a decision")
     return message
 

@@ -28,7 +28,7 @@ from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.monitoring.server import AdminServer
 from p2pnode.monitoring.usage import Usage
 from p2pnode.monitoring.usage_reports import UsageReporter
-from p2pnode.network.codec import Described, Done, Have, Want, WireMessage
+from p2pnode.network.codec import Described, Done, Have, Heartbeat, Want, WireMessage
 from p2pnode.network.mesh import Mesh
 from p2pnode.node.certificate_checks import ParallelVerifier
 from p2pnode.node.compute import Computed, ComputeWorker
@@ -498,7 +498,7 @@ class NodeRuntime:
             self._post(RoundReceived(peer, message))
         elif isinstance(message, Message | Hello | Evidence):
             self._post(Received(peer, message))
-        else:
+        elif not isinstance(message, Heartbeat):
             self._post(ChangeReceived(peer, message))
         self._unread[peer] += 1
         if self._unread[peer] == _UNREAD_MAX:

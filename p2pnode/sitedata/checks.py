@@ -112,7 +112,7 @@ def require_common_scaling(parts: Sequence[Tensor]) -> None:
     for used in (parts[:1], parts)[: len(parts)]:
         looked_at = range(0, used[0].shape[1], 1 + used[0].shape[1] // 64)
         columns = (torch.cat([part[:, i] for part in used]).double() for i in looked_at)
-        signs = [_own_scaling(column) for column in columns if len(column[:1000].unique()) > 10]
+        signs = [_own_scaling(column) for column in columns if len(set(column[:1000].tolist())) > 10]
         for sign in set(filter(None, signs)):
             if signs.count(sign) > max(1, len(signs) / 2):
                 raise ConfigError(

@@ -117,7 +117,7 @@ def doubts(names: Sequence[str], payload: bytes, result: bytes, f: int) -> list[
         f"{usual[i]:.3g} at the median site. Remedy: check its unit, and whether a number stands for missing values"
         for i in np.flatnonzero(unlike)[:20]
     ]
-    if rare := [names[i] for i in np.flatnonzero(agreed["sites"] <= 2 * f)]:
+    if rare := [names[i] for i in np.flatnonzero(agreed["sites"] <= 2 * f).tolist()]:
         found.append(
             f"fewer than {2 * f + 1} sites have values in {listed(rare)}, so their statistics may be false. Remedy: "
             "leave these columns out, or take the statistics from the schema"

@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import suppress
 
+import pytest
 import uvloop
 
 from p2pnode.config.changes import ChangeDocument
@@ -15,6 +16,10 @@ from p2pnode.storage.proposals import approve
 from p2pnode.testbed.testnet.testnet import free_ports
 from tests.loopback import SETTINGS, found_network, until
 from tests.running_nodes import make, model, run_homes
+
+of_both_kinds = pytest.mark.parametrize(
+    "recipe", [{}, {"name": "consensus", "local_steps": 1, "patience": 0.5}], ids=["trimmed", "consensus"]
+)
 
 
 class Member:
@@ -75,8 +80,9 @@ def names(genesis):
     return [member.name for member in genesis.members]
 
 
-def test_members_join_leave_and_come_back_while_the_network_learns(tmp_path):
-    genesis, homes = found_network(tmp_path, 5, 1, steps=100_000, shutdown_grace_s=1.0)
+@of_both_kinds
+def test_members_join_leave_and_come_back_while_the_network_learns(tmp_path, recipe):
+    genesis, homes = found_network(tmp_path, 5, 1, steps=100_000, recipe=recipe, shutdown_grace_s=1.0)
     late, (port,) = Home(tmp_path / "late"), free_ports(1)
     card = create_home(late, "late", f"127.0.0.1:{port}", SETTINGS, f"127.0.0.1:{port}")
     genesis.save(late.genesis)

@@ -74,5 +74,4 @@ class TableModel:
         if not target_of(self.schema).classes:
             return values * self.scaler.scale[-1] + self.scaler.centre[-1]
         values = np.exp(values - values.max(1, keepdims=True))
-        values /= values.sum(1, keepdims=True)
-        return values
+        return np.asarray(values / values.sum(1, keepdims=True))

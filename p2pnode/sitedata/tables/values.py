@@ -102,7 +102,8 @@ class Values:
         texts, rows = distinct(cells)
         present = ~are_among(texts, NO_NUMBER | {code.lower() for code in column.missing})
         wrong = {mark: present & ~are_numbers(texts, mark) for mark in _MARKS}
-        decimal = self._decimal or min(wrong, key=lambda mark: wrong[mark].sum())
+        likeliest = min(wrong, key=lambda mark: wrong[mark].sum())
+        decimal = self._decimal or likeliest
         if wrong[decimal].any():
             raise ConfigError(
                 f"{self.cells.place(column.name, int(wrong[decimal][rows].argmax()))} is not a number with a decimal "

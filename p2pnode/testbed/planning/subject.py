@@ -51,7 +51,7 @@ def of_task(task: Task, training: Training, recipe: Recipe, nodes: int) -> Subje
     state = sum(tensor.nbytes for tensor in trainer.local_state().values())
     parts = {"gradient": lambda: trainer.step(training.steps - 1), "evaluation": lambda: trainer.evaluate(_EVALUATED)}
     for part in parts.values():
-        part()
+        part()  # type: ignore[no-untyped-call]
     return Subject(trainer.length, peak_bytes(), state, len(indices), parts)
 
 

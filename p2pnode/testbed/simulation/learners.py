@@ -189,6 +189,8 @@ class SharedTraining:
 class SimulatedTrainer(LocalStep):
     """Trains one node's model, as a real node does."""
 
+    trainer: Trainer
+
     def __init__(
         self, training: SharedTraining, trainer: Trainer, recipe: Recipe, f: int, steps: int, aggregate: Mixer
     ) -> None:

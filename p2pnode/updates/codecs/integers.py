@@ -46,7 +46,7 @@ class Integers:
         return bool(data.view("<u2")[:: self.block_bytes // _SCALE_BYTES].max() <= _bits(self._scale_max) >> 16)
 
     def _run(self, kernel: Kernel, values: Vector, data: Bytes) -> None:
-        assert (values.dtype, data.nbytes) == (np.float32, len(values) // BLOCK * self.block_bytes)
+        assert (values.dtype, data.nbytes) == (np.dtype(np.float32), len(values) // BLOCK * self.block_bytes)
         run(kernel, len(values), values, data)
 
     @cached_property

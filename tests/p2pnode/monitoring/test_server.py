@@ -151,7 +151,7 @@ def test_requests_for_own_names_and_addresses_are_answered():
 def test_prometheus_example_uses_the_nodes_names():
     root = Path(__file__).parents[3]
     asked = re.findall(r'"([^":]+):\d+"', (root / "deploy" / "prometheus.yaml").read_text())
-    members = re.findall(r"--address (\w+)=", (root / "compose.watch.yaml").read_text())
+    members = re.findall(r"(\w+):/homes/", (root / "compose.yaml").read_text())
     assert len(asked) >= 4
     assert set(asked) <= set(members)
 

@@ -60,7 +60,7 @@ class RoundChecker:
         if len(choice.updates) < self._scenario.nodes - self._scenario.f:
             raise Violation("quorum", f"only {len(choice.updates)} updates count in {slot}")
         for origin, digest in choice.updates:
-            if origin in self.logs and self._statements.get(("proposal", origin, slot)) != digest:
+            if origin in self.logs and self._statements.setdefault(("proposal", origin, slot), digest) != digest:
                 raise Violation("validity", f"an update counts that honest {origin} did not propose in {slot}")
 
     def applies(self, me: PeerId, slot: Slot, choice: Choice, work: RoundWork) -> None:

@@ -90,7 +90,8 @@ class HashReplica:
         self, plan: Plan, form: UpdateFormat, disk: Disk, first: Slot, random: Random, errs_in: Slot | None
     ) -> None:
         self.plan = plan
-        self.position, self._state = (first, b"\1" * STATE_BYTES) if disk.checkpoint is None else disk.checkpoint[1]
+        start: tuple[Slot, bytes] = (first, b"\1" * STATE_BYTES) if disk.checkpoint is None else disk.checkpoint[1]
+        self.position, self._state = start
         self.saved: Slot = self.position
         self._format = form
         self._disk = disk

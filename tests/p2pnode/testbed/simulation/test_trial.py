@@ -124,13 +124,13 @@ def test_without_an_attack_all_nodes_are_honest():
 
 
 def test_outcome_names_the_broken_guarantee(monkeypatch):
-    honest = trying.SimulatedNetwork.run
+    honest = SimulatedNetwork.run
 
     def broken(self):
         honest(self)
         raise trying.Violation("agreement", "made up")
 
-    monkeypatch.setattr(trying.SimulatedNetwork, "run", broken)
+    monkeypatch.setattr(SimulatedNetwork, "run", broken)
     outcome = perform(replace(MONNA, steps=1))
     assert outcome.violations == "agreement: made up"
     assert len(outcome.accuracies) == 5
