@@ -29,7 +29,9 @@ nav:
   - Overview: index.md
   - Tutorials:
       - tutorials/first-network.md
+      - tutorials/own-loop.md
       - tutorials/own-model.md
+      - tutorials/hospitals.md
       - tutorials/five-machines.md
   - How to:
       - how-to/attack.md
@@ -37,6 +39,7 @@ nav:
       - how-to/own-rule.md
       - how-to/experiments.md
       - how-to/unequal-sites.md
+      - how-to/site-data.md
       - how-to/speed.md
       - how-to/containers.md
       - how-to/monitoring.md
@@ -44,12 +47,15 @@ nav:
       - how-to/taggants.md
       - how-to/membership.md
       - how-to/operations.md
+      - how-to/upgrade.md
   - Reference:
       - reference/commands.md
       - reference/recipes.md
       - reference/rules.md
       - reference/models.md
       - reference/wire.md
+      - reference/files.md
+      - benchmarks.md
   - Explanation:
       - explanation/protocols.md
       - explanation/threat-model.md
