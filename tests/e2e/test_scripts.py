@@ -1,0 +1,99 @@
+"""Training scripts as real processes."""
+
+import asyncio
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from contextlib import contextmanager
+from pathlib import Path
+
+import torch
+from safetensors.torch import load_file
+
+from p2pnode.testbed.testnet.provider import free_ports
+from tests.loopback import PATIENCE_S, until
+from tests.loops import Loop, a_model, homes_for, results, started
+
+ROOT = Path(__file__).parents[2]
+
+RANK = """
+import os, pathlib, sys, torch
+from safetensors.torch import save_file
+from p2pnode.config.home import Home
+from tests.loops import Loop, a_model
+
+folder, rank = pathlib.Path(sys.argv[1]), int(os.environ["RANK"])
+torch.distributed.init_process_group("gloo")
+loop = Loop(a_model(), 10 + rank)
+loop.model = torch.nn.parallel.DistributedDataParallel(loop.model)
+with loop.attach(Home(folder / "node3")) as network:
+    while not network.finished:
+        loop.train()
+save_file({"model": loop.vector}, folder / f"rank{rank}.final")
+torch.distributed.destroy_process_group()
+"""
+
+
+@contextmanager
+def torchrun(folder):
+    (folder / "rank.py").write_text(RANK)
+    options = ["--nproc-per-node=2", "--master-addr=127.0.0.1", f"--master-port={free_ports(1)[0]}"]
+    command = [sys.executable, "-m", "torch.distributed.run", *options, folder / "rank.py", folder]
+    loopback = "lo0" if sys.platform == "darwin" else "lo"
+    with subprocess.Popen(command, env={**os.environ, "PYTHONPATH": str(ROOT), "GLOO_SOCKET_IFNAME": loopback}) as site:
+        try:
+            yield site
+        finally:
+            site.terminate()
+
+
+def test_member_of_two_ranks_learns_with_three_others_is_killed_and_comes_back(tmp_path):
+    model, rounds, allowed = a_model(), [0, 0, 0], [5]
+    homes = homes_for(model, tmp_path, 4, 1, rounds=16, patience=PATIENCE_S)
+
+    def site(index):
+        loop = Loop(model, index)
+        with loop.attach(homes[index]) as network:
+            while not network.finished:
+                rounds[index] = network.round
+                loop.train() if network.round < allowed[0] else time.sleep(0.05)
+        return loop, network.result
+
+    def wait(true):
+        asyncio.run(until(true))
+
+    with torchrun(tmp_path) as first:
+        wait(homes[3].admin.exists)
+        others = [started(site, index) for index in range(3)]
+        wait(lambda: min(rounds) == 5)
+        os.kill(int(homes[3].pid.read_text()), signal.SIGKILL)
+        assert first.wait(PATIENCE_S) != 0
+    allowed[0] = 9
+    wait(lambda: min(rounds) == 9)
+    links = homes[3].log.read_text().count('"connected"')
+    with torchrun(tmp_path) as second:
+        wait(lambda: homes[3].log.read_text().count('"connected"') >= links + 3)
+        allowed[0] = 16
+        assert second.wait(PATIENCE_S) == 0
+    ends = results(others)
+    loop, result = ends[0]
+    finals = [load_file(tmp_path / f"rank{rank}.final")["model"] for rank in (0, 1)] + [one.vector for one, _ in ends]
+    assert all(torch.equal(final, loop.vector) for final in finals)
+    assert 10 <= result.aggregated["node3"] <= 13, "it counted before and after, and missed the rounds between"
+    assert loop.loss(500) < Loop(model).loss(500) / 10
+
+
+def test_testnet_runs_the_example_with_a_byzantine_member(call, tmp_path):
+    """Two members tolerate nobody, so the attack shows in the loss that the script reports after its block."""
+    options = ("--nodes", 2, "--f", 0, "--rule", "mean", "--attack", "random", "--alpha", 1, "--steps", 3, "--json")
+    code, out, err = call("testnet", "--out", tmp_path, *options, "--", sys.executable, ROOT / "examples/own_loop.py")
+    assert code == 0, err
+    summary = json.loads(out)
+    assert (summary["recipe"], summary["attackers"][0]["aggregated"], summary["script_notes"]) == ("consensus", 3, [])
+    assert summary["honest"][0]["loss"] > 100
+    assert "no effect" not in err
+    assert call("export", tmp_path / "node0", tmp_path / "model.safetensors")[0] == 0
+    assert load_file(tmp_path / "model.safetensors")["2.weight"].shape == (10, 128)
