@@ -1,7 +1,7 @@
 """Line search for the false vector that moves the aggregate of the rule in use the farthest from the honest mean.
 
-A receiver aggregates n−f vectors, all false ones among them. The search computes the same aggregate many times, and so
-uses shorter vectors:
+A receiver aggregates n−f vectors, or all in `consensus`, with all false ones among them. The search computes the same
+aggregate many times, and so uses shorter vectors:
 
 - For a rule that depends on lengths and distances only, the result is exact. The h honest vectors and the line span few
   dimensions, so few coordinates preserve all inner products.
@@ -47,7 +47,7 @@ def displacement(context: AttackContext, false: Tensor) -> float:
 
 def along(context: AttackContext, direction: Tensor) -> Callable[[float], float]:
     """The function s → `displacement` of mean + s·direction, exact or estimated. `direction` is (d,)."""
-    exact = uses_distances(context.rule, context.n - context.f, context.f)
+    exact = uses_distances(context.rule, _gathered(context), context.f)
     honest, mean, short, centre = (_exact if exact else _sampled)(context, direction)
     return lambda factor: _displacement(context, honest, mean, torch.add(mean, short, alpha=factor), centre)
 
@@ -104,6 +104,10 @@ def _sampled(context: AttackContext, direction: Tensor) -> tuple[Tensor, Tensor,
     return honest, honest.mean(dim=0), along, centre
 
 
+def _gathered(context: AttackContext) -> int:
+    return max(context.gathered or 0, context.n - context.f)
+
+
 def _centre(context: AttackContext) -> Tensor:
     return torch.zeros_like(context.honest[0]) if context.centre is None else context.centre
 
@@ -152,7 +156,7 @@ def uses_distances(rule: str, q: int, f: int) -> bool:
 def _displacement(context: AttackContext, honest: Tensor, mean: Tensor, false: Tensor, centre: Tensor) -> float:
     if not bool(false.isfinite().all()):  # receivers drop it
         return 0.0
-    count = max(1, context.n - context.f - context.byzantine)
+    count = max(1, _gathered(context) - context.byzantine)
     rows = torch.arange(count, device=honest.device) % len(honest)  # known vectors replace unknown ones
     vectors = torch.cat([honest[rows], false.expand(context.byzantine, -1)])
     try:

@@ -38,6 +38,7 @@ class AttackContext:
         own: (d,), the node's own honest vector; None unless the attack needs it.
         centre: (d,), the model before this step; None for gradients, or if unknown.
         target: row of the only receiver; None if there are several, or if its vector is unknown.
+        gathered: vectors that a receiver aggregates, the false ones included; None for n−f.
     """
 
     honest: Tensor
@@ -51,6 +52,7 @@ class AttackContext:
     own: Tensor | None = None
     centre: Tensor | None = None
     target: int | None = None
+    gathered: int | None = None
 
 
 VectorAttack: TypeAlias = Callable[[AttackContext], Tensor]

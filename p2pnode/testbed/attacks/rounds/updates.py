@@ -65,6 +65,7 @@ class FalseUpdates:
             rule=self._recipe.exchanges[0].rule,
             generator=self._generator,
             own=rows[0] if strategy.wants_own else None,
+            gathered=len(updates) + len(self._colluders),
         )
         vector = strategy.compute(context).numpy()
         payload = form.encode(vector[: form.length], max(map(form.claim, payloads)))
