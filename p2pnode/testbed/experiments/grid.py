@@ -34,12 +34,13 @@ from pydantic import Field
 
 from p2pnode.aggregation import registry as rules
 from p2pnode.config.circles import CIRCLE_MIN
+from p2pnode.config.consensus import CODECS, PATIENCE_MAX_S
 from p2pnode.config.recipe import BROADCASTS, SLICES_MAX, WIRES, Recipe, Staleness, Wire, build_recipe
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.config.settings import Settings, check, load
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
-from p2pnode.testbed.attacks.registry import check_attacks
+from p2pnode.testbed.attacks.registry import check_attacks, require_rounds
 from p2pnode.testbed.experiments.provenance import provenance
 from p2pnode.testbed.simulation.schedules import SCHEDULES
 from p2pnode.testbed.simulation.trial import Trial
@@ -90,6 +91,10 @@ class Options(Settings):
         staleness: 1 computes a gradient while the last step's models are exchanged; 0 does not.
         slices: parts of the model, of which a step exchanges one.
         circle: nodes with which each node exchanges vectors; default the recipe's, or all others.
+        patience: seconds for which a node that has a quorum's vectors waits for the other members, at most.
+        codec: how consensus encodes an update.
+        outer_lr: the rate of the step that consensus takes along the aggregate of the updates.
+        outer_momentum: the Nesterov momentum of that step.
     """
 
     gather: Literal["quorum", "all"] | None = Field(None, description="choose quorum or all")
@@ -106,6 +111,12 @@ class Options(Settings):
     circle: Annotated[int, Field(ge=CIRCLE_MIN, lt=MEMBERS_MAX, multiple_of=2)] | None = Field(
         None, description=f"choose an even number from {CIRCLE_MIN}"
     )
+    patience: Annotated[float, Field(ge=0, le=PATIENCE_MAX_S)] | None = Field(
+        None, description="choose seconds, from 0"
+    )
+    codec: str | None = Field(None, description=f"choose one of {', '.join(CODECS)}")
+    outer_lr: Annotated[float, Field(gt=0, le=10)] | None = Field(None, description="choose a rate above 0, up to 10")
+    outer_momentum: Annotated[float, Field(ge=0, le=0.99)] | None = Field(None, description="choose from 0 to 0.99")
 
 
 class TrialSettings(Settings):
@@ -229,7 +240,9 @@ class TrialSettings(Settings):
         ):
             if name is not None and name not in known:
                 raise ConfigError(f"{key} = {name!r}: no such {key}. Remedy: choose one of {', '.join(known)}")
-        check_attacks(name for name in attack if name != "twins")
+        named = [name for name in attack if name != "twins"]
+        check_attacks(named)
+        require_rounds(named, self.recipe)
 
 
 def _canonical_rule(text: str) -> str:
