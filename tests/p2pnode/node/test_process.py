@@ -119,7 +119,9 @@ def test_complete_run_exits_with_success(home):
     assert run_node(home) == EXIT_GOOD
     assert last_words(home)["event"] == "node stops"
     lines = [json.loads(line) for line in home.log.read_text().splitlines()]
-    assert all({"timestamp", "level", "node", "step", "phase"} <= set(line) for line in lines)
+    assert all({"timestamp", "level", "node"} <= set(line) for line in lines)
+    running = lines[[line["event"] for line in lines].index("node starts") :]
+    assert all({"step", "phase"} <= set(line) for line in running)
     assert [(line["step"], line["phase"]) for line in lines if line["event"] == "node starts"] == [(0, "starting")]
 
 

@@ -42,6 +42,8 @@ def test_model_of_a_home_scores_as_its_node_reported(home):
         "accuracy": result["accuracy"],
         "loss": pytest.approx(result["loss"]),
         "samples": 400,
+        "metrics": {"accuracy": result["accuracy"]},
+        "averaged": False,
     }
     assert result["accuracy"] > 0.8
 
