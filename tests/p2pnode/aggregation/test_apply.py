@@ -54,8 +54,8 @@ def close(out, wanted, dtype=torch.float64):
     [(name, kind) for name in ORACLES for kind in KINDS if not (name in AMBIGUOUS and kind in ("grid", "duplicates"))],
 )
 def test_rule_agrees_with_its_definition(name, kind):
-    drawn_in = (name, kind) == ("huber-mean", "far")  # exact to 1 / REACH only
     """Some definitions do not order equal rows."""
+    drawn_in = (name, kind) == ("huber-mean", "far")  # exact to 1 / REACH only
     rng = np.random.default_rng([KINDS.index(kind), list(ORACLES).index(name)])
     for turn in range(20):
         dtype = (torch.float64, torch.float32)[turn % 2]
