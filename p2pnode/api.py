@@ -204,7 +204,7 @@ async def _fit(
                 enter(home, genesis, node.decision)
                 unflatten(model)
             if result is not None:
-                save_final(home, genesis, plain, node.worker.model_step)
+                save_final(home, genesis, plain, node.worker.model_step, compact=False)  # for a strict load_state_dict
         finally:
             if len(devices) == 1:
                 device = devices.pop()

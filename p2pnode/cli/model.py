@@ -19,8 +19,8 @@ def export(
     home: HomeFolder,
     out: Annotated[str, typer.Argument(help="Safetensors file to write, or FOLDER/ for from_pretrained.")],
     task: UserCode = None,
-    whole: Annotated[
-        bool, typer.Option("--whole", help="Include a frozen base, and all names of tied weights.")
+    compact: Annotated[
+        bool, typer.Option("--compact", help="Leave out a frozen base, and copies of tied weights.")
     ] = False,
     as_json: AsJson = False,
 ) -> None:
@@ -35,10 +35,10 @@ def export(
     from p2pnode.node.trained_model import export_from_home
 
     folder = out.endswith("/") or Path(out).is_dir()
-    result = export_from_home(Home(home), Path(out), task, folder=folder, whole=whole)
+    result = export_from_home(Home(home), Path(out), task, folder=folder, compact=compact)
     text = f"weights  {out}: {result['task']} after {result['step']} steps"
     if "without" in result:
-        text += f"\nwithout  {result['without']}: load it with strict=False, or export with --whole"
+        text += f"\nwithout  {result['without']}: load it with strict=False"
     print_result(result, lambda _: text, as_json=as_json)
 
 

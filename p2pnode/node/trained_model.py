@@ -50,7 +50,7 @@ class TrainedModel:
     trainer: Trainer
     data: Mapping[str, str] = field(default_factory=dict)
 
-    def export(self, out: Path, *, folder: bool = False, whole: bool = False) -> dict[str, Any]:
+    def export(self, out: Path, *, folder: bool = False, compact: bool = False) -> dict[str, Any]:
         """Write the weights by name; see `export_from_home`."""
         module = self.trainer.module
         metadata = {"task": self.task, "step": self.step, "network": self.network}
@@ -58,7 +58,7 @@ class TrainedModel:
             pretrained.write_folder(out, _required(pretrained.describe(module), out), weights.untied(module))
         else:
             start = Home(self.where).start if self.where.is_dir() else self.where
-            _write(out, module, {**metadata, **self.data, "seed": self.trainer.seed}, None if whole else start)
+            _write(out, module, {**metadata, **self.data, "seed": self.trainer.seed}, start if compact else None)
         return _exported(out, metadata)
 
     @user_code_errors()
@@ -108,7 +108,7 @@ def load_from_home(home: Home, source: str | None = None) -> TrainedModel:
     return TrainedModel(home.path, genesis.training.task, checkpoint.step, genesis.network.hex(), trainer, data)
 
 
-def save_final(home: Home, genesis: Genesis, module: nn.Module, step: int) -> None:
+def save_final(home: Home, genesis: Genesis, module: nn.Module, step: int, *, compact: bool = True) -> None:
     """Keep the model that a script finished with, so that `export_from_home` needs none of its code."""
     if (description := pretrained.describe(module)) is None:
         home.description.unlink(missing_ok=True)
@@ -118,18 +118,19 @@ def save_final(home: Home, genesis: Genesis, module: nn.Module, step: int) -> No
         home.model,
         module,
         {**_about(genesis, step), **export_metadata(home, genesis), "seed": genesis.seed},
-        home.start,
+        home.start if compact else None,
     )
 
 
 def export_from_home(
-    home: Home, out: Path, source: str | None = None, *, folder: bool = False, whole: bool = False
+    home: Home, out: Path, source: str | None = None, *, folder: bool = False, compact: bool = False
 ) -> dict[str, Any]:
     """Write a home's model to a safetensors file, and return its metadata. Needs no code after `save_final`.
 
     Args:
         folder: write a folder for `from_pretrained` instead.
-        whole: also write a frozen base, and tied weights under each of their names.
+        compact: leave out a frozen base and copies of tied weights, as the file of initial weights does. Without
+            `source`, a final model that was saved compact stays so.
 
     Raises:
         ConfigError, P2PNodeError: as in `load_from_home`; or if no folder can hold the model.
@@ -143,23 +144,24 @@ def export_from_home(
                 description = pretrained.Description.load(home.description) if home.description.exists() else None
                 pretrained.write_folder(out, _required(description, out), tensors)
                 return _exported(out, now)
-            if not whole or weights.is_whole(metadata):
+            if not (compact and weights.is_whole(metadata) and _is_compact(home.start)):
                 tensors.pop(weights.BASE, None)
                 weights.write_tensors(out, tensors, metadata)
                 return _exported(out, now)
-    return load_from_home(home, source).export(out, folder=folder, whole=whole)
+    return load_from_home(home, source).export(out, folder=folder, compact=compact)
 
 
 def _about(genesis: Genesis, step: int) -> dict[str, Any]:
     return {"task": genesis.training.task, "step": step, "network": genesis.network.hex()}
 
 
+def _is_compact(file: Path) -> bool:
+    return file.exists() and not weights.is_whole(weights.read(file)[1])
+
+
 def _write(out: Path, module: nn.Module, about: dict[str, Any], start: Path | None) -> None:
     """Leave out what the file of initial weights leaves out. Without that file, write the whole `state_dict`."""
-    base = None
-    if start is not None and start.exists():
-        tensors, metadata = weights.read(start)
-        base = None if weights.is_whole(metadata) else weights.left_out(module, tensors)
+    base = weights.left_out(module, weights.read(start)[0]) if start is not None and _is_compact(start) else None
     weights.write(out, module, {name: str(value) for name, value in about.items() if value is not None}, base)
 
 

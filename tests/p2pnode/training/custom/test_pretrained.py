@@ -5,6 +5,7 @@ import transformers
 from safetensors.torch import load_file, load_model
 from torch import nn
 
+from p2pnode import fit
 from p2pnode.errors import ConfigError
 from p2pnode.node.task_setup import describe_task, load_start
 from p2pnode.node.trained_model import export_from_home, save_final
@@ -18,7 +19,7 @@ pytestmark = pytest.mark.usefixtures("modules_as_before")
 TOKENS = torch.arange(8)[None]
 CODE = """
 from pathlib import Path
-import peft, transformers
+import p2pnode, peft, torch, transformers
 from torch import nn
 
 BASE = Path(__file__).with_name("base")
@@ -39,6 +40,15 @@ def wrapped():
 
 def random_features():
     return nn.Sequential(nn.Linear(600, 600).requires_grad_(False), nn.Linear(600, 2))
+
+def backbone():
+    model = random_features()
+    for frozen in model[0].parameters():
+        frozen.fill_(0.001)
+    return model
+
+data = torch.utils.data.TensorDataset(torch.eye(600), torch.arange(600) % 2)
+task = p2pnode.task(backbone, data, nn.CrossEntropyLoss())
 """
 
 
@@ -52,14 +62,14 @@ def code(tmp_path):
     return tmp_path / "tuned.py"
 
 
-def finished(code, name):
+def finished(code, name, compact=True):
     """A home without the task's code, and the model that its script finished with."""
     genesis, (home,) = found_own(code.parent / "net", 1, f"{code}:{name}")
     module = load_start(home, genesis, import_object(f"{code}:{name}")()).eval()
     for parameter in module.parameters():
         parameter.data += 0.1 * parameter.requires_grad * torch.randn_like(parameter)
     save_checkpoint(home.checkpoint, genesis.first_network, Checkpoint(12, {"model": torch.zeros(1).numpy()}))
-    save_final(home, genesis, module, 12)
+    save_final(home, genesis, module, 12, compact=compact)
     return home, module
 
 
@@ -79,6 +89,23 @@ def test_files_follow_the_trainable_parameters_and_from_pretrained_loads_the_fol
         from_folder = type(module).from_pretrained(folder)
     for loaded in (from_file, from_folder):
         torch.testing.assert_close(loaded.eval()(TOKENS).logits, module(TOKENS).logits)
+
+
+def test_export_after_fit_loads_strictly_unless_it_is_compact(code, tmp_path):
+    _, (home,) = found_own(tmp_path / "net", 1, task := f"{code}:task")
+    make, file = import_object(f"{code}:backbone"), tmp_path / "out.safetensors"
+    fit(model := make(), import_object(f"{code}:data"), nn.CrossEntropyLoss(), home.path)
+    for source in (None, task):
+        export_from_home(home, file, source)
+        (loaded := make()).load_state_dict(load_file(file))
+        assert weights.fingerprint(loaded) == weights.fingerprint(model)
+        assert export_from_home(home, file, source, compact=True)["without"] == "the frozen base"
+        assert load_file(file).keys() == {"1.weight", "1.bias"}
+
+
+def test_folder_of_an_adapter_stays_small_if_the_home_has_the_whole_model(code, tmp_path):
+    export_from_home(finished(code, "lora", compact=False)[0], tmp_path / "out", folder=True)
+    assert (tmp_path / "out/adapter_model.safetensors").stat().st_size < 5_000
 
 
 def test_tied_weights_written_once_load_without_p2pnode(code):
