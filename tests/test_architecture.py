@@ -52,7 +52,7 @@ def test_users_own_module_named_protocols_does_not_break_the_import(tmp_path):
 def test_torch_load_reads_only_optimisers_and_only_data():
     """It can run code in a file. Checkpoints are safetensors, with the state of a user's optimiser as bytes in them."""
     calls = [(file.name, line) for file in sources("p2pnode") for line in file.open() if "torch.load" in line]
-    assert [name for name, line in calls if "weights_only=True" in line] == ["optimisers.py"]
+    assert [name for name, line in calls if "weights_only=True" in line] == ["rollback.py"]
     assert len(calls) == 1
 
 

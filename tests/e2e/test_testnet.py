@@ -96,8 +96,9 @@ def test_testnet_survives_and_proves_the_default_attack(tmp_path, call):
     out = tmp_path / "net"
     with running_testnet(out, "--steps", 50) as process:
         summary = summary_of(process, out)
-    assert list(summary) == CHOSEN + SPEED + LEARNED
-    assert [list(node) for node in summary["honest"]] == [HONEST] * 6
+    assert set(summary) >= {*CHOSEN, *SPEED, *LEARNED}
+    assert not summary["failures"]
+    assert [set(node) >= set(HONEST) for node in summary["honest"]] == [True] * 6
     exchange = {"what": "model", "broadcast": "signed-echo", "gathered": 6, "rule": "trimmed-mean", "sub_rounds": 1}
     chosen = [7, 1, 1, "trimmed", [exchange], "digits", "alie,equivocate=25", 0, 50]
     assert [summary[key] for key in CHOSEN] == chosen

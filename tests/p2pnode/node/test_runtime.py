@@ -337,7 +337,9 @@ def test_status_lists_the_peers_that_a_node_waits_for(tmp_path):
         assert one.status()["aggregated"] == {"node0": 2, "node1": 2, "node2": 2}
         links = one.status()["links"]
         assert [link.pop("peer") for link in links] == ["node1", "node2"]
-        assert {(link.pop("wire_version"), link.pop("obstacle")) for link in links} <= {(2, None), (None, None)}
+        assert {(link.pop("wire_version"), link.pop("obstacle")) for link in links} <= {(3, None), (None, None)}
+        for link in links:
+            del link["receiving"]
         sent = sum(link["control_sent"] + link["bulk_sent"] for link in links)
         received = sum(link["control_received"] + link["bulk_received"] for link in links)
         assert (sent, received) == (one.status()["bytes_sent"], one.status()["bytes_received"])
