@@ -24,7 +24,7 @@ from p2pnode.cli.options import AsJson, TensorboardDir, names, one_of
 from p2pnode.config.home import NetworkFolder
 from p2pnode.errors import EXIT_FAILED, EXIT_INTERRUPTED, ConfigError, P2PNodeError
 from p2pnode.json_text import dump_json
-from p2pnode.testbed.attacks.registry import ATTACKS, check_attacks
+from p2pnode.testbed.attacks.registry import ATTACKS, check_attacks, require_rounds
 from p2pnode.training.registry import TASKS
 from p2pnode.user_code import is_code_reference
 
@@ -211,6 +211,7 @@ def _plan(
     if committee.attack is None and not script and plan.schema is not None and plan.schema.statistics == "agreed":
         attacks += ("false-statistics",)
     check_attacks(attacks)
+    require_rounds(attacks, plan.recipe)
     if byzantine > f:
         print_status("[yellow]note[/]", f"{byzantine} Byzantine, but the recipe tolerates {f}: learning may fail")
     folder = data_folder(learning.task, learning.data_dir)

@@ -144,6 +144,7 @@ def next_genesis(genesis: Genesis, change: ChangeDocument, step: int) -> Genesis
     }
     changed = Genesis.checked(values, "the change")
     _require_noise(genesis, changed)
+    _require_holders(changed, len(genesis.members) - len(change.remove) - len(change.replace))
     if not change.replace and changed.model_copy(update={"previous": genesis.previous}).network == genesis.network:
         raise ConfigError("the change changes nothing. Remedy: choose other values than those in force")
     training = changed.training.model_copy(update={"steps": max(step, changed.training.steps)})
@@ -210,6 +211,16 @@ def _require_noise(genesis: Genesis, changed: Genesis) -> None:
                 f"{name} = {new}: the noise that hides the members' samples was chosen for {now}. Remedy: choose {now} "
                 "or less; or make a new network with `p2pnode genesis new --start`, and new data"
             )
+
+
+def _require_holders(changed: Genesis, staying: int) -> None:
+    """Check that new members can get the common state: they take it only if f+1 members vouch for it."""
+    needed = changed.committee.ready_amplification_quorum
+    if changed.resolved_recipe.consensus is not None and staying < needed:
+        raise ConfigError(
+            f"the change: {needed} members must vouch for the model to the new ones, and {staying} would stay as they "
+            "are. Remedy: admit the new members first, and make the rest a second change"
+        )
 
 
 def _members(genesis: Genesis, change: ChangeDocument) -> list[dict[str, Any]]:

@@ -213,3 +213,10 @@ def test_change_is_described_in_plain_words():
         "n3 is at far:2",
         "steps = 300 (now 100)",
     ]
+
+
+def test_consensus_must_keep_enough_members_that_vouch_for_the_model():
+    alone = Genesis.checked({**VALUES, "f": 0, "members": [member(0)], "recipe": {"name": "consensus"}}, "test")
+    new = [member(5), member(6), member(7)]
+    assert "2 members must vouch" in refusal(genesis=alone, add=new, f=1)
+    assert follows(20, follows(genesis=alone, add=new), f=1).f == 1
