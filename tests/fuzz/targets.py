@@ -29,13 +29,26 @@ from p2pnode.config.keys import NodeKey, certificate_der, certified_key
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError, JournalCorrupt, Malformed, NonCanonical
+from p2pnode.formats import NewerFormat
 from p2pnode.network.channels import ControlChannel, VectorChannel
-from p2pnode.network.codec import EVIDENCE_MAGIC, MESSAGE_BYTES_MAX, decode, decode_evidence, encode, encode_evidence
+from p2pnode.network.codec import (
+    EVIDENCE_MAGIC,
+    MESSAGE_BYTES_MAX,
+    decode,
+    decode_evidence,
+    decode_kept,
+    encode,
+    encode_evidence,
+    encode_kept,
+)
 from p2pnode.network.connectivity import Connectivity
 from p2pnode.network.peer_scores import PeerScores
 from p2pnode.network.rate_limits import PeerRateLimiter, RateLimits
+from p2pnode.protocols.ballots import Votes
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import SigningRequest, Slot
+from p2pnode.protocols.rounds.messages import ModelCertificate
+from p2pnode.protocols.votes import Decision
 from p2pnode.sitedata.description import PeerData
 from p2pnode.sitedata.schema_file import load_schema, schema_text
 from p2pnode.sitedata.tables.inference import Hints, infer_schema
@@ -44,6 +57,7 @@ from p2pnode.sitedata.tables.rows import load_table
 from p2pnode.storage.checkpoint import Checkpoint, Outbox, _checksum, load_checkpoint, save_checkpoint
 from p2pnode.storage.journal import Journal
 from p2pnode.storage.partial_transfers import PartialTransfers
+from p2pnode.storage.round_log import Record, RoundLog
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.vector_store import Admission
 from p2pnode.updates.codecs import CODECS
@@ -52,7 +66,7 @@ from p2pnode.updates.payload import Claim, UpdateFormat
 from p2pnode.vectors import digest_of
 from tests.p2pnode.config.test_genesis import GENESIS, VALUES, member
 from tests.p2pnode.network.test_channels import HEAD_BYTES, FakeTransport, framed, on_wire
-from tests.p2pnode.network.test_codec import EVIDENCE, ONE_OF_EACH
+from tests.p2pnode.network.test_codec import CHOSEN, EVIDENCE, IN_ROUNDS, ONE_OF_EACH
 from tests.p2pnode.sitedata import test_description
 from tests.p2pnode.sitedata.tables import test_predictions, test_rows
 
@@ -321,6 +335,46 @@ def _key_samples():
 # Storage.
 
 
+def _reads_round_votes(data):
+    try:
+        kept = decode_kept(data)
+    except Malformed:
+        return False
+    assert decode_kept(encode_kept(kept)) == kept
+    return True
+
+
+def _round_votes_samples():
+    decided = Votes(1, CHOSEN, Decision(1, CHOSEN.change, CHOSEN.signatures))
+    return map(encode_kept, [Votes(2), decided, ModelCertificate(bytes(32), CHOSEN.signatures)])
+
+
+def _round_log(data):
+    path = _FOLDER / "rounds" / f"{0:020}-{NETWORK.hex()}"
+    path.parent.mkdir(exist_ok=True)
+    path.write_bytes(data)
+    return RoundLog(path.parent, NETWORK), path
+
+
+def _reads_round_log(data):
+    log, path = _round_log(data)
+    try:
+        records = list(log.recover())
+    except NewerFormat:
+        return False
+    assert data.startswith(path.read_bytes())
+    assert all(digest_of(log.read(one.slot, one.digest)) == digest_of(one.data) == one.digest for one in records)
+    return bool(records)
+
+
+def _round_log_samples():
+    log, path = _round_log(b"")
+    for step in (0, 7):
+        log.add(Record(1, Slot(step, 1), digest_of(VECTOR), VECTOR.view(np.uint8)))
+    log.flush()
+    return [path.read_bytes()]
+
+
 def _reads_journal(data):
     path = _file(data)
     try:
@@ -505,6 +559,9 @@ _DER = (b"\x30\x80", b"\x30\x84\xff\xff\xff\xff", b"\x06\x03\x2b\x65\x70", b"\x0
 
 TARGETS = {
     "message": Target(_reads_message, lambda: map(encode, ONE_OF_EACH), _MSGPACK),
+    "round-message": Target(_reads_message, lambda: map(encode, IN_ROUNDS), _MSGPACK),
+    "round-votes": Target(_reads_round_votes, _round_votes_samples, _MSGPACK),
+    "round-log": Target(_reads_round_log, _round_log_samples, (b"\0" * 8, b"\xff" * 8)),
     "evidence": Target(
         _reads_evidence, lambda: [encode_evidence(EVIDENCE)], _MSGPACK, lambda data: [EVIDENCE_MAGIC + data]
     ),

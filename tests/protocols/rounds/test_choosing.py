@@ -1,0 +1,52 @@
+"""The ballots of a round need no timer for leaders that are down, and keep their locks over a crash."""
+
+from collections import deque
+
+import pytest
+
+from p2pnode.protocols.ballots import Votes
+from p2pnode.protocols.header import Slot
+from p2pnode.protocols.rounds.choosing import RoundBallots
+from p2pnode.protocols.rounds.effects import Keep, SendRound
+from p2pnode.protocols.rounds.plan import TRAINING
+from tests.ideal import A, certificate, digest, party, signed
+
+N, F, UP = 7, 2, (0, 1, 2, 3, 4)
+
+
+def ballots(context, step, votes=None):
+    slot = Slot(step, TRAINING)
+    one = RoundBallots(
+        context, slot, votes or Votes(), {up: certificate(signed(up, digest(up), slot), UP) for up in UP}
+    )
+    one.base = A
+    return one
+
+
+def run(step, able=UP):
+    """Deliver all messages, and let no timer expire. Returns the members, and what the first one stored."""
+    members, stored = [ballots(party(me, N, F), step) for me in UP], []
+    effects = deque((me, effect) for me in UP for effect in members[me].sign_list())
+    while effects:
+        sender, effect = effects.popleft()
+        if isinstance(effect, Keep) and sender == 0:
+            stored.append(effect.record)
+        for me in set(UP) - {sender} if isinstance(effect, SendRound) else ():
+            effects += [
+                (me, one) for one in members[me].handle(sender, effect.message.body) + members[me].proceed(able)
+            ]
+    return members, stored
+
+
+def test_two_leaders_in_a_row_that_are_down_cost_no_timer():
+    assert sorted(run(step)[0][0].decision.ballot for step in range(N)) == [0] * 5 + [1, 2]
+    assert sum(run(step, able=range(N))[0][0].done for step in range(N)) == 5
+
+
+@pytest.mark.parametrize("lost", [False, True])
+def test_member_whose_disk_lost_its_lock_signs_nothing_more_in_the_round(lost):
+    members, stored = run(0)
+    locked = next(votes for votes in stored if votes.lock and not votes.decision)
+    restarted = ballots(members[0].party, 0, Votes(locked.ballot) if lost else locked)
+    assert restarted.abstain_if_votes_are_lost() == lost
+    assert (restarted.sign_list() == []) == lost
