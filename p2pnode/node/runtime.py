@@ -443,7 +443,7 @@ class NodeRuntime:
         """Save the result, and tell the peers that this node is done."""
         of_the_data: dict[str, Any] = {}
         if self.site is not None:
-            conclude = user_code_errors()(partial(self.site.conclude, self._log))
+            conclude = self._activity.computing()(user_code_errors()(partial(self.site.conclude, self._log)))
             of_the_data = await asyncio.get_running_loop().run_in_executor(self._worker_thread, conclude)
         if self._stop.is_set():  # the evaluation may be incomplete; the next run repeats it
             return
