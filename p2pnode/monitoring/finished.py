@@ -17,9 +17,12 @@ async def serve_finished(
     status: dict[str, Any],
     history: Callable[[int], dict[str, Any]],
     stopped: asyncio.Event,
+    failure: str | None,
 ) -> None:
-    """Answer probes, and show the node's last status, until `stopped` is set."""
-    server = AdminServer(config.admin, lambda: status, history=history, names=[config.name, *config.allowed_hosts])
+    """Answer probes, and show the node's last status, until `stopped` is set. After a failure it is not ready."""
+    server = AdminServer(
+        config.admin, lambda: status, lambda: failure, history, names=[config.name, *config.allowed_hosts]
+    )
     try:
         await server.start()
         with disk_errors(home.admin):

@@ -143,13 +143,15 @@ async def _run(node: NodeRuntime, log: Log, signals: StopSignals, tensorboard: P
         if metrics is not None:
             metrics.cancel()
             await metrics
-        if result is not None and node.decision is None:
-            result.require_success()
         if stay and result is not None and node.decision is None:
             stopped = asyncio.Event()
             signals.call(stopped.set)
+            if result.failure is not None:  # a restart would fail again, for ever
+                log.error("failed", reason=result.failure)
             log.info("node stays")
-            await serve_finished(node.home, node.config, node.status(), node.history, stopped)
+            await serve_finished(node.home, node.config, node.status(), node.history, stopped, result.failure)
+        if result is not None and node.decision is None:
+            result.require_success()
     except P2PNodeError as error:
         log.error("failed", reason=str(error))  # noqa: TRY400
         return EXIT_FAILED
