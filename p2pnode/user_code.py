@@ -7,6 +7,7 @@ experiment file. They never come from a genesis or a peer.
 import copy
 import importlib
 import importlib.util
+import os
 import signal
 import sys
 import sysconfig
@@ -21,6 +22,10 @@ from types import ModuleType
 from typing import Any
 
 from p2pnode.errors import ConfigError, UserCodeError
+from p2pnode.user_files import require_size
+
+CODE_BYTES_MAX = 2**24
+"""A file that is named as code. Python reads and parses it whole."""
 
 _FILE = ".py"
 
@@ -115,6 +120,8 @@ def import_object(text: str, what: str = "task") -> Any:  # noqa: ANN401  any ob
     place, _, name = text.rpartition(":")
     if not place or not name.isidentifier():
         raise ConfigError(f"{what} = {text!r}: not a code reference. Remedy: write FILE.py:NAME or MODULE:NAME")
+    if place.endswith(_FILE) and os.path.isfile(place):  # noqa: PTH113  never raises
+        require_size(Path(place), CODE_BYTES_MAX, "name a Python file")
     try:
         with user_code_errors(), _no_arguments(place):
             module = _run(Path(place).resolve()) if place.endswith(_FILE) else importlib.import_module(place)

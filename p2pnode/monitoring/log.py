@@ -21,6 +21,7 @@ import structlog
 from p2pnode.errors import disk_errors
 from p2pnode.json_text import dump_json
 from p2pnode.monitoring.levels import LEVELS, Console, Level
+from p2pnode.user_text import printable
 
 Log = structlog.typing.FilteringBoundLogger
 
@@ -128,7 +129,8 @@ class _Tee:
         )
 
     def _write(self, **event: object) -> None:
-        line = str(self._json(None, "", self._exceptions(None, "", dict(event))))
+        fields = self._exceptions(None, "", dict(event))
+        line = str(self._json(None, "", fields))
         self._file.write(line)
         if event["level"] in self._hidden:
             return
@@ -136,6 +138,7 @@ class _Tee:
             if self._console == "json":
                 print(line, flush=True)
             elif self._console == "people":
-                print(self._text(None, "", dict(event)), file=sys.stderr, flush=True)
+                shown = {key: printable(value) if isinstance(value, str) else value for key, value in fields.items()}
+                print(self._text(None, "", shown), file=sys.stderr, flush=True)
 
     debug = info = warning = error = critical = exception = _write

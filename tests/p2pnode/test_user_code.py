@@ -124,3 +124,10 @@ def test_file_that_parses_its_command_line_gets_its_defaults(tmp_path, monkeypat
     )
     assert import_object(f"{tmp_path / 'parses.py'}:lr") == 0.5
     assert sys.argv == ["p2pnode", "testnet", "--nodes", "3"]
+
+
+def test_file_above_the_limit_is_refused_unread(tmp_path):
+    with (tmp_path / "huge.py").open("wb") as file:
+        file.truncate(2**24 + 1)
+    with pytest.raises(ConfigError, match="larger than the limit of 16,777,216 bytes"):
+        import_object(f"{file.name}:task")

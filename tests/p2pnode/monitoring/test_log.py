@@ -92,3 +92,12 @@ def test_threads_lose_no_line_when_the_file_is_full(tmp_path):
         list(threads.map(lambda number: log.info("step", number=number), range(500)))
     assert (tmp_path / "log.jsonl.1").exists()
     assert sorted(json.loads(line)["number"] for line in read_log(tmp_path / "log.jsonl")) == list(range(500))
+
+
+def test_control_codes_in_fields_and_tracebacks_do_not_reach_the_terminal(tmp_path, capsys):
+    log = open_log(tmp_path / "log.jsonl", "node0", "people")
+    log.error("failed", file="a\x1b[2J", exc_info=ValueError("b\x1b[2J"))
+    shown = capsys.readouterr().err
+    assert "\x1b" not in shown
+    assert r"file=a\x1b[2J" in shown
+    assert r"ValueError: b\x1b[2J" in shown
