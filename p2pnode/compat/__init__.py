@@ -96,6 +96,16 @@ def with_former_keys(status: Mapping[str, Any]) -> dict[str, Any]:
     return both
 
 
+def with_former_history_keys(history: Mapping[str, Any]) -> dict[str, Any]:
+    """An answer of `/history`, or one of its steps, that also has the key which older scripts read."""
+    both = dict(history)
+    if "exchanges" in both:
+        both["exchanges"] = [one and {**one, "left_out": one["excluded"]} for one in both["exchanges"]]
+    if "steps" in both:
+        both["steps"] = [with_former_history_keys(step) for step in both["steps"]]
+    return both
+
+
 def upgrade_history(history: dict[str, Any]) -> dict[str, Any]:
     """Give the content of a `history.json` its present keys, in place."""
     for part in (history, *history["steps"]):

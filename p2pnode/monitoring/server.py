@@ -90,7 +90,8 @@ class AdminServer:
 
     async def _get_history(self, request: web.Request) -> web.Response:
         # In a thread: the full history of a hundred members takes some 90 ms.
-        text = await asyncio.to_thread(lambda since: dump_json(self._history(since)), since_of(request))
+        since = since_of(request)
+        text = await asyncio.to_thread(lambda: dump_json(compat.with_former_history_keys(self._history(since))))
         return web.json_response(text=text)
 
     async def _get_health(self, _: web.Request) -> web.Response:
