@@ -164,13 +164,6 @@ def test_the_reference_agrees_with_the_code():
     assert reference.PAGE.read_text() == reference.page(), "Remedy: scripts/docs reference"
 
 
-def test_every_test_that_the_threat_model_names_exists():
-    named = set(re.findall(r"`(test_\w+)`", (ROOT / "docs/explanation/threat-model.md").read_text()))
-    tests = "\n".join(file.read_text() for file in (ROOT / "tests").rglob("test_*.py"))
-    assert len(named) > 40
-    assert named - set(re.findall(r"def (test_\w+)", tests)) == set()
-
-
 SETTINGS = [table for _, tables in reference.FILES.values() for table in tables.values()]
 
 

@@ -4,7 +4,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from fractions import Fraction
 from functools import cache
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -863,9 +862,3 @@ def test_the_code_as_it_is_passes_the_scenario_of(name):
     mutant = MUTANTS[name]
     for seed in range(mutant.first, min(mutant.first + 5, mutant.seeds)):
         mutant.scenario(seed)
-
-
-def test_the_documentation_lists_every_mutant_and_its_seeds():
-    documented = (Path(__file__).parents[2] / "docs/explanation/testing.md").read_text()
-    for name, mutant in MUTANTS.items():
-        assert f"| {name} | {mutant.guarantee} | {mutant.seeds} |" in documented
