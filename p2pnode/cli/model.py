@@ -1,5 +1,6 @@
-"""Commands for trained models: `export`, `evaluate`."""
+"""Commands for trained models: `export`, `verify-model`, `evaluate`."""
 
+from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated
 
@@ -8,6 +9,7 @@ import typer
 from p2pnode.cli import tables
 from p2pnode.cli.console import print_result
 from p2pnode.cli.options import AsJson, DataDir, HomeFolder, UserCode
+from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.errors import ConfigError
 
@@ -39,7 +41,38 @@ def export(
     text = f"weights  {out}: {result['task']} after {result['step']} steps"
     if "without" in result:
         text += f"\nwithout  {result['without']}: load it with strict=False"
+    if "certificate" in result:
+        text += f"\nsigned   {result['certificate']}: keep it beside the weights" + _uncovered(result["uncovered"])
+    if "uncertified" in result:
+        text += f"\nunsigned {result['uncertified']}"
     print_result(result, lambda _: text, as_json=as_json)
+
+
+@commands.command()
+def verify_model(
+    file: Annotated[Path, typer.Argument(help="A safetensors file from `export`.")],
+    genesis: Annotated[Path, typer.Option(help="The network's genesis, from before or after changes of members.")],
+    certificate: Annotated[Path | None, typer.Option(help="Any member's; default: FILE.certificate.")] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Check offline that a quorum of the members signed a model.
+
+    Examples:
+
+      p2pnode verify-model model.safetensors --genesis genesis.json
+    """
+    from p2pnode.node.certified.certificate import verify_model as verify
+
+    found = verify(file, Genesis.load(genesis), certificate)
+    text = (
+        f"valid    {file}: {found.task} after {found.step} steps of network {found.network[:8]}\n"
+        f"signed   by {len(found.signers)} of {found.members} members: {', '.join(found.signers)}"
+    )
+    print_result(asdict(found), lambda _: text + _uncovered(found.uncovered), as_json=as_json)
+
+
+def _uncovered(names: list[str]) -> str:
+    return f"\nunsigned {', '.join(names)}: each site has its own" if names else ""
 
 
 @commands.command()

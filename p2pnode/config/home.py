@@ -65,7 +65,8 @@ class Home:
         "How much noise protected the node's data in each private run, JSON. Keep it with the journal.",
     )
     checkpoint = _File("checkpoint.safetensors", "Model, optimiser and step, from which the node resumes.")
-    model = _File("model.safetensors", "The weights by name that `p2pnode.fit` finished with, for `p2pnode export`.")
+    model = _File("model.safetensors", "The weights by name of a script's or a certified run, for `p2pnode export`.")
+    model_certificate = _File("model.safetensors.certificate", "A quorum's signatures on the final model, JSON.")
     data = _File("data.json", "The data with which the run began, in short, and the common statistics, JSON.")
     alone = _File("alone.safetensors", "The model that this site trained alone on its table, for comparison.")
     description = _File("model.json", "The configuration of a Hugging Face model, for `p2pnode export` to a folder.")

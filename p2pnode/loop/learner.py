@@ -44,6 +44,7 @@ class LoopLearner:
 
     def __init__(self, model: LiveModel, samples: int | None) -> None:
         self.module, self.length, self.samples = model.module, model.length, samples
+        self.exchanged, self.personal, self.norm_layers = model.exchanged, model.personal, model.norm_layers
         self.before_gradient: Callable[[], None] = lambda: None
         self.local_steps = 1
         self.round = 0

@@ -39,6 +39,10 @@ class LiveModel:
         self.norm_layers = list(norm_layers(self.module).values())
 
     @property
+    def exchanged(self) -> list[nn.Parameter]:
+        return list(self._exchanged.values())
+
+    @property
     def own(self) -> list[Tensor]:
         personal = [each.detach() for name, each in self._trainable.items() if name not in self._exchanged]
         return personal + [buffer for layer in self.norm_layers for buffer in layer.buffers()]

@@ -189,6 +189,9 @@ def build_node(
     core = create_core(genesis, start, timed_signer, verify, vectors, partials, faults.scores, sign_batch, tamper)
     if rounds is not None and core.rounds is not None and isinstance(core.handler, CorruptsRounds):
         core.round_handler = core.handler.corrupt(core.rounds, rounds)
+    if worker.final is not None and core.rounds is not None:
+        sealing = core.rounds.sealing
+        worker.final.signed = lambda: sealing.certificate
     if config.record and tamper is None:
         record(core, timed_signer, start, genesis, home.new_recording())
     verifier = ParallelVerifier(keys, phases)

@@ -12,8 +12,9 @@ from p2pnode.config.data_schema import TABLE_TASK
 from p2pnode.config.genesis import Genesis, Training
 from p2pnode.config.home import Home, load_genesis, member_index
 from p2pnode.config.node_config import NodeConfig
-from p2pnode.errors import ConfigError, P2PNodeError
+from p2pnode.errors import ConfigError, P2PNodeError, disk_errors
 from p2pnode.json_text import finite
+from p2pnode.node.certified.certificate import Certificate, NotCertified, beside, verify_model
 from p2pnode.node.task_setup import build_trainer
 from p2pnode.sitedata.own_data import as_exported
 from p2pnode.sitedata.site import export_metadata
@@ -58,7 +59,8 @@ class TrainedModel:
             pretrained.write_folder(out, _required(pretrained.describe(module), out), weights.untied(module))
         else:
             start = Home(self.where).start if self.where.is_dir() else self.where
-            _write(out, module, {**metadata, **self.data, "seed": self.trainer.seed}, start if compact else None)
+            about = {**metadata, **self.data, "seed": self.trainer.seed}
+            weights.write_tensors(out, *_content(module, about, start if compact else None))
         return _exported(out, metadata)
 
     @user_code_errors()
@@ -103,29 +105,37 @@ def load_from_home(home: Home, source: str | None = None) -> TrainedModel:
     trainer = build_trainer(home, genesis, config, member_index(home, genesis, config.name), given)
     checkpoint = _checkpoint(home, genesis)
     trainer.restore({name: torch.from_numpy(array) for name, array in checkpoint.tensors.items()})
-    trainer.calibrate()
+    if _certificate(home, genesis) is not None and home.model.exists():
+        weights.load_weights(trainer.module, weights.read(home.model)[0], home.model)  # with the common statistics
+    else:
+        trainer.calibrate()
     data = export_metadata(home, genesis)
     return TrainedModel(home.path, genesis.training.task, checkpoint.step, genesis.network.hex(), trainer, data)
 
 
 def save_final(home: Home, genesis: Genesis, module: nn.Module, step: int, *, compact: bool = True) -> None:
-    """Keep the model that a script finished with, so that `export_from_home` needs none of its code."""
+    """Keep the model that a run finished with, so that `export_from_home` needs none of its code."""
     if (description := pretrained.describe(module)) is None:
         home.description.unlink(missing_ok=True)
     else:
         description.save(home.description)
-    _write(
-        home.model,
-        module,
-        {**_about(genesis, step), **export_metadata(home, genesis), "seed": genesis.seed},
-        home.start if compact else None,
-    )
+    weights.write_tensors(home.model, *final_content(home, genesis, module, step, whole=not compact))
+
+
+def final_content(
+    home: Home, genesis: Genesis, module: nn.Module, step: int, *, whole: bool = False
+) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
+    """The tensors and the metadata that an export of this module has."""
+    about = {**_about(genesis, step), **export_metadata(home, genesis), "seed": genesis.seed}
+    return _content(module, about, None if whole else home.start)
 
 
 def export_from_home(
     home: Home, out: Path, source: str | None = None, *, folder: bool = False, compact: bool = False
 ) -> dict[str, Any]:
     """Write a home's model to a safetensors file, and return its metadata. Needs no code after `save_final`.
+
+    The certificate of a final model is written beside the file. `uncertified` says why a network's is not.
 
     Args:
         folder: write a folder for `from_pretrained` instead.
@@ -135,8 +145,38 @@ def export_from_home(
     Raises:
         ConfigError, P2PNodeError: as in `load_from_home`; or if no folder can hold the model.
     """
+    genesis = load_genesis(home, NodeConfig.load(home.config))
+    result = _export_weights(home, genesis, out, source, folder=folder, compact=compact)
+    if genesis.resolved_recipe.consensus is None:
+        return result
+    if folder:
+        return result | {"uncertified": "a folder has no certificate. Remedy: also export to a file"}
+    return result | _export_certificate(home, genesis, out)
+
+
+def _certificate(home: Home, genesis: Genesis) -> Certificate | None:
+    """That of the home's present network. After a change, it may still have an earlier one's."""
+    found = Certificate.load(home.model_certificate) if home.model_certificate.exists() else None
+    return found if found is not None and found.network == genesis.network.hex() else None
+
+
+def _export_certificate(home: Home, genesis: Genesis, out: Path) -> dict[str, Any]:
+    if (certificate := _certificate(home, genesis)) is None:
+        with disk_errors(beside(out)):
+            beside(out).unlink(missing_ok=True)  # of the model that the file held before
+        return {"uncertified": "members sign only the final model. Remedy: run the node until it has finished"}
+    try:
+        verified = verify_model(out, genesis, home.model_certificate)
+    except NotCertified as error:
+        return {"uncertified": str(error)}
+    certificate.save(beside(out))
+    return {"certificate": str(beside(out)), "uncovered": verified.uncovered}
+
+
+def _export_weights(
+    home: Home, genesis: Genesis, out: Path, source: str | None, *, folder: bool, compact: bool
+) -> dict[str, Any]:
     if source is None and home.model.exists():
-        genesis = load_genesis(home, NodeConfig.load(home.config))
         now = _about(genesis, _checkpoint(home, genesis).step)
         tensors, metadata = weights.read(home.model)
         if {name: str(value) for name, value in now.items()}.items() <= metadata.items():
@@ -159,10 +199,12 @@ def _is_compact(file: Path) -> bool:
     return file.exists() and not weights.is_whole(weights.read(file)[1])
 
 
-def _write(out: Path, module: nn.Module, about: dict[str, Any], start: Path | None) -> None:
-    """Leave out what the file of initial weights leaves out. Without that file, write the whole `state_dict`."""
+def _content(
+    module: nn.Module, about: dict[str, Any], start: Path | None
+) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
+    """Leave out what the file of initial weights leaves out. Without that file, take the whole `state_dict`."""
     base = weights.left_out(module, weights.read(start)[0]) if start is not None and _is_compact(start) else None
-    weights.write(out, module, {name: str(value) for name, value in about.items() if value is not None}, base)
+    return weights.content(module, {name: str(value) for name, value in about.items() if value is not None}, base)
 
 
 def _exported(out: Path, about: dict[str, Any]) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer
+from p2pnode.node.certified.final_model import FinalModel
 from p2pnode.node.progress.work import WorkRecord
 from p2pnode.node.rounds.replica import Replica
 from p2pnode.protocols.header import PeerId
@@ -67,6 +68,9 @@ class Worker(ABC):
 
     replica: Replica | None = None
     """The node's copy of the common state, if its network has rounds."""
+
+    final: FinalModel | None = None
+    """Its part in certifying the last model, if its network has rounds."""
 
     def __init__(
         self,
@@ -155,6 +159,8 @@ class Worker(ABC):
     def finish(self) -> None:
         """Keep the final model, and then evaluate it on the whole test set, which runs the user's code."""
         self.save_checkpoint()
+        if self.final is not None:
+            self.final.keep()
         self._evaluate(self._steps, None)
 
     def _evaluate(self, steps: int, samples: int | None) -> Evaluation | None:

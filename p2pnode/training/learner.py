@@ -1,6 +1,6 @@
 """What a node needs of whatever trains its model: the built-in `Trainer`, or the user's own loop."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from torch import Tensor, nn
@@ -26,6 +26,18 @@ class Learner(Protocol):
     @property
     def length(self) -> int:
         """d, the number of exchanged parameters."""
+
+    @property
+    def exchanged(self) -> Sequence[nn.Parameter]:
+        """The parameters that make up θ."""
+
+    @property
+    def personal(self) -> str | None:
+        """The name of the part of the model that stays at this node, if any."""
+
+    @property
+    def norm_layers(self) -> Sequence[nn.Module]:
+        """The layers of `statistics`, in their order."""
 
     @property
     def samples(self) -> int | None:

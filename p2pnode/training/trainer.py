@@ -21,7 +21,15 @@ from p2pnode.training.batches import Batch, call, moved, rows, samples_in
 from p2pnode.training.custom import notices
 from p2pnode.training.custom.isolation import withheld_errors
 from p2pnode.training.devices import resolve_devices
-from p2pnode.training.flat_model import FlatModel, copied, require_finite, require_like, require_scalar, to_host
+from p2pnode.training.flat_model import (
+    FlatModel,
+    copied,
+    exchanged_parameters,
+    require_finite,
+    require_like,
+    require_scalar,
+    to_host,
+)
 from p2pnode.training.minibatches import MiniBatches
 from p2pnode.training.normalisation import load_statistics, norm_layers, recomputed_norm_stats, running_statistics
 from p2pnode.training.optimisers import LocalOptimiser, OwnOptimiser, PolyakMomentum
@@ -113,6 +121,7 @@ class Trainer:
             )
         self._copies = [FlatModel(copied(module), other, task.personal) for other in others]
         self._model = FlatModel(module, self._device, task.personal)
+        self.personal, self.exchanged = task.personal, list(exchanged_parameters(module, task.personal).values())
         if isinstance(task.loss, nn.Module):
             task.loss.to(self._device)  # it may hold class weights
         self.built_in = task.name in TASKS

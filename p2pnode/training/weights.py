@@ -112,13 +112,13 @@ def to_safetensors(
             `state_dict` lacks, which may be random.
         base: names of the weights to leave out, maybe none; see `frozen_base`. None: write the whole `state_dict`.
     """
-    tensors, metadata = _content(module, about, base)
+    tensors, metadata = content(module, about, base)
     return b"".join(_serialized(tensors | (_unsaved(module) if start else {}), metadata))
 
 
 def write(path: Path, module: nn.Module, about: Mapping[str, str], base: Collection[str] | None = None) -> None:
     """Write the module's weights to a safetensors file, atomically; see `to_safetensors`."""
-    write_tensors(path, *_content(module, about, base))
+    write_tensors(path, *content(module, about, base))
 
 
 def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> None:
@@ -136,9 +136,10 @@ def is_whole(metadata: Mapping[str, str]) -> bool:
     return _VERSION not in metadata
 
 
-def _content(
+def content(
     module: nn.Module, about: Mapping[str, str], base: Collection[str] | None
 ) -> tuple[dict[str, Tensor], dict[str, str]]:
+    """The tensors and the metadata of a file; see `to_safetensors`."""
     whole, once = _weights(module), untied(module)
     metadata = {"format": "pt", **about}  # transformers 4 reads no other file
     kept = whole if base is None else {name: tensor for name, tensor in once.items() if name not in base}
@@ -170,6 +171,16 @@ def _dtype_name(dtype: torch.dtype) -> str:
     return str(json.loads(save({"": torch.empty(0, dtype=dtype)})[_HEADER_BYTES.size :])[""]["dtype"])
 
 
+def tensor_digest(tensor: Tensor) -> str:
+    """The digest of a weight's dtype, shape and values."""
+    return _digest([tensor])
+
+
+def plain_names(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """The weights by the names that they have where no part of the module is compiled."""
+    return {_plain(name): tensor for name, tensor in tensors.items()}
+
+
 def _digest(tensors: Iterable[Tensor]) -> str:
     digest = blake3.blake3(_DOMAIN + b"base")
     for tensor in tensors:
@@ -177,8 +188,8 @@ def _digest(tensors: Iterable[Tensor]) -> str:
     return digest.hexdigest()
 
 
-def read(path: Path) -> tuple[dict[str, Tensor], dict[str, str]]:
-    """The tensors of a safetensors file by name, and its metadata.
+def read(path: Path, *, as_stored: bool = False) -> tuple[dict[str, Tensor], dict[str, str]]:
+    """The tensors of a safetensors file by name, and its metadata. Unless `as_stored`, `BASE` is among the tensors.
 
     Raises:
         ConfigError: if the file is missing, damaged, or of a newer release.
@@ -190,7 +201,7 @@ def read(path: Path) -> tuple[dict[str, Tensor], dict[str, str]]:
             metadata = file.metadata() or {}
             _FORMAT.refuse_newer(int(metadata.get(_VERSION, 1)), path)
             tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
-            if BASE in metadata:
+            if BASE in metadata and not as_stored:
                 tensors[BASE] = torch.tensor(list(bytes.fromhex(metadata[BASE])), dtype=torch.uint8)
             return tensors, metadata
     except OSError as error:

@@ -8,10 +8,11 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer
+from p2pnode.node.certified.final_model import FinalModel
 from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.worker import OnStep, Worker
-from p2pnode.protocols.header import PeerId, Slot
+from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.training.learner import Learner
@@ -38,9 +39,9 @@ class RoundWorker(Worker, LearningReplica):
         stopped: Callable[[], bool],
         *,
         opening: Opening | None = None,
-        closing: Opening | None = None,
     ) -> None:
         Worker.__init__(self, home, genesis, config, learner, phases, history, log, on_step, stopped)
+        self.final: FinalModel = FinalModel(home, genesis, learner, log)
         LearningReplica.__init__(
             self,
             learner,
@@ -50,7 +51,7 @@ class RoundWorker(Worker, LearningReplica):
             genesis.network,
             genesis.first_step,
             opening=opening,
-            closing=closing,
+            closing=self.final if self.final.needs_round else None,
             local_steps=config.local_steps,
             store=self._write_checkpoint,
             discarded=lambda step, why: self._report_discarded("update", step, why),
@@ -107,6 +108,9 @@ class RoundWorker(Worker, LearningReplica):
     def restore(self, checkpoint: Checkpoint) -> None:
         super().restore(checkpoint)
         self.model_step = self.saved_step = checkpoint.step
+
+    def model_digest(self) -> Digest:
+        return self.final.digest()
 
     def _warn_once(self, event: str, reason: str) -> None:
         if event not in self._warned:

@@ -1,0 +1,115 @@
+"""Turns a learner's model into the one that all members sign.
+
+Training rounds make only the exchanged parameters equal. In the closing round, members pool their running statistics
+and compare digests of all other weights, which a user's loop may have changed. So the manifest follows from the common
+state, and honest members never wait for signatures on different ones.
+"""
+
+from collections.abc import Callable, Sequence
+
+import numpy as np
+import torch
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home
+from p2pnode.monitoring.log import Log
+from p2pnode.node.certified.certificate import Certificate
+from p2pnode.node.certified.manifest import Manifest, outline
+from p2pnode.node.certified.rules import common_value, pooled_statistics
+from p2pnode.node.trained_model import final_content, save_final
+from p2pnode.protocols.header import DIGEST_BYTES, Digest
+from p2pnode.protocols.rounds.messages import ModelCertificate
+from p2pnode.training.learner import Learner
+from p2pnode.training.trainer import Trainer
+from p2pnode.training.weights import content, plain_names, tensor_digest
+from p2pnode.vectors import Vector
+
+
+class FinalModel:
+    """A node's part in the closing round; see `Opening`.
+
+    Payload and result are the shared running statistics as float32, a digest for each compared weight, and the outline
+    of the file. Nothing of a personal layer is in them.
+
+    Attributes:
+        needs_round: whether the model has anything but exchanged parameters.
+        signed: gives the quorum's signatures, if the node has them.
+    """
+
+    def __init__(self, home: Home, genesis: Genesis, learner: Learner, log: Log) -> None:
+        self._home, self._genesis, self._learner, self._log = home, genesis, learner, log
+        tensors = content(learner.module, {}, None)[0]
+        prefix = () if learner.personal is None else f"{learner.personal}."
+        personal = {id(tensor) for name, tensor in tensors.items() if f"{name}.".startswith(prefix)}
+        means = [layer.get_buffer("running_mean") for layer in learner.norm_layers]
+        self._shared = np.repeat(
+            np.array([id(mean) not in personal for mean in means] * 2, bool), [len(mean) for mean in means] * 2
+        )
+        running = [buffer for layer in learner.norm_layers for buffer in layer.buffers()]
+        common = {id(tensor) for tensor in (*learner.exchanged, *running)}
+        named = {name: id(tensor) for name, tensor in plain_names(tensors).items() if id(tensor) not in personal}
+        self._common = [name for name in named if named[name] in common]
+        self._compared = sorted(name for name in named if named[name] not in common)
+        self._numbers = int(self._shared.sum())
+        self.length = self.result_length = 4 * self._numbers + DIGEST_BYTES * (len(self._compared) + 1)
+        self.needs_round = len(tensors) > len(learner.exchanged)
+        self.signed: Callable[[], ModelCertificate | None] = lambda: None
+        self._agreed: list[str | None] = [None]
+        self._manifest: Manifest | None = None
+
+    def propose(self) -> bytes:
+        statistics: bytes = self._learner.statistics().numpy()[self._shared].tobytes()
+        tensors = plain_names(self._content(whole=True)[0])
+        digests = [*(tensor_digest(tensors[name]) for name in self._compared), outline(*self._content(whole=False))]
+        return statistics + bytes.fromhex("".join(digests))
+
+    def combine(self, payloads: Sequence[bytes], f: int) -> bytes:
+        statistics = pooled_statistics([self._statistics(payload) for payload in payloads], f)
+        digests = zip(*map(self._digests, payloads), strict=True)
+        return statistics.tobytes() + b"".join(common_value(values, f) for values in digests)
+
+    def apply(self, result: bytes) -> None:
+        self._agreed = [digest.hex() if any(digest) else None for digest in self._digests(result)]
+        statistics = torch.empty(self._numbers, dtype=torch.float32, device="cpu")
+        if not self._shared.all():
+            statistics = self._learner.statistics()
+        statistics.numpy()[self._shared] = self._statistics(result)
+        self._learner.adopt_statistics(statistics)
+
+    def digest(self) -> Digest:
+        """What the node signs, after the last round."""
+        tensors, metadata = self._content(whole=True)
+        named = plain_names(tensors)
+        *compared, short = self._agreed
+        digests: dict[str, str | None] = dict.fromkeys(named)
+        digests.update((name, tensor_digest(named[name])) for name in self._common)
+        digests.update(zip(self._compared, compared, strict=True))
+        whole = outline(tensors, metadata)
+        self._manifest = Manifest(outlines=sorted({whole, short or whole}), weights=digests)
+        return self._manifest.digest
+
+    def keep(self) -> None:
+        """Store the model and its certificate in the home, if the run has ended with one."""
+        home, genesis, manifest, signed = self._home, self._genesis, self._manifest, self.signed()
+        if manifest is None or signed is None or signed.model != manifest.digest:
+            return
+        compact = not isinstance(self._learner, Trainer)  # as `attach` and `fit` leave it
+        save_final(home, genesis, self._learner.module, genesis.training.steps, compact=compact)
+        Certificate.of(home, genesis, manifest, signed).save(home.model_certificate)
+        self._log.info("model certified", digest=signed.model.hex())
+        if differing := [name for name in self._compared if manifest.weights[name] is None]:
+            self._log.warning(
+                "sites differ",
+                reason=f"training changed {len(differing)} weights that are not exchanged, such as {differing[0]}. The "
+                "certificate does not cover them. Remedy: keep them outside the model, or name them personal",
+            )
+
+    def _content(self, *, whole: bool) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
+        steps = self._genesis.training.steps
+        return final_content(self._home, self._genesis, self._learner.module, steps, whole=whole)
+
+    def _statistics(self, payload: bytes) -> Vector:
+        return np.frombuffer(payload, np.float32, self._numbers)
+
+    def _digests(self, payload: bytes) -> list[bytes]:
+        return [payload[at : at + DIGEST_BYTES] for at in range(4 * self._numbers, self.length, DIGEST_BYTES)]

@@ -1,0 +1,48 @@
+"""What members sign of a model: a digest of each weight, and of all else that its file holds."""
+
+import json
+from collections.abc import Mapping
+
+import blake3
+from torch import Tensor
+
+from p2pnode.config.genesis import Digest
+from p2pnode.config.settings import Settings
+from p2pnode.training.weights import plain_names, tensor_digest
+
+_DOMAIN = b"p2pnode/manifest/v1\0"
+
+
+class Manifest(Settings):
+    """A model, as far as it is the same at all sites.
+
+    Args:
+        outlines: the `outline` of each form of its file: whole, and without a frozen base or copies of tied weights.
+        weights: the digest of each weight by name; None if sites have their own.
+    """
+
+    outlines: list[Digest]
+    weights: dict[str, Digest | None]
+
+    @property
+    def digest(self) -> bytes:
+        return _digest(self.model_dump())
+
+    def difference(self, tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> str | None:
+        """How the content of a file differs from this model; None if it does not."""
+        if outline(tensors, metadata) not in self.outlines:
+            return "its metadata, or the names, shapes or dtypes of its weights, are not those that the members signed"
+        for name, tensor in plain_names(tensors).items():
+            if self.weights.get(name, "") not in (None, tensor_digest(tensor)):
+                return f"{name!r} has other values than the members signed"
+        return None
+
+
+def outline(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> str:
+    """The digest of a file without the values of its weights. The metadata hold schema, statistics and frozen base."""
+    layout = {name: (str(tensor.dtype), tensor.shape) for name, tensor in plain_names(tensors).items()}
+    return _digest([len(tensors), layout, dict(metadata)]).hex()  # the count, as two names may have one plain name
+
+
+def _digest(value: object) -> bytes:
+    return blake3.blake3(_DOMAIN + json.dumps(value, sort_keys=True, separators=(",", ":")).encode()).digest()
