@@ -1,4 +1,4 @@
-"""Synchronous data-parallel SGD with torch's DDP over gloo: the same task and batch, without Byzantine tolerance.
+"""torch's DDP, or its local SGD, over gloo: the same task and batch, without Byzantine tolerance.
 
 `python -m benchmarks.ddp_baseline RUN`, with a `Run` as JSON, forks one process with one thread per rank. It prints the
 seconds of a step, or those until the model was accurate enough. Warm-up steps and evaluations do not count.
@@ -14,12 +14,15 @@ from pathlib import Path
 
 import torch
 from torch import distributed, nn
+from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.multiprocessing.spawn import start_processes
 from torch.nn.parallel import DistributedDataParallel
 
 from p2pnode.testbed.testnet import netns
 from p2pnode.training.partition import batch
 from p2pnode.training.task import Task, build
+
+LR, MOMENTUM = 0.05, 0.9
 
 _WARM_STEPS = 3
 _EVALUATE_EVERY = 10
@@ -38,6 +41,9 @@ class Run:
         store: host:port where the ranks meet.
         hosts: a network namespace for each rank; by default all are on loopback.
         accuracy: ends the run once the model is so accurate on the test set.
+        local_steps: after so many, `PeriodicModelAverager` averages the models. None: DDP averages each gradient.
+        half: whether those models travel as float16.
+        channels_last: the layout of the convolutions.
     """
 
     task: str
@@ -48,6 +54,9 @@ class Run:
     store: str
     hosts: tuple[str, ...] = ()
     accuracy: float | None = None
+    local_steps: int | None = None
+    half: bool = False
+    channels_last: bool = False
 
 
 def main() -> None:
@@ -65,12 +74,17 @@ def _train(rank: int, run: Run, task: Task) -> None:
     distributed.init_process_group(
         "gloo", init_method=f"tcp://{run.store}", rank=rank, world_size=run.world, timeout=_TIMEOUT
     )
-    model = DistributedDataParallel(task.model(0))
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+    model = task.model(0)
+    if run.channels_last:
+        model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+    if run.local_steps is None:
+        model = DistributedDataParallel(model)
+    warm, every = run.local_steps or _WARM_STEPS, run.local_steps or _EVALUATE_EVERY
+    optimizer = torch.optim.SGD(model.parameters(), lr=LR, momentum=MOMENTUM)
     part = task.part(rank, run.world, 0, None)
     evaluating = 0.0
-    for step in range(_WARM_STEPS + run.steps):
-        if step == _WARM_STEPS:
+    for step in range(warm + run.steps):
+        if step == warm:
             began = time.perf_counter()
         rows = part[batch(len(part), run.batch, 0, rank, step)]
         optimizer.zero_grad()
@@ -78,18 +92,34 @@ def _train(rank: int, run: Run, task: Task) -> None:
         loss = task.loss(model(features), labels)
         loss.backward()  # type: ignore[no-untyped-call]
         optimizer.step()
-        if run.accuracy is not None and step > _WARM_STEPS and step % _EVALUATE_EVERY == 0:
+        if run.local_steps and (step + 1) % run.local_steps == 0:
+            _average(model, torch.float16 if run.half else torch.float32)
+        if run.accuracy is not None and step > warm and (step + 1) % every == 0:
             paused = time.perf_counter()
             enough = torch.tensor(rank == 0 and _accuracy(model, task) >= run.accuracy)
             distributed.broadcast(enough, 0)
             evaluating += time.perf_counter() - paused
             if enough:
                 break
+    else:
+        if run.accuracy is not None:
+            sys.exit(f"torch did not reach an accuracy of {run.accuracy:g} in {run.steps} steps")
     distributed.barrier()
     if rank == 0:
         seconds = time.perf_counter() - began - evaluating
         print(seconds if run.accuracy is not None else seconds / run.steps)
     distributed.destroy_process_group()
+
+
+@torch.no_grad()
+def _average(model: nn.Module, dtype: torch.dtype) -> None:
+    """Average stand-ins of the parameters: the averager would change their layout, and has no other number format."""
+    sent = [nn.Parameter(parameter.to(dtype)) for parameter in model.parameters()]
+    for parameter in sent:
+        parameter.grad = parameter.detach()  # it skips those without a gradient
+    PeriodicModelAverager(period=2).average_parameters(iter(sent))  # its first call averages
+    for parameter, mean in zip(model.parameters(), sent, strict=True):
+        parameter.copy_(mean)
 
 
 def _accuracy(model: nn.Module, task: Task) -> float:
