@@ -22,16 +22,19 @@ import numpy as np
 import torch
 import uvloop
 
+from p2pnode.config.genesis import Training
 from p2pnode.config.home import Home
 from p2pnode.config.keys import NodeKey, SignatureVerifier
 from p2pnode.config.recipe import Recipe
 from p2pnode.network.tls import client_context, server_context
 from p2pnode.node.network_creation import MemberSpec, create_network
 from p2pnode.protocols.header import PeerId
-from p2pnode.testbed.planning.cost_model import Aggregation, Calibration
+from p2pnode.testbed.planning.cost_model import OUTER_STEP, Aggregation, Calibration
 from p2pnode.testbed.planning.subject import Subject
 from p2pnode.training.local_step import aggregate_received
-from p2pnode.vectors import digest_of, is_finite
+from p2pnode.updates.common_model import CommonModel
+from p2pnode.updates.payload import Claim
+from p2pnode.vectors import Vector, digest_of, is_finite
 
 ROUNDS = 4
 """Rounds that measure every part once. Their mean counts, because the speed of a shared core varies within seconds."""
@@ -94,7 +97,7 @@ def calibrate(
     torch.set_num_threads(max(1, (os.cpu_count() or 1) // nodes) if here else threads)
     try:
         with TemporaryDirectory() as folder:
-            parts = _parts(length, f, aggregations)
+            parts = _parts(recipe, length, f, aggregations)
             parts.update(subject.parts.items())
             contexts = tls_contexts(Path(folder) / "net")
             with _background_load(nodes - 1 if here else 0) as load:
@@ -111,22 +114,24 @@ def calibrate(
     return Calibration(aggregating=aggregating, cores=load.cores, **cast(dict[str, float], seconds))
 
 
-def _parts(length: int, f: int, aggregations: set[Aggregation]) -> dict[Part, Callable[[], object]]:
+def _parts(recipe: Recipe, length: int, f: int, aggregations: set[Aggregation]) -> dict[Part, Callable[[], object]]:
     vector = np.random.default_rng(0).standard_normal(min(length, AGGREGATED_MAX), np.float32)
     key = NodeKey.generate()
     verifier, signature = SignatureVerifier([key.public_key]), key.sign(MESSAGE)
-    return {one: _aggregation(one, length, f) for one in aggregations} | {
+    return {one: _aggregation(one, recipe, length, f) for one in aggregations} | {
         "hashing": lambda: digest_of(vector) and is_finite(vector),
         "signing": lambda: key.sign(MESSAGE),
         "checking": lambda: verifier(PeerId(0), MESSAGE, signature),
     }
 
 
-def _aggregation(aggregation: Aggregation, length: int, f: int) -> Callable[[], object]:
+def _aggregation(aggregation: Aggregation, recipe: Recipe, length: int, f: int) -> Callable[[], object]:
     rule, count = aggregation
     random = np.random.default_rng(0)
     length = _aggregated_length(aggregation, length)
     rows = [random.standard_normal(length, np.float32) for _ in range(count)]
+    if rule == OUTER_STEP:
+        return _outer_step(recipe, rows, f)
     model = torch.zeros(length)
 
     def aggregate() -> None:
@@ -134,6 +139,18 @@ def _aggregation(aggregation: Aggregation, length: int, f: int) -> Callable[[], 
         model.copy_(torch.as_tensor(aggregate))
 
     return aggregate
+
+
+def _outer_step(recipe: Recipe, rows: list[Vector], f: int) -> Callable[[], object]:
+    model = CommonModel(np.zeros_like(rows[0]), recipe, Training(steps=1, local_batch=1, momentum=0.0, lr=1.0), f)
+    updates = {PeerId(member): model.format.encode(row, Claim()) for member, row in enumerate(rows)}
+
+    def step() -> object:
+        model.format.take(rows[0].copy(), Claim())
+        model.advance(0, updates)
+        return [digest_of(part) for part in (model.vector, model.momentum) if len(part)]
+
+    return step
 
 
 def _aggregated_length(aggregation: Aggregation, length: int) -> int:

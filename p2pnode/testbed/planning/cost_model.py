@@ -15,6 +15,7 @@ from p2pnode.protocols.circle import RISK_MAX, most_byzantine
 from p2pnode.protocols.committee import Committee
 from p2pnode.testbed.simulation.cost import of_step
 from p2pnode.testbed.simulation.scenario import Scenario
+from p2pnode.updates.payload import UpdateFormat
 from p2pnode.vectors import wire_bytes
 
 HANDLING = 16.0
@@ -38,6 +39,9 @@ Measured with five hosts at 100 Mbit/s."""
 
 Aggregation = tuple[str, int]
 """(rule, number of vectors)."""
+
+OUTER_STEP = "outer step"
+"""In place of the rule: all that `consensus` computes with the updates of a round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,8 +94,16 @@ class Workload:
         return self.recipe.exchanging(self.committee)
 
     @property
+    def held_bytes(self) -> int:
+        """Of a peer's vector in memory. Updates stay encoded."""
+        consensus = self.recipe.consensus
+        return 4 * self.length if consensus is None else UpdateFormat(consensus.codec, self.length).nbytes
+
+    @property
     def aggregations(self) -> tuple[Aggregation, ...]:
         """One for each exchange."""
+        if self.recipe.consensus is not None:
+            return ((OUTER_STEP, self.committee.n),)
         return tuple((exchange.rule, exchange.quorum(self.exchanging)) for exchange in self.recipe.exchanges)
 
 
@@ -143,6 +155,10 @@ def tally(network: Workload) -> OperationCounts:
     n, quorum, last = network.exchanging.n, network.exchanging.gather_quorum, network.steps - 1
     scenario = Scenario(network.committee.n, 0, network.committee.f, network.recipe, (), (), "", network.steps)
     cost = of_step(scenario, network.length, last)
+    if network.recipe.consensus is not None:
+        # It signs its header, n−1 echoes, a listing and two votes. It checks a quorum of each, and n certificates.
+        checks = (n + 3) * network.committee.echo_quorum
+        return OperationCounts(cost.messages // n, cost.bytes // n, (n - 1) * network.held_bytes, n + 3, checks, 1)
     signed = checked = slots = names = 0
     for exchange in network.recipe.exchanges:
         rounds = exchange.sub_rounds(last)
@@ -165,6 +181,10 @@ def memory(network: Workload) -> tuple[int, int]:
     Libraries, activations, and up to 96 MiB of old vectors are extra.
     """
     others, slots = network.exchanging.n - 1, network.recipe.slots(network.steps - 1)
+    if (consensus := network.recipe.consensus) is not None:
+        state = 4 * network.length * (3 if consensus.outer_momentum else 2)  # with the model and the residual
+        held = state + (others + 1) * network.held_bytes
+        return held, held + others * network.held_bytes
     level = others + slots + 4 * network.recipe.slices  # of the node's own, four are as long as the model
     return 4 * network.length * level, 4 * network.length * (level + others)
 
@@ -176,7 +196,7 @@ def share(network: Workload, machine: Calibration) -> TimeBreakdown:
         exchange.sub_rounds(network.steps - 1) * machine.aggregating[aggregation]
         for exchange, aggregation in zip(network.recipe.exchanges, network.aggregations, strict=True)
     )
-    hashed = counts.slots * network.exchanging.n * 4 * network.length
+    hashed = counts.slots * network.exchanging.n * network.held_bytes
     return TimeBreakdown(
         machine.gradient,
         aggregating,

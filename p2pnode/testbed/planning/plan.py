@@ -13,6 +13,7 @@ from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
 from p2pnode.loop.description import Description
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
+from p2pnode.testbed.planning.advice import recipes_for
 from p2pnode.testbed.planning.calibration import calibrate
 from p2pnode.testbed.planning.cost_model import (
     Workload,
@@ -103,6 +104,7 @@ def plan(
         "seconds_undefended": without,
         "slowdown": seconds / without,
         "proposal": None if proposal is None else asdict(proposal),
+        "recipes": recipes_for(committee),
         "cores": machine.cores,
         "share": asdict(share(network, machine)),
         "privacy": private,

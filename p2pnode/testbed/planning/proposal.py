@@ -55,7 +55,7 @@ def propose(network: Workload, training: Training, machine: Calibration, link: f
     """
     recipe = network.recipe
     local = recipe.exchanges_one_model and recipe.local_steps == recipe.slices == 1 and not recipe.staleness
-    if not local or training.privacy is not None:
+    if not local or recipe.consensus is not None or training.privacy is not None:
         return None
     seconds = {one: _run_seconds(network, one, machine, link) for one in _choices(network, training, link)}
     chosen = next(one for one in seconds if seconds[one] <= _NEAR * min(seconds.values()))

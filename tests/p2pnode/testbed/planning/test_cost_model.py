@@ -135,3 +135,10 @@ def test_bandwidths_are_parsed():
     for wrong in ("1", "0Mbit", "1GB", "-1Mbit"):
         with pytest.raises(ConfigError, match="Remedy: write 100Mbit or 1Gbit"):
             bits_per_second(wrong)
+
+
+def test_consensus_carries_and_holds_encoded_updates_of_all_members():
+    rounds, steps = (replace(network(name), length=10**6) for name in ("consensus", "trimmed"))
+    assert 0.125 * tally(steps).bytes < tally(rounds).vectors < tally(rounds).bytes < 0.14 * tally(steps).bytes
+    assert memory(rounds)[0] == 3 * 4 * 10**6 + 5 * tally(rounds).vectors // 4
+    assert [count for _, count in rounds.aggregations] == [5]
