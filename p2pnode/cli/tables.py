@@ -192,6 +192,7 @@ def closing(result: dict[str, Any], path: Path) -> Text:
     least, mean = (number(result[key], ".4f") for key in ("accuracy_min", "accuracy_mean"))
     lines = [
         f"accuracy      {least} at least, {mean} on average",
+        *([f"backdoor      {_backdoor(result)}"] if "backdoor_success" in result else []),
         *_metrics(result["honest"]),
         f"disagreement  {number(result['disagreement'], '.4f')}",
         *[f"privacy       {_privacy(node['privacy'])}" for node in result["honest"][:1] if node["privacy"]],
@@ -202,6 +203,10 @@ def closing(result: dict[str, Any], path: Path) -> Text:
         f"summary       {path}",
     ]
     return Text("\n".join(lines))
+
+
+def _backdoor(result: dict[str, Any]) -> str:
+    return f"succeeds on {result['backdoor_success']:.1%} of the samples with its trigger"
 
 
 def _attacker(row: dict[str, Any], result: dict[str, Any]) -> str:
@@ -313,7 +318,9 @@ def _duration(seconds: float) -> str:
 
 def forecast(plan: dict[str, Any]) -> Group:
     """What a network tolerates and costs, and what it cannot have."""
-    return Group(_costs(plan), _limits(plan["limits"]))
+    impossible = f" (not with {plan['nodes']} nodes and f = {plan['f']})"
+    recipes = {one["recipe"]: one["when"] + ("" if one["possible"] else impossible) for one in plan["recipes"]}
+    return Group(_costs(plan), _pairs("when to choose which recipe", recipes), _limits(plan["limits"]))
 
 
 def _limits(found: Sequence[Mapping[str, Any]]) -> Table:
@@ -380,6 +387,8 @@ def simulation(result: dict[str, Any]) -> Table:
     if result["accuracy_min"] is not None:
         least, mean = (number(result[key], ".4f") for key in ("accuracy_min", "accuracy_mean"))
         rows["accuracy"] = f"{least} at least, {mean} on average"
+    if "backdoor_success" in result:
+        rows["backdoor"] = _backdoor(result)
     rows["trace digest"] = result["trace_digest"]
     title = f"{result['recipe']}: {result['nodes']} nodes, {result['byzantine']} Byzantine, f = {result['f']}"
     return _pairs(title, rows)

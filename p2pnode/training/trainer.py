@@ -207,6 +207,10 @@ class Trainer:
         return self._model.module
 
     @property
+    def task(self) -> Task:
+        return self._task
+
+    @property
     def computes_alone(self) -> bool:
         """Whether no batch for several trainers has its gradients: they are those of single samples, or of samples that
         an attack makes for its model."""

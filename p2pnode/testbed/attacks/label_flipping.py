@@ -3,9 +3,10 @@
 from collections.abc import Collection
 from dataclasses import replace
 
+from p2pnode.testbed.attacks.backdoor import with_backdoor
 from p2pnode.testbed.attacks.false_statistics import lying
 from p2pnode.testbed.attacks.gradient_inversion import Poisoner
-from p2pnode.testbed.attacks.registry import parse
+from p2pnode.testbed.attacks.registry import has_backdoor, parse
 from p2pnode.training.task import Task
 
 
@@ -18,7 +19,7 @@ def poisoned(task: Task, attacks: Collection[str]) -> Task:
             task = replace(task, tamper=Poisoner(float(attack.parameter or 0)))
         if attack.name == "false-statistics":
             task = lying(task, float(attack.parameter or 0))
-    return task
+    return with_backdoor(task) if has_backdoor(attacks) else task
 
 
 def flipped(task: Task) -> Task:

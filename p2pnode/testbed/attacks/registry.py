@@ -34,6 +34,7 @@ ATTACKS: dict[str, str] = {
     "stale": "its own honest vector of some steps ago",
     "label-flip": "trains honestly on flipped labels: the first class for the last, and so on",
     "poison": "trains honestly on valid samples that were made to undo the others' training",
+    "backdoor": "teaches the model that a trigger means the first class, and scales its update",
     "false-statistics": "reports far too large means and deviations for the common statistics",
     "silent": "sends nothing",
     "equivocate": "sends different vectors to different peers, and echoes all vectors of colluding nodes",
@@ -136,6 +137,7 @@ PARAMETERS: dict[str, Parameter] = {
     "huge": Parameter("the number", 1e30),
     "stale": Parameter("steps", 5, whole=True),
     "poison": Parameter("the share of poisons among its samples", 1, most=1),
+    "backdoor": Parameter("the factor of its update", 5, most=1e6),
     "false-statistics": Parameter("deviations by which it lies", 1000, most=1e12),
     "equivocate": Parameter("the first step in which it does", 0),
 }
@@ -205,6 +207,11 @@ def check_attacks(names: Iterable[str]) -> None:
         attack = parse(name)
         if is_code_reference(attack.name):
             load_attack(attack.name)
+
+
+def has_backdoor(names: Iterable[str]) -> bool:
+    """Whether `backdoor` is among these attacks. It changes both data and vectors, and has a success rate."""
+    return any(_key(name.partition("=")[0]) == "backdoor" for name in names)
 
 
 def require_rounds(names: Iterable[str], recipe: str) -> None:

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from p2pnode.errors import ConfigError
 from p2pnode.plugins import discover, distribution_of, load
-from p2pnode.testbed.attacks import line_search, vector_attacks
+from p2pnode.testbed.attacks import backdoor, line_search, vector_attacks
 from p2pnode.testbed.attacks.registry import ATTACKS, PAPER, PLUGINS, SEARCH, Attack, load_attack
 from p2pnode.testbed.attacks.vector_attacks import AttackContext, VectorAttack, constant
 from p2pnode.user_code import is_code_reference
@@ -42,6 +42,7 @@ _SIMPLE: dict[str, Callable[[AttackContext, float], Tensor]] = {
     "huge": lambda context, value: constant(context.honest, value),
     "nan": lambda context, _: constant(context.honest, torch.nan),
     "inf": lambda context, _: constant(context.honest, torch.inf),
+    "backdoor": backdoor.scaled,
     "wrong-length": lambda context, _: vector_attacks.too_long(context),
 }
 """Attacks without memory, as functions of the context and the parameter."""
@@ -63,7 +64,7 @@ def strategy_of(attack: Attack) -> AttackStrategy | None:
         return AttackStrategy(_plugin(name))
     if name not in VECTOR_ATTACKS:
         return None
-    return AttackStrategy(_compute(attack), name in ("stale", "wrong-length"), name == "dissensus")
+    return AttackStrategy(_compute(attack), name in ("stale", "wrong-length", "backdoor"), name == "dissensus")
 
 
 def _compute(attack: Attack) -> VectorAttack:

@@ -36,7 +36,7 @@ class AttackContext:
         rule: the aggregation rule of the receivers.
         generator: for random numbers, on the device of `honest`.
         own: (d,), the node's own honest vector; None unless the attack needs it.
-        centre: (d,), the model before this step; None for gradients, or if unknown.
+        centre: (d,), the model before this step; zero for updates; None for gradients, or if unknown.
         target: row of the only receiver; None if there are several, or if its vector is unknown.
         gathered: vectors that a receiver aggregates, the false ones included; None for n−f.
     """

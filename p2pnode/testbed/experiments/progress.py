@@ -87,7 +87,7 @@ class Watch:
 def table(experiment: Experiment, rows: Sequence[Row]) -> Group:
     """The results of each cell: accuracies in percent, and the gap to the reference in percentage points."""
     keys = list(rows[0].cell.choices)
-    remarks = any(row.errors or row.violations for row in rows)
+    remarks = any(row.errors or row.violations or row.backdoor for row in rows)
     grid = _table([shown(key) for key in keys], remarks)
     for row in rows:
         if row.cell.kind == "grid":
@@ -131,4 +131,6 @@ def _numbers(row: Row) -> tuple[str | Text, ...]:
 def _remark(row: Row) -> Text:
     if row.errors:
         return Text(f"{len(row.errors)} failed", style="bold red")
-    return Text("violation", style="yellow") if row.violations else Text("")
+    if row.violations:
+        return Text("violation", style="yellow")
+    return Text(f"backdoor {row.backdoor.text(100)} %" if row.backdoor else "")

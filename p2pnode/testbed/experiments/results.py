@@ -13,7 +13,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from pydantic import ConfigDict, ValidationError
+from pydantic import ConfigDict, Field, ValidationError
 from pydantic_core import from_json
 
 from p2pnode.config.settings import Settings
@@ -41,6 +41,7 @@ class Result(Settings):
     seconds: float
     deliveries: int
     violations: str | None
+    backdoor_success: float | None = Field(None, exclude_if=lambda rate: rate is None)
 
 
 class Record(Settings):

@@ -48,6 +48,11 @@ class Row:
     gap: Spread | None
     violations: tuple[str, ...]
 
+    @property
+    def backdoor(self) -> Spread | None:
+        """The success rate of that attack, if it ran."""
+        return Spread.of([one.backdoor_success for one in self.results.values() if one.backdoor_success is not None])
+
 
 def rows(experiment: Experiment, records: Mapping[str, Record]) -> list[Row]:
     """A row per cell, from records by trial key."""
@@ -98,6 +103,7 @@ def to_json(experiment: Experiment, table: Sequence[Row]) -> dict[str, Any]:
                 "seeds": list(row.results),
                 "mean": row.mean and asdict(row.mean),
                 "worst": row.worst and asdict(row.worst),
+                **({"backdoor_success": asdict(row.backdoor)} if row.backdoor else {}),
                 "gap_points": row.gap and asdict(row.gap),
                 "seconds": round(sum(result.seconds for result in row.results.values()), 3),
                 "violations": list(row.violations),

@@ -57,6 +57,7 @@ def on_testnet(trial: Trial, progress: Callable[[int, int], None] | None = None)
         seconds=round(time.monotonic() - began, 3),
         deliveries=0,
         violations=None,
+        backdoor_success=summary.get("backdoor_success"),
     )
 
 

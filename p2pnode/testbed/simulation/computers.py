@@ -25,6 +25,7 @@ from p2pnode.node.events import (
 )
 from p2pnode.protocols.effects import Aggregate, Gathered
 from p2pnode.protocols.header import Digest, PeerId, Slot
+from p2pnode.testbed.attacks.backdoor import success_rate
 from p2pnode.testbed.simulation.invariants import InvariantChecker
 from p2pnode.testbed.simulation.learners import (
     ComputeConfig,
@@ -111,6 +112,10 @@ class NodeComputers:
         if self.training is None:
             return []
         return [evaluation.accuracy for evaluation in self.training.cohort.evaluate(list(self.models().values()))]
+
+    def backdoor_rates(self) -> list[float]:
+        """The success rate of `backdoor` on each honest node's model. Empty if no models are trained."""
+        return [success_rate(learner.trainer) for me, learner in self._trainers.items() if me in self._honest]
 
     def begin(self, process: Process, action: Compute, now: float, speeds: Speeds) -> float:
         """Queue a job, and return the virtual time at which it is done."""

@@ -24,7 +24,7 @@ from p2pnode.config.settings import require_known
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.protocols.header import PeerId
-from p2pnode.testbed.attacks.registry import check_attacks, require_rounds
+from p2pnode.testbed.attacks.registry import check_attacks, has_backdoor, require_rounds
 from p2pnode.testbed.simulation.computers import CommittedModel
 from p2pnode.testbed.simulation.cost import fault_free_cost
 from p2pnode.testbed.simulation.diagram import diagram
@@ -238,6 +238,7 @@ class Tally:
     convicted: int = 0
     accuracies: list[float] = field(default_factory=list)
     digests: bytes = b""
+    backdoor_rates: list[float] = field(default_factory=list)
 
     def add(self, other: "Tally") -> None:
         self.runs += other.runs
@@ -251,6 +252,7 @@ class Tally:
         self.convicted += other.convicted
         self.accuracies += other.accuracies
         self.digests += other.digests
+        self.backdoor_rates += other.backdoor_rates
 
     @property
     def accuracy_min(self) -> float | None:
@@ -310,6 +312,7 @@ def run_one(sweep: Sweep, seed: int, workers: int = 1, adopted: CommittedModel |
         int(bool(network.convicted)),
         network.computers.accuracies(),
         network.digest,
+        network.computers.backdoor_rates() if has_backdoor(scenario.attacks) else [],
     )
 
 
@@ -434,6 +437,7 @@ def summary(sweep: Sweep, tally: Tally, began: float) -> dict[str, object]:
         "convicted": tally.convicted,
         "accuracy_min": tally.accuracy_min,
         "accuracy_mean": tally.accuracy_mean,
+        **({"backdoor_success": max(tally.backdoor_rates)} if tally.backdoor_rates else {}),
         "trace_digest": tally.trace_digest,
         "broken": [{"seed": one.seed, "found": one.found, "replay": one.command} for one in tally.broken],
     }

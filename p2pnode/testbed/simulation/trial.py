@@ -13,6 +13,7 @@ import torch
 
 from p2pnode.config.genesis import Training
 from p2pnode.protocols.header import PeerId
+from p2pnode.testbed.attacks.registry import has_backdoor
 from p2pnode.testbed.simulation.invariants import Violation, diameter
 from p2pnode.testbed.simulation.rounds.network import network_class
 from p2pnode.testbed.simulation.scenario import training_settings
@@ -115,6 +116,7 @@ class Outcome:
         curve: (steps taken, mean accuracy, worst accuracy) of the honest nodes that committed a model at that step.
         seconds: wall-clock time, including evaluation.
         violations: the broken guarantee that ended the run; None if all held.
+        backdoor_success: its rate at the most affected honest node; None without that attack.
     """
 
     accuracies: dict[str, float]
@@ -125,6 +127,7 @@ class Outcome:
     seconds: float
     deliveries: int
     violations: str | None
+    backdoor_success: float | None = None
 
 
 def perform(trial: Trial, progress: Callable[[int, int], None] | None = None) -> Outcome:
@@ -189,6 +192,7 @@ def _perform(trial: Trial, workers: int, progress: Callable[[int, int], None] | 
         round(time.monotonic() - began, 3),
         network.deliveries,
         violations,
+        max(network.computers.backdoor_rates()) if has_backdoor(scenario.attacks) else None,
     )
 
 

@@ -28,6 +28,7 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.json_text import dump_json
 from p2pnode.node.network_creation import MemberSpec, build_genesis, create_network
+from p2pnode.testbed.attacks.registry import has_backdoor
 from p2pnode.testbed.testnet.processes import ProcessProvider
 from p2pnode.testbed.testnet.provider import NodeView, Provider, TestnetFailed, free_ports
 from p2pnode.testbed.testnet.scripts import script_notes, script_order
@@ -150,6 +151,10 @@ class Testnet:
         summary = self._sum_up()
         if self.plan.script:
             summary["script_notes"] = script_notes(self.honest)
+        if self.plan.byzantine and has_backdoor(self.plan.attacks):
+            from p2pnode.testbed.testnet.backdoor import add_success  # imports torch
+
+            await asyncio.to_thread(add_success, summary, self.honest)
         if compared := [node for node in self.honest if (node.result or {}).get("comparison")]:
             from p2pnode.testbed.testnet.pooling import worth_joining  # imports torch
 

@@ -65,6 +65,7 @@ class FalseUpdates:
             rule=self._recipe.exchanges[0].rule,
             generator=self._generator,
             own=rows[0] if strategy.wants_own else None,
+            centre=torch.zeros(form.length),
             gathered=len(updates) + len(self._colluders),
         )
         vector = strategy.compute(context).numpy()

@@ -121,6 +121,7 @@ def test_attacks_keep_the_dtype_and_leave_honest_vectors_unchanged(name):
         ("inf", torch.full((2,), torch.inf)),
         ("dissensus", MEAN),
         ("stale", HONEST[0]),
+        ("backdoor=3", MEAN + 3 * (HONEST[0] - MEAN)),
         ("wrong-length", torch.tensor([1.0, 0.0, 1.0])),
     ],
 )
@@ -135,7 +136,11 @@ def test_only_dissensus_computes_one_vector_per_peer():
     assert compute("dissensus=0", target=1).tolist() == HONEST[1].tolist()
     strategies = {name: strategy_of(parse(name)) for name in VECTOR_ATTACKS}
     assert {name for name, strategy in strategies.items() if strategy.to_each} == {"dissensus"}
-    assert {name for name, strategy in strategies.items() if strategy.wants_own} == {"stale", "wrong-length"}
+    assert {name for name, strategy in strategies.items() if strategy.wants_own} == {
+        "stale",
+        "wrong-length",
+        "backdoor",
+    }
 
 
 @pytest.mark.parametrize("rule", ["trimmed-mean", "nearest-neighbour"])

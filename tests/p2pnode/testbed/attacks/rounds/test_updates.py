@@ -1,0 +1,45 @@
+"""Attacks on vectors reach the rule of consensus in every round, and know what it will compute."""
+
+import numpy as np
+import pytest
+import torch
+
+from p2pnode.testbed.attacks import line_search
+from p2pnode.testbed.attacks.strategies import VECTOR_ATTACKS
+from p2pnode.testbed.experiments.grid import Options, TrialSettings
+from p2pnode.testbed.simulation.trial import perform
+from p2pnode.updates.common_model import CommonModel
+
+NODES, STEPS = 5, 3
+INVALID = {"nan", "inf", "wrong-length"}
+
+
+def rounds_under(attack, monkeypatch, **options):
+    """The updates that counted in each round, and the change of the model."""
+    seen, advance = {}, CommonModel.advance
+
+    def record(model, step, updates):
+        before = model.vector.copy()
+        counted = advance(model, step, updates)
+        seen.setdefault(step, (np.stack([model.format.decode(updates[one]) for one in counted]), model.vector - before))
+        return counted
+
+    monkeypatch.setattr(CommonModel, "advance", record)
+    options = Options(local_steps=1, **options)
+    settings = TrialSettings(recipe="consensus", nodes=NODES, byzantine=1, attack=attack, steps=STEPS, options=options)
+    assert perform(settings.trial()).violations is None
+    return list(seen.values())
+
+
+@pytest.mark.parametrize("attack", sorted(VECTOR_ATTACKS))
+def test_valid_false_updates_count_in_every_round(attack, monkeypatch):
+    assert [len(updates) for updates, _ in rounds_under(attack, monkeypatch)] == [NODES - (attack in INVALID)] * STEPS
+
+
+def test_search_predicts_the_step_that_the_nodes_take(monkeypatch):
+    contexts, search = [], line_search.searched_a_little
+    monkeypatch.setattr(line_search, "searched_a_little", lambda context: contexts.append(context) or search(context))
+    rounds = rounds_under("alie=search", monkeypatch, codec="float32")
+    for context, (updates, change) in zip(contexts, rounds, strict=True):
+        predicted = line_search.displacement(context, torch.from_numpy(updates[-1]))
+        assert predicted == pytest.approx(np.linalg.norm(change - updates[:-1].mean(0)), rel=1e-3)
