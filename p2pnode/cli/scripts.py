@@ -93,7 +93,7 @@ def script_spec(
     refuse_with_script({name: getattr(learning, name) != getattr(Learning, name) for name in unused})
     variables = environment.of_shard(0, nodes, learning.seed, learning.alpha) if nodes else {}
     print_status("[bold]starting[/]", f"{shlex.join(command)}, once, to find its model")
-    with reminding(lambda seconds: seconds % 30 < 5 and print_status("[bold]starting[/]", f"for {seconds} s")):
+    with reminding(lambda seconds: print_status("[bold]starting[/]", f"for {seconds} s")):
         found, start = describe(command, variables, timed)
     if learning.alpha is not None and not found.sharded:
         print_status(
@@ -107,7 +107,7 @@ def script_spec(
     from p2pnode.node.task_setup import TaskSpec
 
     name = next((Path(word).name for word in command if word.endswith(".py") and ":" not in word), "script")
-    # Batch, momentum and rate serve only members that train this model by p2pnode.fit.
+    # Batch and rate serve only members that use p2pnode.fit. The outer step assumes this momentum, which is Adam's.
     defaults = TaskDefaults(name, "a script", False, rounds, local_batch=32, momentum=0.9, lr=0.01, lr_decay_every=0)
     return TaskSpec(defaults, None, found.model, start, own_optimiser=True, personal=found.personal), found
 

@@ -10,6 +10,7 @@ import time
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
 import torch
 from safetensors.torch import load_file
 
@@ -34,6 +35,18 @@ with loop.attach(Home(folder / "node3")) as network:
         loop.train()
 save_file({"model": loop.vector}, folder / f"rank{rank}.final")
 torch.distributed.destroy_process_group()
+"""
+
+COUNTS = """
+import os, p2pnode, torch
+
+model = torch.nn.Linear(3, 2)
+part = p2pnode.shard([0, 1] * 10)
+with p2pnode.attach(model, None, "a-real-home", steps=30) as network:
+    for _ in range(31):
+        model.weight.data += 0.001
+        network.step()
+network.report(loss=model.weight.norm(), nodes=int(os.environ["P2PNODE_NODES"]), samples=len(part))
 """
 
 
@@ -86,14 +99,16 @@ def test_member_of_two_ranks_learns_with_three_others_is_killed_and_comes_back(t
     assert loop.loss(500) < Loop(model).loss(500) / 10
 
 
-def test_testnet_runs_the_example_with_a_byzantine_member(call, tmp_path):
+def test_testnet_runs_a_script_with_a_byzantine_member(call, tmp_path):
     """Two members tolerate nobody, so the attack shows in the loss that the script reports after its block."""
-    options = ("--nodes", 2, "--f", 0, "--rule", "mean", "--attack", "random", "--alpha", 1, "--steps", 3, "--json")
-    code, out, err = call("testnet", "--out", tmp_path, *options, "--", sys.executable, ROOT / "examples/own_loop.py")
+    options = ("--nodes", 2, "--f", 0, "--rule", "mean", "--attack", "random", "--alpha", 1, "--json")
+    code, out, err = call("testnet", "--out", tmp_path, *options, "--", sys.executable, "-c", COUNTS)
     assert code == 0, err
     summary = json.loads(out)
-    assert (summary["recipe"], summary["attackers"][0]["aggregated"], summary["script_notes"]) == ("consensus", 3, [])
-    assert summary["honest"][0]["loss"] > 100
+    assert (summary["recipe"], summary["attackers"][0]["aggregated"]) == ("consensus", 3)
+    assert "undone" in summary["script_notes"][0]
+    assert summary["honest"][0]["metrics"] == {"nodes": 2, "samples": pytest.approx(10, abs=1)}
+    assert summary["honest"][0]["loss"] > 10
     assert "no effect" not in err
     assert call("export", tmp_path / "node0", tmp_path / "model.safetensors")[0] == 0
-    assert load_file(tmp_path / "model.safetensors")["2.weight"].shape == (10, 128)
+    assert load_file(tmp_path / "model.safetensors")["weight"].norm() == summary["honest"][0]["loss"]

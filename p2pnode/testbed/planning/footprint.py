@@ -10,7 +10,7 @@ from p2pnode.protocols.rounds.sequence import FORGET_EVERY, RETAINED_ROUNDS
 from p2pnode.updates.payload import UpdateFormat
 from p2pnode.vectors import wire_bytes
 
-LIBRARY_BYTES = 100 * 2**20
+LIBRARY_BYTES = 130 * 2**20
 """The node's libraries beside torch, and its compiled kernels. Measured."""
 
 SMALL_FILE_BYTES = 2**18
@@ -52,7 +52,7 @@ def footprint(
     else:
         updates = nodes * UpdateFormat(recipe.consensus.codec, parameters).nbytes
         state = model * (2 if recipe.consensus.outer_momentum else 1)
-        memory = state + model + updates  # with the residual
+        memory = state + model + updates + 2 * updates // nodes  # the residual, and the own update as it is made
         kept = min(steps, RETAINED_ROUNDS + (steps - RETAINED_ROUNDS) % FORGET_EVERY) * updates
         most = min(steps, RETAINED_ROUNDS + FORGET_EVERY) * updates
     checkpoint = state + (trainer_bytes or 0)

@@ -49,7 +49,10 @@ def of_task(task: Task, training: Training, recipe: Recipe, nodes: int) -> Subje
     if task.optimiser is not None:  # it makes its state in the first step
         trainer.adopt(trainer.step(0))
     state = sum(tensor.nbytes for tensor in trainer.local_state().values())
-    parts = {"gradient": lambda: trainer.step(training.steps - 1), "evaluation": lambda: trainer.evaluate(_EVALUATED)}
+    parts: dict[str, Callable[[], object]] = {
+        "gradient": lambda: trainer.step(training.steps - 1),
+        "evaluation": lambda: trainer.evaluate(_EVALUATED),
+    }
     for part in parts.values():
         part()  # type: ignore[no-untyped-call]
     return Subject(trainer.length, peak_bytes(), state, len(indices), parts)

@@ -1,11 +1,16 @@
 import asyncio
 import copy
+import gc
 import json
 import random
+import runpy
 import signal
 import threading
 import time
+import weakref
 from contextlib import nullcontext, suppress
+from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 import torch
@@ -18,7 +23,7 @@ from p2pnode.config.changes import ChangeDocument
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.errors import ConfigError, DiskError, P2PNodeError, RunFailed
-from p2pnode.loop import environment
+from p2pnode.loop import environment, node_thread
 from p2pnode.node.joining import join
 from p2pnode.node.network_creation import create_home
 from p2pnode.storage.proposals import approve
@@ -257,3 +262,27 @@ def test_wrong_arguments_are_refused(tmp_path, model):
     ]:
         with pytest.raises(ConfigError, match=words):
             p2pnode.attach(*arguments)
+
+
+def test_ended_node_frees_its_vectors_though_its_status_was_read(tmp_path, model, monkeypatch):
+    workers, build = weakref.WeakSet(), node_thread.build_node
+
+    def watched(*arguments, **options):
+        node = build(*arguments, **options)
+        workers.add(node.worker)
+        return node
+
+    monkeypatch.setattr(node_thread, "build_node", watched)
+    [home] = homes_for(model, tmp_path)
+    loop = Loop(model)
+    with loop.attach(home), urlopen(f"http://{home.admin.read_text().strip()}/status"):
+        assert len(workers) == 1
+        loop.train(12)
+        gc.collect()
+        assert not workers
+
+
+def test_example_learns(tmp_path, monkeypatch):
+    [home] = homes_for(nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10)), tmp_path, local_steps=40)
+    monkeypatch.setenv(environment.HOME, str(home.path))
+    assert runpy.run_path(str(Path(__file__).parents[3] / "examples/own_loop.py"))["network"].result.accuracy > 0.85
