@@ -240,6 +240,8 @@ def settings_of(network: Network, data_dir: Path | None, gradients: int) -> dict
     task = _task(data_dir)
     rarely = exchange_after(network.local_steps, gradients, task.lr_decay_every)
     recipe = {"name": network.recipe, "wire": network.wire, "local_steps": rarely.pop("local_steps")}
+    if network.recipe == "consensus":  # it has a codec instead
+        del recipe["wire"]
     training = {"task": task.name, **task.schedule(None, rarely)}
     return {"f": network.f, "recipe": recipe, "training": training, "vectors": network.vectors}
 
