@@ -72,6 +72,9 @@ class Learning:
     ] = None
     vectors: options.Vectors = "tls"
     expel: options.Expel = False
+    certify: Annotated[
+        bool, typer.Option("--certify", help="End with one signed model in any recipe, as consensus always does.")
+    ] = False
     seed: Annotated[int, typer.Option(help="Seed of the initial model, data split and batches.")] = 0
     start: Annotated[Path | None, typer.Option(help="Initial weights, a safetensors file; default: random.")] = None
 
@@ -132,6 +135,7 @@ def genesis_values(
         "recipe": {"name": recipe, **exchanged},
         "vectors": learning.vectors,
         "expel": learning.expel,
+        "certify": learning.certify,
         "training": {
             "task": defaults.name,
             "alpha": learning.alpha,

@@ -43,6 +43,7 @@ from p2pnode.config.settings import Address, Settings, check
 from p2pnode.errors import ConfigError
 from p2pnode.formats import CARD
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
+from p2pnode.protocols.rounds.plan import ROUND_MEMBERS_MAX
 from p2pnode.user_text import one_line
 
 _DOMAIN = b"p2pnode/genesis/v1\0"
@@ -278,6 +279,7 @@ class Genesis(Settings):
         recipe: what a step exchanges, and how.
         vectors: whether vectors travel under TLS or without it. Messages always travel under TLS.
         expel: whether the others remove a member as soon as it is proven to equivocate. Its owner is not asked.
+        certify: whether an asynchronous recipe ends with one model that a quorum signs, as consensus always does.
         training: the learning task and its schedule.
         deal: random bytes that decide who exchanges vectors with whom, where not all do. They must be drawn after the
             members are known: else the last one could choose its key by its neighbours.
@@ -293,6 +295,7 @@ class Genesis(Settings):
         "tls", description="choose tls, or plain where nobody but the members can listen to the network"
     )
     expel: bool = False
+    certify: bool = False
     training: Training
     deal: Digest | None = None
     previous: PreviousEpoch | None = None
@@ -418,11 +421,22 @@ class Genesis(Settings):
                 f"proximal: it acts from the second local step on, but nodes of {recipe.name} take only one between "
                 "exchanges. Remedy: choose more local_steps, or leave proximal out"
             )
+        if genesis.certify:
+            _require_closing_round(genesis)
         if genesis.training.opens:
             _require_opening_round(genesis)
         if genesis.training.privacy is not None:
             require_constant_batches(recipe)
         return genesis
+
+
+def _require_closing_round(genesis: Genesis) -> None:
+    n, f = len(genesis.members), genesis.f
+    if not 3 * f < n <= ROUND_MEMBERS_MAX:
+        raise ConfigError(
+            f"certify: agreeing on one model needs from 3f+1 = {3 * f + 1} to {ROUND_MEMBERS_MAX} members, and there "
+            f"are {n}. Remedy: change f or the members, or leave certify out"
+        )
 
 
 def _require_opening_round(genesis: Genesis) -> None:

@@ -22,6 +22,8 @@ from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer, TimedSigner, timed
 from p2pnode.node.certificate_checks import ParallelVerifier
+from p2pnode.node.certified.closing import ClosingReplica
+from p2pnode.node.certified.final_model import FinalModel
 from p2pnode.node.compute import ComputeWorker, OnStep
 from p2pnode.node.core import CoreStart, EventHandler, create_core
 from p2pnode.node.decisions import latest_genesis, load_memory
@@ -161,6 +163,9 @@ def build_node(
         worker = ComputeWorker(
             home, genesis, config, me, trainer, proposals, phases, history, log, on_step, stopped.is_set
         )
+        if genesis.certify:
+            worker.final = FinalModel(home, genesis, trainer, log)
+            worker.replica = ClosingReplica(worker, worker.final, genesis)
         # Peers must not wait for a proposal that the signer refuses to sign again.
         proposed = {slot: digest for slot, digest in proposals.recover().items() if slot.step >= signer.min_step}
         first_step = _resume(worker, home, genesis, proposed, signer, report)
@@ -305,6 +310,8 @@ def _resume(
         return first_step
     worker.stepper.restore({name: torch.from_numpy(array) for name, array in checkpoint.tensors.items()})
     worker.model_step = worker.saved_step = checkpoint.step
+    if isinstance(worker.replica, ClosingReplica):
+        worker.replica.restore(checkpoint)
     return max(first_step, checkpoint.step)
 
 

@@ -6,6 +6,10 @@ A worker thread calls `ComputeWorker.perform`, so that the links are served mean
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
+
+import torch
+from numpy.typing import NDArray
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
@@ -140,10 +144,18 @@ class ComputeWorker(Worker):
 
     def save_checkpoint(self) -> None:
         """Keep the trainer's state on disk, unless this step's is there already: a large one takes seconds."""
-        if self.model_step == self.saved_step:
-            return
+        if self.model_step != self.saved_step:
+            self.save_with({})
+
+    def save_with(self, more: dict[str, NDArray[Any]]) -> None:
+        """Write a checkpoint that holds these arrays, too."""
         tensors = {name: tensor.numpy() for name, tensor in self.stepper.state(copied=False).items()}
-        self._write_checkpoint(Checkpoint(self.model_step, tensors))
+        self._write_checkpoint(Checkpoint(self.model_step, tensors | more))
+
+    def end_with(self, model: Vector) -> None:
+        """Take the members' common model as the outcome of the last step."""
+        self.stepper.restore(self.stepper.state() | {"model": torch.from_numpy(model)})
+        self.model_step = self._steps
 
     def _begin(self, step: int) -> None:
         self.work.begin(step)

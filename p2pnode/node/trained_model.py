@@ -147,7 +147,7 @@ def export_from_home(
     """
     genesis = load_genesis(home, NodeConfig.load(home.config))
     result = _export_weights(home, genesis, out, source, folder=folder, compact=compact)
-    if genesis.resolved_recipe.consensus is None:
+    if genesis.resolved_recipe.consensus is None and not genesis.certify:
         return result
     if folder:
         return result | {"uncertified": "a folder has no certificate. Remedy: also export to a file"}

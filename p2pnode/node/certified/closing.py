@@ -1,0 +1,82 @@
+"""The one round with which an asynchronous recipe ends, if the genesis says `certify`."""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pnode.config.consensus import PATIENCE_S
+from p2pnode.config.genesis import Genesis
+from p2pnode.node.certified.final_model import FinalModel
+from p2pnode.node.certified.rules import trimmed_mean
+from p2pnode.node.compute import ComputeWorker
+from p2pnode.node.rounds.replica import Payload
+from p2pnode.protocols.header import Digest, PeerId, Slot
+from p2pnode.protocols.rounds.plan import CLOSING, Plan
+from p2pnode.storage.checkpoint import Checkpoint
+
+_CLOSED = "closed"
+"""Name in a checkpoint of the network's hash, followed by the result of `FinalModel`."""
+
+
+class ClosingReplica:
+    """A `Replica` whose only round replaces the members' models by their trimmed mean.
+
+    The state is zeros before that round, and then θ and the result of `final`. An update is a member's own two, and a
+    byte that says whether it took the last step: one that joined at the very end has learned nothing.
+    """
+
+    def __init__(self, worker: ComputeWorker, final: FinalModel, genesis: Genesis) -> None:
+        self._worker, self._final, self._genesis = worker, final, genesis
+        self._split = 4 * worker.trainer.length
+        self._state = np.zeros(self._split + final.length, np.uint8)
+        self._model, self._result = self._state[: self._split].view(np.float32), self._state[self._split :]
+        nbytes, patience_s = len(self._state), genesis.recipe.patience or PATIENCE_S
+        self.plan = Plan(genesis.first_step, genesis.training.steps, {CLOSING: nbytes + 1}, nbytes, patience_s)
+        self.position = self.saved = self.plan.first
+
+    def is_valid(self, slot: Slot, update: Payload) -> bool:
+        return True  # the rules take any bits
+
+    def propose(self, slot: Slot, hurry: Callable[[], bool]) -> Payload:
+        rest = self._final.propose() + bytes([self._worker.model_step == slot.step])
+        return np.concatenate([self._worker.exchanged_model.view(np.uint8), np.frombuffer(rest, np.uint8)])
+
+    def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
+        f, trained = self._genesis.f, [update for update in updates.values() if update[-1]]
+        rows = trained if len(trained) > 2 * f else list(updates.values())
+        self._model[:] = trimmed_mean([row[: self._split].view(np.float32) for row in rows], f)
+        result = self._final.combine([row[self._split : -1].tobytes() for row in rows], f)
+        self._result[:] = np.frombuffer(result, np.uint8)
+        self._close()
+
+    def state(self) -> Sequence[NDArray[Any]]:
+        return [self._state]
+
+    def adopt(self, slot: Slot, state: Payload) -> None:
+        if slot == self.plan.final:
+            self._state[:] = state
+            self._close()
+
+    def save(self) -> None:
+        if self.saved != self.position:
+            closed = np.frombuffer(self._genesis.network + self._result.tobytes(), np.uint8)
+            self._worker.save_with({_CLOSED: closed})
+            self.saved = self.position
+
+    def restore(self, checkpoint: Checkpoint) -> None:
+        """Go on after the round, if the checkpoint is from after this network's."""
+        network, closed = self._genesis.network, checkpoint.tensors.get(_CLOSED)
+        if closed is not None and closed.tobytes().startswith(network):
+            self._model[:], self._result[:] = checkpoint.tensors["model"], closed[len(network) :]
+            self._close()
+            self.saved = self.position
+
+    def model_digest(self) -> Digest:
+        return self._final.digest()
+
+    def _close(self) -> None:
+        self._worker.end_with(self._model)
+        self._final.apply(self._result.tobytes())
+        self.position = self.plan.final
