@@ -366,6 +366,11 @@ class Genesis(Settings):
         return blake3.blake3(_DOMAIN + canonical.encode()).digest()
 
     @property
+    def ends_certified(self) -> bool:
+        """Whether the members end with one model, and sign it."""
+        return self.certify or self.resolved_recipe.consensus is not None
+
+    @property
     def first_step(self) -> int:
         """The step with which this network begins."""
         return 0 if self.previous is None else self.previous.steps

@@ -42,6 +42,7 @@ class TrainedModel:
         network: the network's id in hexadecimal; None if unknown.
         trainer: holds the model, with its running statistics if it has any.
         data: metadata with the schema and the statistics of its inputs.
+        plain: whether exports have `weights.plain_names`, so that it does not matter which sites compile.
     """
 
     where: Path
@@ -50,6 +51,7 @@ class TrainedModel:
     network: str | None
     trainer: Trainer
     data: Mapping[str, str] = field(default_factory=dict)
+    plain: bool = False
 
     def export(self, out: Path, *, folder: bool = False, compact: bool = False) -> dict[str, Any]:
         """Write the weights by name; see `export_from_home`."""
@@ -60,7 +62,7 @@ class TrainedModel:
         else:
             start = Home(self.where).start if self.where.is_dir() else self.where
             about = {**metadata, **self.data, "seed": self.trainer.seed}
-            weights.write_tensors(out, *_content(module, about, start if compact else None))
+            weights.write_tensors(out, *_content(module, about, start if compact else None, plain=self.plain))
         return _exported(out, metadata)
 
     @user_code_errors()
@@ -110,7 +112,9 @@ def load_from_home(home: Home, source: str | None = None) -> TrainedModel:
     else:
         trainer.calibrate()
     data = export_metadata(home, genesis)
-    return TrainedModel(home.path, genesis.training.task, checkpoint.step, genesis.network.hex(), trainer, data)
+    return TrainedModel(
+        home.path, genesis.training.task, checkpoint.step, genesis.network.hex(), trainer, data, genesis.ends_certified
+    )
 
 
 def save_final(home: Home, genesis: Genesis, module: nn.Module, step: int, *, compact: bool = True) -> None:
@@ -127,7 +131,7 @@ def final_content(
 ) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
     """The tensors and the metadata that an export of this module has."""
     about = {**_about(genesis, step), **export_metadata(home, genesis), "seed": genesis.seed}
-    return _content(module, about, None if whole else home.start)
+    return _content(module, about, None if whole else home.start, plain=genesis.ends_certified)
 
 
 def export_from_home(
@@ -147,7 +151,7 @@ def export_from_home(
     """
     genesis = load_genesis(home, NodeConfig.load(home.config))
     result = _export_weights(home, genesis, out, source, folder=folder, compact=compact)
-    if genesis.resolved_recipe.consensus is None and not genesis.certify:
+    if not genesis.ends_certified:
         return result
     if folder:
         return result | {"uncertified": "a folder has no certificate. Remedy: also export to a file"}
@@ -200,11 +204,13 @@ def _is_compact(file: Path) -> bool:
 
 
 def _content(
-    module: nn.Module, about: dict[str, Any], start: Path | None
+    module: nn.Module, about: dict[str, Any], start: Path | None, *, plain: bool
 ) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
     """Leave out what the file of initial weights leaves out. Without that file, take the whole `state_dict`."""
     base = weights.left_out(module, weights.read(start)[0]) if start is not None and _is_compact(start) else None
-    return weights.content(module, {name: str(value) for name, value in about.items() if value is not None}, base)
+    known = {name: str(value) for name, value in about.items() if value is not None}
+    tensors, metadata = weights.content(module, known, base)
+    return weights.plain_names(tensors) if plain else tensors, metadata
 
 
 def _exported(out: Path, about: dict[str, Any]) -> dict[str, Any]:

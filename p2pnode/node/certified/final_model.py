@@ -59,7 +59,7 @@ class FinalModel:
 
     def propose(self) -> bytes:
         statistics: bytes = self._learner.statistics().numpy()[self._shared].tobytes()
-        tensors = plain_names(self._content(whole=True)[0])
+        tensors = self._content(whole=True)[0]
         digests = [*(tensor_digest(tensors[name]) for name in self._compared), outline(*self._content(whole=False))]
         return statistics + bytes.fromhex("".join(digests))
 
@@ -79,10 +79,9 @@ class FinalModel:
     def digest(self) -> Digest:
         """What the node signs, after the last round."""
         tensors, metadata = self._content(whole=True)
-        named = plain_names(tensors)
         *compared, short = self._agreed
-        digests: dict[str, str | None] = dict.fromkeys(named)
-        digests.update((name, tensor_digest(named[name])) for name in self._common)
+        digests: dict[str, str | None] = dict.fromkeys(tensors)
+        digests.update((name, tensor_digest(tensors[name])) for name in self._common)
         digests.update(zip(self._compared, compared, strict=True))
         whole = outline(tensors, metadata)
         self._manifest = Manifest(outlines=sorted({whole, short or whole}), weights=digests)

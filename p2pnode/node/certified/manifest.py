@@ -8,7 +8,7 @@ from torch import Tensor
 
 from p2pnode.config.genesis import Digest
 from p2pnode.config.settings import Settings
-from p2pnode.training.weights import plain_names, tensor_digest
+from p2pnode.training.weights import tensor_digest
 
 _DOMAIN = b"p2pnode/manifest/v1\0"
 
@@ -32,7 +32,7 @@ class Manifest(Settings):
         """How the content of a file differs from this model; None if it does not."""
         if outline(tensors, metadata) not in self.outlines:
             return "its metadata, or the names, shapes or dtypes of its weights, are not those that the members signed"
-        for name, tensor in plain_names(tensors).items():
+        for name, tensor in tensors.items():
             if self.weights.get(name, "") not in (None, tensor_digest(tensor)):
                 return f"{name!r} has other values than the members signed"
         return None
@@ -40,8 +40,8 @@ class Manifest(Settings):
 
 def outline(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> str:
     """The digest of a file without the values of its weights. The metadata hold schema, statistics and frozen base."""
-    layout = {name: (str(tensor.dtype), tensor.shape) for name, tensor in plain_names(tensors).items()}
-    return _digest([len(tensors), layout, dict(metadata)]).hex()  # the count, as two names may have one plain name
+    layout = {name: (str(tensor.dtype), tensor.shape) for name, tensor in tensors.items()}
+    return _digest([layout, dict(metadata)]).hex()
 
 
 def _digest(value: object) -> bytes:
