@@ -18,7 +18,7 @@ from p2pnode.errors import ConfigError
 SETTINGS_BYTES_MAX = 2**18
 """A TOML file. The parser may take a thousand times as much memory."""
 
-DOCUMENT_BYTES_MAX = 2**22
+RECORD_FILE_BYTES_MAX = 2**22
 """A genesis, card, certificate or proof. A genesis of 1,024 members has under 1 MiB."""
 
 RESULTS_BYTES_MAX = 2**28

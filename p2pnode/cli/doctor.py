@@ -20,7 +20,7 @@ from p2pnode.network.connectivity import running, unlinked_pairs
 from p2pnode.network.listener import listen
 from p2pnode.network.probe import ProbeResult, probe_own_address, probe_peers
 from p2pnode.node.task_setup import needs_code, site_task
-from p2pnode.protocols.header import PeerId
+from p2pnode.protocols.header import NETWORK_BYTES, PeerId
 from p2pnode.storage.checkpoint import load_checkpoint
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.training.devices import resolve_devices
@@ -92,7 +92,7 @@ class _Examination:
         config = self._try("settings", lambda: NodeConfig.load(home.config), lambda config: f"of {config.name}")
         genesis = self._try("genesis", lambda: load_genesis(home, config), _describe_genesis)
         if identity is not None and not self._runs:
-            network = b"" if genesis is None else genesis.network
+            network = bytes(NETWORK_BYTES) if genesis is None else genesis.network
             self._try("journal", lambda: DurableSigner(identity, home.journal, network).close(), lambda _: "intact")
         if config is not None:
             self._check_ports(config)

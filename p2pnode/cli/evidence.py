@@ -14,7 +14,7 @@ from p2pnode.config.settings import check
 from p2pnode.errors import P2PNodeError, WireError
 from p2pnode.formats import EVIDENCE
 from p2pnode.network.codec import decode_evidence
-from p2pnode.user_files import DOCUMENT_BYTES_MAX, read_bytes
+from p2pnode.user_files import RECORD_FILE_BYTES_MAX, read_bytes
 
 commands = typer.Typer()
 
@@ -33,7 +33,7 @@ def verify_evidence(
     GENESIS.refuse_newer(values.get("version"), genesis)
     network = check(Genesis, values, genesis)  # without the recipe, whose rule may be in a member's file
     keys = SignatureVerifier([bytes.fromhex(member.public_key) for member in network.members])
-    data = read_bytes(file, DOCUMENT_BYTES_MAX, "name an evidence file")
+    data = read_bytes(file, RECORD_FILE_BYTES_MAX, "name an evidence file")
     EVIDENCE.refuse_newer_mark(data, file)
     try:
         evidence = decode_evidence(data)

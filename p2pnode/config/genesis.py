@@ -479,4 +479,4 @@ def read_json(
     Raises:
         ConfigError: if the file is missing, unreadable or not a JSON object.
     """
-    return user_files.read_json(path, user_files.DOCUMENT_BYTES_MAX, missing, damaged)
+    return user_files.read_json(path, user_files.RECORD_FILE_BYTES_MAX, missing, damaged)

@@ -16,7 +16,7 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.files import make_folder, replace_file, write_all
 from p2pnode.protocols.header import PeerId
-from p2pnode.user_files import DOCUMENT_BYTES_MAX, read_text
+from p2pnode.user_files import RECORD_FILE_BYTES_MAX, read_text
 
 START = "start.safetensors"
 """Initial weights, beside a genesis that names them by digest."""
@@ -219,7 +219,7 @@ def load_member(
         raise ConfigError(f"{home.key}: not the key of {name} in {home.genesis}; copy the right one")
     if (
         not home.certificate.exists()
-        or read_text(home.certificate, DOCUMENT_BYTES_MAX, "make it readable") != member.certificate
+        or read_text(home.certificate, RECORD_FILE_BYTES_MAX, "make it readable") != member.certificate
     ):
         raise ConfigError(f"{home.certificate}: not the certificate of {name}; copy it from {home.genesis}")
     return index, key

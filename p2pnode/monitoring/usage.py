@@ -119,7 +119,7 @@ class UsageBook:
             warning = (
                 f"the peers' rule leaves this site {weight:.0%} of an equal weight, so the model may miss what only "
                 "its data show. Remedy: check its labels and preprocessing; if its data rightly differ, lower --f, "
-                "or find more sites with such data. The recipe consensus is made for non-IID data"
+                "or find more sites with such data. Of all recipes, consensus keeps most of them"
             )
         return {"counted": counted, "weight": weight, "reports": len(reports), "problem": problem, "warning": warning}
 

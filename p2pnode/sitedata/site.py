@@ -22,7 +22,7 @@ from p2pnode.sitedata import statistics
 from p2pnode.sitedata.comparison import Comparison
 from p2pnode.sitedata.description import Description, PeerData
 from p2pnode.sitedata.statistics import AGREED, Numbers, Scaler
-from p2pnode.user_files import DOCUMENT_BYTES_MAX, read_json
+from p2pnode.user_files import RECORD_FILE_BYTES_MAX, read_json
 
 DATA = Format("data")
 """Of `data.json`, and of the entry `data` in the metadata of a model's file."""
@@ -48,7 +48,7 @@ def _recorded(home: Home, genesis: Genesis) -> _Record:
     new = _Record(network=genesis.first_network.hex())
     if not home.data.exists():
         return new
-    values = read_json(home.data, DOCUMENT_BYTES_MAX, "make it readable", "delete it; the node writes it again")
+    values = read_json(home.data, RECORD_FILE_BYTES_MAX, "make it readable", "delete it; the node writes it again")
     record = check(_Record, DATA.content(values, home.data), home.data)
     return record if record.network == new.network else new
 
