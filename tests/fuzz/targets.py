@@ -44,6 +44,7 @@ from p2pnode.network.codec import (
 from p2pnode.network.connectivity import Connectivity
 from p2pnode.network.peer_scores import PeerScores
 from p2pnode.network.rate_limits import PeerRateLimiter, RateLimits
+from p2pnode.node.certified.certificate import Certificate, NotCertified
 from p2pnode.protocols.ballots import Votes
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import SigningRequest, Slot
@@ -67,6 +68,7 @@ from p2pnode.vectors import digest_of
 from tests.p2pnode.config.test_genesis import GENESIS, VALUES, member
 from tests.p2pnode.network.test_channels import HEAD_BYTES, FakeTransport, framed, on_wire
 from tests.p2pnode.network.test_codec import CHOSEN, EVIDENCE, IN_ROUNDS, ONE_OF_EACH
+from tests.p2pnode.node.certified import test_certificate
 from tests.p2pnode.sitedata import test_description
 from tests.p2pnode.sitedata.tables import test_predictions, test_rows
 
@@ -523,6 +525,16 @@ def _reads_update(data):
     return bool(valid)
 
 
+def _reads_model_certificate(data):
+    try:
+        certificate = Certificate.load(_file(data))
+        certificate.signed_in(test_certificate.GENESIS)
+    except (ConfigError, NotCertified) as error:
+        return _rejected(error)
+    assert certificate.manifest == test_certificate.MANIFEST
+    return True
+
+
 def _reads_connectivity(data, *_):
     if (view := Connectivity.parse(data, 5)) is not None:
         assert set(view.linked).union(*view.apart) <= set(range(5))
@@ -572,6 +584,9 @@ TARGETS = {
     "schema": Target(_accepted(load_schema), lambda: [schema_text(test_rows.SCHEMA).encode()], _TOML),
     "table-model": Target(
         _accepted(TableModel.load), lambda: [save(test_predictions.WEIGHTS, test_predictions.METADATA)], _TENSORS
+    ),
+    "model-certificate": Target(
+        _reads_model_certificate, lambda: [test_certificate.CERTIFICATE.model_dump_json().encode()], _JSON
     ),
     "description": Target(_reads_description, lambda: [test_description.OTHER], _JSON),
     "update": Target(
