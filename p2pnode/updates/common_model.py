@@ -67,10 +67,13 @@ class CommonModel:
     def advance(self, step: int, updates: Mapping[PeerId, Bytes]) -> dict[PeerId, Contribution]:
         """Take the outer step of a round with these valid updates. Returns the members that counted.
 
-        Nothing changes if so many abstain that the honest ones might be no majority of the rest.
+        If so many abstain that the honest ones might be no majority of the rest, nothing changes. But f members must
+        have no veto: so few then stay in the rule with what they sent, which is zeros if they are honest.
         """
         claims = {member: self.format.claim(updates[member]) for member in sorted(updates)}
         members = [member for member, claim in claims.items() if claim.steps]
+        if len(claims) - self._f <= len(members) <= 2 * self._f:
+            members = list(claims)
         if len(members) <= 2 * self._f:
             return {}
         average = self._average_samples
@@ -80,7 +83,8 @@ class CommonModel:
             aggregate = Aggregate(self.format, [updates[member] for member in members], self._rule, self._f, prior)
             self._move(aggregate, np.float32(self.rate(step)))
         shares = [None] * len(members) if aggregate.shares is None else aggregate.shares.tolist()
-        return dict(zip(members, map(Contribution, shares, aggregate.distances.tolist()), strict=True))
+        used = zip(members, map(Contribution, shares, aggregate.distances.tolist()), strict=True)
+        return {member: contribution for member, contribution in used if claims[member].steps}
 
     def rate(self, step: int) -> float:
         """The outer rate of a round."""

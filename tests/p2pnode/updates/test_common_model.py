@@ -132,3 +132,10 @@ def test_no_update_is_decoded_whole():
         assert tracemalloc.get_traced_memory()[1] < model.vector.nbytes / 4
     finally:
         tracemalloc.stop()
+
+
+@pytest.mark.parametrize("hidden", [0, -1e9])
+def test_one_abstention_cannot_cancel_a_round_for_which_an_honest_member_was_late(hidden):
+    model = common(3, codec="float32", outer_momentum=0.0)
+    assert list(advance(model, 0, [1, hidden, 1], map(Claim, [1, 0, 1]))) == [0, 2]
+    assert model.vector == pytest.approx(1)
