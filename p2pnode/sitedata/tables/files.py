@@ -149,6 +149,9 @@ class _HeaderSearch:
             raise ConfigError(f"{self._path}: no rows. Remedy: name a table with a header and data")
         best = scores.index(max(scores))
         if scores[best][0]:
+            # Above an index, the header has no name. It must not lose to a row whose class is named like the target.
+            one_less = scores[best][0], scores[best][1] - 1
+            best = next((i for i in range(best) if scores[i] == one_less and not head[i][0].strip()), best)
             return [tidy(cell[:LABEL_MAX]) for cell in head[best]], best + 1
         width = _usual_width(head)
         first = next((i for i, (_, filled) in enumerate(scores) if filled > 1 and len(head[i]) == width), best)
@@ -378,12 +381,18 @@ def _parquet(path: Path, _: _HeaderSearch) -> Cells:
     _require_at_most(path, texts, BYTES_MAX, "unpacked bytes")
     names = ["" if name.startswith("__index_level_") else tidy(name[:LABEL_MAX]) for name in table.column_names]
     columns = [
-        column.cast(pa.float64()).combine_chunks()
+        _widened(column)
         if pa.types.is_floating(column.type) or pa.types.is_decimal(column.type)
         else _trimmed(column.cast(pa.string()).fill_null(""))
         for column in table.columns
     ]
     return Cells(path, names, columns, np.arange(len(table)) + 1)
+
+
+def _widened(column: pa.ChunkedArray) -> pa.Array:
+    """The float64 of each number as it is printed. By its bits, the float32 6.4 would be above a threshold of 6.4."""
+    printed = pa.types.is_float32(column.type) or pa.types.is_decimal(column.type)
+    return (column.cast(pa.string()) if printed else column).cast(pa.float64()).combine_chunks()
 
 
 def _trimmed(column: pa.Array) -> pa.Array:

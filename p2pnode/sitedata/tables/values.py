@@ -103,29 +103,34 @@ class Values:
         present = ~are_among(texts, NO_NUMBER | {code.lower() for code in column.missing})
         wrong = {mark: present & ~are_numbers(texts, mark) for mark in _MARKS}
         likeliest = min(wrong, key=lambda mark: wrong[mark].sum())
-        decimal = self._decimal or likeliest
+        either = present & matching(texts, _EITHER)
+        # The numbers of a workbook arrive with points, whichever mark the owner types in its texts.
+        has_types = not self.cells.delimiter
+        decimal = likeliest if has_types and not either.any() else self._decimal or likeliest
         if wrong[decimal].any():
             raise ConfigError(
                 f"{self.cells.place(column.name, int(wrong[decimal][rows].argmax()))} is not a number with a decimal "
                 f"{decimal}. Remedy: write the number alone, empty the cell, or list it under `missing` in the schema"
             )
-        if (
-            self._decimal is None
-            and not any(map(np.any, wrong.values()))
-            and (either := matching(texts, _EITHER)).any()
-        ):
-            decimal = self._mark_of_file(column.name, int(either[rows].argmax()))
+        if self._decimal is None and either.any():
+            if not any(map(np.any, wrong.values())):
+                decimal = self._mark_of_file(column.name, int(either[rows].argmax()))
+            elif has_types and decimal == "point" and (commas := either & matching(texts, ",")).any():
+                raise self._ambiguous(column.name, int(commas[rows].argmax()))
         numbers = np.full(len(texts), np.nan)
         numbers[present] = _parsed(texts.filter(present), decimal)
         return numbers[rows]
 
     def _mark_of_file(self, name: str, index: int) -> DecimalMark:
         """The decimal mark of a column that fits both, as the cell at this index does."""
-        if len(self._marks_in_use) == 1:
+        if self._marks_in_use == ["comma"] or (self._marks_in_use == ["point"] and self.cells.delimiter):
             return self._marks_in_use[0]
         if not self._marks_in_use and self.cells.delimiter == "," and "." in self.cells.column(name)[index].as_py():
             return "point"
-        raise ConfigError(
+        raise self._ambiguous(name, index)
+
+    def _ambiguous(self, name: str, index: int) -> ConfigError:
+        return ConfigError(
             f"{self.cells.place(name, index)} may have decimals or thousands. Remedy: name the file's decimal mark by "
             '--decimal point or --decimal comma (in node.toml: decimal = "comma")'
         )

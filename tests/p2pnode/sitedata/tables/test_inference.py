@@ -56,3 +56,8 @@ def test_schema_survives_its_file(infer, tmp_path):
     schema = infer({}, target="y>1")[0].model_copy(update={"columns": (odd,)})
     (tmp_path / "s.toml").write_text(schema_text(schema))
     assert load_schema(tmp_path / "s.toml") == schema
+
+
+def test_class_named_like_the_target_does_not_displace_a_header_with_an_index(tmp_path):
+    pd.DataFrame({"words": range(100, 130), "spam": ["ham", "spam"] * 15}).to_csv(path := tmp_path / "a.csv")
+    assert infer_schema([path], Hints("spam"))[0].columns == (Column(name="words"),)

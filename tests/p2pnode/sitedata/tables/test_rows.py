@@ -164,3 +164,22 @@ def test_rows_without_target_and_codes_for_missing_values_are_reported(tmp_path)
 def test_features_are_scaled_filled_clipped_and_one_hot():
     found = features(np.array(RIGHT), SCHEMA, Scaler((1.0, 4000.0), (0.5, 100.0)))
     assert found.tolist() == [[1, -2.5, 1, 0], [0, 1, 0, 1], [-2.5, -10, 0, 0]]
+
+
+@pytest.mark.parametrize(("masses", "right"), [(["3,750"], 3.75), (["3.750"], 3750), (["3,750", 2.5], None)])
+def test_numbers_of_a_workbook_say_nothing_of_the_decimal_mark_of_its_texts(tmp_path, masses, right):
+    book = openpyxl.Workbook()
+    for row in (SCHEMA.header, *([1.5, mass, "Bern", 1] for mass in masses)):
+        book.active.append(row)
+    book.save(path := tmp_path / "a.xlsx")
+    with pytest.raises(ConfigError, match=r"row 2, column 'body_mass'.*decimals or thousands"):
+        read(path)
+    if right:
+        assert read(path, decimal="comma").tolist() == [[1.5, right, 0, 1]]
+
+
+def test_float32_in_parquet_meets_thresholds_and_codes_as_its_text_does(tmp_path):
+    pd.DataFrame({"x": [-99.9, 0.1, None], "y": [6.4, 6.5, 6.3]}, dtype="float32").to_parquet(path := tmp_path / "a")
+    x, y = Column(name="x", missing=("-99.9",)), Column(name="y", above=6.4)
+    found = matrix(open_table(path, DataSchema(columns=(x,), target=y), None), (x, y))
+    np.testing.assert_array_equal(found, [[np.nan, 0], [0.1, 1], [np.nan, 0]])
