@@ -95,6 +95,10 @@ class FinalModel:
         compact = not isinstance(self._learner, Trainer)  # as `attach` and `fit` leave it
         save_final(home, genesis, self._learner.module, genesis.training.steps, compact=compact)
         Certificate.of(home, genesis, manifest, signed).save(home.model_certificate)
+        if self._compared and (difference := manifest.difference(*self._content(whole=True))):
+            reason = f"at this site, {difference}. Remedy: take a peer's export"
+            self._log.warning("model not certified", reason=reason)
+            return
         self._log.info("model certified", digest=signed.model.hex())
         if differing := [name for name in self._compared if manifest.weights[name] is None]:
             self._log.warning(

@@ -89,3 +89,13 @@ def test_personal_layers_and_buffers_that_a_loop_changes_are_named_as_uncovered(
     assert not torch.equal(one.model[1].running_mean, other.model[1].running_mean)
     assert torch.equal(one.model[3].running_mean, other.model[3].running_mean)
     assert "sites differ" in homes[0].log.read_text()
+
+
+def test_site_whose_buffer_was_outvoted_does_not_call_its_model_certified(tmp_path):
+    model = nn.Linear(4, 1)
+    model.register_buffer("seen", torch.zeros(()))
+    homes, loops = homes_for(model, tmp_path, 4, 1, rounds=1), [Loop(model, seed) for seed in range(4)]
+    loops[0].model.register_forward_pre_hook(lambda net, inputs: (net.seen.add_(1), inputs)[1])
+    results(started(loop.run, home) for loop, home in zip(loops, homes, strict=True))
+    assert ["model certified" in home.log.read_text() for home in homes] == [False, True, True, True]
+    assert "'seen' has other values" in homes[0].log.read_text()
