@@ -241,7 +241,7 @@ class Site:
                 comparison = self.compare()
             except (TrainingError, ConfigError) as error:
                 self.warn(log, f"no comparison with training alone: {error}")
-        if comparison is not None:
+        if comparison is not None and self.genesis.training.privacy is None:  # training alone adds no noise
             log.info("compared", verdict=comparison.summary)
         return {"samples": self.counts, "data_notes": tuple(self.notes), "comparison": comparison}
 
