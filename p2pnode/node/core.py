@@ -419,6 +419,9 @@ class NodeCore:
         step, target = self.protocol.position.step, self.protocol.skip_target
         seconds = self.stragglers.gives_up_in(self.connected, self._now)
         if not seconds:
+            if self.protocol.resync_slot is not None:
+                reason = "too few peers sent their model, so the node may propose an old one. Remedy: start the others"
+                self._actions.append(Log("model may be stale", {"step": step, "reason": reason}, warning=True))
             self._run_protocol(Stalled())
         elif target > step != self._doubted_step:
             self._doubted_step = step

@@ -11,6 +11,7 @@ from p2pnode.node.events import (
     Aggregated,
     CheckStragglers,
     Compute,
+    ComputeUpdate,
     Connected,
     Disconnect,
     Disconnected,
@@ -32,6 +33,7 @@ from p2pnode.node.events import (
     VectorIncomplete,
     VectorStored,
 )
+from p2pnode.node.progress.resync import ModelAge
 from p2pnode.node.progress.skipping import DOUBT_S
 from p2pnode.node.step_protocol import DEFERRED_MAX, StepProtocol
 from p2pnode.node.stragglers import FIRST_S
@@ -104,6 +106,17 @@ def echoes(actions):
 
 def timers(actions, kind):
     return [action for action in actions if isinstance(action, SetTimer) and isinstance(action.timer, kind)]
+
+
+def test_joiner_that_gets_no_model_from_its_peers_warns_before_it_trains_its_own():
+    one = Node(first_step=4)
+    one.protocol.age = ModelAge(1, 0, joins=True)
+    actions = one.handle(Started(), *map(Connected, one.peers))
+    for _ in range(40):
+        one.now += DOUBT_S
+        actions += one.handle(TimerExpired(CheckStragglers()))
+    warning, job = (action for action in actions if isinstance(action, Compute) or getattr(action, "warning", False))
+    assert (warning.event, job.job) == ("model may be stale", ComputeUpdate(4))
 
 
 def test_node_trains_then_proposes_to_all():
