@@ -40,6 +40,7 @@ nav:
       - how-to/experiments.md
       - how-to/unequal-sites.md
       - how-to/site-data.md
+      - how-to/certify.md
       - how-to/speed.md
       - how-to/containers.md
       - how-to/monitoring.md

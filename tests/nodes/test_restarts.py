@@ -13,7 +13,7 @@ from safetensors.numpy import load_file
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.recipe import RETAINED_STEPS_MIN
 from p2pnode.errors import ConfigError
-from p2pnode.node import build, compute
+from p2pnode.node import build, worker
 from p2pnode.node.events import CommitModel
 from p2pnode.protocols.effects import Certificate, Proposal
 from p2pnode.protocols.header import Slot
@@ -244,7 +244,7 @@ def test_saved_model_is_not_written_again_at_the_end(tmp_path, monkeypatch):
         written.append(checkpoint.step)
         save_checkpoint(path, network, checkpoint)
 
-    monkeypatch.setattr(compute, "save_checkpoint", saving)
+    monkeypatch.setattr(worker, "save_checkpoint", saving)
     _, (home, _) = found_network(tmp_path, 2, steps=40)
 
     async def work():

@@ -13,6 +13,9 @@ KINDS = ("normal", "grid", "duplicates", "far", "mixed scales")
 AMBIGUOUS = {"covariance-filter", "smallest-maximum-eigenvalue", "phocas"}
 """Rules whose choice between equal rows depends on eigenvectors or rounding."""
 
+TIES = {(name, kind) for name in AMBIGUOUS for kind in ("grid", "duplicates")} | {("multi-bulyan", "grid")}
+"""On a grid, two of Multi-Bulyan's averages may be equally far from their median, and rounding chooses."""
+
 of_each_rule = pytest.mark.parametrize("name", RULES)
 
 
@@ -51,7 +54,7 @@ def close(out, wanted, dtype=torch.float64):
 
 @pytest.mark.parametrize(
     ("name", "kind"),
-    [(name, kind) for name in ORACLES for kind in KINDS if not (name in AMBIGUOUS and kind in ("grid", "duplicates"))],
+    [(name, kind) for name in ORACLES for kind in KINDS if (name, kind) not in TIES],
 )
 def test_rule_agrees_with_its_definition(name, kind):
     """Some definitions do not order equal rows."""
