@@ -342,7 +342,7 @@ def _run(
     try:
         return uvloop.run(run())
     except asyncio.CancelledError:
-        resume = f"the script with P2PNODE_HOME={plan.out}/NODE" if plan.script else f"`p2pnode run {plan.out}/NODE`"
+        resume = f"The script with P2PNODE_HOME={plan.out}/NODE" if plan.script else f"`p2pnode run {plan.out}/NODE`"
         again = f"{resume} continues each; the same command begins anew"
         print_status("[yellow]interrupted[/]", f"{describe_stop(nodes, plan.out)}. {again}")
         raise typer.Exit(EXIT_INTERRUPTED) from None
