@@ -54,7 +54,7 @@ def of_task(task: Task, training: Training, recipe: Recipe, nodes: int) -> Subje
         "evaluation": lambda: trainer.evaluate(_EVALUATED),
     }
     for part in parts.values():
-        part()  # type: ignore[no-untyped-call]
+        part()
     return Subject(trainer.length, peak_bytes(), state, len(indices), parts)
 
 
