@@ -165,7 +165,7 @@ def build_node(
         )
         if genesis.certify:
             worker.final = FinalModel(home, genesis, trainer, log)
-            worker.replica = ClosingReplica(worker, worker.final, genesis)
+            worker.replica = ClosingReplica(worker, worker.final, genesis, log)
         # Peers must not wait for a proposal that the signer refuses to sign again.
         proposed = {slot: digest for slot, digest in proposals.recover().items() if slot.step >= signer.min_step}
         first_step = _resume(worker, home, genesis, proposed, signer, report)

@@ -8,11 +8,12 @@ from numpy.typing import NDArray
 
 from p2pnode.config.consensus import PATIENCE_S
 from p2pnode.config.genesis import Genesis
+from p2pnode.monitoring.log import Log
 from p2pnode.node.certified.final_model import FinalModel
 from p2pnode.node.certified.rules import trimmed_mean
 from p2pnode.node.compute import ComputeWorker
 from p2pnode.node.rounds.replica import Payload
-from p2pnode.protocols.header import Digest, PeerId, Slot
+from p2pnode.protocols.header import DIGEST_BYTES, Digest, PeerId, Slot
 from p2pnode.protocols.rounds.plan import CLOSING, Plan
 from p2pnode.storage.checkpoint import Checkpoint
 
@@ -23,17 +24,18 @@ _CLOSED = "closed"
 class ClosingReplica:
     """A `Replica` whose only round replaces the members' models by their trimmed mean.
 
-    The state is zeros before that round, and then θ and the result of `final`. An update is a member's own two, and a
-    byte that says whether it took the last step: one that joined at the very end has learned nothing.
+    The state is zeros before that round, and then θ, the result of `final`, and the byte 1. An update is the same
+    of one member, with the byte 0 if it did not take the last step, as after joining at the very end. Of 2f trained
+    models or fewer, half may be false. Then the state stays zeros, and members keep their models and sign none.
     """
 
-    def __init__(self, worker: ComputeWorker, final: FinalModel, genesis: Genesis) -> None:
-        self._worker, self._final, self._genesis = worker, final, genesis
+    def __init__(self, worker: ComputeWorker, final: FinalModel, genesis: Genesis, log: Log) -> None:
+        self._worker, self._final, self._genesis, self._log = worker, final, genesis, log
         self._split = 4 * worker.trainer.length
-        self._state = np.zeros(self._split + final.length, np.uint8)
+        self._state = np.zeros(self._split + final.length + 1, np.uint8)
         self._model, self._result = self._state[: self._split].view(np.float32), self._state[self._split :]
         nbytes, patience_s = len(self._state), genesis.recipe.patience or PATIENCE_S
-        self.plan = Plan(genesis.first_step, genesis.training.steps, {CLOSING: nbytes + 1}, nbytes, patience_s)
+        self.plan = Plan(genesis.first_step, genesis.training.steps, {CLOSING: nbytes}, nbytes, patience_s)
         self.position = self.saved = self.plan.first
 
     def is_valid(self, slot: Slot, update: Payload) -> bool:
@@ -44,11 +46,11 @@ class ClosingReplica:
         return np.concatenate([self._worker.exchanged_model.view(np.uint8), np.frombuffer(rest, np.uint8)])
 
     def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
-        f, trained = self._genesis.f, [update for update in updates.values() if update[-1]]
-        rows = trained if len(trained) > 2 * f else list(updates.values())
-        self._model[:] = trimmed_mean([row[: self._split].view(np.float32) for row in rows], f)
-        result = self._final.combine([row[self._split : -1].tobytes() for row in rows], f)
-        self._result[:] = np.frombuffer(result, np.uint8)
+        f, rows = self._genesis.f, [update for update in updates.values() if update[-1]]
+        if len(rows) > 2 * f:
+            self._model[:] = trimmed_mean([row[: self._split].view(np.float32) for row in rows], f)
+            result = self._final.combine([row[self._split : -1].tobytes() for row in rows], f)
+            self._result[:] = np.frombuffer(result + b"\1", np.uint8)
         self._close()
 
     def state(self) -> Sequence[NDArray[Any]]:
@@ -69,14 +71,21 @@ class ClosingReplica:
         """Go on after the round, if the checkpoint is from after this network's."""
         network, closed = self._genesis.network, checkpoint.tensors.get(_CLOSED)
         if closed is not None and closed.tobytes().startswith(network):
-            self._model[:], self._result[:] = checkpoint.tensors["model"], closed[len(network) :]
+            self._model[:], self._result[:] = checkpoint.tensors["model"] if closed[-1] else 0, closed[len(network) :]
             self._close()
             self.saved = self.position
 
     def model_digest(self) -> Digest:
-        return self._final.digest()
+        return self._final.digest() if self._result[-1] else bytes(DIGEST_BYTES)
 
     def _close(self) -> None:
-        self._worker.end_with(self._model)
-        self._final.apply(self._result.tobytes())
+        if self._result[-1]:
+            self._worker.end_with(self._model)
+            self._final.apply(self._result[:-1].tobytes())
+        else:
+            self._log.warning(
+                "model not certified",
+                reason=f"fewer than {2 * self._genesis.f + 1} members took the last step, so each keeps its own model. "
+                "Remedy: let all take some more, by `p2pnode members propose HOME --steps +20`",
+            )
         self.position = self.plan.final

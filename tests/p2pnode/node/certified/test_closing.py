@@ -44,6 +44,22 @@ def test_false_last_model_is_trimmed_and_a_restart_changes_nothing(tmp_path):
     assert one_export(homes).read_bytes() == before
 
 
+def test_untrained_models_are_never_certified(tmp_path):
+    _, homes = found_network(tmp_path, 5, 1, steps=1)
+    certifying(homes)
+
+    async def work():
+        nodes = [make(home) for home in homes]
+        for replica in (node.worker.replica for node in nodes[2:]):
+            replica.propose = lambda *job, true=replica.propose: true(*job) * 0
+        await run_all(*nodes)
+        assert all(node._log.of("model not certified") for node in nodes)
+
+    uvloop.run(work())
+    assert not any(home.model_certificate.exists() for home in homes)
+    assert model(homes[0]).any()
+
+
 def test_loops_end_with_common_statistics(tmp_path):
     homes = homes_for(start := normed(), tmp_path, 2, name="trimmed")
     certifying(homes)
