@@ -20,6 +20,7 @@ from p2pnode.formats import Format
 from p2pnode.json_text import dump_json
 from p2pnode.node.certified.manifest import Manifest
 from p2pnode.node.decisions import decision_of, successor
+from p2pnode.protocols.header import PeerId
 from p2pnode.protocols.rounds.messages import ModelCertificate
 from p2pnode.training import weights
 from p2pnode.user_files import read_json
@@ -90,7 +91,9 @@ class Certificate(Settings):
             except (WireError, ConfigError) as error:
                 raise NotCertified(f"network {network[:8]} did not decide its change. Remedy: {_AGAIN}") from error
         index = {member.name: place for place, member in enumerate(genesis.members)}
-        signatures = sorted((index.get(name, -1), bytes.fromhex(signed)) for name, signed in self.signatures.items())
+        signatures = sorted(
+            (PeerId(index.get(name, -1)), bytes.fromhex(signed)) for name, signed in self.signatures.items()
+        )
         keys = SignatureVerifier([bytes.fromhex(member.public_key) for member in genesis.members])
         claim = ModelCertificate(self.manifest.digest, tuple(signatures))
         if not claim.holds(genesis.network, genesis.training.steps, genesis.committee, keys):

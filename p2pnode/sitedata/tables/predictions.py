@@ -106,6 +106,8 @@ def _doubts(model: TableModel, values: Values, rows: Numbers) -> Iterator[str]:
                 f"{values.cells.place(name, int(far.argmax()))} is far from the training data, {centre:.4g} ± "
                 f"{scale:.3g}, and was clipped ({far.sum():,} such cells). Remedy: check its unit"
             )
+        elif (np.abs(cells - centre) > 3 * scale).mean() > 0.5:
+            yield f"most of column {name!r} is far from the training data, {centre:.4g} ± {scale:.3g}. Remedy: check its unit"
 
 
 def _quality(model: TableModel, values: Values, outputs: Numbers) -> Iterator[str]:

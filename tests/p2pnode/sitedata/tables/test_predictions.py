@@ -58,3 +58,10 @@ def test_other_models_are_refused(tmp_path, weights, metadata, message):
     save_file(weights, tmp_path / "model", metadata)
     with pytest.raises(ConfigError, match=message):
         TableModel.load(tmp_path / "model")
+
+
+@pytest.mark.parametrize(("cells", "noted"), [("0.012\n0.008\n0.01", True), ("12\n8\n0.01", False)])
+def test_column_in_a_larger_unit_is_noted(inputs, cells, noted):
+    inputs[1].write_text(f"x\n{cells}\n")
+    notes = predict(TableModel.load(inputs[0]), inputs[1], []).notes
+    assert any("check its unit" in note for note in notes) == noted
