@@ -107,7 +107,10 @@ def _doubts(model: TableModel, values: Values, rows: Numbers) -> Iterator[str]:
                 f"{scale:.3g}, and was clipped ({far.sum():,} such cells). Remedy: check its unit"
             )
         elif (np.abs(cells - centre) > 3 * scale).mean() > 0.5:
-            yield f"most of column {name!r} is far from the training data, {centre:.4g} ± {scale:.3g}. Remedy: check its unit"
+            yield (
+                f"most of column {name!r} is far from the training data, {centre:.4g} ± {scale:.3g}. "
+                "Remedy: check its unit"
+            )
 
 
 def _quality(model: TableModel, values: Values, outputs: Numbers) -> Iterator[str]:
