@@ -78,6 +78,8 @@ class PolyakMomentum:
     def advance(self, gradient: Tensor) -> Tensor:
         """βm + (1−β)g, the new momentum. Valid until the next call."""
         out = gradient if gradient is self._gradient else None
+        if self._momentum is not self._adopted:  # in later local steps, `spare_gradient` then has nothing to copy
+            out = self._momentum
         self._momentum = torch.lerp(self._momentum, gradient, 1 - self._schedule.momentum, out=out)
         return self._momentum
 
