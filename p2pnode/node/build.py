@@ -129,8 +129,9 @@ def build_node(
         own = task() if callable(task) else task
         stages.append("builds its model and data")
         own = site_task(home, genesis, config, own, me).comparing(config.compare)
-        own = own if prepare is None else prepare(own)
-        assert isinstance(own, SiteTask)
+        if prepare is not None:
+            changed = prepare(own)
+            own = changed if isinstance(changed, SiteTask) else SiteTask.of(changed, own.site, own.rows, own.classes)
         trainer = build_trainer(home, genesis, config, me, own, private=private)
         if own.untrained is not None:
             own.site.compare = partial(own.compare, trainer.module, config, stopped.is_set)
