@@ -5,6 +5,7 @@ They run in several processes, so torch takes one thread in each, unless a test 
 
 import itertools
 import os
+import signal
 import sys
 
 import pytest
@@ -40,6 +41,15 @@ def seeded(monkeypatch):
     monkeypatch.setattr(
         "numpy.random.default_rng", lambda seed=None: default_rng(next(seeds) if seed is None else seed)
     )
+
+
+@pytest.fixture(autouse=True)
+def signals_as_before():
+    """Commands keep their signal handlers until the process ends, and tests run many in one process."""
+    before = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)}
+    yield
+    for number, handler in before.items():
+        signal.signal(number, handler)
 
 
 @pytest.fixture

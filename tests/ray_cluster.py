@@ -16,6 +16,7 @@ FEW = RULES.replace('"median", ', "").replace("[1, 2]", "[1]")
 def ray(monkeypatch):
     """Ray, if it is installed."""
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    monkeypatch.setenv("RAY_worker_niceness", "0")  # at Ray's default of 15, the other tests starve its workers
     return pytest.importorskip("ray")
 
 

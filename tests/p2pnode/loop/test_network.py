@@ -114,6 +114,7 @@ def test_rounds_after_the_last_loop_has_ended_change_nothing_and_are_no_failure(
     ],
 )
 def test_interrupted_script_resumes_after_its_last_round(tmp_path, model, error, cause, recipe):
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
     [home] = homes_for(model, tmp_path, personal="2", **recipe)
     loop, again = Loop(model), Loop(a_model())
     with suppress(error), loop.attach(home, personal="2") as network:
