@@ -26,10 +26,10 @@ from p2pnode.node.compute import OnStep
 from p2pnode.node.decisions import enter
 from p2pnode.node.status import Result
 from p2pnode.node.stop_signals import StopSignals
+from p2pnode.node.task_setup import start_replaces_trained
 from p2pnode.node.trained_model import save_final
 from p2pnode.sitedata.site import scaler_of
 from p2pnode.sitedata.statistics import Scaler
-from p2pnode.training import weights
 from p2pnode.training.custom import notices
 from p2pnode.training.flat_model import unflatten
 from p2pnode.training.normalisation import set_modes
@@ -229,8 +229,7 @@ async def _fit(
 
 
 def _replaced_weights(home: Home, module: nn.Module) -> Iterator[str]:
-    begins = home.start.exists() and not home.checkpoint.exists()
-    if begins and notices.seem_trained(module, weights.read(home.start)[0]):
+    if start_replaces_trained(home, module):
         yield (
             f"model: its weights are replaced by the network's initial ones, from {home.start}. Remedy: if yours are "
             "pretrained, save them by safetensors.torch.save_model, and create the network with --start FILE"

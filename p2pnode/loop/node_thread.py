@@ -11,7 +11,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -23,8 +23,7 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.passphrase import passphrase_prompt
 from p2pnode.config.settings import split_address
 from p2pnode.errors import ConfigError, P2PNodeError
-from p2pnode.files import replace_file, write_all
-from p2pnode.json_text import dump_json, finite
+from p2pnode.json_text import finite
 from p2pnode.loop import environment
 from p2pnode.loop.fitness import require_fit
 from p2pnode.loop.forks import kept_from_children
@@ -38,14 +37,12 @@ from p2pnode.node.decisions import enter, latest_genesis
 from p2pnode.node.process import write_metrics
 from p2pnode.node.runtime import NodeRuntime
 from p2pnode.node.status import Result
-from p2pnode.node.task_setup import load_start
+from p2pnode.node.task_setup import load_start, start_replaces_trained
 from p2pnode.node.trained_model import save_final
 from p2pnode.protocols.change import Decision
 from p2pnode.sitedata.loop_data import LoopData, require_data
 from p2pnode.sitedata.site import scaler_of
 from p2pnode.sitedata.statistics import Scaler
-from p2pnode.training import weights
-from p2pnode.training.custom import notices
 from p2pnode.training.scoring import Evaluation
 from p2pnode.user_code import describe_error
 
@@ -99,8 +96,7 @@ class NodeThread:
             home.log, config.name, shown, "info" if self._console else "warning", bytes_max=config.log_bytes_max
         )
         load_member(home, latest_genesis(home, self._genesis), config.name, self._ask)  # asks where Ctrl-C arrives
-        begins = home.start.exists() and not home.checkpoint.exists() and not self._testnet
-        replaced = begins and notices.seem_trained(module, weights.read(home.start)[0])
+        replaced = not self._testnet and start_replaces_trained(home, module)
         load_start(home, self._genesis, module, self._model.personal)
         if replaced:
             self.warn(
@@ -144,8 +140,7 @@ class NodeThread:
         known = self.result.metrics | {name: finite(value) for name, value in named.items()}
         last_loss = finite(metrics["loss"]) if "loss" in metrics else self.result.loss
         self.result = replace(self.result, accuracy=known.get("accuracy"), loss=last_loss, metrics=known)
-        text = dump_json(asdict(self.result), indent=2) + "\n"
-        replace_file(self._home.result, lambda fd: write_all(fd, text.encode()))
+        self.result.save(self._home)
 
     def warn(self, text: str) -> None:
         self._log.warning("not as set up", reason=text)

@@ -9,17 +9,15 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
-from p2pnode import compat
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.config.keys import NodeKey
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError, Interrupted, LinkError, WireError, disk_errors
-from p2pnode.files import replace_file, write_all
 from p2pnode.json_text import dump_json
 from p2pnode.monitoring.activity import Activity, ProgressLog, reminding
 from p2pnode.monitoring.history import History
@@ -449,8 +447,7 @@ class NodeRuntime:
             return
         self._usage.update(time.monotonic(), final=True)
         result = replace(self._status.result(), used_by_peers=self._history.usage.summary(), **of_the_data)
-        text = dump_json(compat.with_former_keys(asdict(result)), indent=2) + "\n"
-        await self._write(lambda: replace_file(self.home.result, lambda fd: write_all(fd, text.encode())))
+        await self._write(partial(result.save, self.home))
         self._result = result
         self._log.info("finished", accuracy=result.accuracy, loss=result.loss, result=str(self.home.result))
         if self._began_finished and self.core.changes is not None:

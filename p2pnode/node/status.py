@@ -5,14 +5,15 @@ import shutil
 import time
 from collections import Counter
 from collections.abc import Collection
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from p2pnode import compat
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.errors import RunFailed
-from p2pnode.json_text import finite
+from p2pnode.files import replace_file, write_all
+from p2pnode.json_text import dump_json, finite
 from p2pnode.monitoring.memory import peak_bytes
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.network.codec import KINDS, WireMessage
@@ -79,6 +80,11 @@ class Result:
     samples: Counts | None = field(default=None, kw_only=True)
     data_notes: tuple[str, ...] = field(default=(), kw_only=True)
     comparison: Comparison | None = field(default=None, kw_only=True)
+
+    def save(self, home: Home) -> None:
+        """Write `result.json` durably, with the keys of earlier releases."""
+        text = dump_json(compat.with_former_keys(asdict(self)), indent=2) + "\n"
+        replace_file(home.result, lambda fd: write_all(fd, text.encode()))
 
     def require_success(self) -> None:
         """Raise `RunFailed` if the run is a failure."""

@@ -23,6 +23,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.sitedata.own_data import at_site, schema_of
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.training import weights
+from p2pnode.training.custom.notices import seem_trained
 from p2pnode.training.preconditioning import trainer_class
 from p2pnode.training.privacy import PrivateSums
 from p2pnode.training.registry import TaskDefaults, known
@@ -145,6 +146,11 @@ def site_task(
         raise ConfigError(f"table: {home.genesis} is not of tables. Remedy: create it with --table or --schema")
     me = member_index(home, genesis, config.name) if me is None else me
     return at_site(resolve_task(home, genesis, config, given), home, genesis, config, me)
+
+
+def start_replaces_trained(home: Home, module: nn.Module) -> bool:
+    """Whether this is the home's first run, and its initial weights would replace ones that seem trained."""
+    return home.start.exists() and not home.checkpoint.exists() and seem_trained(module, weights.read(home.start)[0])
 
 
 def load_start(home: Home, genesis: Genesis, module: nn.Module, personal: str | None = None) -> nn.Module:
