@@ -4,13 +4,13 @@ import re
 import shlex
 from itertools import zip_longest
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from p2pnode.cli import options, scripts
 from p2pnode.cli.console import answer, print_result, print_status
-from p2pnode.cli.data_options import Compare, Data, RecipeForData, plan_data
+from p2pnode.cli.data_options import Compare, Data, DataPlan, RecipeForData, plan_data
 from p2pnode.cli.genesis_options import (
     Exchange,
     Learning,
@@ -25,6 +25,9 @@ from p2pnode.config.passphrase import passphrase_prompt
 from p2pnode.errors import ConfigError
 from p2pnode.node.network_creation import MemberSpec, create_home, create_network, genesis_from_cards
 from p2pnode.user_code import absolute_reference
+
+if TYPE_CHECKING:
+    from p2pnode.node.task_setup import TaskSpec
 
 commands = typer.Typer()
 genesis_commands = typer.Typer(help="Create or show the genesis file that all members share.", no_args_is_help=True)
@@ -99,11 +102,8 @@ def new(
     """
     if out.exists():
         raise ConfigError(f"{out} exists. Remedy: choose another file; a genesis is never overwritten")
-    if script := scripts.script_of(context):
-        recipe = recipe or scripts.RECIPE
-        scripts.refuse_with_script({"table": data.table})
-    spec = scripts.spec_of(script, recipe, exchange, learning)
-    plan = plan_data(data, learning, recipe, spec)
+    script = scripts.script_of(context)
+    spec, plan = _task_and_data(script, recipe, exchange, learning, data)
     values = genesis_values(f, plan.recipe, exchange, learning, spec, plan)
     genesis = genesis_from_cards(cards, values)
     try:
@@ -208,11 +208,8 @@ def init(
     genesis_file = NetworkFolder(out).genesis
     if genesis_file.exists():
         raise ConfigError(f"{out} already has a genesis. Remedy: choose another folder")
-    if script := scripts.script_of(context):
-        recipe = recipe or scripts.RECIPE
-        scripts.refuse_with_script({"table": data.table})
-    spec = scripts.spec_of(script, recipe, exchange, learning)
-    plan = plan_data(data, learning, recipe, spec)
+    script = scripts.script_of(context)
+    spec, plan = _task_and_data(script, recipe, exchange, learning, data)
     values = genesis_values(f, plan.recipe, exchange, learning, spec, plan)
     source, weights = (None, None) if spec is None else (spec.source, spec.start)
     settings = {"data_dir": data_folder(learning.task, learning.data_dir), "task": source, "compare": compare}
@@ -231,6 +228,17 @@ def init(
     result = {"network": genesis.network.hex(), "genesis": str(genesis_file), "homes": homes}
     text = f"network {result['network']}\nhomes   {', '.join(homes)}\nnext    {start}, on each machine"
     print_result(result, lambda _: text, as_json=as_json)
+
+
+def _task_and_data(
+    script: tuple[str, ...], recipe: str | None, exchange: Exchange, learning: Learning, data: Data
+) -> tuple["TaskSpec | None", DataPlan]:
+    """What a new network trains: the script after `--`, a task, or tables."""
+    if script:
+        recipe = recipe or scripts.RECIPE
+        scripts.refuse_with_script({"table": data.table})
+    spec = scripts.spec_of(script, recipe, exchange, learning)
+    return spec, plan_data(data, learning, recipe, spec)
 
 
 def _member_spec(text: str, settings: dict[str, Any]) -> MemberSpec:

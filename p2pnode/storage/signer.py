@@ -158,8 +158,7 @@ class DurableSigner:
         It waits for the disk, and another thread may sign meanwhile, but not `flush`.
         """
         with self._lock:
-            self.min_step = max(self.min_step, forget_before)
-            self._signed = {slot_key: entry for slot_key, entry in self._signed.items() if entry[0] >= self.min_step}
+            self._raise_floor(forget_before)
             recent = self._recent = self._recent or RecentSignatures(self._recent_path, self._token)
             until = max(until, self.reserved_until)
             records = [*self._records(), _RESERVED.pack(_TAG_RESERVED, until, self._token)]
@@ -176,8 +175,7 @@ class DurableSigner:
         """
         assert self._recent is None
         with self._lock:
-            self.min_step = max(self.min_step, before)
-            self._signed = {slot_key: entry for slot_key, entry in self._signed.items() if entry[0] >= self.min_step}
+            self._raise_floor(before)
             unflushed = set(self._unwritten)  # what they are about may not be durable yet
             records = [record for record in self._records() if record not in unflushed]
         self._journal.rewrite(records)
@@ -191,6 +189,11 @@ class DurableSigner:
                 self._recent_path.unlink(missing_ok=True)
                 release_recent(self._token)
         self._journal.close()
+
+    def _raise_floor(self, step: int) -> None:
+        """Refuse and forget the steps before this one. The caller holds the lock."""
+        self.min_step = max(self.min_step, step)
+        self._signed = {slot_key: entry for slot_key, entry in self._signed.items() if entry[0] >= self.min_step}
 
     def _records(self) -> Iterator[bytes]:
         """All that the journal must know."""
