@@ -25,8 +25,21 @@ STOP_S = 15.0
 
 CHOSEN = ["nodes", "byzantine", "f", "recipe", "exchanges", "task", "attack", "seed", "steps"]
 SPEED = ["seconds", "startup_seconds", "steps_per_second"]
-LEARNED = ["accuracy_min", "accuracy_mean", "disagreement", "honest", "attackers", "evidence"]
-HONEST = ["name", "accuracy", "loss", "privacy", "steps", "bytes_sent", "bytes_received", "peak_rss_mib", "exit"]
+LEARNED = ["accuracy_min", "accuracy_mean", "disagreement", "data_notes", "honest", "attackers", "evidence", "failures"]
+HONEST = [
+    "name",
+    "accuracy",
+    "loss",
+    "metrics",
+    "privacy",
+    "steps",
+    "failure",
+    "bytes_sent",
+    "bytes_received",
+    "peak_rss_mib",
+    "used_by_peers",
+    "exit",
+]
 
 
 @contextmanager
@@ -96,9 +109,9 @@ def test_testnet_survives_and_proves_the_default_attack(tmp_path, call):
     out = tmp_path / "net"
     with running_testnet(out, "--steps", 50) as process:
         summary = summary_of(process, out)
-    assert set(summary) >= {*CHOSEN, *SPEED, *LEARNED}
+    assert list(summary) == CHOSEN + SPEED + LEARNED
     assert not summary["failures"]
-    assert [set(node) >= set(HONEST) for node in summary["honest"]] == [True] * 6
+    assert [list(node) for node in summary["honest"]] == [HONEST] * 6
     exchange = {"what": "model", "broadcast": "signed-echo", "gathered": 6, "rule": "trimmed-mean", "sub_rounds": 1}
     chosen = [7, 1, 1, "trimmed", [exchange], "digits", "alie,equivocate=25", 0, 50]
     assert [summary[key] for key in CHOSEN] == chosen
