@@ -7,7 +7,7 @@ from typing import Annotated, TypeVar
 import typer
 
 from p2pnode.aggregation import RULES
-from p2pnode.config.consensus import CODECS, MOMENTUM_STEPS_MIN, PATIENCE_S, Consensus
+from p2pnode.config.consensus import CODECS, GROWN_PATIENCE_S, MOMENTUM_STEPS_MIN, PATIENCE_S, Consensus
 from p2pnode.config.passphrase import VARIABLE
 from p2pnode.config.recipe import BROADCASTS, WIRES
 from p2pnode.config.recipe_templates import RECIPES
@@ -50,7 +50,8 @@ Circle = Annotated[
 Patience = Annotated[
     float | None,
     typer.Option(
-        help=f"Seconds that a step waits for slow nodes at most; default: {PATIENCE_S:g} in consensus, else 0."
+        help="Seconds that a step waits for slow nodes at most; default: in consensus twice what the others took, "
+        f"from {PATIENCE_S:g} to {GROWN_PATIENCE_S:g}; else 0."
     ),
 ]
 Codec = Annotated[

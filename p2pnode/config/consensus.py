@@ -21,8 +21,8 @@ RULES = ("huber-mean", "geometric-median", "mean", *_COORDINATE_RULES)
 PRE_AGGREGATIONS = ("arc", "nnm", "clip")
 """The parts of a rule that give the same bits on every machine; see `p2pnode.updates.rule`."""
 
-PATIENCE_S = 5.0
-"""How long a round waits for the last f members by default."""
+PATIENCE_S, GROWN_PATIENCE_S = 5.0, 600.0
+"""How long a short and a long round wait for the last f members by default. A new genesis states the second."""
 
 PATIENCE_MAX_S = 86400.0
 
@@ -76,6 +76,18 @@ def resolve_consensus(
     return Consensus(
         default.codec if codec is None else require_known("codec", codec, CODECS), outer_lr, outer_momentum
     )
+
+
+def resolve_patience(patience: float | None, patience_max: float | None) -> tuple[float, float]:
+    """The shortest and the longest patience of a round. A chosen one grows only up to a chosen maximum.
+
+    Raises:
+        ConfigError: if the maximum is the shorter one.
+    """
+    least, most = (PATIENCE_S, GROWN_PATIENCE_S) if patience is None else (patience, patience)
+    if patience_max is not None and patience_max < least:
+        raise ConfigError(f"patience_max = {patience_max:g}: the patience is {least:g}. Remedy: choose at least that")
+    return least, most if patience_max is None else patience_max
 
 
 def refuse_asynchronous_options(options: Mapping[str, object]) -> None:

@@ -24,7 +24,7 @@ from pydantic import (
 from p2pnode import user_files
 from p2pnode.config import genesis_versions as versions
 from p2pnode.config.circles import CIRCLE_MIN
-from p2pnode.config.consensus import CODECS, PATIENCE_MAX_S, require_weighable
+from p2pnode.config.consensus import CODECS, GROWN_PATIENCE_S, PATIENCE_MAX_S, PATIENCE_S, require_weighable
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.keys import certificate_der, certified_key
 from p2pnode.config.recipe import (
@@ -117,6 +117,8 @@ class RecipeSettings(Settings):
         circle: nodes with which each node exchanges vectors, an even number; by default all others. Each pass over the
             slices has other ones.
         patience: seconds for which a node that has a quorum's vectors waits for the other members, at most.
+        patience_max: lets the patience of consensus grow to twice the time that the quorum took, up to these seconds.
+            A new genesis without a patience has 600.
         codec: how consensus encodes an update.
         outer_lr: the rate of the step that consensus takes along the aggregate of the updates.
         outer_momentum: the Nesterov momentum of that step.
@@ -137,6 +139,7 @@ class RecipeSettings(Settings):
     slices: Annotated[int, Field(ge=1, le=SLICES_MAX)] | None = None
     circle: Annotated[int, Field(ge=CIRCLE_MIN, lt=MEMBERS_MAX, multiple_of=2)] | None = None
     patience: Annotated[float, Field(ge=0, le=PATIENCE_MAX_S)] | None = None
+    patience_max: Annotated[float, Field(ge=0, le=PATIENCE_MAX_S)] | None = None
     codec: str | None = Field(None, description=f"choose one of {', '.join(CODECS)}")
     outer_lr: Annotated[float, Field(gt=0, le=10)] | None = None
     outer_momentum: Annotated[float, Field(ge=0, le=0.99)] | None = None
@@ -146,6 +149,14 @@ class RecipeSettings(Settings):
     def _one_slice_is_the_default(cls, slices: int | None) -> int | None:
         return None if slices == 1 else slices
 
+    @property
+    def _leaves_patience_open(self) -> bool:
+        return self.name == "consensus" and self.patience is None and self.patience_max is None
+
+    def for_new_network(self) -> Self:
+        """These settings, stating each default that differs from what its absence means in a genesis."""
+        return self.model_copy(update={"patience_max": GROWN_PATIENCE_S}) if self._leaves_patience_open else self
+
     def recipe(self, committee: Committee, *, guarded: bool = True) -> Recipe:
         """The recipe with all options resolved.
 
@@ -153,6 +164,8 @@ class RecipeSettings(Settings):
             ConfigError: for an unknown name, or if no theorem covers the recipe at this n and f.
         """
         options = self.model_dump()
+        if self._leaves_patience_open:
+            options["patience"] = PATIENCE_S
         return build_recipe(committee=committee, rounds=options.pop("sub_rounds"), guarded=guarded, **options)
 
 

@@ -12,13 +12,13 @@ from p2pnode.aggregation.rule import Rule
 from p2pnode.config import batch_signatures
 from p2pnode.config.circles import check_circle, resolve_circle
 from p2pnode.config.consensus import (
-    PATIENCE_S,
     Consensus,
     refuse_asynchronous_options,
     refuse_consensus_options,
     require_quorums,
     require_reproducible,
     resolve_consensus,
+    resolve_patience,
 )
 from p2pnode.config.recipe_templates import MODEL_RECIPES, RECIPES, ExchangeTemplate, Placement, What
 from p2pnode.config.settings import require_known
@@ -138,6 +138,7 @@ class Recipe:
             all others; see `p2pnode.protocols.circle`. Each pass over the slices has new circles.
         patience_s: how long a node that has a quorum's vectors waits for the other members, at most.
         consensus: None for the asynchronous recipes. Else a step is a round on one common model.
+        patience_max_s: in long rounds of consensus the patience grows up to this.
     """
 
     name: str
@@ -152,6 +153,7 @@ class Recipe:
     circle: Committee | None = None
     patience_s: float = 0.0
     consensus: Consensus | None = None
+    patience_max_s: float = 0.0
 
     @property
     def dtype(self) -> int:
@@ -270,6 +272,7 @@ def build_recipe(
     slices: int | None = None,
     circle: int | None = None,
     patience: float | None = None,
+    patience_max: float | None = None,
     codec: str | None = None,
     outer_lr: float | None = None,
     outer_momentum: float | None = None,
@@ -316,14 +319,18 @@ def build_recipe(
         require_reproducible(own_rule)
         if guarded:
             require_quorums(committee)
+        patience_s, patience_max_s = resolve_patience(patience, patience_max)
         return Recipe(
             name,
             (Exchange("model", broadcast, own_rule.name, (1,)),),
             local_steps=local_steps or template.local_steps,
-            patience_s=PATIENCE_S if patience is None else patience,
+            patience_s=patience_s,
+            patience_max_s=patience_max_s,
             consensus=resolve_consensus(local_steps or template.local_steps, codec, outer_lr, outer_momentum),
         )
-    refuse_consensus_options(name, {"codec": codec, "outer_lr": outer_lr, "outer_momentum": outer_momentum})
+    refuse_consensus_options(
+        name, {"codec": codec, "outer_lr": outer_lr, "outer_momentum": outer_momentum, "patience_max": patience_max}
+    )
     dealt = resolve_circle(committee, template.circle if circle is None else circle, guarded=guarded)
     committee = dealt or committee
     allowed = _stragglers_allowed(committee, gather, redundancy)

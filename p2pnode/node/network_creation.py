@@ -115,7 +115,9 @@ def _genesis(values: Mapping[str, Any], members: Sequence[Mapping[str, Any]]) ->
     """The genesis of these members. If they exchange vectors in circles, it has new random bytes for the deal."""
     values = {"version": GENESIS.version, **values, "members": members, "deal": secrets.token_hex(32)}
     genesis = Genesis.checked(values, "settings")
-    return genesis if genesis.resolved_recipe.circle is not None else genesis.model_copy(update={"deal": None})
+    deal = None if genesis.resolved_recipe.circle is None else genesis.deal
+    recipe = genesis.recipe.for_new_network() if genesis.version > 1 else genesis.recipe
+    return genesis.model_copy(update={"deal": deal, "recipe": recipe})
 
 
 def create_network(

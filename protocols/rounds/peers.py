@@ -81,17 +81,24 @@ class Attendance:
         self.convicted: set[PeerId] = set()
         self._me = me
         self._misses = Counter[PeerId]()
+        self._undelivered = Counter[PeerId]()
+        """Misses in which the member had announced an update."""
 
     def awaited(self, slot: Slot, announced: Collection[PeerId] = ()) -> set[PeerId]:
-        """The members to wait for in a round, this one included. The updates of `announced` are on their way."""
+        """The members to wait for in a round, this one included.
+
+        The updates of `announced` are on their way, unless that was often untrue of their origin.
+        """
+        coming = {one for one in announced if self._undelivered[one] < MISSES_MAX}
         retry = slot.step % RETRY_EVERY == 0
         members = (self.connected | self.starting | {self._me}) - self.convicted
-        return {one for one in members if retry or one in announced or self._misses[one] < MISSES_MAX}
+        return {one for one in members if retry or one in coming or self._misses[one] < MISSES_MAX}
 
-    def missed(self, members: Collection[PeerId]) -> None:
+    def missed(self, members: Collection[PeerId], announced: Collection[PeerId] = ()) -> None:
         """The patience for these members ran out."""
         self._misses.update(members)
+        self._undelivered.update(one for one in members if one in announced)
 
     def counted(self, members: Collection[PeerId]) -> None:
         for member in members:
-            del self._misses[member]
+            del self._misses[member], self._undelivered[member]

@@ -20,6 +20,9 @@ FINAL = 3
 ROUND_MEMBERS_MAX = 128
 """Largest network with rounds. A leader's offer has n lists of n members, and must fit into a message."""
 
+PATIENCE_FACTOR = 2
+"""A growing patience is so many times what the first n−f updates took. A slow member trains for half of it."""
+
 
 @dataclass(frozen=True, slots=True)
 class Plan:
@@ -30,6 +33,7 @@ class Plan:
         update_bytes: the length of an update, for each kind of round that the network has.
         state_bytes: the length of the common state.
         patience_s: seconds that a member with n−f updates waits for the others.
+        patience_max_s: in long rounds the patience grows up to this, if it is larger.
     """
 
     first_step: int
@@ -37,6 +41,15 @@ class Plan:
     update_bytes: Mapping[int, int]
     state_bytes: int
     patience_s: float
+    patience_max_s: float = 0.0
+
+    def patience(self, quorum_s: float) -> float:
+        """The patience of a round in which n−f updates were trained, sent and certified in so many seconds.
+
+        Honest members alone make that quorum. So while they all run, no Byzantine member can stretch it beyond the
+        slowest one's time. Nothing carries over to the next round.
+        """
+        return max(self.patience_s, min(PATIENCE_FACTOR * quorum_s, self.patience_max_s))
 
     @property
     def first(self) -> Slot:

@@ -322,13 +322,14 @@ class Rounds:
         """With n−f certificates, wait for the other members as long as the patience lasts."""
         if current.listed or len(current.certificates) < self.party.committee.gather_quorum:
             return
-        as_long_again = min(max(now - self._entered_at, HURRY_MIN_S), self.plan.patience_s / 2)
-        if self.training and self._waited(Wait.OWN_UPDATE, as_long_again):
+        quorum_s = now - self._entered_at
+        patience_s = self.plan.patience(quorum_s)
+        if self.training and self._waited(Wait.OWN_UPDATE, min(max(quorum_s, HURRY_MIN_S), patience_s / 2)):
             self._once(Hurry())
         lacking = current.lacking(self.attendance.awaited(current.slot, current.announced))
-        if lacking & self.attendance.starting or (lacking and not self._waited(Wait.PATIENCE, self.plan.patience_s)):
+        if lacking & self.attendance.starting or (lacking and not self._waited(Wait.PATIENCE, patience_s)):
             return
-        self.attendance.missed(lacking)
+        self.attendance.missed(lacking, current.announced)
         self._emit(current.sign_list())
 
     def _able_to_lead(self, current: Round) -> set[PeerId]:

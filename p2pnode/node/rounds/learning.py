@@ -71,7 +71,7 @@ class LearningReplica:
         self._results = {kind: np.zeros(part.result_length, np.uint8) for kind, part in self._parts.items()}
         lengths = {TRAINING: self.model.format.nbytes} | {kind: part.length for kind, part in self._parts.items()}
         state_bytes = sum(array.nbytes for array in self.state())
-        self.plan = Plan(first_step, training.steps, lengths, state_bytes, recipe.patience_s)
+        self.plan = Plan(first_step, training.steps, lengths, state_bytes, recipe.patience_s, recipe.patience_max_s)
         self.position = self.saved = Slot(0, min(lengths))
         self._unsaved = True
 

@@ -1,5 +1,8 @@
+import json
+
 import pytest
 
+from p2pnode.config.genesis import Genesis
 from p2pnode.config.recipe import build_recipe, require_own_local_steps
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.errors import ConfigError
@@ -23,6 +26,7 @@ from tests.loopback import found_network
         {"rule": "krum"},
         {"rule": "bucketing+median"},
         {"codec": "int3"},
+        {"patience_max": 4},
     ],
 )
 def test_senseless_option_is_refused_by_name(option):
@@ -61,3 +65,15 @@ def test_own_local_steps_are_refused_where_they_would_be_ignored(recipe, steps):
 def test_built_in_tasks_momentum_fits_into_a_round_unless_chosen(chosen, expected):
     schedule = TASKS["mnist"].schedule(RECIPES["consensus"], {"momentum": chosen})
     assert (schedule["momentum"], schedule["lr"]) == expected
+
+
+@pytest.mark.parametrize(("chosen", "new", "old"), [(None, (5, 600), (5, 5)), (7.0, (7, 7), (7, 7))])
+def test_patience_grows_only_in_a_new_genesis_that_chooses_none(tmp_path, chosen, new, old):
+    def patience(values):
+        recipe = Genesis.checked(values, "genesis").resolved_recipe
+        return recipe.patience_s, recipe.patience_max_s
+
+    values = json.loads(found_network(tmp_path, 1, recipe={"name": "consensus", "patience": chosen})[0].text)
+    assert patience(values) == new
+    del values["recipe"]["patience_max"]
+    assert patience(values) == old

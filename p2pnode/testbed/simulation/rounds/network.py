@@ -82,7 +82,9 @@ class RoundNetwork(SimulatedNetwork):
         self._errs_in = Slot(random.randrange(scenario.steps), TRAINING) if trouble == "errs" else None
         kinds = [kind for kind in (OPENING, CLOSING) if random.random() < 0.25 and not self._joins]
         lengths = {TRAINING: self._format.nbytes} | {kind: 8 + kind for kind in kinds}
-        self._plan = Plan(0, scenario.steps, lengths, STATE_BYTES, scenario.recipe.patience_s)
+        self._plan = Plan(
+            0, scenario.steps, lengths, STATE_BYTES, scenario.recipe.patience_s, scenario.recipe.patience_max_s
+        )
         self._healed_in = self._plan.final
         super().__init__(scenario, seed, watch, machine, committed)
         self.speeds = TIMELY if scenario.train else random.choice(SPEEDS)
