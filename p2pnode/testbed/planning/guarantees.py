@@ -1,0 +1,114 @@
+"""Says what is proven of a network, what it assumes, and what is only measured.
+
+`p2pnode plan` prints these claims, and docs/reference/guarantees.md is written from them. They refuse no network.
+"""
+
+from dataclasses import dataclass
+
+import p2pnode.aggregation.registry as rules
+from p2pnode.config.recipe import BROADCASTS, Exchange, Recipe, build_recipe, contraction
+from p2pnode.config.recipe_templates import RECIPES
+from p2pnode.protocols.committee import NEAREST_NEIGHBOUR_OVER_PLAIN, Committee
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """A property of a network: its name in tables, and what it states."""
+
+    name: str
+    meaning: str
+
+
+CONSISTENCY = Claim("consistency", "honest nodes never accept different vectors of one member in one exchange")
+ROBUSTNESS = Claim("robustness", "f false vectors move an aggregate by at most a multiple of the honest spread")
+CONTRACTION = Claim("contraction", "each exchange brings the exchanged parameters of honest nodes closer together")
+ONE_MODEL = Claim("one model", "honest nodes decide on the same updates, and so on the same model, under any delay")
+CONVERGENCE = Claim("convergence", "training approaches a stationary point, up to an error from the sites' differences")
+
+FEW_FAULTS = Claim("at most f faults", "at most f members are Byzantine or offline; signatures and digests hold")
+NO_FAULTS = Claim("no faults", "all members are honest and online")
+NO_FALSE_VECTORS = Claim("no false vectors", "the mean is no defence against a member that sends one")
+BOUNDED_DELAYS = Claim("bounded delays", "rounds end only while messages between honest nodes arrive in time")
+GOOD_DRAW = Claim("a good draw", "no neighbourhood has more Byzantine members than it trims, which is only probable")
+SMALL_ROUNDING = Claim("small rounding", "the bounds are for the vectors as sent; quantization adds its own error")
+ONE_SUB_ROUND = Claim("one sub-round suffices", f"MoNNA's analysis of one needs {NEAREST_NEIGHBOUR_OVER_PLAIN}")
+JUNGLE_CONDITIONS = Claim(
+    "the paper's conditions", "plain SGD, with losses, gradient noise and learning rates as in arXiv 2008.00742"
+)
+REDUNDANCY = Claim("redundant data", "the data of any n−2f honest nodes lead to about the same model")
+CONVEXITY = Claim("convex losses", "the method's paper covers no others")
+
+_OF_THE_TASK = {"ce": (REDUNDANCY, CONVEXITY), "p2p-cge": (REDUNDANCY,), "redundant": (REDUNDANCY,), "ipg": (CONVEXITY,)}
+
+
+@dataclass(frozen=True, slots=True)
+class Guarantees:
+    """The claims about one network.
+
+    Args:
+        proven: by an argument in the code or by the cited paper, given the assumptions.
+        assumed: no node can check these.
+        measured: this project has no proof of these. Experiments support them for some settings only.
+    """
+
+    proven: tuple[Claim, ...]
+    assumed: tuple[Claim, ...]
+    measured: tuple[Claim, ...]
+
+
+def guarantees(recipe: Recipe, committee: Committee) -> Guarantees:
+    """The claims about a network that `build_recipe` accepts. They follow its rules and options, not only its name."""
+    has_proof: dict[Claim, bool] = {}
+    if committee.f and all(BROADCASTS[one.broadcast].consistent for one in recipe.exchanges):
+        has_proof[CONSISTENCY] = True
+    if committee.f and not _is_undefended(recipe):
+        has_proof[ROBUSTNESS] = all(_has_error_bound(one) for one in recipe.exchanges)
+    if recipe.consensus is not None:
+        has_proof[ONE_MODEL] = True
+    else:
+        has_proof[CONTRACTION] = recipe.circle is None and _contracts(recipe.exchanges[-1], committee)
+    has_proof[CONVERGENCE] = _is_jungle_as_published(recipe, committee)
+    return Guarantees(
+        proven=tuple(claim for claim, proven in has_proof.items() if proven),
+        assumed=_assumptions(recipe, committee),
+        measured=tuple(claim for claim, proven in has_proof.items() if not proven),
+    )
+
+
+def _assumptions(recipe: Recipe, committee: Committee) -> tuple[Claim, ...]:
+    last = recipe.exchanges[-1]
+    encoding = recipe.wire_dtype if recipe.consensus is None else recipe.consensus.codec
+    short_monna = last.rule == "nearest-neighbour" and last.rounds == (1,)
+    needed = {
+        FEW_FAULTS: committee.f > 0,
+        NO_FAULTS: committee.f == 0,
+        NO_FALSE_VECTORS: committee.f > 0 and _is_undefended(recipe),
+        BOUNDED_DELAYS: recipe.consensus is not None,
+        GOOD_DRAW: recipe.circle is not None,
+        SMALL_ROUNDING: encoding != "float32",
+        ONE_SUB_ROUND: short_monna and not NEAREST_NEIGHBOUR_OVER_PLAIN.covers(committee),
+        JUNGLE_CONDITIONS: _is_jungle_as_published(recipe, committee),
+    }
+    return (*(claim for claim, is_needed in needed.items() if is_needed), *_OF_THE_TASK.get(recipe.name, ()))
+
+
+def _is_undefended(recipe: Recipe) -> bool:
+    return any(one.rule.rpartition("+")[2] == "mean" for one in recipe.exchanges)
+
+
+def _has_error_bound(exchange: Exchange) -> bool:
+    """Whether `aggregation.resilience` has a constant for the rule, or `Committee` an argument. Never for a plug-in."""
+    rule = rules.find(exchange.rule)
+    has_constant = rule.kappa is not None or rule.resilience is not None
+    return not rule.is_foreign and (has_constant or rule.name == "nearest-neighbour")
+
+
+def _contracts(exchange: Exchange, committee: Committee) -> bool:
+    if exchange.rule == "mean":
+        return exchange.quorum(committee) == committee.n
+    return contraction(committee, exchange.broadcast, exchange.rule, exchange.stragglers_allowed) is not None
+
+
+def _is_jungle_as_published(recipe: Recipe, committee: Committee) -> bool:
+    """Whether nodes run the learner of arXiv 2008.00742: growing batches, and ever closer agreement on gradients."""
+    return RECIPES[recipe.name].batch_grows and recipe == build_recipe(recipe.name, committee, guarded=False)
