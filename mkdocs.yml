@@ -51,7 +51,9 @@ nav:
       - how-to/upgrade.md
   - Reference:
       - reference/commands.md
+      - reference/python.md
       - reference/recipes.md
+      - reference/guarantees.md
       - reference/rules.md
       - reference/models.md
       - reference/wire.md

@@ -1,4 +1,4 @@
-"""Writes docs/reference/commands.md from the code: `scripts/docs reference` runs it, and a test compares the page.
+"""Writes pages of docs/reference/ from the code: `scripts/docs reference` runs it, and a test compares the pages.
 
 The descriptions are help texts, the "Args" of settings classes, and docstrings. Correct it there.
 """
@@ -22,6 +22,7 @@ from p2pnode.monitoring.metrics import families
 from p2pnode.node.runtime import PHASES
 from p2pnode.testbed.experiments.grid import ExperimentFile, Options, Plot, TrialSettings
 from p2pnode.testbed.testnet.perturbations import Perturbation, Perturbations
+from scripts import reference_guarantees, reference_python
 
 ROOT = Path(__file__).parents[1]
 PAGE = ROOT / "docs" / "reference" / "commands.md"
@@ -233,5 +234,12 @@ def _list(items: Iterable[tuple[str, str]]) -> str:
     return "\n".join(f"- {name}: {meaning}" for name, meaning in items)
 
 
+PAGES = {
+    PAGE: page,
+    PAGE.with_name("guarantees.md"): reference_guarantees.page,
+    PAGE.with_name("python.md"): reference_python.page,
+}
+
 if __name__ == "__main__":
-    PAGE.write_text(page(), encoding="utf-8")
+    for path, text_of in PAGES.items():
+        path.write_text(text_of(), encoding="utf-8")

@@ -15,8 +15,9 @@ The table is for each [recipe](recipes.md) with its defaults. Options change it:
 for your network. `scripts/docs reference` writes this page from the code.
 
 A **proven** claim has an argument in the code or in the cited paper, given what is **assumed**. No node can check the
-assumptions. For a claim that is **only measured**, this project has no proof, but [runs of some settings](../benchmarks.md).
-Such networks start nevertheless.
+assumptions. For a claim that is **only measured**, this project has no proof, but
+[runs of some settings](../benchmarks.md). Such networks start nevertheless. Several papers prove more for their own
+setting, often with a trusted server. Those proofs are not carried over here.
 
 | recipe | proven | assumed | only measured |
 | --- | --- | --- | --- |"""

@@ -160,8 +160,9 @@ def test_command_lines_are_found():
     assert sum(len(list(command_lines(text))) for page in PAGES for text in blocks(page)) > 50
 
 
-def test_the_reference_agrees_with_the_code():
-    assert reference.PAGE.read_text() == reference.page(), "Remedy: scripts/docs reference"
+@pytest.mark.parametrize("page", reference.PAGES, ids=lambda page: page.name)
+def test_the_reference_agrees_with_the_code(page):
+    assert page.read_text() == reference.PAGES[page](), "Remedy: scripts/docs reference"
 
 
 SETTINGS = [table for _, tables in reference.FILES.values() for table in tables.values()]

@@ -13,7 +13,7 @@ from p2pnode.aggregation import PRE_AGGREGATIONS, RULES, plugins
 from p2pnode.aggregation import registry as rules
 from p2pnode.aggregation.resilience import Constant
 from p2pnode.aggregation.rule import Inputs, Part, Rule
-from p2pnode.config.recipe import build_recipe
+from p2pnode.config.recipe import build_recipe, contraction
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.errors import ConfigError
 from p2pnode.plugins import discover, distribution_of
@@ -27,6 +27,9 @@ Entry = dict[str, Any]
 
 _EXAMPLE = Committee(26, 5)
 """For constants that depend on n and f."""
+
+_AMPLE = Committee(26, 1)
+"""Within the bound of every robust rule."""
 
 _EXAMPLE_LENGTH = 100_000
 _EXAMPLE_F = (1, 2, 3)
@@ -62,6 +65,7 @@ def _rules() -> list[Entry]:
             **_part(rule),
             "before_a_rule": False,
             "bounds": {kind: str(bound) for kind, bound in rule.bounds.items()},
+            "contraction_proven": contraction(_AMPLE, "reliable", rule.name) is not None,
             "inputs_min": _in_f(rule.inputs_min),
             "kappa": _constant(rule, rule.kappa),
             "lambda": _constant(rule, rule.resilience, _EXAMPLE_LENGTH),
@@ -105,6 +109,7 @@ def _rule_cells(entry: Entry) -> list[Text]:
     bounds = entry["bounds"]
     same = len(set(bounds.values())) == 1
     covered = [next(iter(bounds.values()))] if same else [f"{bound} over {kind}" for kind, bound in bounds.items()]
+    covered += [] if entry["contraction_proven"] or covered == ["f = 0"] else ["contraction not proven"]
     return [about, Text("\n".join(covered))]
 
 
@@ -170,7 +175,7 @@ def _recipes() -> list[Entry]:
 
 
 def _least(recipe: str, f: int) -> int | None:
-    """The smallest number of nodes with a proof; None if there is none."""
+    """The smallest number of nodes that the recipe accepts; None if there is none."""
     for n in range(f + 1, _NODES_MAX):
         try:
             build_recipe(recipe, Committee(n, f))
@@ -207,7 +212,7 @@ def _task_cells(entry: Entry) -> list[Text]:
 
 
 _LISTS: dict[str, tuple[Callable[[], list[Entry]], Callable[[Entry], list[Text]], *tuple[str, ...]]] = {
-    "rules": (_rules, _rule_cells, "rule", "aggregate", "proven for"),
+    "rules": (_rules, _rule_cells, "rule", "aggregate", "needs"),
     "attacks": (_attacks, _attack_cells, "attack", "behaviour of a Byzantine node"),
     "recipes": (_recipes, _recipe_cells, "recipe", "exchanges of a step", "needs"),
     "tasks": (_tasks, _task_cells, "task", "description", "parameters", "files"),

@@ -24,7 +24,7 @@ commands = typer.Typer()
 def plan(
     context: typer.Context,
     nodes: Annotated[int, typer.Option(min=1, help="Number of nodes.")] = 7,
-    byzantine: Annotated[int, typer.Option(min=0, help="f, the nodes that may lie or be away.")] = 1,
+    byzantine: Annotated[int, typer.Option(min=0, help="f, the nodes that may be Byzantine or offline.")] = 1,
     recipe: RecipeForData = None,
     rule: options.Rule = None,
     broadcast: options.Broadcast = None,
@@ -53,7 +53,7 @@ def plan(
     ] = None,
     as_json: options.AsJson = False,
 ) -> None:
-    """Estimate what a network tolerates and costs: theorem, bytes, memory, disk and time per step.
+    """Estimate what a network tolerates and costs: guarantees, bytes, memory, disk and time per step.
 
     With --privacy, it also finds the least batch with which the rule stands the noise.
 

@@ -320,7 +320,18 @@ def forecast(plan: dict[str, Any]) -> Group:
     """What a network tolerates and costs, and what it cannot have."""
     impossible = f" (not with {plan['nodes']} nodes and f = {plan['f']})"
     recipes = {one["recipe"]: one["when"] + ("" if one["possible"] else impossible) for one in plan["recipes"]}
-    return Group(_costs(plan), _pairs("when to choose which recipe", recipes), _limits(plan["limits"]))
+    advice = _pairs("when to choose which recipe", recipes)
+    return Group(_costs(plan), _guarantees(plan["guarantees"]), advice, _limits(plan["limits"]))
+
+
+def _guarantees(found: Mapping[str, Sequence[Mapping[str, str]]]) -> Table:
+    """See `p2pnode.testbed.planning.guarantees.Guarantees`."""
+    about = "only measured: no proof, and runs of some settings only. Try yours with testnet"
+    table = Table(show_header=False, title="guarantees", title_justify="left", caption=about, caption_justify="left")
+    for kind, label in (("proven", "proven"), ("assumed", "assumed"), ("measured", "only measured")):
+        for claim in found[kind]:
+            table.add_row(label, claim["name"], claim["meaning"])
+    return table
 
 
 def _limits(found: Sequence[Mapping[str, Any]]) -> Table:

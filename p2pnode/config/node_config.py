@@ -17,7 +17,7 @@ class NodeConfig(Settings):
     Args:
         name: this node's name in the genesis.
         listen: address for its peers.
-        admin: address for its owner: the page, `/status`, `/metrics`. Anyone who can connect to it can read them.
+        admin: address for its owner: dashboard, `/status`, `/metrics`. Anyone who can connect to it can read them.
         allowed_hosts: host names for the admin address, besides the node's own, `localhost` and IP addresses.
         data_dir: the folder of the task's data files.
         table: this site's table, if the genesis is of tables. A relative path begins at the home.
@@ -29,7 +29,7 @@ class NodeConfig(Settings):
         rule: the code of the genesis' rule, if that is nobody's plug-in: FILE.py:NAME.
         local_batch: samples in this node's mini-batch; by default as many as the genesis says.
         local_steps: of this node in a round of consensus, if it is to take fewer than the genesis says.
-        device: for training and aggregation.
+        device: for training and evaluation; the CPU aggregates.
         threads: CPU threads for tensors; 0 leaves the number to torch.
         autocast: whether gradients are computed in mixed precision (bfloat16).
         micro_batches: parts of a batch that go through the model one after another, to save memory.
@@ -38,7 +38,7 @@ class NodeConfig(Settings):
         checkpoint_every: steps between two checkpoints; 0 makes one when the node ends only.
         checkpoint_every_s: seconds after which the next step gets a checkpoint; slow steps get one sooner. 0 turns
             this off, as does `checkpoint_every = 0` alone.
-        monitoring_time_share: the largest share of time for the page's vector statistics; 0 turns them off.
+        monitoring_time_share: the largest share of time for the dashboard's statistics; 0 turns them off.
         shutdown_grace_s: seconds for which a node stays after its last step, for peers that are not done.
         handshake_s: seconds after which an attempt to open a link fails.
         reconnect_s: the longest pause between two attempts, in seconds.

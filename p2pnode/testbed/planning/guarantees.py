@@ -38,7 +38,12 @@ JUNGLE_CONDITIONS = Claim(
 REDUNDANCY = Claim("redundant data", "the data of any n−2f honest nodes lead to about the same model")
 CONVEXITY = Claim("convex losses", "the method's paper covers no others")
 
-_OF_THE_TASK = {"ce": (REDUNDANCY, CONVEXITY), "p2p-cge": (REDUNDANCY,), "redundant": (REDUNDANCY,), "ipg": (CONVEXITY,)}
+_OF_THE_TASK = {
+    "ce": (REDUNDANCY, CONVEXITY),
+    "p2p-cge": (REDUNDANCY,),
+    "redundant": (REDUNDANCY,),
+    "ipg": (CONVEXITY,),
+}
 
 
 @dataclass(frozen=True, slots=True)

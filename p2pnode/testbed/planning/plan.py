@@ -24,6 +24,7 @@ from p2pnode.testbed.planning.cost_model import (
     tolerated,
 )
 from p2pnode.testbed.planning.footprint import footprint
+from p2pnode.testbed.planning.guarantees import guarantees
 from p2pnode.testbed.planning.privacy import privacy_plan
 from p2pnode.testbed.planning.proposal import propose
 from p2pnode.testbed.planning.subject import of_script, of_task
@@ -48,7 +49,7 @@ def plan(
         start_bytes: of its initial weights.
 
     Raises:
-        ConfigError: if a value is wrong, or no theorem covers them.
+        ConfigError: if a value is wrong, or the recipe needs more members.
     """
     f = values["f"]
     if not f < nodes <= MEMBERS_MAX:
@@ -93,6 +94,7 @@ def plan(
         "task": training.task,
         "parameters": subject.parameters,
         "exchanges": tolerated(network),
+        "guarantees": asdict(guarantees(recipe, committee)),
         "bytes": counts.bytes,
         "words": counts.messages,
         "memory_bytes": level,

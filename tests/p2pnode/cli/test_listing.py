@@ -42,6 +42,7 @@ def test_rule_has_bounds_constants_and_parameters():
     assert "cwtm" in by_name["trimmed-mean"]["aliases"]
     kappa = by_name["trimmed-mean"]["kappa"]
     assert (kappa["n"], kappa["f"], kappa["value"]) == (26, 5, RULES["trimmed-mean"].kappa(26, 5))
+    assert [by_name[name]["contraction_proven"] for name in ("trimmed-mean", "median", "krum")] == [True, False, False]
     assert by_name["mean"]["kappa"] is None
     assert by_name["clip"]["parameters"][0]["name"] == "c"
     assert by_name["nnm"]["before_a_rule"]

@@ -31,6 +31,8 @@ def test_plan_estimates_a_network(call):
     assert code == 0
     assert "without protection" in out
     assert "0.577 G" in out
+    assert [claim["name"] for claim in plan["guarantees"]["measured"]] == ["convergence"]
+    assert any("only measured" in line and "convergence" in line for line in out.splitlines())
 
 
 def test_plan_proposes_local_steps_for_slow_links(call):
