@@ -19,8 +19,9 @@ from p2pnode.config.genesis import Digest, Genesis, Member, Name, PreviousEpoch
 from p2pnode.config.settings import Settings, check
 from p2pnode.errors import ConfigError
 from p2pnode.formats import CHANGE
-from p2pnode.protocols.change import document_digest
+from p2pnode.protocols.change import Change, document_digest
 from p2pnode.protocols.committee import RECONFIGURATION
+from p2pnode.protocols.rounds.handover import Succession
 
 CHANGE_BYTES_MAX = 8192
 """Largest change, some 14 new members. Bounds the memory that a peer's proposal takes."""
@@ -149,6 +150,14 @@ def next_genesis(genesis: Genesis, change: ChangeDocument, step: int) -> Genesis
         raise ConfigError("the change changes nothing. Remedy: choose other values than those in force")
     training = changed.training.model_copy(update={"steps": max(step, changed.training.steps)})
     return changed.model_copy(update={"training": training, "previous": previous.model_copy(update={"steps": step})})
+
+
+def succession(genesis: Genesis, change: Change) -> Succession:
+    """Which members stay after a decided change, and with which f."""
+    following = next_genesis(genesis, ChangeDocument.decode(change.document, "a change of the network"), change.step)
+    keys = {member.public_key for member in following.members}
+    staying = (peer for peer in genesis.committee.members if genesis.members[peer].public_key in keys)
+    return Succession(frozenset(staying), following.f)
 
 
 def applies(genesis: Genesis, document: bytes) -> bool:

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from p2pnode.config.batch_signatures import BATCH_MIN
-from p2pnode.config.changes import applies, can_change
+from p2pnode.config.changes import applies, can_change, succession
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.recipe import Recipe
 from p2pnode.network.codec import Done, Have, Want
@@ -71,6 +71,7 @@ from p2pnode.node.rounds.steps import RoundHandler, RoundsStart, StepsInRounds
 from p2pnode.node.step_protocol import StepProtocol
 from p2pnode.node.stragglers import StragglerDetector
 from p2pnode.node.transfers import VectorTransfers
+from p2pnode.protocols.change import Change
 from p2pnode.protocols.effects import (
     AcceptVector,
     Aggregate,
@@ -88,12 +89,14 @@ from p2pnode.protocols.protocol import Context
 from p2pnode.protocols.reconfiguration import (
     BallotTimer,
     ChangeEffect,
+    Decided,
     Memory,
     Reconfiguration,
     StartTimer,
 )
 from p2pnode.protocols.rounds.downloads import Source
 from p2pnode.protocols.rounds.effects import After, Notice, RoundEvent, RoundReceived, RoundsOver, RoundTimer
+from p2pnode.protocols.rounds.handover import Succession
 from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import Admission, VectorStore
@@ -168,6 +171,7 @@ class NodeCore:
         stragglers_every_s: seconds between two looks for stragglers.
         changes: the node's part in changing the network; None if it cannot change.
         rounds: its part in rounds on one common state, if the recipe has any. They begin where `protocol` finishes.
+        succession: tells the rounds what a decided change leads to.
     """
 
     def __init__(
@@ -182,10 +186,12 @@ class NodeCore:
         stragglers_every_s: float = STRAGGLERS_EVERY_S,
         changes: Reconfiguration | None = None,
         rounds: Rounds | None = None,
+        succession: Callable[[Change], Succession] | None = None,
     ) -> None:
         self.protocol = protocol
         self.changes = changes
         self.rounds = rounds
+        self.succession = succession
         self.round_handler: RoundHandler | None = rounds
         """Takes the events of the rounds. A Byzantine node replaces it."""
         self._end = protocol.end
@@ -435,6 +441,9 @@ class NodeCore:
             match effect:
                 case ReportFault():
                     self._report(effect)
+                case Decided(decision) if self.rounds is not None and self.succession is not None:
+                    self.rounds.handover.next = self.succession(decision.change)
+                    self._actions.append(effect)
                 case StartTimer(timer, seconds):
                     self._actions.append(SetTimer(timer, seconds))
                 case _:
@@ -620,5 +629,14 @@ def create_core(
             context, steps, lambda: protocol.present_step, partial(applies, genesis), start.changes
         )
     return NodeCore(
-        protocol, vectors, partials, scores, start.grace_s, sign_batch, handler, changes=changes, rounds=rounds
+        protocol,
+        vectors,
+        partials,
+        scores,
+        start.grace_s,
+        sign_batch,
+        handler,
+        changes=changes,
+        rounds=rounds,
+        succession=partial(succession, genesis),
     )

@@ -100,9 +100,10 @@ class StateArrived:
 
 @dataclass(frozen=True, slots=True)
 class PeerMoved:
-    """This peer has gone on to the next network."""
+    """This peer has gone on to the next network. `held` is the round and the state that it took along, if known."""
 
     peer: PeerId
+    held: tuple[Slot, Digest] | None = None
 
 
 @dataclass(frozen=True, slots=True)

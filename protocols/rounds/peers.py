@@ -5,6 +5,7 @@ from collections.abc import Collection
 
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import Digest, PeerId, Slot
+from p2pnode.protocols.rounds.handover import Handover
 from p2pnode.protocols.rounds.messages import Members, Vouch
 
 VOUCHES_MAX = 4
@@ -23,7 +24,8 @@ class Vouches:
     def __init__(self, committee: Committee) -> None:
         self.at: dict[PeerId, Slot] = {}
         """The round of each peer that has named one on its present link."""
-        self._committee = committee
+        self.handover = Handover(committee)
+        self._left_at: dict[PeerId, Slot] = {}
         self._serials: dict[PeerId, int] = {}
         self._states: dict[PeerId, dict[Slot, Digest]] = {member: {} for member in committee.members}
 
@@ -42,6 +44,11 @@ class Vouches:
         if len(states) > VOUCHES_MAX:
             del states[next(iter(states))]
 
+    def left(self, peer: PeerId, slot: Slot, state: Digest) -> None:
+        """Note the vouch of a peer that has left for the next network. It outlasts the link."""
+        self._left_at[peer] = slot
+        self.note(peer, slot, state)
+
     def link_ended(self, peer: PeerId) -> None:
         """The peer may return in an earlier round."""
         self.at.pop(peer, None)
@@ -58,17 +65,19 @@ class Vouches:
         return {member for member, vouched in self.states(slot).items() if vouched == state}
 
     def vouched(self, slot: Slot) -> Digest | None:
-        """The state with the most vouches, if these are f+1, so that one is honest. The first member breaks a tie."""
-        for state, count in Counter(self.states(slot).values()).most_common(1):
-            if count >= self._committee.ready_amplification_quorum:
-                return state
-        return None
+        """The state with the most vouches, if one of them must be honest. The first member breaks a tie."""
+        states = (state for state, _ in Counter(self.states(slot).values()).most_common())
+        return next((state for state in states if self.handover.has_honest(self.holders(slot, state))), None)
 
     @property
     def frontier(self) -> Slot:
-        """The latest round that f+1 peers have reached, at least one of them honest."""
-        reached = sorted(self.at.values(), reverse=True)[self._committee.ready_amplification_quorum - 1 :]
-        return reached[0] if reached else Slot(-1)
+        """The latest round that an honest peer must have reached."""
+        at, ahead = self.at | self._left_at, []
+        for peer in sorted(at, key=at.__getitem__, reverse=True):
+            ahead.append(peer)
+            if self.handover.has_honest(ahead):
+                return at[peer]
+        return Slot(-1)
 
 
 class Attendance:

@@ -12,8 +12,7 @@ waits for a later round, and memory depends on n alone. A peer in an earlier rou
 - **Restarts.** The disk has all decisions and updates since the last checkpoint, and the member applies them again.
 - **State transfer.** A member fetches a state for which f+1 members vouch if it has none, has computed another one, or
   needs a round that its peers have forgotten.
-- **Changes.** A member leaves for the next network once n−f hold the last state, or f+1 have left. So honest members
-  bring the state along.
+- **Changes.** Honest members bring the last state to the next network; see `p2pnode.protocols.rounds.handover`.
 """
 
 from collections import Counter
@@ -116,6 +115,7 @@ class Rounds:
         self.training = False
         self.finished = False
         self.vouches = Vouches(party.committee)
+        self.handover = self.vouches.handover
         self.attendance = Attendance(party.me)
         self.downloads = Downloads(party.committee, offset)
         self.sealing = Sealing(party, plan.final, kept.certificate)
@@ -129,7 +129,6 @@ class Rounds:
         self._vouch: RoundMessage | None = None
         self._serial = 0
         self._end, self._end_decided = plan.steps, True
-        self._moved: set[PeerId] = set()
         self._removed = False
         self._answers = Counter[tuple[PeerId, Slot, Digest]]()
         self._waits: dict[Wait, bool] = {}
@@ -142,6 +141,11 @@ class Rounds:
     def latest_step(self) -> int:
         """The last step in which the member may have taken part, also before a restart."""
         return max(self.position.step, self._unsigned - 1)
+
+    @property
+    def held(self) -> tuple[Slot, Digest] | None:
+        """The round and the state for which the member vouches."""
+        return None if self.state is None else (self.position, self.state)
 
     @property
     def missing(self) -> Members:
@@ -204,8 +208,10 @@ class Rounds:
                     self._change_state(AdoptState(slot, digest, payload))
             case RoundTimer(slot, what):
                 self._expire(slot, what)
-            case PeerMoved(peer):
-                self._moved.add(peer)
+            case PeerMoved(peer, held):
+                self.handover.moved.add(peer)
+                if held is not None and self.plan.has(held[0]):
+                    self.vouches.left(peer, *held)
             case Removed():
                 self._removed = True
 
@@ -361,8 +367,8 @@ class Rounds:
         self._out.append(job)
 
     def _is_over(self) -> bool:
-        committee = self.party.committee
-        if len(self._moved) >= committee.ready_amplification_quorum:
+        committee, handover = self.party.committee, self.handover
+        if handover.has_begun:
             return True
         if not self._removed or 1 + len(self.attendance.connected) >= committee.gather_quorum:
             self._waits.pop(Wait.QUORUM, None)
@@ -370,8 +376,8 @@ class Rounds:
             return True
         if self.state is None or not self._end_decided or not (self._at_end or self._model is not None):
             return self._is_certified() and self._end_decided
-        there = self.vouches.holders(self.position, self.state) | self._moved
-        if not (self._at_end or self._moved) or len(there) < committee.gather_quorum:
+        there = self.vouches.holders(self.position, self.state) | handover.moved
+        if not (self._at_end or handover.moved) or not handover.may_begin(there):
             return self._is_certified()
         return there >= self.attendance.connected or self._waited(Wait.PATIENCE, self.plan.patience_s)
 

@@ -7,7 +7,7 @@ from random import Random
 import numpy as np
 
 from p2pnode.node.rounds.replica import Payload
-from p2pnode.protocols.header import Digest, PeerId, Signature, SigningRequest, Slot
+from p2pnode.protocols.header import STEP_MAX, Digest, PeerId, Signature, SigningRequest, Slot
 from p2pnode.protocols.rounds.plan import TRAINING, Plan
 from p2pnode.storage.round_log import Record
 from p2pnode.testbed.simulation.process import Disk
@@ -62,7 +62,8 @@ class RoundDisk(Disk):
         """The first step without a signature."""
 
     def reserve(self, claim: SigningRequest) -> bool:
-        self.unsigned = max(self.unsigned, claim.step + 1)
+        if claim.step != STEP_MAX:  # votes on a change belong to no step
+            self.unsigned = max(self.unsigned, claim.step + 1)
         return super().reserve(claim)
 
     def flush(self) -> None:
