@@ -92,7 +92,8 @@ def _of_points(vectors: Rows, weights: Weights | None, mean: llvm.Mean) -> Tenso
     if weights is not None and (chosen := _rows_chosen(weights)) is not None:
         rows, weights = [rows[row] for row in chosen], None
     points = None if weights is None else len(weights)
-    kernel = llvm.kernel(FORMATS[out.dtype], len(rows), 1, mean, points=points, finds_non_finite=True)
+    form = llvm.widest(FORMATS[out.dtype]) if weights is None else FORMATS[out.dtype]
+    kernel = llvm.kernel(form, len(rows), 1, mean, points=points, finds_non_finite=True)
     _run(kernel, rows, out, weights)
     return out[0]
 
@@ -108,7 +109,7 @@ def _rows_chosen(weights: Weights) -> list[int] | None:
 def _run(kernel: llvm.Kernel, rows: Sequence[Tensor], outs: Tensor, weights: Weights | None = None) -> None:
     """Compute all coordinates, of which there are enough to fill a register. The last register takes some again."""
     found: list[bool] = []
-    d, lanes = len(rows[0]), FORMATS[rows[0].dtype].lanes
+    d, lanes = len(rows[0]), llvm.widest(FORMATS[rows[0].dtype]).lanes
     whole = d - d % lanes
     call = kernel.bind(addresses(rows), addresses(outs), [] if weights is None else weights.ravel().tolist())
     shares = SHARES_PER_THREAD * torch.get_num_threads()

@@ -43,19 +43,27 @@ Mean = Callable[["Lanes", list[Value]], list[Value]]
 
 @dataclass(frozen=True, slots=True)
 class Format:
-    """A float format: its width, and how many fill a 256-bit register."""
+    """A float format: its width, and how many a kernel takes at once."""
 
     bits: int
     lanes: int
 
 
 FLOAT32, BFLOAT16 = Format(32, 8), Format(16, 16)
+"""As many as fill a register of 256 bits."""
+
 SIGNATURE = [type_pointer, type_pointer, type_pointer, type_index, type_index, type_index]
 """Arguments of every kernel: addresses of the input rows and of the output rows, weights, number of input rows, first
 coordinate, one past the last."""
 
 type_answer = ir.IntType(8)
 """Return type of every kernel: whether it found NaN or infinity."""
+
+
+@cache
+def widest(form: Format) -> Format:
+    """The format for sorting: 16 float32 at once if the CPU has AVX-512. Sums wait for the memory, and gain nothing."""
+    return Format(form.bits, 16) if llvm.get_host_cpu_features().get("avx512f") else form
 
 
 class Kernel:

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from p2pnode.aggregation import coordinate, distance
-from p2pnode.aggregation.kernels import cpu, cpu_distance, dispatch
+from p2pnode.aggregation.kernels import cpu, cpu_distance, dispatch, llvm
 
 SPECIAL = [0.0, -0.0, 1.0, -1.0, 1e-45, -1e-45, 1e-39, 3e38, -3e38, 1e4, 1e4 + 1e-3]
 
@@ -106,6 +106,14 @@ def test_order_of_the_rows_changes_no_bit(n):
     vectors, order = fuzzed(n, 999), torch.randperm(n, generator=torch.Generator().manual_seed(n))
     for rule in sorting_rules(n, (n - 1) // 3):
         assert torch.equal(rule(vectors).view(torch.int32), rule(vectors[order]).view(torch.int32))
+
+
+def test_width_of_the_registers_changes_no_bit(monkeypatch):
+    vectors, results = fuzzed(9, 999), []
+    for lanes in (8, 16):
+        monkeypatch.setattr(llvm, "widest", lambda form, lanes=lanes: llvm.Format(form.bits, lanes))
+        results.append(torch.stack([rule(vectors).view(torch.int32) for rule in sorting_rules(9, 2)]))
+    assert torch.equal(*results)
 
 
 @of_each_dtype
