@@ -139,6 +139,14 @@ _RULES = (
         summary="average on which the f farthest pull only as hard as the next",
     ),
     Rule(
+        name="group-huber-mean",
+        aliases=("group-huber",),
+        kernel="clipping:group_huber_mean",
+        arguments=("f",),
+        **_unproven(MAJORITY, "centred clipping, arXiv 2012.10333, with our own limit on groups"),
+        summary="huber-mean on which up to f that pull the same way share one limit",
+    ),
+    Rule(
         name="krum",
         kernel="krum:krum",
         arguments=("f",),

@@ -53,10 +53,38 @@ def huber_weights(products: Array, f: int, prior: Array) -> Array:
     """
     if not f:
         return prior / total(prior)
-    weights: Array = np.eye(len(prior))[np.argmin(np.sort(squared_distances(products))[:, -1 - f])]
+    weights = _most_central(products, f)
     for _ in range(HUBER_STEPS):
         distances = distances_from(products, weights)
         weights = _reweighted(prior, distances, np.sort(distances)[-1 - f])
+    return weights
+
+
+def group_huber_weights(products: Array, f: int, prior: Array) -> Array:
+    """The weights of a Huber mean on which points that pull the same way share one limit.
+
+    In the Huber mean, f equal false points pull f times as hard as the farthest honest one. But h honest updates from
+    different data are nearly orthogonal, and add up to √h lengths or less. So two attackers can cancel ten sites.
+    Two changes prevent that:
+
+    - The radius is the 2f-th largest distance, so f far points cannot raise it to that of the farthest honest one. It
+      is at least the (f+1)-th smallest, and so still lies between those of two honest points.
+    - A point's group pull is its own, plus that of the f−1 others that pull most in its direction. The f largest group
+      pulls are cut to the next one. Among orthogonal points, f equal ones then pull like one, and any f like √f.
+
+    Similar honest points count as a group, too. But this cut lowers only f weights, and more than f points are honest.
+    No bound on the error is proven. For f ≤ 1 these are `huber_weights`, whose arguments it takes.
+    """
+    if f <= 1:
+        return huber_weights(products, f, prior)
+    weights = _most_central(products, f)
+    for _ in range(HUBER_STEPS):
+        distances = distances_from(products, weights)
+        factors = clipping(distances, np.sort(distances)[max(f, len(prior) - 2 * f)])
+        pulls = factors * distances
+        support = np.sort(_alignment(products, weights, distances) * pulls)[:, 1 - f :]
+        groups = pulls + total(support.T)
+        weights = _reweighted(prior * factors, groups, np.sort(groups)[-1 - f])
     return weights
 
 
@@ -72,6 +100,22 @@ def median_weights(products: Array, f: int, prior: Array) -> Array:
 def clipping(lengths: Array, radius: float) -> Array:
     """The factors that shorten these lengths to at most the radius."""
     return np.divide(radius, lengths, out=np.ones_like(lengths), where=lengths > radius)
+
+
+def _most_central(products: Array, f: int) -> Array:
+    """The weights of the point that has all but f points within the smallest radius."""
+    weights: Array = np.eye(len(products))[np.argmin(np.sort(squared_distances(products))[:, -1 - f])]
+    return weights
+
+
+def _alignment(products: Array, weights: Array, distances: Array) -> Array:
+    """(q, q), the positive cosines between different points as seen from a weighted sum; else 0."""
+    along = total(products * weights[:, None])
+    centred = products - (along[:, None] + along) + total(weights * along)
+    lengths = distances[:, None] * distances
+    np.fill_diagonal(lengths, 0)
+    cosines: Array = np.divide(np.clip(centred, 0, lengths), lengths, out=np.zeros_like(lengths), where=lengths > 0)
+    return cosines
 
 
 def _reweighted(prior: Array, distances: Array, radius: float) -> Array:

@@ -17,12 +17,15 @@ CODECS = ("int4", "int8", "float32", "sparse")
 
 _COORDINATE_RULES = ("trimmed-mean", "median")
 
-RULES = ("huber-mean", "geometric-median", "mean", *_COORDINATE_RULES)
+RULES = ("group-huber-mean", "huber-mean", "geometric-median", "mean", *_COORDINATE_RULES)
 PRE_AGGREGATIONS = ("arc", "nnm", "clip")
 """The parts of a rule that give the same bits on every machine; see `p2pnode.updates.rule`."""
 
 PATIENCE_S, GROWN_PATIENCE_S = 5.0, 600.0
 """How long a short and a long round wait for the last f members by default. A new genesis states the second."""
+
+UNSTATED_RULE = "huber-mean"
+"""The rule of a genesis that names none. A new genesis names the recipe's default."""
 
 PATIENCE_MAX_S = 86400.0
 
@@ -127,6 +130,16 @@ def require_reproducible(rule: Rule) -> None:
             f"rule = {rule.name!r}: consensus needs a rule that gives the same bits on every machine. Remedy: choose "
             f"one of {', '.join(RULES)}, alone or after {', '.join(PRE_AGGREGATIONS)}, as in arc+nnm+trimmed-mean"
         )
+
+
+def collusion_risk(rule: str, f: int) -> str | None:
+    """A warning if f colluding members are known to defeat this rule, which a network may have without choosing it."""
+    if rule != UNSTATED_RULE or f <= 1:
+        return None
+    return (
+        f"if the sites' data differ much, {f} colluding members can stop {rule} from learning. "
+        "Remedy: create a new genesis with --rule group-huber-mean"
+    )
 
 
 def require_weighable(rule: str, *, private: bool) -> None:

@@ -24,7 +24,14 @@ from pydantic import (
 from p2pnode import user_files
 from p2pnode.config import genesis_versions as versions
 from p2pnode.config.circles import CIRCLE_MIN
-from p2pnode.config.consensus import CODECS, GROWN_PATIENCE_S, PATIENCE_MAX_S, PATIENCE_S, require_weighable
+from p2pnode.config.consensus import (
+    CODECS,
+    GROWN_PATIENCE_S,
+    PATIENCE_MAX_S,
+    PATIENCE_S,
+    UNSTATED_RULE,
+    require_weighable,
+)
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.keys import certificate_der, certified_key
 from p2pnode.config.recipe import (
@@ -153,9 +160,18 @@ class RecipeSettings(Settings):
     def _leaves_patience_open(self) -> bool:
         return self.name == "consensus" and self.patience is None and self.patience_max is None
 
+    @property
+    def _leaves_rule_open(self) -> bool:
+        return self.name == "consensus" and self.rule is None
+
     def for_new_network(self) -> Self:
         """These settings, stating each default that differs from what its absence means in a genesis."""
-        return self.model_copy(update={"patience_max": GROWN_PATIENCE_S}) if self._leaves_patience_open else self
+        stated: dict[str, object] = {}
+        if self._leaves_patience_open:
+            stated["patience_max"] = GROWN_PATIENCE_S
+        if self._leaves_rule_open:
+            stated["rule"] = RECIPES[self.name].rule
+        return self.model_copy(update=stated)
 
     def recipe(self, committee: Committee, *, guarded: bool = True) -> Recipe:
         """The recipe with all options resolved.
@@ -166,6 +182,8 @@ class RecipeSettings(Settings):
         options = self.model_dump()
         if self._leaves_patience_open:
             options["patience"] = PATIENCE_S
+        if self._leaves_rule_open:
+            options["rule"] = UNSTATED_RULE
         return build_recipe(committee=committee, rounds=options.pop("sub_rounds"), guarded=guarded, **options)
 
 

@@ -20,6 +20,8 @@ from p2pnode.vectors import Vector
 HEAVIEST_SHARE = Fraction(1, 3)
 """What any f members may weigh together: as much as among 3f+1 equal ones. Near a half, a rule's error has no bound."""
 
+_WEIGHTS = {"geometric-median": reproducible.median_weights, "group-huber-mean": reproducible.group_huber_weights}
+
 
 def capped_weights(samples: Sequence[int], f: int) -> Array:
     """Weights of sum 1 in proportion to these numbers ≥ 1, of which f may be false.
@@ -62,7 +64,7 @@ class Aggregate:
         for part in rule.before:
             self._points = product(_pre_aggregation(part, products, f, prior), self._points)
             products = product(product(self._points, given), self._points.T)
-        weigh = reproducible.median_weights if name == "geometric-median" else reproducible.huber_weights
+        weigh = _WEIGHTS.get(name, reproducible.huber_weights)
         of_points = prior if name == "mean" else weigh(products, f, prior)
         self._weights = total(self._points * of_points[:, None])
         self._trimmed = {"trimmed-mean": f, "median": (q - 1) // 2}.get(name)

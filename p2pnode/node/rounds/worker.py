@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping
 
+from p2pnode.config.consensus import collusion_risk
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.config.node_config import NodeConfig
@@ -59,6 +60,8 @@ class RoundWorker(Worker, LearningReplica):
         self.replica = self
         self._hurried = 0
         self._warned: set[str] = set()
+        if risk := collusion_risk(self._recipe.exchanges[0].rule, genesis.f):
+            self._warn_once("weak rule", risk)
 
     @property
     def exchanged_model(self) -> Vector:

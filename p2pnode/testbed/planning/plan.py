@@ -61,7 +61,7 @@ def plan(
         raise ConfigError(f"vectors = {values['vectors']!r}: no such transport. Remedy: choose tls or plain")
     training = check(Training, values["training"], "settings")
     committee = Committee(nodes, f)
-    recipe = check(RecipeSettings, values["recipe"], "settings").recipe(committee)
+    recipe = check(RecipeSettings, values["recipe"], "settings").for_new_network().recipe(committee)
     if training.privacy is not None:
         require_constant_batches(recipe)
     if isinstance(own, Description):

@@ -150,6 +150,24 @@ def huber_mean(rows, f, **_):
     return at, [i for i, weight in enumerate(weights) if weight]
 
 
+def group_huber_mean(rows, f, **_):
+    if f <= 1:
+        return huber_mean(rows, f)
+    q, at = len(rows), min(rows, key=lambda at: sorted(dist(row, at) for row in rows)[-1 - f])
+    for _ in range(12):
+        away, far = np.subtract(rows, at), [dist(row, at) for row in rows]
+        tau = sorted(far)[max(f, q - 2 * f)]
+        parts = [tau / one if one > tau else 1 for one in far]
+        groups = []
+        for i in range(q):
+            pulls = [max(0, parts[j] * away[j] @ away[i]) / (far[i] or 1) for j in range(q)]
+            groups.append(pulls.pop(i) + sum(sorted(pulls, reverse=True)[: f - 1]))
+        limit = sorted(groups)[-1 - f]
+        weights = [part * limit / group if group > limit else part for part, group in zip(parts, groups, strict=True)]
+        at = [x + fmean(away[:, k], weights) for k, x in enumerate(at)]
+    return at, [i for i, weight in enumerate(weights) if weight]
+
+
 def top(matrix):
     """The largest eigenvalue of a covariance, and its eigenvector."""
     values, vectors = np.linalg.eigh(matrix)

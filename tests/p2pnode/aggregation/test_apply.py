@@ -15,7 +15,7 @@ AMBIGUOUS = {"covariance-filter", "smallest-maximum-eigenvalue", "phocas"}
 
 TIES = {(name, kind) for name in AMBIGUOUS for kind in ("grid", "duplicates")}
 
-SEEDS = sorted(ORACLES, key="huber-mean".__eq__)
+SEEDS = sorted(ORACLES, key=lambda name: "huber" in name)
 """A rule's place is its seed. With some others, Multi-Bulyan meets an exact tie on the grid, which rounding breaks."""
 
 of_each_rule = pytest.mark.parametrize("name", RULES)
@@ -60,7 +60,7 @@ def close(out, wanted, dtype=torch.float64):
 )
 def test_rule_agrees_with_its_definition(name, kind):
     """Some definitions do not order equal rows."""
-    drawn_in = (name, kind) == ("huber-mean", "far")  # exact to 1 / REACH only
+    drawn_in = "huber" in name and kind == "far"  # exact to 1 / REACH only
     rng = np.random.default_rng([KINDS.index(kind), SEEDS.index(name)])
     for turn in range(20):
         dtype = (torch.float64, torch.float32)[turn % 2]

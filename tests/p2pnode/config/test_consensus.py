@@ -2,6 +2,7 @@ import json
 
 import pytest
 
+from p2pnode.config.consensus import collusion_risk
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.recipe import build_recipe, require_own_local_steps
 from p2pnode.config.recipe_templates import RECIPES
@@ -77,3 +78,15 @@ def test_patience_grows_only_in_a_new_genesis_that_chooses_none(tmp_path, chosen
     assert patience(values) == new
     del values["recipe"]["patience_max"]
     assert patience(values) == old
+
+
+@pytest.mark.parametrize("f", [1, 2])
+def test_new_genesis_names_its_rule_and_one_without_keeps_the_huber_mean(tmp_path, f):
+    def rule(values):
+        name = Genesis.checked(values | {"f": f}, "genesis").resolved_recipe.exchanges[0].rule
+        return name, collusion_risk(name, f) is not None
+
+    values = json.loads(found_network(tmp_path, 7, recipe={"name": "consensus"})[0].text)
+    assert rule(values) == ("group-huber-mean", False)
+    values["recipe"]["rule"] = None
+    assert rule(values) == ("huber-mean", f > 1)

@@ -15,7 +15,7 @@ from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.kernels import CHUNK
 from p2pnode.updates.payload import Claim
 
-DIGEST = "6370d76a89d9c1c0"
+DIGEST = "6370d76a89d9c1c0 7c6c4d8b017fd930"
 """If it changes, nodes of this release and of the last one compute different models from one genesis."""
 
 
@@ -45,6 +45,17 @@ def digest_of_rounds():
                 payload[16:24].view(np.uint32)[:] = 5  # subnormal, as a number and as a scale
             digest.update(repr(model.advance(step, updates)).encode())
             digest.update(model.vector.tobytes() + model.momentum.tobytes())
+    return f"{digest.hexdigest(8)} {digest_of_groups()}"
+
+
+def digest_of_groups():
+    digest, training = blake3.blake3(), Training(steps=4, local_batch=1, momentum=0.9, lr=1.0)
+    for n, f in ((7, 2), (40, 13)):
+        model = CommonModel(np.zeros(200, np.float32), build_recipe("consensus", Committee(n, f)), training, f)
+        rows = np.frombuffer(digest.digest(200 * n), np.int8).reshape(n, -1).astype(np.float32)
+        rows[:f] += rows[-1]
+        used = model.advance(0, {i: model.format.encode(row, Claim()) for i, row in enumerate(rows)})
+        digest.update(repr(used).encode() + model.vector.tobytes())
     return digest.hexdigest(8)
 
 

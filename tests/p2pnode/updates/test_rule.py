@@ -24,7 +24,7 @@ def test_rule_equals_that_on_whole_vectors(before, rule):
     assert abs(aggregated(before + rule, rows, 2)[0] - expected).max() < 1e-3 * abs(expected).max()
 
 
-@pytest.mark.parametrize(("q", "f"), [(3, 1), (5, 1), (5, 2), (10, 3)])
+@pytest.mark.parametrize(("q", "f"), [(3, 1), (5, 1), (5, 2), (10, 3), (31, 10)])
 @pytest.mark.parametrize("size", [1e-30, 1e-3, 1e3])
 def test_false_updates_and_weights_of_any_size_leave_the_aggregate_near_the_honest_ones(q, f, size):
     honest = np.random.default_rng(q).normal(20, size=(q - f, 50)) * size
@@ -32,7 +32,7 @@ def test_false_updates_and_weights_of_any_size_leave_the_aggregate_near_the_hone
     radius = np.linalg.norm(honest - centre, axis=1).max()
     for false in (0 * centre, -centre, 1.1 * centre, 1e4 * centre, np.full(50, 3e38)):
         rows = np.concatenate([[false] * f, honest])
-        for rule in ("huber-mean", "arc+nnm+huber-mean", "geometric-median"):
+        for rule in ("group-huber-mean", "huber-mean", "arc+nnm+huber-mean", "geometric-median"):
             assert np.linalg.norm(aggregated(rule, rows, f, samples)[0] - centre) < 1.5 * radius
     assert np.linalg.norm(aggregated("mean", rows, f, samples)[0] - centre) > 1e6 * radius
 
@@ -71,4 +71,30 @@ def test_far_update_cannot_hide_the_honest_distances_in_rounding(rule):
     for size in np.logspace(-25, 0, 26):
         honest, direction = rng.normal(size=(4, 50)) * size, rng.uniform(-1, 1, 50)
         near, far = (aggregated(rule, np.vstack([honest, direction * length]), 1)[0] for length in (1e5 * size, 1e12))
+        assert abs(far - near).max() < 1e-3 * size
+
+
+@pytest.mark.parametrize(("h", "f"), [(5, 2), (10, 3), (21, 10)])
+def test_colluders_cannot_cancel_orthogonal_updates_even_if_they_fan_out(h, f):
+    honest, aside = np.split(np.eye(h + f), [h])
+    mean = honest.mean(axis=0)
+
+    def least_progress(rule):
+        fans = [fan * (aside - aside.mean(axis=0)) - mean * h**0.5 for fan in (0, 0.5, 1, f**0.5, f)]
+        rounds = [np.vstack([honest, mean + size * fan]) for fan in fans for size in (0.5, 1, 1e9)]
+        return min(aggregated(rule, rows, f)[0] @ mean / (mean @ mean) for rows in rounds)
+
+    assert least_progress("huber-mean") < 0.15 < 0.25 < least_progress("group-huber-mean")
+
+
+def test_far_updates_pull_no_harder_because_one_honest_update_is_long():
+    rows = np.diag([1.0] * 7 + [20, 1e6, 1e6])
+    assert aggregated("group-huber-mean", rows, 2)[0][-1] < 0.2 < 2 < aggregated("huber-mean", rows, 2)[0][-1]
+
+
+def test_far_updates_cannot_hide_the_honest_groups_in_rounding():
+    rng = np.random.default_rng(0)
+    for size in np.logspace(-25, 0, 26):
+        honest, false = rng.normal(size=(5, 50)) * size, rng.uniform(0, 1, (2, 50))
+        near, far = (aggregated("group-huber-mean", np.vstack([honest, false * by]), 2)[0] for by in (1e5 * size, 1e12))
         assert abs(far - near).max() < 1e-3 * size
