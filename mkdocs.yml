@@ -34,21 +34,23 @@ nav:
       - tutorials/hospitals.md
       - tutorials/five-machines.md
   - How to:
+      - how-to/choose-a-recipe.md
+      - how-to/unequal-sites.md
+      - how-to/site-data.md
+      - how-to/speed.md
+      - how-to/privacy.md
+      - how-to/certify.md
+      - how-to/ports.md
+      - how-to/operations.md
+      - how-to/containers.md
+      - how-to/monitoring.md
+      - how-to/membership.md
+      - how-to/upgrade.md
       - how-to/attack.md
       - how-to/own-attack.md
       - how-to/own-rule.md
       - how-to/experiments.md
-      - how-to/unequal-sites.md
-      - how-to/site-data.md
-      - how-to/certify.md
-      - how-to/speed.md
-      - how-to/containers.md
-      - how-to/monitoring.md
-      - how-to/privacy.md
       - how-to/taggants.md
-      - how-to/membership.md
-      - how-to/operations.md
-      - how-to/upgrade.md
   - Reference:
       - reference/commands.md
       - reference/python.md
@@ -60,11 +62,12 @@ nav:
       - reference/files.md
       - benchmarks.md
   - Explanation:
+      - explanation/architecture.md
       - explanation/protocols.md
       - explanation/threat-model.md
       - explanation/limits.md
       - explanation/cost.md
-      - explanation/testing.md
+      - explanation/comparison.md
       - seeds.md
   - Project:
       - changelog.md
