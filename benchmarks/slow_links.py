@@ -35,7 +35,7 @@ class Row:
 
     Args:
         seconds: until every honest node was accurate enough.
-        ratio_to_ddp: of the seconds.
+        ratio_to_ddp: of the seconds; None unless the nodes exchange float32 after every gradient, as DDP does.
     """
 
     recipe: str
@@ -43,7 +43,7 @@ class Row:
     local_steps: int
     wire: str
     seconds: float
-    ratio_to_ddp: float
+    ratio_to_ddp: float | None
 
 
 @app.command("slow-links")
@@ -65,11 +65,13 @@ def slow_links(
             run = _run_ddp if network.recipe == DDP else _run
             taken[network].append(run(network, hosts, data_dir, gradients, accuracy))
     baseline = median(taken[networks[0]])
+    equal = (local_steps, wire) == (1, "float32")
     rows = [
-        Row(network.recipe, network.f, network.local_steps, network.wire, median(seconds), median(seconds) / baseline)
-        for network, seconds in taken.items()
+        Row(one.recipe, one.f, one.local_steps, one.wire, median(times), median(times) / baseline if equal else None)
+        for one, times in taken.items()
     ]
-    report(rows, as_json, f"Median seconds to an accuracy of {accuracy:g} over {link_mbit:g} Mbit/s")
+    caveat = "" if equal else ". The settings differ; local-sgd compares equal local steps"
+    report(rows, as_json, f"Median seconds to an accuracy of {accuracy:g} over {link_mbit:g} Mbit/s{caveat}")
 
 
 def _run(network: Network, hosts: NetnsProvider, data_dir: Path, gradients: int, accuracy: float) -> float:
