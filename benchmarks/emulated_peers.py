@@ -255,6 +255,8 @@ class Peer:
     def decision_after(self, network: bytes) -> None:
         """This network never changes."""
 
+    last_vouch = decision_after
+
     def connected(self, peer: PeerId) -> None:
         self.mesh.send(peer, Have())
         self.schedule(Connected(peer))

@@ -14,7 +14,7 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import split_address
 from p2pnode.errors import LinkError
 from p2pnode.network.addresses import try_addresses
-from p2pnode.network.decisions import fetch_decision
+from p2pnode.network.decisions import fetch_decision, fetch_vouch
 from p2pnode.network.link import (
     CHANNELS,
     CONTROL,
@@ -85,6 +85,11 @@ class Dialer:
     async def ask_for_decision(self, peer: PeerId) -> bytes | None:
         """See `Mesh.ask_for_decision`."""
         return await fetch_decision(self._genesis.members[peer].address, self._tls, self._network)
+
+    async def ask_for_vouch(self, peer: PeerId) -> bytes | None:
+        """See `Mesh.ask_for_vouch`."""
+        address, certificate = self._genesis.members[peer].address, self._genesis.certificates_der[peer]
+        return await fetch_vouch(address, certificate, self._tls, self._network)
 
     async def _open(self, peer: PeerId, ip: str) -> None:
         link = self._mesh.new_link(peer)

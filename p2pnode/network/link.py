@@ -84,6 +84,8 @@ class Delegate(Protocol):
 
     def decision_after(self, network: bytes) -> bytes | None: ...
 
+    def last_vouch(self, network: bytes) -> bytes | None: ...
+
 
 @dataclass(eq=False)
 class Link:
@@ -214,6 +216,7 @@ class LinkCallbacks:
         no_link: logs and keeps why there is no link to a member.
         in_other_network: learns of members that missed a change of the network, or know one that this node missed.
         decision_after: the encoded decision that ended a network, if this node knows it.
+        last_vouch: the encoded vouch with which this node left a network.
         link_to: the link to a member, if it is up.
         connectivity: what this node knows of the links of all members.
     """
@@ -226,6 +229,7 @@ class LinkCallbacks:
     no_link: Callable[[PeerId, str], None]
     in_other_network: Callable[[PeerId], None]
     decision_after: Callable[[bytes], bytes | None]
+    last_vouch: Callable[[bytes], bytes | None]
     link_to: Callable[[PeerId], Link | None]
     connectivity: Callable[[], Connectivity]
 

@@ -52,7 +52,7 @@ _TARPIT_S, _TARPIT_MAX = 1.0, 256
 once; and how many such connections stay open."""
 
 _REQUEST = re.compile(rf"GET /v1/link/({'|'.join(CHANNELS)})\?pair=([0-9a-f]{{1,{PAIR_DIGITS}}}) HTTP/1.1\r\n".encode())
-_DECISION = re.compile(rb"GET /v1/changes/([0-9a-f]{64}) HTTP/1.1\r\n")
+_DECISION = re.compile(rb"GET /v1/changes/([0-9a-f]{64})(/vouch)? HTTP/1.1\r\n")
 _LINKS = b"GET /v1/links HTTP/1.1\r\n"
 _REQUEST_END = b"\r\n\r\n"
 _REQUEST_BYTES_MAX = 512
@@ -250,7 +250,8 @@ class Listener:
     def _answer(self, transport: asyncio.Transport, request: bytes) -> HTTPStatus | bytes | None:
         """Make a connection the channel that it requests; else return the body, or the status of the error."""
         if (asked := _DECISION.match(request)) is not None:
-            return self._mesh.decision_after(bytes.fromhex(asked[1].decode())) or HTTPStatus.NOT_FOUND
+            kept = self._mesh.last_vouch if asked[2] else self._mesh.decision_after
+            return kept(bytes.fromhex(asked[1].decode())) or HTTPStatus.NOT_FOUND
         if request.startswith(_LINKS):
             return self._mesh.connectivity().model_dump_json().encode()
         found = _REQUEST.match(request)

@@ -79,6 +79,7 @@ class Mesh:
             self._no_link,
             delegate.in_other_network,
             delegate.decision_after,
+            delegate.last_vouch,
             self._link_to,
             self._connectivity,
         )
@@ -176,6 +177,10 @@ class Mesh:
     async def ask_for_decision(self, peer: PeerId) -> bytes | None:
         """What a member knows of the end of this network: an encoded decision, to be verified."""
         return await self._dialer.ask_for_decision(peer)
+
+    async def ask_for_vouch(self, peer: PeerId) -> bytes | None:
+        """The encoded vouch with which a member has left this network."""
+        return await self._dialer.ask_for_vouch(peer)
 
     def pause(self, peer: PeerId, paused: bool) -> None:
         """Stop or resume reading a member's messages."""

@@ -17,7 +17,9 @@ from p2pnode.formats import DECISION, VOTES
 from p2pnode.network.codec import decode, decode_memory, encode, encode_memory
 from p2pnode.protocols import votes
 from p2pnode.protocols.change import STOP_KEY, Decision, verify_decision
+from p2pnode.protocols.header import Digest, Slot
 from p2pnode.protocols.reconfiguration import Memory
+from p2pnode.protocols.rounds.messages import RoundMessage, Vouch
 from p2pnode.storage.journal import REMEDY
 from p2pnode.storage.proposals import forget
 from p2pnode.storage.signer import DurableSigner
@@ -96,6 +98,33 @@ def load_decision(home: Home, network: bytes) -> bytes | None:
         return None
 
 
+def save_vouch(home: Home, network: bytes, slot: Slot, state: Digest) -> None:
+    """Keep the digest of the state with which the node leaves this network, for the members that lag in it.
+
+    Raises:
+        DiskError: if the disk fails.
+    """
+    make_folder(home.changes)
+    replace_file(_vouch_path(home, network), lambda fd: write_all(fd, encode(RoundMessage(slot, Vouch(state, 0)))))
+
+
+def load_vouch(home: Home, network: bytes) -> bytes | None:
+    """What `save_vouch` kept, encoded."""
+    try:
+        return _vouch_path(home, network).read_bytes()
+    except OSError:
+        return None
+
+
+def vouch_of(data: bytes | None) -> tuple[Slot, Digest] | None:
+    """The round and the state of an encoded vouch; None if it is none."""
+    with suppress(WireError):
+        match data and decode(data):
+            case RoundMessage(slot, Vouch(state)):
+                return slot, state
+    return None
+
+
 def save_memory(home: Home, network: bytes, memory: Memory) -> None:
     """Make durable what the node must remember of the votes in this network.
 
@@ -126,3 +155,7 @@ def load_memory(home: Home, network: bytes, signer: DurableSigner) -> Memory:
 
 def _path(home: Home, network: bytes) -> Path:
     return home.changes / network.hex()
+
+
+def _vouch_path(home: Home, network: bytes) -> Path:
+    return _path(home, network).with_suffix(".vouch")

@@ -15,20 +15,17 @@ from typing import Any
 
 import uvloop
 
-from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.config.keys import PassphrasePrompt, no_passphrase
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import EXIT_FAILED, EXIT_GOOD, ConfigError, P2PNodeError
-from p2pnode.monitoring.finished import serve_finished
+from p2pnode.monitoring.home_server import HomeServer
 from p2pnode.monitoring.levels import Console, Level
 from p2pnode.monitoring.log import Log, open_log
 from p2pnode.monitoring.tensorboard import Scalars
 from p2pnode.node.build import ByzantineWrapper, TaskTransform, build_node
-from p2pnode.node.decisions import enter
 from p2pnode.node.runtime import NodeRuntime
 from p2pnode.node.stop_signals import StopSignals
-from p2pnode.protocols.change import Decision
 from p2pnode.training.user_task import built_own
 from p2pnode.user_code import describe_error, user_code_errors
 
@@ -82,14 +79,10 @@ def run_node(
     config = NodeConfig.load(home.config)
     ask = cache(ask)  # for each network that it takes part in
     with home.lock(), StopSignals(ends_process) as signals:
-        while True:
-            code, decision = _run_in_network(
-                home, config, byzantine, console, ask, source, shown, tensorboard, signals, stay
-            )
-            if decision is None:
-                return code
-            enter(home, Genesis.load(home.genesis), decision)
+        run = partial(_run_in_network, home, config, byzantine, console, ask, source, shown, tensorboard, signals, stay)
+        while (code := run()) is None:
             gc.unfreeze()
+        return code
 
 
 def _run_in_network(
@@ -103,8 +96,8 @@ def _run_in_network(
     tensorboard: Path | None,
     signals: StopSignals,
     stay: bool,
-) -> tuple[int, Decision | None]:
-    """Run the node until its network ends. Returns the exit code; and the decision, if another network follows."""
+) -> int | None:
+    """Run the node until its network ends. Returns the exit code, or None if another network follows."""
     node: NodeRuntime | None = None
 
     def where() -> dict[str, Any]:
@@ -126,13 +119,13 @@ def _run_in_network(
         raise
     except P2PNodeError as error:
         log.error("halted", reason=str(error))  # noqa: TRY400
-        return EXIT_FAILED, None
+        return EXIT_FAILED
     except Exception as error:  # of the user's code
         log.exception("failed", reason=describe_error(error), exc_info=True)
-        return EXIT_FAILED, None
+        return EXIT_FAILED
     gc.freeze()  # keeps torch's many objects out of garbage collection, which slows steps
     code = uvloop.run(_run(node, log, signals, tensorboard, stay))
-    return code, node.decision if code == EXIT_GOOD else None
+    return None if code == EXIT_GOOD and node.move_on() else code
 
 
 async def _run(node: NodeRuntime, log: Log, signals: StopSignals, tensorboard: Path | None, stay: bool) -> int:
@@ -149,7 +142,8 @@ async def _run(node: NodeRuntime, log: Log, signals: StopSignals, tensorboard: P
             if result.failure is not None:  # a restart would fail again, for ever
                 log.error("failed", reason=result.failure)
             log.info("node stays")
-            await serve_finished(node.home, node.config, node.status(), node.history, stopped, result.failure)
+            last = HomeServer(node.home, node.config, node.status().copy, lambda: result.failure, node.history)
+            await last.serve_until(stopped)
         if result is not None and node.decision is None:
             result.require_success()
     except P2PNodeError as error:

@@ -1,6 +1,7 @@
 """Real nodes change their network while it learns."""
 
 import asyncio
+import shutil
 from contextlib import suppress
 
 import pytest
@@ -9,9 +10,9 @@ import uvloop
 from p2pnode.config.changes import ChangeDocument
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
-from p2pnode.node.decisions import enter
 from p2pnode.node.joining import join
 from p2pnode.node.network_creation import create_home
+from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.storage.proposals import approve
 from p2pnode.testbed.testnet.testnet import free_ports
 from tests.loopback import SETTINGS, found_network, until
@@ -38,9 +39,8 @@ class Member:
         while True:
             self.node = make(self.home)
             self.result = await self.node.run()
-            if self.node.decision is None:
+            if not self.node.move_on():
                 return
-            enter(self.home, Genesis.load(self.home.genesis), self.node.decision)
 
     async def stop(self):
         self.node.stop()
@@ -128,3 +128,27 @@ def test_finished_network_takes_more_steps_as_if_it_had_never_stopped(tmp_path):
 
     uvloop.run(work())
     assert abs(model(homes[2]) - model(straight[2])).max() < 1e-6
+
+
+def test_member_that_lags_gets_the_last_state_from_one_holder_once_another_has_left(tmp_path, monkeypatch):
+    recipe = {"name": "consensus", "local_steps": 1, "patience": 0.01}
+    genesis, homes = found_network(tmp_path, 4, 1, steps=100_000, recipe=recipe)
+    first, holder, lost, lagging = map(Member, homes)
+    is_over = Rounds._is_over
+
+    async def work():
+        with monkeypatch.context() as patch:
+            patch.setattr(Rounds, "_is_over", lambda rounds: rounds.party.me == 0 and is_over(rounds))
+            for member in (first, holder, lost):
+                approve(member.home, ChangeDocument(network=genesis.network.hex(), lr=0.001))
+                member.start()
+            await until(lambda: first.genesis != genesis, "the first has left")
+            await asyncio.gather(holder.stop(), lost.stop())
+        shutil.rmtree(holder.home.rounds)  # as if it had forgotten the early rounds
+        holder.start()
+        lagging.start()
+        await until(lambda: first.learns_in(first.genesis), "the next network learns")
+        await asyncio.gather(first.stop(), holder.stop(), lagging.stop())
+
+    uvloop.run(work())
+    assert lagging.node.worker.model_step > first.genesis.first_step >= 16

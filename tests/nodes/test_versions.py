@@ -8,7 +8,6 @@ import uvloop
 from p2pnode.config.changes import ChangeDocument
 from p2pnode.network import mesh
 from p2pnode.network.versions import WireVersions
-from p2pnode.node import runtime
 from p2pnode.storage.proposals import approve
 from tests.loopback import found_network, until
 from tests.running_nodes import make
@@ -16,7 +15,7 @@ from tests.running_nodes import make
 
 def test_nodes_of_two_versions_learn_together_and_refuse_one_without_a_common_version(tmp_path, monkeypatch):
     """Two of the four know how to change the network. That is too few, so the owners' approvals wait."""
-    monkeypatch.setattr(runtime, "_SERVE_OWNER_EVERY_S", 0.01)
+    monkeypatch.setattr("p2pnode.node.shell.changes._SERVE_OWNER_EVERY_S", 0.01)
     genesis, homes = found_network(tmp_path, 5, 1, steps=100_000)
     nodes = []
     for home, newest in zip(homes, (2, 1, 2, 1, 3), strict=True):

@@ -28,6 +28,7 @@ from p2pnode.network import link as link_module
 from p2pnode.network import listener
 from p2pnode.network import mesh as mesh_module
 from p2pnode.network.codec import Done, Want, encode
+from p2pnode.network.decisions import fetch_vouch
 from p2pnode.network.link import Link, retransmissions
 from p2pnode.network.mesh import Mesh
 from p2pnode.network.rate_limits import (
@@ -111,6 +112,9 @@ class Member:
 
     def in_other_network(self, peer):
         self.strays.append(peer)
+
+    def last_vouch(self, network):
+        return b"of %d" % self.me
 
     def decision_after(self, network):
         return self.decisions.get(network)
@@ -526,6 +530,9 @@ async def test_member_with_another_genesis_gets_no_link_and_both_sides_say_why(t
         a.decisions[changed.network] = b"how it went on"
         assert await b.mesh.ask_for_decision(a.me) == b"how it went on"
         assert await b.mesh.ask_for_decision(c.me) is None
+        assert await b.mesh.ask_for_vouch(c.me) == b"of 2"
+        at_c, of_a = genesis.members[c.me].address, genesis.certificates_der[a.me]
+        assert await fetch_vouch(at_c, of_a, b.mesh._dialer._tls, changed.network) is None
 
 
 @on_both_loops

@@ -219,8 +219,8 @@ def test_error_after_a_stop_is_raised(tmp_path):
         async with one._batch:  # the shutdown waits for it
             one.stop()
             await asyncio.sleep(0)
-            one._spawn(fail())
-            await until(lambda: one._failure is not None)
+            one._threads.spawn(fail())
+            await until(lambda: one._threads.failure is not None)
         with pytest.raises(ZeroDivisionError):
             await running
 

@@ -1,0 +1,43 @@
+"""The admin server of a home. While it listens, a file tells `status` and `top` its address."""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from p2pnode.config.home import Home
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.errors import disk_errors
+from p2pnode.monitoring.server import AdminServer
+
+
+class HomeServer(AdminServer):
+    """The functions are those of `AdminServer`."""
+
+    def __init__(
+        self,
+        home: Home,
+        config: NodeConfig,
+        status: Callable[[], dict[str, Any]],
+        not_ready_reason: Callable[[], str | None],
+        history: Callable[[int], dict[str, Any]],
+    ) -> None:
+        super().__init__(config.admin, status, not_ready_reason, history, [config.name, *config.allowed_hosts])
+        self._file = home.admin
+
+    async def start(self) -> None:
+        await super().start()
+        with disk_errors(self._file):
+            self._file.write_text(self.address + "\n")
+
+    async def stop(self) -> None:
+        await super().stop()
+        with suppress(OSError):  # a stale address does no harm
+            self._file.unlink()
+
+    async def serve_until(self, stopped: asyncio.Event) -> None:
+        try:
+            await self.start()
+            await stopped.wait()
+        finally:
+            await self.stop()
