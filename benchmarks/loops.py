@@ -52,6 +52,7 @@ def loops(
     local_steps: Annotated[int, typer.Option(min=1, help="Optimizer steps of a round.")] = 32,
     rounds: Annotated[int, typer.Option(min=1, help="Rounds of the network.")] = 2,
     batch: Annotated[int, typer.Option(min=1, help="Samples of a step.")] = 8,
+    fit: Annotated[bool, typer.Option("--fit", help="Train by p2pnode.fit instead of an attached loop.")] = False,
     quick: Quick = False,
     as_json: AsJson = False,
 ) -> None:
@@ -62,7 +63,7 @@ def loops(
 
         def script(folder: Path) -> list[str]:
             folder.mkdir()
-            arguments = (folder, name, batch, rounds * local_steps)
+            arguments = (folder, name, batch, rounds * local_steps, "fit" if fit else "attach")
             return [sys.executable, "-m", "benchmarks.measured_loop", *map(str, arguments)]
 
         _run_plain(script(plain), nodes)
@@ -74,7 +75,8 @@ def loops(
         genesis = Genesis.load(home.genesis)
         assert genesis.training.model is not None
         parameters = genesis.training.model.parameters
-        planned = footprint(genesis.resolved_recipe, nodes, rounds, parameters, home.start.stat().st_size)
+        moments = 2 * 4 * parameters if fit else None
+        planned = footprint(genesis.resolved_recipe, nodes, rounds, parameters, home.start.stat().st_size, moments)
     memory = (4 * parameters, plain_peak, peak - plain_peak, planned.memory_bytes)
     disk = (sizes[-1], planned.disk_bytes, max(sizes), planned.disk_peak_bytes)
     values = [each / _MIB for each in (*memory, *disk)] + [plain_speed, speed / plain_speed]
