@@ -19,6 +19,8 @@ from p2pnode.training.trainer import EVALUATION_BATCH, Trainer
 _SAME = {"cpu": 1e-6, "cuda": 1e-5}
 """Largest relative difference between equal losses: GPUs add in any order."""
 
+_SUMMED_AT_ONCE = 2**18
+
 
 def rehearse(trainer: Trainer) -> None:
     """Try the loss, the model and the metric.
@@ -51,21 +53,24 @@ def require_no_memory(trainer: Trainer, t: int) -> None:
     statistics = [buffer for layer in trainer.norm_layers for buffer in layer.buffers()]
     values, sums = [buffer.clone() for buffer in statistics], _sums(trainer.module)
     batch, other = trainer.minibatch(t), trainer.minibatch(t + 1)
-    tried = []
+    tried, leaves = [], []
     for features, labels in (batch, other, batch):
         try:
             tried.append(trainer.losses(t, *copy.deepcopy((features, labels))))
         except Exception as error:
             error.add_note(f"The model was given {_described(features)}, and the loss labels of {_described(labels)}")
             raise
+        differentiable = tried[-1][1].requires_grad
+        leaves.append(_leaves(tried[-1][1]))
+        tried[-1] = tried[-1][0], tried[-1][1].detach()  # so only one graph is in memory
         for buffer, value in zip(statistics, values, strict=True):
             buffer.copy_(value)
     first, _, again = tried
-    if not first[-1].requires_grad:
+    if not differentiable:
         raise ConfigError(
             "loss: it has no gradient. Remedy: compute it from the outputs without argmax, item(), numpy or no_grad"
         )
-    _require_known_weights(trainer, first[-1], again[-1])
+    _require_known_weights(trainer, leaves[0], leaves[-1])
     now = _sums(trainer.module)
     changed = ", ".join(name for name in sums if sums[name] != now.get(name))
     for one, same in zip(first, again, strict=True):
@@ -87,12 +92,11 @@ def _described(batch: Batch) -> str:
     return f"{batch.dtype} {tuple(batch.shape)}" if isinstance(batch, Tensor) else f"class {type(batch).__name__}"
 
 
-def _require_known_weights(trainer: Trainer, first: Tensor, again: Tensor) -> None:
+def _require_known_weights(trainer: Trainer, first: dict[int, Tensor], again: dict[int, Tensor]) -> None:
     """A tensor that only one pass needs is a part of the computation; one that both need is a weight."""
     known = {id(parameter) for parameter in trainer.parameters()}
-    leaves = _leaves(first)
-    for number, leaf in _leaves(again).items():
-        if number in leaves and number not in known:
+    for number, leaf in again.items():
+        if number in first and number not in known:
             raise ConfigError(
                 f"loss: it depends on a trainable weight of shape {tuple(leaf.shape)} that is not among the model's "
                 "parameters, so no step would train it. Remedy: make it a parameter of the model, or call "
@@ -117,7 +121,10 @@ def _leaves(loss: Tensor) -> dict[int, Tensor]:
 def _sums(module: nn.Module) -> dict[str, float | complex]:
     """The sum of each buffer and frozen parameter, by name."""
     frozen = {name: parameter for name, parameter in module.named_parameters() if not parameter.requires_grad}
-    return {
-        name: tensor.sum(dtype=torch.complex128 if tensor.is_complex() else torch.float64).item()
-        for name, tensor in {**dict(module.named_buffers()), **frozen}.items()
-    }
+    return {name: _sum(tensor) for name, tensor in {**dict(module.named_buffers()), **frozen}.items()}
+
+
+def _sum(tensor: Tensor) -> float | complex:
+    """In parts, because torch first copies all that it adds up to the wider dtype."""
+    parts = torch.split(tensor.flatten(), _SUMMED_AT_ONCE) if tensor.layout == torch.strided else (tensor,)
+    return sum(part.sum(dtype=torch.complex128 if tensor.is_complex() else torch.float64).item() for part in parts)

@@ -499,6 +499,7 @@ class Trainer:
             with self._layer_noise(t), self._model.unchanged():
                 evaluated = self._task.loss(call(self._model.module, features), labels)
             require_scalar(evaluated)
+            evaluated = evaluated.detach()
         except Exception as error:
             self._training_loss(t, features, labels)  # fails as well if the mode is not the reason
             error.add_note(
