@@ -7,6 +7,7 @@ import asyncio
 import struct
 import time
 from collections import deque
+from pathlib import Path
 from typing import Protocol, cast
 
 import blake3
@@ -17,6 +18,7 @@ from p2pnode.network.buffer_pool import BufferPool
 from p2pnode.network.codec import MESSAGE_BYTES_MAX
 from p2pnode.network.rate_limits import PeerRateLimiter
 from p2pnode.protocols.header import DIGEST_BYTES, Digest, PeerId, Slot
+from p2pnode.storage import scratch
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import Admission
 from p2pnode.vectors import WireVector
@@ -200,8 +202,8 @@ class IncomingVector:
     It outlives its channel: another one can receive the rest.
     """
 
-    def __init__(self, nbytes: int) -> None:
-        self.vector = _BUFFERS.take(nbytes)
+    def __init__(self, nbytes: int, folder: Path | None = None) -> None:
+        self.vector = _BUFFERS.take(nbytes) if folder is None else scratch.empty(nbytes, folder)
         self.filled = 0
         self.senders: set[PeerId] = set()
         self._hasher = blake3.blake3()
@@ -224,7 +226,8 @@ class IncomingVector:
     def advance(self, nbytes: int) -> None:
         """Hash the bytes that arrived, while they are in the core's cache. A thread beside the loop took longer."""
         begin, self.filled = self.filled, self.filled + nbytes
-        self._hasher.update(self._bytes[begin : self.filled])
+        self._hasher.update(piece := self._bytes[begin : self.filled])
+        scratch.touched(piece)
 
 
 class VectorChannel(Channel, asyncio.BufferedProtocol):
@@ -312,9 +315,10 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
             slot, digest, offset, vector = self._queue.popleft()
             self._write(_VECTOR_HEAD.pack(slot.step, slot.exchange, slot.sub_round, len(vector), offset, digest))
             self._sending = vector[offset:]
-        piece, self._sending = self._sending[:_PIECE_BYTES], self._sending[_PIECE_BYTES:]
+        piece, self._sending = self._sending[:_PIECE_BYTES], self._sending[_PIECE_BYTES:] or None
         if piece:
             self._write(piece)
+            scratch.touched(piece)
         if self._sending or self._queue:
             self._write_scheduled = True
             asyncio.get_running_loop().call_soon(self._write_next)
@@ -388,8 +392,10 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
 
     def _begin_body(self, digest: Digest, length: int, offset: int, *, wanted: bool) -> None:
         self._left, self._filled = length - offset, 0
-        if wanted:
-            self._incoming = self._partials.resume(digest, self._peer, offset) if offset else IncomingVector(length)
+        if wanted and offset:
+            self._incoming = self._partials.resume(digest, self._peer, offset)
+        elif wanted:
+            self._incoming = IncomingVector(length, self._partials.folders.get(length))
         if self._incoming is None:
             self._throttle(self.limiter.charge_discarded(time.monotonic()))
             self._buffer = memoryview(bytearray(min(self._left, _SCRATCH_BYTES)))

@@ -187,11 +187,11 @@ def build_node(
     start = _core_start(genesis, config, me, vectors, first_step, proposed, faults, changes, worker.model_step)
     rounds = None
     if (replica := worker.replica) is not None:
-        rounds = RoundWork(replica, round_log, genesis.network)
+        rounds = RoundWork(replica, round_log, genesis.network, home.path)
         kept = replace(kept, unsigned=signer.unsigned_steps.get(genesis.network, 0))
         start = replace(start, rounds=RoundsStart(replica.plan, replica.position, kept))
     sign_batch = _batch_signing(signer, phases) if batch_signatures.enabled_for(genesis.committee.n) else None
-    partials: PartialTransfers[Any] = PartialTransfers()
+    partials: PartialTransfers[Any] = PartialTransfers(None if rounds is None else rounds.folders)
     core = create_core(genesis, start, timed_signer, verify, vectors, partials, faults.scores, sign_batch, tamper)
     if rounds is not None and core.rounds is not None and isinstance(core.handler, CorruptsRounds):
         core.round_handler = core.handler.corrupt(core.rounds, rounds)

@@ -183,7 +183,7 @@ def _read_verified(
     try:
         with path.open("rb"):
             pass  # safe_open does not report why it fails
-        with safe_open(path, framework="numpy") as file:
+        with safe_open(path, framework="numpy", backend="pread") as file:  # a mapping would count twice
             metadata = file.metadata() or {}
             CHECKPOINT.refuse_newer(metadata.get("version"), path)
             tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118  not a mapping

@@ -5,7 +5,8 @@ it does not match and several peers contributed, the node can blame none of them
 a single peer.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Generic, Protocol, TypeVar
 
 from p2pnode.protocols.header import Digest, PeerId
@@ -22,9 +23,14 @@ P = TypeVar("P", bound=Part)
 
 
 class PartialTransfers(Generic[P]):
-    """Beginnings of vectors. Memory is bounded by one for each peer, from its last interrupted transfer."""
+    """Beginnings of vectors. Memory is bounded by one for each peer, from its last interrupted transfer.
 
-    def __init__(self) -> None:
+    Args:
+        folders: by length, for vectors that arrive in a file instead of memory; see `p2pnode.storage.scratch`.
+    """
+
+    def __init__(self, folders: Mapping[int, Path] | None = None) -> None:
+        self.folders = folders or {}
         self._parts: dict[Digest, tuple[PeerId, P]] = {}
         self._rejected: set[Digest] = set()
         """Vectors that several peers together sent wrong bytes of."""

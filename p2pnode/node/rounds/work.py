@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from functools import partial
+from pathlib import Path
 from threading import Event
 from typing import Protocol, TypeAlias, runtime_checkable
 from weakref import WeakValueDictionary
@@ -32,6 +33,7 @@ from p2pnode.protocols.rounds.effects import (
 )
 from p2pnode.protocols.rounds.messages import PREFIX_BYTES, ModelCertificate, round_name
 from p2pnode.protocols.rounds.sequence import Rounds
+from p2pnode.storage import scratch
 from p2pnode.storage.round_log import Record
 from p2pnode.vectors import digest_of
 
@@ -63,16 +65,22 @@ class Records(Protocol):
 class RoundWork:
     """Stores what arrives, and turns the protocol's jobs into calls of the replica.
 
-    Only the functions that `job` returns run in the worker's thread.
+    Only the functions that `job` returns run in the worker's thread. States wait for their receivers in `folder`.
     """
 
-    def __init__(self, replica: Replica, log: Records, network: bytes) -> None:
+    def __init__(self, replica: Replica, log: Records, network: bytes, folder: Path | None = None) -> None:
         self.replica = replica
         self.log = log
         self._network = network
+        self._folder = folder
         self._hurry = Event()
         self._copies: WeakValueDictionary[Digest, Payload] = WeakValueDictionary()
         """States that are being sent. All peers get the same copy."""
+
+    @property
+    def folders(self) -> dict[int, Path]:
+        """For `PartialTransfers`: a peer's state arrives in a file."""
+        return {} if self._folder is None else {PREFIX_BYTES + self.replica.plan.state_bytes: self._folder}
 
     def arrived(self, incoming: Incoming, payload: Payload) -> RoundEvent:
         """Take the bytes that the core admitted."""
@@ -127,7 +135,7 @@ class RoundWork:
                 replica.save()
             case SendState(digest=digest):
                 if (copy := self._copies.get(digest)) is None:
-                    copy = self._copies[digest] = np.concatenate(self._state())
+                    copy = self._copies[digest] = scratch.joined(self._state(), self._folder)
                 return _sending(job, copy)
         hasher = blake3.blake3()
         for part in self._state():

@@ -1,0 +1,65 @@
+"""Arrays in files without a name, for bytes that only pass through, such as a state on its way to or from a peer."""
+
+import mmap
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+PIECE_BYTES = 2**22
+"""Bytes that are copied at once. Shorter arrays are not worth a file."""
+
+RESIDENT_SHARE = 1 / 64
+"""Of an array, which stays in the process's memory beside one piece. Each release walks all of its pages."""
+
+
+class _Mapping(mmap.mmap):
+    touched = 0
+
+
+def empty(nbytes: int, folder: Path | None) -> NDArray[np.uint8]:
+    """An uninitialized array, whose file ends with its last view. Report all reads and writes to `touched`.
+
+    It is in memory if there is no folder, or its space cannot be reserved: a full disk would kill the process.
+    """
+    if folder is not None and nbytes > PIECE_BYTES and hasattr(os, "posix_fallocate"):
+        with suppress(OSError), TemporaryFile(dir=folder) as file:
+            os.posix_fallocate(file.fileno(), 0, nbytes)
+            return np.ndarray(nbytes, np.uint8, _Mapping(file.fileno(), nbytes))
+    return np.empty(nbytes, np.uint8)
+
+
+def touched(piece: memoryview | NDArray[Any]) -> None:
+    """Note that a piece of an array was used. If the array has a file, its memory goes back to the system in time."""
+    owner: object = piece.obj if isinstance(piece, memoryview) else piece
+    while isinstance(owner, np.ndarray):
+        owner = owner.base
+    if isinstance(owner, _Mapping):
+        owner.touched += piece.nbytes
+        if owner.touched >= RESIDENT_SHARE * len(owner):
+            owner.touched = 0
+            with suppress(OSError):  # the process has locked its memory
+                owner.madvise(mmap.MADV_DONTNEED)
+
+
+def copy(source: NDArray[np.uint8], target: NDArray[np.uint8]) -> None:
+    """Copy between arrays of one length, of which either may have a file."""
+    for begin in range(0, len(target), PIECE_BYTES):
+        piece = slice(begin, begin + PIECE_BYTES)
+        target[piece] = source[piece]
+        touched(source[piece])
+        touched(target[piece])
+
+
+def joined(parts: Sequence[NDArray[np.uint8]], folder: Path | None) -> NDArray[np.uint8]:
+    """The parts one after another, in an `empty` array."""
+    whole = rest = empty(sum(map(len, parts)), folder)
+    for part in parts:
+        copy(part, rest[: len(part)])
+        rest = rest[len(part) :]
+    return whole
