@@ -70,6 +70,7 @@ class Home:
     data = _File("data.json", "The data with which the run began, in short, and the common statistics, JSON.")
     alone = _File("alone.safetensors", "The model that this site trained alone on its table, for comparison.")
     description = _File("model.json", "The configuration of a Hugging Face model, for `p2pnode export` to a folder.")
+    base = _File("base.json", "Where the frozen weights are that `model.safetensors` leaves out, for `p2pnode export`.")
     outbox = _File("outbox", "Folder of the node's own latest vectors, which it sends again after a crash.")
     rounds = _File("rounds", "Folder of the updates and votes of recent rounds, and the final model's signatures.")
     evidence = _File(

@@ -20,7 +20,7 @@ from p2pnode.sitedata.own_data import as_exported
 from p2pnode.sitedata.site import export_metadata
 from p2pnode.storage.checkpoint import Checkpoint, load_checkpoint
 from p2pnode.training import weights
-from p2pnode.training.custom import pretrained
+from p2pnode.training.custom import base_files, pretrained
 from p2pnode.training.scoring import Evaluation
 from p2pnode.training.task import Task, build
 from p2pnode.training.trainer import Trainer
@@ -118,12 +118,31 @@ def load_from_home(home: Home, source: str | None = None) -> TrainedModel:
 
 
 def save_final(home: Home, genesis: Genesis, module: nn.Module, step: int, *, compact: bool = True) -> None:
-    """Keep the model that a run finished with, so that `export_from_home` needs none of its code."""
+    """Keep the model that a run finished with, so that `export_from_home` needs none of its code.
+
+    Args:
+        compact: whether exports may lack a frozen base. If not, the home names the pretrained files that hold it. Only
+            a base that neither these nor the code in `node.toml` can supply is copied.
+    """
     if (description := pretrained.describe(module)) is None:
         home.description.unlink(missing_ok=True)
     else:
         description.save(home.description)
-    weights.write_tensors(home.model, *final_content(home, genesis, module, step, whole=not compact))
+    kept, base = final_content(home, genesis, module, step), None
+    if not compact:
+        whole = final_content(home, genesis, module, step, whole=True)
+        base = base_files.locate(module, whole[0], kept[0]) if weights.BASE in kept[1] else None
+        if base is None and not _code_has_base(home, kept[1]):
+            kept = whole
+    if base is None:
+        home.base.unlink(missing_ok=True)
+    else:
+        base.save(home.base)
+    weights.write_tensors(home.model, *kept)
+
+
+def _code_has_base(home: Home, metadata: Mapping[str, str]) -> bool:
+    return weights.BASE in metadata and NodeConfig.load(home.config).task is not None
 
 
 def final_content(
@@ -188,7 +207,10 @@ def _export_weights(
                 description = pretrained.Description.load(home.description) if home.description.exists() else None
                 pretrained.write_folder(out, _required(description, out), tensors)
                 return _exported(out, now)
-            if not (compact and weights.is_whole(metadata) and _is_compact(home.start)):
+            if not compact and weights.BASE in metadata and home.base.exists():
+                tensors, metadata = base_files.BaseFiles.load(home.base).complete(tensors), weights.as_whole(metadata)
+            too_much = compact and weights.is_whole(metadata) and _is_compact(home.start)
+            if not too_much and (compact or not _code_has_base(home, metadata)):
                 tensors.pop(weights.BASE, None)
                 weights.write_tensors(out, tensors, metadata)
                 return _exported(out, now)

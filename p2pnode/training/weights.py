@@ -136,6 +136,11 @@ def is_whole(metadata: Mapping[str, str]) -> bool:
     return _VERSION not in metadata
 
 
+def as_whole(metadata: Mapping[str, str]) -> dict[str, str]:
+    """The metadata of a file, once it has got the weights that it left out."""
+    return {name: value for name, value in metadata.items() if name not in (_VERSION, BASE)}
+
+
 def content(
     module: nn.Module, about: Mapping[str, str], base: Collection[str] | None
 ) -> tuple[dict[str, Tensor], dict[str, str]]:

@@ -57,5 +57,5 @@ def footprint(
         most = min(steps, RETAINED_ROUNDS + FORGET_EVERY) * updates
     checkpoint = state + (trainer_bytes or 0)
     running = SMALL_FILE_BYTES + start_bytes + checkpoint
-    final = running + kept + (start_bytes if trainer_bytes is None else 0)
+    final = running + kept + (start_bytes if trainer_bytes is None or recipe.consensus is not None else 0)
     return Footprint(LIBRARY_BYTES + memory, final, max(final, running + most + checkpoint))

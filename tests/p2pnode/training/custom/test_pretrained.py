@@ -6,6 +6,7 @@ from safetensors.torch import load_file, load_model
 from torch import nn
 
 from p2pnode import fit
+from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
 from p2pnode.node.task_setup import describe_task, load_start
 from p2pnode.node.trained_model import export_from_home, save_final
@@ -34,6 +35,9 @@ def classifier():
 
 def lora():
     return peft.get_peft_model(classifier(), peft.LoraConfig(task_type="SEQ_CLS", r=2, fan_in_fan_out=True))
+
+def tied_half():
+    return peft.get_peft_model(full().bfloat16(), peft.LoraConfig(r=2, fan_in_fan_out=True))
 
 def wrapped():
     return nn.Sequential(lora())
@@ -95,6 +99,7 @@ def test_export_after_fit_loads_strictly_unless_it_is_compact(code, tmp_path):
     _, (home,) = found_own(tmp_path / "net", 1, task := f"{code}:task")
     make, file = import_object(f"{code}:backbone"), tmp_path / "out.safetensors"
     fit(model := make(), import_object(f"{code}:data"), nn.CrossEntropyLoss(), home.path)
+    assert home.model.stat().st_size < 10_000
     for source in (None, task):
         export_from_home(home, file, source)
         (loaded := make()).load_state_dict(load_file(file))
@@ -103,7 +108,37 @@ def test_export_after_fit_loads_strictly_unless_it_is_compact(code, tmp_path):
         assert load_file(file).keys() == {"1.weight", "1.bias"}
 
 
-def test_folder_of_an_adapter_stays_small_if_the_home_has_the_whole_model(code, tmp_path):
+@pytest.mark.parametrize("name", ["lora", "wrapped", "classifier", "tied_half"])
+def test_small_home_exports_the_whole_model_from_the_pretrained_files(code, tmp_path, name, monkeypatch):
+    monkeypatch.setattr(weights, "_SAVING_MIN", 2**18)
+    home, module = finished(code, name, compact=False)
+    assert sum(path.stat().st_size for path in home.path.rglob("*")) < 50_000
+    file = tmp_path / "out.safetensors"
+    assert "without" not in export_from_home(home, file)
+    torch.testing.assert_close(load_file(file), dict(module.state_dict()), rtol=0, atol=0)
+    assert export_from_home(home, file, compact=True)["without"] == "the frozen base"
+
+
+def test_export_refuses_pretrained_files_that_changed_and_the_next_run_keeps_a_copy(code, tmp_path):
+    home, module = finished(code, "lora", compact=False)
+    stored, file = tmp_path / "base/model.safetensors", tmp_path / "out.safetensors"
+    tensors = load_file(stored)
+    tensors["transformer.wte.weight"][-1, -1] += 1e-3
+    weights.write_tensors(stored, tensors, {})
+    with pytest.raises(ConfigError, match=r"wte.weight has changed since the training.* --compact"):
+        export_from_home(home, file)
+    for content, cause in (('{"version": 1}', "damaged"), ("[", "damaged"), ('{"version": 2}', "later release")):
+        home.base.write_text(content)
+        with pytest.raises(ConfigError, match=cause):
+            export_from_home(home, file)
+    save_final(home, Genesis.load(home.genesis), module, 12, compact=False)
+    stored.unlink()
+    export_from_home(home, file)
+    torch.testing.assert_close(load_file(file), dict(module.state_dict()), rtol=0, atol=0)
+
+
+def test_folder_of_an_adapter_stays_small_if_the_home_has_the_whole_model(code, tmp_path, monkeypatch):
+    monkeypatch.setattr("p2pnode.training.custom.base_files.locate", lambda *_: None)
     export_from_home(finished(code, "lora", compact=False)[0], tmp_path / "out", folder=True)
     assert (tmp_path / "out/adapter_model.safetensors").stat().st_size < 5_000
 
