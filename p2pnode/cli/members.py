@@ -27,7 +27,9 @@ from p2pnode.storage.checkpoint import load_checkpoint
 
 commands = typer.Typer(help="Change the members, f or the schedule while the network learns.", no_args_is_help=True)
 
-NewF = Annotated[int | None, typer.Option("--f", min=0, help="Nodes that may lie or be away; default: as now.")]
+NewF = Annotated[
+    int | None, typer.Option("--f", min=0, help="Nodes that may be Byzantine or offline; default: as now.")
+]
 
 
 @dataclass(frozen=True)

@@ -80,7 +80,7 @@ def new(
     context: typer.Context,
     cards: Annotated[list[Path], typer.Argument(help="Join cards from `keygen`.")],
     out: Annotated[Path, typer.Option(help="File to write.")] = Path("genesis.json"),
-    f: Annotated[int, typer.Option("--f", min=0, help="Nodes that may lie or be away.")] = 0,
+    f: Annotated[int, typer.Option("--f", min=0, help="Nodes that may be Byzantine or offline.")] = 0,
     recipe: RecipeForData = None,
     exchange: Exchange,
     learning: Learning,
@@ -188,7 +188,7 @@ def init(
     address: Annotated[
         list[str], typer.Option(help="NAME=HOST:PORT of a member; repeat for each. An IPv6 address needs brackets.")
     ],
-    f: Annotated[int, typer.Option("--f", min=0, help="Nodes that may lie or be away.")] = 0,
+    f: Annotated[int, typer.Option("--f", min=0, help="Nodes that may be Byzantine or offline.")] = 0,
     recipe: RecipeForData = None,
     exchange: Exchange,
     learning: Learning,

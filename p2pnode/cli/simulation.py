@@ -28,9 +28,9 @@ class Committee:
 
     nodes: Annotated[int, typer.Option(min=1, help="Number of nodes.")] = 4
     byzantine: Annotated[int, typer.Option(min=0, help="Number of Byzantine nodes among them.")] = 1
-    f: Annotated[int | None, typer.Option("--f", min=0, help="Nodes that may lie or be away; default: --byzantine")] = (
-        None
-    )
+    f: Annotated[
+        int | None, typer.Option("--f", min=0, help="Nodes that may be Byzantine or offline; default: --byzantine")
+    ] = None
     recipe: Annotated[
         str, typer.Option(help=f"A recipe ({', '.join(RECIPES)}), or one broadcast alone: {', '.join(BROADCASTS)}.")
     ] = "jungle-rb"

@@ -48,7 +48,8 @@ class Committee:
         typer.Option(min=0, help="Byzantine nodes among them; default: 1. With --table: further nodes; default: 0."),
     ] = None
     f: Annotated[
-        int | None, typer.Option("--f", help="Nodes that may lie or be away; default: --byzantine, 0 for dsgd.")
+        int | None,
+        typer.Option("--f", help="Nodes that may be Byzantine or offline; default: --byzantine, 0 for dsgd."),
     ] = None
     attack: Annotated[
         str | None,

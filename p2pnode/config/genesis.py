@@ -306,7 +306,7 @@ class Genesis(Settings):
     Args:
         version: of this format. A new genesis has 2; by default the lowest that has all settings in use.
         seed: of the initial model, data split and batches.
-        f: how many members may lie or be away.
+        f: how many members may be Byzantine or offline.
         recipe: what a step exchanges, and how.
         vectors: whether vectors travel under TLS or without it. Messages always travel under TLS.
         expel: whether the others remove a member as soon as it is proven to equivocate. Its owner is not asked.

@@ -1,6 +1,6 @@
 """Named recipes: what a step exchanges, over which broadcast, by which aggregation rule, in how many sub-rounds.
 
-`build_recipe` is the theorem guard: it rejects a configuration that no theorem covers, and names the numbers.
+`build_recipe` rejects a network below the bounds of its rule and broadcast. For most rules, that is no proof.
 """
 
 from dataclasses import dataclass, replace

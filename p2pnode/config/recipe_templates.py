@@ -166,7 +166,7 @@ RECIPES: dict[str, RecipeTemplate] = {
     "circles": RecipeTemplate(
         "shown",
         "trimmed-mean",
-        "for more than 65 nodes: each exchanges models with 64 others, dealt anew, and takes the trimmed mean",
+        "for more than 65 nodes: each exchanges models with 64 random neighbours, and takes the trimmed mean",
         circle=64,
         note="where circles are smaller than the network, their guarantees hold with high probability, not always",
     ),

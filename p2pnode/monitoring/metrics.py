@@ -55,7 +55,7 @@ def _node_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
     yield _gauge("steps", "The steps of the whole run.", status["steps"])
     first = "The first step of the network in its present form. It grows with each change of members, f or schedule."
     yield _gauge("first_step", first, status["first_step"])
-    yield _gauge("tolerated_members", "How many members may lie or be away: f.", status["f"])
+    yield _gauge("tolerated_members", "How many members may be Byzantine or offline: f.", status["f"])
     taken = "Steps that the node took part in, restarts included."
     yield CounterMetricFamily("p2pnode_steps_taken", taken, status["steps_taken"])
     yield _gauge("test_loss", "Loss on test samples, last evaluation.", _or_nan(status["loss"]))

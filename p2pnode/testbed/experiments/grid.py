@@ -127,7 +127,7 @@ class TrialSettings(Settings):
         recipe: the exchanges of a step.
         nodes: n. The data are split among all of them.
         byzantine: number of Byzantine nodes, if there is an attack. They collude.
-        f: nodes that may lie or be away; default `byzantine`, or 0 for `dsgd`.
+        f: nodes that may be Byzantine or offline; default `byzantine`, or 0 for `dsgd`.
         attack: a list of attacks; `none` makes all nodes honest.
         schedule: behaviour of the network.
         rule: name, alias or pipeline of an aggregation rule, or your own as `FILE.py:NAME`.
@@ -149,7 +149,7 @@ class TrialSettings(Settings):
         data_dir: the folder of the task's data files.
         evaluate_every: steps between two points of the curve; by default the curve has 20.
         evaluate_samples: test samples per point; omitted, all.
-        beyond_the_bound: whether to run settings that no theorem covers.
+        beyond_the_bound: whether to run settings that the bound of the recipe refuses.
     """
 
     task: str = Field("digits", description="choose one that `p2pnode list tasks` shows")

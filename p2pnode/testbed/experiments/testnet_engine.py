@@ -40,7 +40,7 @@ def on_testnet(trial: Trial, progress: Callable[[int, int], None] | None = None)
     """
     if trial.beyond_the_bound and trial.f:
         raise ConfigError(
-            "beyond_the_bound = true: real nodes refuse settings that no theorem covers. Remedy: omit it, or choose "
+            "beyond_the_bound = true: real nodes refuse settings beyond the bound. Remedy: omit it, or choose "
             "f = 0 to see a network without a defence"
         )
     began = time.monotonic()
