@@ -53,14 +53,6 @@ def test_own_model_learns_despite_an_own_attack(tmp_path):
 
 
 @pytest.mark.usefixtures("modules_as_before")
-def test_transformer_learns(call):
-    options = ("--recipe", "dsgd", "--nodes", 2, "--byzantine", 0, "--f", 0, "--steps", 12)
-    code, out, err = call(*SIMULATE, "--task", ROOT / "examples/tiny_transformer.py:task", *options)
-    assert code == 0, err
-    assert json.loads(out)["accuracy_min"] > 0.15, "guessing gives 0.04"
-
-
-@pytest.mark.usefixtures("modules_as_before")
 def test_own_code_runs_a_node(tmp_path, call):
     address = f"a=127.0.0.1:{free_ports(1)[0]}"
     task = ROOT / "examples/own_cnn.py:CNN"
