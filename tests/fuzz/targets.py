@@ -61,6 +61,7 @@ from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.round_log import Record, RoundLog
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.vector_store import Admission
+from p2pnode.training.custom.base_files import BaseFiles
 from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
 from p2pnode.updates.payload import Claim, UpdateFormat
@@ -568,6 +569,7 @@ _TOML = (
 )
 _TENSORS = (b'"F64"', b'"I64"', b'"BOOL"', b'"BF16"', b'"F8_E4M3"', b'"step":"x"', b"[0]", b"[]", b"\xff" * 8, *_JSON)
 _DER = (b"\x30\x80", b"\x30\x84\xff\xff\xff\xff", b"\x06\x03\x2b\x65\x70", b"\x04\x20", b"\5\0", b"\xa0\3\2\1\3")
+_BASE_FILES = b'{"version":1,"places":{"a":{"file":{"path":"p"},"key":"k","dtype":"d","digest":"0"}},"ties":{"b":"a"}}'
 
 TARGETS = {
     "message": Target(_reads_message, lambda: map(encode, ONE_OF_EACH), _MSGPACK),
@@ -588,6 +590,7 @@ TARGETS = {
     "model-certificate": Target(
         _reads_model_certificate, lambda: [test_certificate.CERTIFICATE.model_dump_json().encode()], _JSON
     ),
+    "base-files": Target(_accepted(BaseFiles.load), lambda: [_BASE_FILES], _JSON),
     "description": Target(_reads_description, lambda: [test_description.OTHER], _JSON),
     "update": Target(
         _reads_update, lambda: [form.encode(VECTOR, Claim()).tobytes() for form in _UPDATES], (b"\x80\x7f", b"\xff" * 8)

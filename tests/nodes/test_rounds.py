@@ -10,6 +10,7 @@ from p2pnode.config.keys import SignatureVerifier
 from p2pnode.errors import DiskError
 from p2pnode.node.recording import replay
 from p2pnode.node.rounds.work import recover
+from p2pnode.storage import scratch
 from p2pnode.storage.round_log import RoundLog
 from p2pnode.testbed.attacks.byzantine_node import byzantine
 from tests.loopback import PATIENCE_S, found_network, until
@@ -103,6 +104,28 @@ def test_late_node_fetches_the_true_state_in_spite_of_a_false_one(tmp_path):
         assert late._log.of("state fetched") == [{"reason": "the node was too far behind"}]
 
     uvloop.run(work())
+    assert_one_certified_model(genesis, homes)
+
+
+def test_large_state_passes_through_files_at_both_ends(tmp_path, monkeypatch):
+    genesis, homes = consensus(tmp_path, 4, 1, 1)
+    files = []
+
+    class Watched(scratch._Mapping):
+        def __init__(self, *_):
+            files.append(self)
+
+    monkeypatch.setattr(scratch, "_Mapping", Watched)
+    monkeypatch.setattr(scratch, "PIECE_BYTES", 1000)
+    monkeypatch.setattr(scratch, "RESIDENT_SHARE", 100)
+
+    async def work():
+        nodes = [make(home) for home in homes]
+        nodes[0].worker.replica.model.vector[0] += 1
+        await run_all(*nodes)
+
+    uvloop.run(work())
+    assert sum(file.touched > 1.9 * len(file) for file in files) >= 2, "both report each write and each read"
     assert_one_certified_model(genesis, homes)
 
 

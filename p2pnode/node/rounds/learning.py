@@ -13,6 +13,7 @@ from p2pnode.errors import NonFinite
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.plan import CLOSING, OPENING, TRAINING, Plan
+from p2pnode.storage import scratch
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.training.learner import Learner
 from p2pnode.training.opening import Opening
@@ -117,7 +118,8 @@ class LearningReplica:
     def adopt(self, slot: Slot, state: Payload) -> None:
         assert len(state) == self.plan.state_bytes
         for array in self.state():
-            array.view(np.uint8)[:], state = state[: array.nbytes], state[array.nbytes :]
+            scratch.copy(state[: array.nbytes], array.view(np.uint8))
+            state = state[array.nbytes :]
         self.position, self._unsaved = slot, True
         self._residual.fill(0)
         self.learner.adopt(torch.from_numpy(self.model.vector))

@@ -1,5 +1,6 @@
 """What would train wrongly without an error is refused before the first step. Harmless state is not."""
 
+import weakref
 from dataclasses import replace
 
 import pytest
@@ -208,3 +209,20 @@ def test_failing_loss_is_reported_with_the_batch():
         RuntimeError, match=r"given torch.float32 \(16, 64\), and the loss labels of torch.int64 \(16,\)"
     ):
         rehearse(trainer(column))
+
+
+def test_rehearsal_holds_one_graph_at_a_time_and_copies_no_frozen_weight():
+    graphs, alive = weakref.WeakSet(), []
+
+    def mark(net, x):
+        alive.append(len(graphs))
+        x.grad_fn.metadata["mark"] = token = nn.Identity()
+        graphs.add(token)
+        return x
+
+    tried = trainer({"factory": lambda: Stateful(after=mark)})
+    tried.module.register_buffer("base", base := torch.ones(2**22))
+    with torch.profiler.profile(profile_memory=True, acc_events=True) as profile:
+        require_no_memory(tried, 0)
+    assert alive == [0] * 6
+    assert 0 < max(event.cpu_memory_usage for event in profile.events()) < base.nbytes / 4
