@@ -38,7 +38,7 @@ class Contribution(NamedTuple):
     """How a round used a member's update.
 
     Args:
-        share: 1 is as much as in a plain mean; None if the rule acts on single coordinates.
+        share: 1 is as much as in a plain mean; None if it cannot be estimated, as among equal updates.
         distance: from the aggregate.
     """
 
@@ -82,7 +82,7 @@ class CommonModel:
             prior = capped_weights(samples, self._f)
             aggregate = Aggregate(self.format, [updates[member] for member in members], self._rule, self._f, prior)
             self._move(aggregate, np.float32(self.rate(step)))
-        shares = [None] * len(members) if aggregate.shares is None else aggregate.shares.tolist()
+        shares = [share if math.isfinite(share) else None for share in aggregate.shares.tolist()]
         used = zip(members, map(Contribution, shares, aggregate.distances.tolist()), strict=True)
         return {member: contribution for member, contribution in used if claims[member].steps}
 

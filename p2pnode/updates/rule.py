@@ -9,7 +9,7 @@ from fractions import Fraction
 
 import numpy as np
 
-from p2pnode.aggregation import reproducible
+from p2pnode.aggregation import contribution, reproducible
 from p2pnode.aggregation.reproducible import Array, clipping, product, squared_distances, total
 from p2pnode.aggregation.rule import PreAggregation, Rule
 from p2pnode.updates import kernels
@@ -19,6 +19,9 @@ from p2pnode.vectors import Vector
 
 HEAVIEST_SHARE = Fraction(1, 3)
 """What any f members may weigh together: as much as among 3f+1 equal ones. Near a half, a rule's error has no bound."""
+
+SAMPLED_MAX = 2048
+"""Coordinates from which the shares under a rule on single coordinates are estimated. The model never depends on it."""
 
 _WEIGHTS = {"geometric-median": reproducible.median_weights, "group-huber-mean": reproducible.group_huber_weights}
 
@@ -48,7 +51,8 @@ class Aggregate:
 
     Attributes:
         usual_length: the median length of the updates. It lies between those of two honest ones.
-        shares: (q,), each update's weight relative to its prior; None for rules on single coordinates.
+        shares: (q,), each update's weight relative to its prior. For rules on single coordinates it is an estimate by
+            `contribution.weights`, and NaN until all chunks were taken.
         distances: (q,), from the aggregate; for rules on single coordinates, from the Huber mean.
     """
 
@@ -69,21 +73,33 @@ class Aggregate:
         self._weights = total(self._points * of_points[:, None])
         self._trimmed = {"trimmed-mean": f, "median": (q - 1) // 2}.get(name)
 
-        self.shares = self._weights / prior if self._trimmed is None else None
+        self.shares = self._weights / prior if self._trimmed is None else np.full(q, np.nan)
         self.distances = reproducible.distances_from(given, self._weights)
 
     def __iter__(self) -> Iterator[tuple[slice, Vector]]:
         """Each chunk, and its numbers in a new array of whole blocks."""
+        return self._weighted_sums() if self._trimmed is None else self._trimmed_means(self._trimmed)
+
+    def _weighted_sums(self) -> Iterator[tuple[slice, Vector]]:
         for chunk, rows in self._form.decoded(self._payloads):
             out = np.empty_like(rows[0])
-            if self._trimmed is None:
-                kernels.weighted_sum(rows, self._weights, out)
-            else:
-                points = np.empty_like(rows)
-                for weights, point in zip(self._points, points, strict=True):
-                    kernels.weighted_sum(rows, weights, point)
-                kernels.trimmed_mean(points, self._trimmed, out)
+            kernels.weighted_sum(rows, self._weights, out)
             yield chunk, out
+
+    def _trimmed_means(self, trimmed: int) -> Iterator[tuple[slice, Vector]]:
+        length = self._form.length
+        sampled = np.sort(np.random.default_rng(0).choice(length, min(SAMPLED_MAX, length), replace=False))
+        sample, outcome = np.empty((len(self._payloads), len(sampled))), np.empty(len(sampled))
+        for chunk, rows in self._form.decoded(self._payloads):
+            points, out = np.empty_like(rows), np.empty_like(rows[0])
+            for weights, point in zip(self._points, points, strict=True):
+                kernels.weighted_sum(rows, weights, point)
+            kernels.trimmed_mean(points, trimmed, out)
+            here = slice(*sampled.searchsorted([chunk.start, chunk.stop]))
+            columns = sampled[here] - chunk.start
+            sample[:, here], outcome[here] = rows[:, columns], out[columns]
+            yield chunk, out
+        self.shares = np.maximum(contribution.weights(sample, outcome), 0)
 
 
 def _pre_aggregation(part: PreAggregation, products: Array, f: int, prior: Array) -> Array:

@@ -43,7 +43,10 @@ def digest_of_rounds():
             updates = {i: model.format.encode(row, Claim(1, i)) for i, row in enumerate(bits.view(np.float32))}
             for payload in updates.values():
                 payload[16:24].view(np.uint32)[:] = 5  # subnormal, as a number and as a scale
-            digest.update(repr(model.advance(step, updates)).encode())
+            used = model.advance(step, updates)
+            if "trimmed" in options.get("rule", ""):  # its shares are estimates
+                used = {member: one._replace(share=None) for member, one in used.items()}
+            digest.update(repr(used).encode())
             digest.update(model.vector.tobytes() + model.momentum.tobytes())
     return f"{digest.hexdigest(8)} {digest_of_groups()}"
 
@@ -150,3 +153,14 @@ def test_one_abstention_cannot_cancel_a_round_for_which_an_honest_member_was_lat
     model = common(3, codec="float32", outer_momentum=0.0)
     assert list(advance(model, 0, [1, hidden, 1], map(Claim, [1, 0, 1]))) == [0, 2]
     assert model.vector == pytest.approx(1)
+
+
+@pytest.mark.parametrize("rule", ["trimmed-mean", "median", "arc+nnm+trimmed-mean"])
+def test_rule_on_coordinates_reports_the_site_that_it_trims_away(rule):
+    model = common(2 * CHUNK + 5, rule=rule)
+    rows = np.random.default_rng(0).standard_normal((5, len(model.vector)), np.float32)
+    rows[4, -2000:] += 50
+    used = model.advance(0, {i: model.format.encode(row, Claim()) for i, row in enumerate(rows)})
+    *usual, unusual = (one.share for one in used.values())
+    assert 0 <= unusual < 0.2 < 0.5 < min(usual) <= max(usual) < 2
+    assert {one.share for one in advance(model, 1, [1] * 5).values()} == {None}
