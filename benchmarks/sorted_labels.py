@@ -25,8 +25,9 @@ from p2pnode.training.user_task import UserTask, task
 HONEST, GRADIENTS, BATCH, SEED = 10, 800, 25, 1
 ATTACKS = "sign-flip,ipm=search,alie=search"
 
-PUBLISHED = {1: 0.87, 2: 0.61}
-"""f → ByzFL's accuracy under the worst of these attacks, by clipping, NNM and the trimmed mean at a trusted server."""
+PUBLISHED = {1: 0.87, 2: 0.61, 3: 0.26, 4: 0.27}
+"""f → ByzFL's accuracy under the worst of these attacks, by clipping, NNM and the trimmed mean at a trusted server.
+For f = 4 it is that of the geometric median, which is better there."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,13 +68,13 @@ def _task(f: int) -> UserTask:
     return task(_model, train, nn.functional.cross_entropy, test=test, name="sorted-mnist", local_batch=BATCH)
 
 
-task_1, task_2 = map(_task, PUBLISHED)
+task_1, task_2, task_3, task_4 = map(_task, PUBLISHED)
 
 
 @app.command("sorted-labels")
 def sorted_labels(
     data_dir: Annotated[Path, typer.Option(help="Folder with MNIST.")],
-    f: Annotated[int | None, typer.Option(min=1, max=2, help="Byzantine nodes. Default: one, then two.")] = None,
+    f: Annotated[int | None, typer.Option(min=1, max=4, help="Byzantine nodes. Default: each in turn.")] = None,
     attacks: Annotated[str, typer.Option(help="Attacks on vectors, one for each run.")] = ATTACKS,
     rule: Annotated[str | None, typer.Option(help="Aggregation rule. Default: the recipe's.")] = None,
     local_steps: Annotated[int, typer.Option(min=1, max=GRADIENTS, help="Gradients in a round.")] = 10,
