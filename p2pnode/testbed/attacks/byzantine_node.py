@@ -351,6 +351,8 @@ class ByzantineNode:
             generator=self._generator,
             own=None if self._colludes(slot) else rows[0],
             centre=None if centre is None else torch.from_numpy(centre),
+            rank=sum(one < self._me for one in self._colluders.intersection(committee.members)),
+            steps=self._node.steps,
         )
 
     def _few(self, slot: Slot) -> list[PeerId]:

@@ -21,6 +21,7 @@ ATTACKS: dict[str, str] = {
     "alie": "a little is enough: the honest mean minus z standard deviations, within the honest spread",
     "ipm": "inner product manipulation: the honest mean times −ε",
     "sign-flip": "the honest mean, negated",
+    "fan": "colluders oppose the honest mean from different sides, so that they do not look like a group",
     "mimic": "copies one honest peer, so that its data outweigh the others'",
     "anti-elimination": "opposes the sum of the honest vectors that elimination keeps, just short enough to be kept",
     "dissensus": "sends each peer a vector that drives it away from the others",
@@ -87,6 +88,9 @@ SEARCH = "search"
 PAPER = "paper"
 """Parameter: the factor follows from n and f, as in the attack's paper."""
 
+AUTO = "auto"
+"""Parameter: the number follows from the length of the run."""
+
 
 @dataclass(frozen=True, slots=True)
 class Parameter:
@@ -101,7 +105,7 @@ class Parameter:
     """
 
     meaning: str
-    default: float
+    default: float | str
     words: tuple[str, ...] = ()
     whole: bool = False
     most: float = math.inf
@@ -125,13 +129,15 @@ class Parameter:
     def __str__(self) -> str:
         number = "a whole number from 1" if self.whole else "a number from 0"
         number += "" if self.most == math.inf else f" to {self.most:g}"
-        return " or ".join([f"{number} ({self.meaning}; default {self.default:g})", *self.words])
+        default = self.default if isinstance(self.default, str) else f"{self.default:g}"
+        return " or ".join([f"{number} ({self.meaning}; default {default})", *self.words])
 
 
 PARAMETERS: dict[str, Parameter] = {
     "alie": Parameter("z, standard deviations", 1.5, (PAPER, SEARCH)),
     "ipm": Parameter("ε", 0.1, (SEARCH,)),
-    "mimic": Parameter("steps before it chooses the peer", 100, whole=True),
+    "fan": Parameter("how far apart: at 0 they are equal, at 1 orthogonal", 1, most=1000),
+    "mimic": Parameter("steps before it chooses the peer; auto: a sixth of all, up to 100", AUTO, (AUTO,), whole=True),
     "dissensus": Parameter("ε; at 1 a peer's mean stays where it is", 1.5),
     "random": Parameter("standard deviation", 200),
     "huge": Parameter("the number", 1e30),
@@ -141,8 +147,8 @@ PARAMETERS: dict[str, Parameter] = {
     "false-statistics": Parameter("deviations by which it lies", 1000, most=1e12),
     "equivocate": Parameter("the first step in which it does", 0),
 }
-"""Defaults: `alie`, `ipm` and `random` as in the published code of ByzantineMomentum, ByzFL and MoNNA; `mimic` as in
-MoNNA's; `dissensus` as in ClippedGossip's."""
+"""Defaults: `alie`, `ipm` and `random` as in the published code of ByzantineMomentum, ByzFL and MoNNA; `dissensus` as
+in ClippedGossip's."""
 
 STRONGEST_OF = ("alie=search", "ipm=search", "sign-flip", "anti-elimination")
 """Default candidates of `strongest`."""

@@ -33,6 +33,7 @@ _SIMPLE: dict[str, Callable[[AttackContext, float], Tensor]] = {
     "alie": lambda context, z: vector_attacks.a_little_is_enough(context.honest, z),
     "ipm": lambda context, epsilon: vector_attacks.inner_product_manipulation(context.honest, epsilon),
     "sign-flip": lambda context, _: vector_attacks.inner_product_manipulation(context.honest, 1),
+    "fan": vector_attacks.fan,
     "anti-elimination": lambda context, _: vector_attacks.anti_elimination(context.honest, context.f, context.centre),
     "dissensus": lambda context, epsilon: vector_attacks.dissensus(
         context.honest, context.target, max(1, context.n - context.byzantine), context.byzantine, epsilon
@@ -79,6 +80,8 @@ def _compute(attack: Attack) -> VectorAttack:
             )
         case "ipm", str():
             return line_search.searched_inner_product
+        case "mimic", str():
+            return vector_attacks.Mimic()
         case "mimic", float() | int() as steps:
             return vector_attacks.Mimic(int(steps))
         case "stale", float() | int() as steps:

@@ -7,7 +7,7 @@ dtype and device, and never a view.
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from math import isfinite
+from math import isfinite, sqrt
 from statistics import NormalDist
 from typing import TypeAlias
 
@@ -19,6 +19,12 @@ from p2pnode.protocols.header import Slot
 
 ALIE_Z = 1.5
 """Standard deviations of a-little-is-enough, as in the published code of ByzantineMomentum and ByzFL."""
+
+MIMIC_WARM_UP, MIMIC_RUN = 100, 600
+"""In MoNNA's published code, mimic chooses after 100 of 600 steps. In a shorter run it waits the same share."""
+
+FAN_REACH = 3
+"""The distance of a fan from the honest mean, in those of the farthest honest vector: beyond any radius of clipping."""
 
 
 @compat.former_fields
@@ -39,6 +45,8 @@ class AttackContext:
         centre: (d,), the model before this step; zero for updates; None for gradients, or if unknown.
         target: row of the only receiver; None if there are several, or if its vector is unknown.
         gathered: vectors that a receiver aggregates, the false ones included; None for n−f.
+        rank: the node's place among the Byzantine members, from 0.
+        steps: of the whole run; None if unknown.
     """
 
     honest: Tensor
@@ -53,6 +61,8 @@ class AttackContext:
     centre: Tensor | None = None
     target: int | None = None
     gathered: int | None = None
+    rank: int = 0
+    steps: int | None = None
 
 
 VectorAttack: TypeAlias = Callable[[AttackContext], Tensor]
@@ -92,6 +102,25 @@ def inner_product_manipulation(honest: Tensor, epsilon: float) -> Tensor:
     Source: Xie, Koyejo, Gupta, "Fall of Empires", arXiv 1903.03936.
     """
     return -epsilon * honest.mean(dim=0)
+
+
+def fan(context: AttackContext, width: float) -> Tensor:
+    """A vector that opposes the honest mean's move from the centre, with a random part that the other colluders cancel.
+
+    It aims at rules that limit similar vectors together. At width 1, the b false vectors are nearly orthogonal as seen
+    from the honest mean, and still pull against it like √b.
+    """
+    honest, b = context.honest, context.byzantine
+    mean = honest.mean(dim=0)
+    sides = torch.randn(b, len(mean), generator=Generator().manual_seed(context.slot.step)).to(mean)
+    side = _unit(sides[context.rank] - sides.mean(dim=0))
+    forward = _unit(mean if context.centre is None else mean - context.centre)
+    reach: Tensor = FAN_REACH * (honest - mean).norm(dim=1).max()
+    return mean + reach * _unit(width * sqrt(b - 1) * side - forward)
+
+
+def _unit(vector: Tensor) -> Tensor:
+    return torch.nn.functional.normalize(vector, dim=0)
 
 
 def gaussian(honest: Tensor, generator: Generator, std: float) -> Tensor:
@@ -152,13 +181,13 @@ class Mimic:
 
     For `warm_up` steps it copies the first known member, and estimates z, the direction in which the honest vectors
     differ the most: one power iteration per step, averaged. Then it chooses the member with the largest |⟨x, z⟩| for
-    good. While that member is unknown, it copies the first again.
+    good. While that member is unknown, it copies the first again. By default the warm-up fits the run.
 
     Source: Karimireddy, He, Jaggi, "Byzantine-robust learning on heterogeneous datasets via bucketing",
     arXiv 2006.09365; the choice by one step's products is that of MoNNA's published code.
     """
 
-    def __init__(self, warm_up: int) -> None:
+    def __init__(self, warm_up: int | None = None) -> None:
         self._warm_up = warm_up
         self._direction: Tensor | None = None
         self._steps = 0
@@ -168,7 +197,9 @@ class Mimic:
         honest, members = context.honest, context.members
         if self._chosen is None:
             self._learn(honest)
-            if context.slot.step >= self._warm_up and self._direction is not None:
+            fitting = MIMIC_WARM_UP * min(context.steps or MIMIC_RUN, MIMIC_RUN) // MIMIC_RUN
+            warm_up = fitting if self._warm_up is None else self._warm_up
+            if context.slot.step >= warm_up and self._direction is not None:
                 self._chosen = members[int((honest @ self._direction).abs().argmax())]
         return honest[members.index(self._chosen) if self._chosen in members else 0].clone()
 

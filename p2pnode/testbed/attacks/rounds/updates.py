@@ -67,6 +67,8 @@ class FalseUpdates:
             own=rows[0] if strategy.wants_own else None,
             centre=torch.zeros(form.length),
             gathered=len(updates) + len(self._colluders),
+            rank=sum(one < self._rounds.party.me for one in self._colluders),
+            steps=self._rounds.plan.steps,
         )
         vector = strategy.compute(context).numpy()
         payload = form.encode(vector[: form.length], max(map(form.claim, payloads)))

@@ -48,7 +48,7 @@ def compute(attack, honest=HONEST, **known):
         ("inner_product=0", Attack("ipm", 0.0)),
         ("sign_flip", Attack("sign-flip")),
         ("gaussian=1e-3", Attack("random", 1e-3)),
-        ("mimic", Attack("mimic", 100)),
+        ("mimic", Attack("mimic", "auto")),
         ("selective silence", Attack("selective")),
         ("strongest = alie=2 + sign-flip", Attack("strongest", among=(Attack("alie", 2.0), Attack("sign-flip")))),
         ("strongest", parse("strongest=alie=search+ipm=search+sign-flip+anti-elimination")),

@@ -1,5 +1,6 @@
 """Each attack on vectors, compared with plain numpy."""
 
+from dataclasses import replace
 from math import erf, sqrt
 
 import numpy as np
@@ -16,6 +17,7 @@ from p2pnode.testbed.attacks.vector_attacks import (
     anti_elimination,
     constant,
     dissensus,
+    fan,
     gaussian,
     paper_z,
 )
@@ -119,6 +121,22 @@ def test_mimic_chooses_the_most_different_member_for_good():
     others[0] *= 100
     assert torch.equal(mimic(context(others, 4, members=members)), others[2]), "chosen once"
     assert torch.equal(mimic(context(honest[:2], 5, members=(0, 2))), honest[0]), "the chosen one is unknown"
+
+
+@pytest.mark.parametrize(("given", "steps", "chooses"), [(None, 3, 0), (None, 50, 8), (None, 9000, 100), (20, 50, 20)])
+def test_mimic_chooses_early_in_a_short_run_unless_told_otherwise(given, steps, chooses):
+    mimic, honest = Mimic(given), torch.tensor([[0.0], [1.0], [9.0]])
+    copied = [mimic(replace(context(honest, step), steps=steps)).item() for step in range(chooses + 1)]
+    assert copied == [0] * chooses + [9]
+
+
+@pytest.mark.parametrize("b", [1, 2, 4])
+def test_fan_is_orthogonal_and_adds_up_against_the_honest_mean(b):
+    honest = random(length=5000)
+    mean = honest.mean(dim=0)
+    pulls = torch.stack([fan(replace(context(honest), byzantine=b, rank=rank), 1) - mean for rank in range(b)])
+    assert torch.allclose(torch.cosine_similarity(pulls[:, None], pulls, dim=2), torch.eye(b), atol=0.05)
+    assert torch.cosine_similarity(pulls.sum(dim=0), mean, dim=0) < -0.99
 
 
 def test_mimic_learns_the_direction_of_the_largest_differences():

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from p2pnode.testbed.attacks import line_search
+from p2pnode.testbed.attacks import line_search, vector_attacks
 from p2pnode.testbed.attacks.strategies import VECTOR_ATTACKS
 from p2pnode.testbed.experiments.grid import Options, TrialSettings
 from p2pnode.testbed.simulation.trial import perform
@@ -43,3 +43,11 @@ def test_search_predicts_the_step_that_the_nodes_take(monkeypatch):
     for context, (updates, change) in zip(contexts, rounds, strict=True):
         predicted = line_search.displacement(context, torch.from_numpy(updates[-1]))
         assert predicted == pytest.approx(np.linalg.norm(change - updates[:-1].mean(0)), rel=1e-3)
+
+
+@pytest.mark.parametrize(("recipe", "nodes"), [("consensus", 7), ("trimmed", 9)])
+def test_colluders_know_their_ranks_and_the_length_of_the_run(recipe, nodes, monkeypatch):
+    known = set()
+    monkeypatch.setattr(vector_attacks, "Mimic", lambda: lambda one: known.add((one.rank, one.steps)) or -one.honest[0])
+    perform(TrialSettings(recipe=recipe, nodes=nodes, byzantine=2, attack="mimic", steps=2).trial())
+    assert known == {(0, 2), (1, 2)}
