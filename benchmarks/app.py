@@ -67,7 +67,7 @@ def main() -> None:
 
     scripts/bench trace --out step.json        one step of all nodes, to open in https://ui.perfetto.dev
 
-    scripts/bench slow-links --data-dir data/mnist  seconds until a network has learned over 20 Mbit/s
+    scripts/bench slow-links --data-dir data/mnist  a training over 20 Mbit/s, compared with torch
 
     scripts/bench silence                      networks with f silent nodes, compared with none
 

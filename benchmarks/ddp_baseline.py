@@ -1,14 +1,14 @@
 """torch's DDP, or its local SGD, over gloo: the same task and batch, without Byzantine tolerance.
 
-`python -m benchmarks.ddp_baseline RUN`, with a `Run` as JSON, forks one process with one thread per rank. It prints the
-seconds of a step, or those until the model was accurate enough. Warm-up steps and evaluations do not count.
+`python -m benchmarks.ddp_baseline RUN`, with a `Run` as JSON, forks one process with one thread per rank. It prints an
+`Outcome` as JSON. Warm-up steps and evaluations do not count.
 """
 
 import json
 import os
 import sys
 import time
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from datetime import timedelta
 from pathlib import Path
 
@@ -23,6 +23,7 @@ from p2pnode.training.partition import batch
 from p2pnode.training.task import Task, build
 
 LR, MOMENTUM = 0.05, 0.9
+WIRES = {"float32": torch.float32, "float16": torch.float16, "bfloat16": torch.bfloat16}
 
 _WARM_STEPS = 3
 _EVALUATE_EVERY = 10
@@ -42,8 +43,9 @@ class Run:
         hosts: a network namespace for each rank; by default all are on loopback.
         accuracy: ends the run once the model is so accurate on the test set.
         local_steps: after so many, `PeriodicModelAverager` averages the models. None: DDP averages each gradient.
-        half: whether those models travel as float16.
+        wire: the number format in which those models travel, one of `WIRES`.
         channels_last: the layout of the convolutions.
+        evaluate: whether to measure the last model's accuracy.
     """
 
     task: str
@@ -55,8 +57,22 @@ class Run:
     hosts: tuple[str, ...] = ()
     accuracy: float | None = None
     local_steps: int | None = None
-    half: bool = False
+    wire: str = "float32"
     channels_last: bool = False
+    evaluate: bool = False
+
+    @property
+    def warm_steps(self) -> int:
+        """Steps before those that are timed."""
+        return self.local_steps or _WARM_STEPS
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """The seconds of a step, or those until the model was accurate enough; and its accuracy if the run evaluates it."""
+
+    seconds: float
+    accuracy: float | None
 
 
 def main() -> None:
@@ -79,7 +95,7 @@ def _train(rank: int, run: Run, task: Task) -> None:
         model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
     if run.local_steps is None:
         model = DistributedDataParallel(model)
-    warm, every = run.local_steps or _WARM_STEPS, run.local_steps or _EVALUATE_EVERY
+    warm, every = run.warm_steps, run.local_steps or _EVALUATE_EVERY
     optimizer = torch.optim.SGD(model.parameters(), lr=LR, momentum=MOMENTUM)
     part = task.part(rank, run.world, 0, None)
     evaluating = 0.0
@@ -93,7 +109,7 @@ def _train(rank: int, run: Run, task: Task) -> None:
         loss.backward()  # type: ignore[no-untyped-call]
         optimizer.step()
         if run.local_steps and (step + 1) % run.local_steps == 0:
-            _average(model, torch.float16 if run.half else torch.float32)
+            _average(model, WIRES[run.wire])
         if run.accuracy is not None and step > warm and (step + 1) % every == 0:
             paused = time.perf_counter()
             enough = torch.tensor(rank == 0 and _accuracy(model, task) >= run.accuracy)
@@ -107,7 +123,8 @@ def _train(rank: int, run: Run, task: Task) -> None:
     distributed.barrier()
     if rank == 0:
         seconds = time.perf_counter() - began - evaluating
-        print(seconds if run.accuracy is not None else seconds / run.steps)
+        accuracy = _accuracy(model, task) if run.evaluate else None
+        print(json.dumps(asdict(Outcome(seconds if run.accuracy is not None else seconds / run.steps, accuracy))))
     distributed.destroy_process_group()
 
 

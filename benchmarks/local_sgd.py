@@ -65,7 +65,7 @@ def local_sgd(
         run = Run(task.name, data_dir, NODES, task.local_batch, rounds * local_steps, "", local_steps=local_steps)
         peers = {"torch": run, "torch, channels last": replace(run, channels_last=True)}
         if hosts is not None:
-            peers = {"torch, channels last, float16": replace(run, channels_last=True, half=True)}
+            peers = {"torch, channels last, float16": replace(run, channels_last=True, wire="float16")}
         systems = [*peers, "consensus", *(["trimmed"] if hosts is None else [])]
         taken: dict[str, list[float]] = {system: [] for system in systems}
         sent, learned = {}, {}
@@ -89,9 +89,9 @@ def local_sgd(
 
 def _run_torch(run: Run, hosts: NetnsProvider | None) -> float:
     if hosts is None:
-        return run_ddp(replace(run, store=f"127.0.0.1:{free_ports(1)[0]}"))
+        return run_ddp(replace(run, store=f"127.0.0.1:{free_ports(1)[0]}")).seconds
     names = tuple(map(hosts.namespace, range(NODES)))
-    return run_ddp(replace(run, store=f"{hosts.address(0)}:{PORTS[2]}", hosts=names))
+    return run_ddp(replace(run, store=f"{hosts.address(0)}:{PORTS[2]}", hosts=names)).seconds
 
 
 def _run_nodes(recipe: str, run: Run, rounds: int, hosts: NetnsProvider | None) -> dict[str, Any]:

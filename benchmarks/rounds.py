@@ -21,14 +21,15 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from benchmarks.app import AsJson, BenchFailed, DataDir, Quick, Repeats, Steps, app, report, tracked
-from benchmarks.ddp_baseline import Run
+from benchmarks.ddp_baseline import Outcome, Run
 from p2pnode.node.runtime import PHASES
-from p2pnode.testbed.planning.proposal import LOCAL_STEPS_MAX, exchange_after
+from p2pnode.testbed.planning.proposal import exchange_after
 from p2pnode.testbed.testnet.testnet import NodeView, Testnet, TestnetConfig, free_ports
 from p2pnode.training import registry
 
 PLAIN, DDP = "dsgd", "ddp-gloo"
 NOBODY, MUTE, ABSENT = "nobody", "mute", "absent"
+CHANNELS_LAST, DEFAULT_LAYOUT = LAYOUTS = "channels last", "default"
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +43,7 @@ class Network:
         silent: `nobody`, or the silence of f nodes: `mute`, `absent`.
         local_steps: gradients before each exchange of models.
         wire: number format of vectors.
+        layout: of images in memory. Nodes have channels last, which is faster on CPUs; torch runs with both.
     """
 
     recipe: str
@@ -51,6 +53,7 @@ class Network:
     silent: str = NOBODY
     local_steps: int = 1
     wire: str = "float32"
+    layout: str = CHANNELS_LAST
 
     def __str__(self) -> str:
         return f"{self.recipe} n={self.n}, {self.vectors}, {self.local_steps} local steps, {self.silent} silent"
@@ -60,14 +63,10 @@ NETWORKS = (
     Network(PLAIN, 5),
     Network("trimmed", 5, 1),
     Network("trimmed", 5, 1, "plain"),
-    Network("trimmed", 5, 1, "plain", local_steps=LOCAL_STEPS_MAX),
-    Network(DDP, 5, vectors="plain"),
-    Network("trimmed", 5, 1, local_steps=LOCAL_STEPS_MAX),
-    Network(PLAIN, 5, local_steps=LOCAL_STEPS_MAX),
+    *(Network(DDP, 5, vectors="plain", layout=layout) for layout in LAYOUTS),
 )
-"""With an exchange after every gradient, and with as few as `p2pnode plan` proposes."""
+"""All exchange float32 after every gradient. `benchmarks.local_sgd` compares rarer exchanges."""
 
-QUICK_NETWORKS = NETWORKS[:5]
 SILENT_NETWORKS = tuple(
     Network("trimmed", n, f, silent=how) for n, f in ((5, 1), (9, 2)) for how in (NOBODY, MUTE, ABSENT)
 )
@@ -96,18 +95,21 @@ class Row:
     Args:
         gradients_per_second: of each node.
         ratio_to_plain: of these to those of plain averaging after each gradient, under TLS.
-        ratio_to_ddp: the same for torch's DDP.
+        ratio_to_ddp: the same for torch's DDP in its default layout.
+        ratio_to_ddp_channels_last: and in the nodes' layout.
         phases: seconds per node and gradient of each `p2pnode.node.runtime.PHASES` but the evaluation; empty for DDP.
     """
 
     recipe: str
     n: int
     vectors: str
+    layout: str
     local_steps: int
     task: str
     gradients_per_second: float
     ratio_to_plain: float
     ratio_to_ddp: float
+    ratio_to_ddp_channels_last: float
     phases: dict[str, float]
 
 
@@ -140,29 +142,31 @@ def rounds(
     as_json: AsJson = False,
 ) -> None:
     """Time the training of resilient recipes, of plain averaging and of torch's DDP, in networks of real processes."""
-    networks = QUICK_NETWORKS if quick else NETWORKS
-    taken = measure(networks, data_dir, steps or (QUICK_STEPS if quick else STEPS), repeats or _repeats(quick))
-    plain, ddp = (next(taken[one].gradient for one in networks if one.recipe == recipe) for recipe in (PLAIN, DDP))
+    taken = measure(NETWORKS, data_dir, steps or (QUICK_STEPS if quick else STEPS), repeats or _repeats(quick))
+    plain = next(timing.gradient for one, timing in taken.items() if one.recipe == PLAIN)
+    ddp = {one.layout: timing.gradient for one, timing in taken.items() if one.recipe == DDP}
     rows = [
         Row(
             network.recipe,
             network.n,
             network.vectors,
+            network.layout,
             network.local_steps,
             _task(data_dir).name,
             1 / timing.gradient,
             plain / timing.gradient,
-            ddp / timing.gradient,
+            ddp[DEFAULT_LAYOUT] / timing.gradient,
+            ddp[CHANNELS_LAST] / timing.gradient,
             timing.phases,
         )
         for network, timing in taken.items()
     ]
-    network = "recipe vectors local_steps"
+    network = "recipe vectors layout"
     report(
         rows,
         as_json,
         "Medians of interleaved runs, phases in seconds per node and gradient",
-        f"{network} task gradients_per_second ratio_to_plain ratio_to_ddp",
+        f"{network} task gradients_per_second ratio_to_plain ratio_to_ddp ratio_to_ddp_channels_last",
         f"{network} phases",
     )
 
@@ -276,14 +280,15 @@ def _run(network: Network, data_dir: Path | None, steps: int) -> Timing:
 
 
 def _run_ddp(network: Network, data_dir: Path | None, steps: int) -> Timing:
-    task = _task(data_dir)
-    return Timing(
-        run_ddp(Run(task.name, data_dir, network.n, task.local_batch, steps, f"127.0.0.1:{free_ports(1)[0]}")), {}
+    task, store = _task(data_dir), f"127.0.0.1:{free_ports(1)[0]}"
+    run = Run(
+        task.name, data_dir, network.n, task.local_batch, steps, store, channels_last=network.layout == CHANNELS_LAST
     )
+    return Timing(run_ddp(run).seconds, {})
 
 
-def run_ddp(run: Run) -> float:
-    """The seconds that `benchmarks.ddp_baseline` prints.
+def run_ddp(run: Run) -> Outcome:
+    """Run `benchmarks.ddp_baseline`.
 
     Raises:
         BenchFailed: if a rank failed.
@@ -293,4 +298,4 @@ def run_ddp(run: Run) -> float:
     ended = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False, env=quiet)
     if ended.returncode != 0:
         raise BenchFailed(f"torch's DDP failed with exit code {ended.returncode}. Its error output is above.")
-    return float(ended.stdout)
+    return Outcome(**json.loads(ended.stdout))

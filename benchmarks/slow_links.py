@@ -1,11 +1,15 @@
-"""Seconds until a network has learned over slow links: with a Byzantine node in it, and torch's DDP without one.
+"""Seconds of a training over slow links: with a Byzantine node in the network, and torch without one.
 
-Each node or rank is a process in a network namespace of its own, behind a link of the same rate.
+Both take as many gradients, with the same batch size, learning rate, momentum, local steps and number format. torch
+runs DDP for float32 after every gradient, else its local SGD. It cannot average int8, so nodes then run alone.
+
+Each node or rank is a process in a network namespace of its own, behind a link of the same rate. Warm-up steps count
+like average ones.
 """
 
 import asyncio
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
@@ -14,8 +18,8 @@ from typing import Annotated
 import typer
 
 from benchmarks.app import AsJson, BenchFailed, Repeats, app, report, tracked
-from benchmarks.ddp_baseline import Run
-from benchmarks.rounds import DDP, Network, run_ddp, settings_of
+from benchmarks.ddp_baseline import LR, MOMENTUM, WIRES, Run
+from benchmarks.rounds import CHANNELS_LAST, DDP, LAYOUTS, Network, run_ddp
 from p2pnode.testbed.testnet.netns import NetnsProvider
 from p2pnode.testbed.testnet.provider import PORTS
 from p2pnode.testbed.testnet.testnet import Testnet, TestnetConfig
@@ -24,9 +28,10 @@ from p2pnode.training import registry
 NODES = 5
 ATTACK = "sign-flip"
 REPEATS = 1
+TASK = "mnist"
+LOCAL_SGD = "local-sgd-gloo"
 
 _STALL_S = 600.0
-_DDP_STEPS_MAX = 2000
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,15 +39,17 @@ class Row:
     """One network.
 
     Args:
-        seconds: until every honest node was accurate enough.
-        ratio_to_ddp: of the seconds; None unless the nodes exchange float32 after every gradient, as DDP does.
+        accuracy: of the worst honest node in the end.
+        ratio_to_ddp: of the seconds to those of torch in its faster layout; None without torch.
     """
 
     recipe: str
     byzantine: int
     local_steps: int
     wire: str
+    layout: str
     seconds: float
+    accuracy: float
     ratio_to_ddp: float | None
 
 
@@ -57,39 +64,58 @@ def slow_links(
     repeats: Repeats = None,
     as_json: AsJson = False,
 ) -> None:
-    """Time how long five nodes, one of them Byzantine, learn over slow links, and how long torch's DDP does."""
-    networks = (Network(DDP, NODES), Network("trimmed", NODES, 1, local_steps=local_steps, wire=wire))
-    taken: dict[Network, list[float]] = {network: [] for network in networks}
+    """Time five nodes, one of them Byzantine, that train over slow links, and torch with the same settings."""
+    nodes = Network("trimmed", NODES, 1, local_steps=local_steps, wire=wire)
+    method = DDP if (local_steps, wire) == (1, "float32") else LOCAL_SGD
+    peers = [replace(nodes, recipe=method, f=0, vectors="plain", layout=layout) for layout in LAYOUTS if wire in WIRES]
+    steps = max(2, -(-gradients // local_steps))
+    taken: dict[Network, list[tuple[float, float]]] = {network: [] for network in (nodes, *peers)}
     with NetnsProvider(NODES, link_mbit) as hosts:
-        for network in tracked(networks * (repeats or REPEATS)):
-            run = _run_ddp if network.recipe == DDP else _run
-            taken[network].append(run(network, hosts, data_dir, gradients, accuracy))
-    baseline = median(taken[networks[0]])
-    equal = (local_steps, wire) == (1, "float32")
+        for network in tracked([*taken] * (repeats or REPEATS)):
+            seconds, reached = (_run_torch if network in peers else _run_nodes)(network, hosts, data_dir, steps)
+            if reached < accuracy:
+                raise BenchFailed(f"{network.recipe} reached an accuracy of {reached:.3f}. Remedy: more --gradients")
+            taken[network].append((seconds, reached))
+    medians = {network: [median(each) for each in zip(*runs, strict=True)] for network, runs in taken.items()}
+    best = min((medians[peer][0] for peer in peers), default=None)
     rows = [
-        Row(one.recipe, one.f, one.local_steps, one.wire, median(times), median(times) / baseline if equal else None)
-        for one, times in taken.items()
+        Row(one.recipe, one.f, local_steps, wire, one.layout, seconds, reached, seconds / best if best else None)
+        for one, (seconds, reached) in medians.items()
     ]
-    caveat = "" if equal else ". The settings differ; local-sgd compares equal local steps"
-    report(rows, as_json, f"Median seconds to an accuracy of {accuracy:g} over {link_mbit:g} Mbit/s{caveat}")
+    report(rows, as_json, f"Medians for {steps * local_steps} gradients over {link_mbit:g} Mbit/s")
 
 
-def _run(network: Network, hosts: NetnsProvider, data_dir: Path, gradients: int, accuracy: float) -> float:
-    """The seconds of a run, after which every honest node is so accurate. The first step counts like an average one."""
-    values = settings_of(network, data_dir, gradients)
+def _run_nodes(network: Network, hosts: NetnsProvider, data_dir: Path, steps: int) -> tuple[float, float]:
+    """The seconds of so many exchanges, and the accuracy after them."""
+    batch = registry.find(TASK).local_batch
+    values = {
+        "f": network.f,
+        "recipe": {"name": network.recipe, "local_steps": network.local_steps, "wire": network.wire},
+        "training": {"task": TASK, "steps": steps, "local_batch": batch, "lr": LR, "momentum": MOMENTUM},
+    }
     data = str(data_dir.resolve())
     with TemporaryDirectory(prefix="p2pnode-") as folder:
         out = Path(folder) / "net"
         plan = TestnetConfig(out, values, NODES, network.f, (ATTACK,), data, _STALL_S, evaluations=0, provider=hosts)
         summary = asyncio.run(Testnet(plan, time.time(), lambda _: None).run())
-    if summary["accuracy_min"] < accuracy:
-        raise BenchFailed(f"accuracy {summary['accuracy_min']:.3f} after {gradients} gradients. Remedy: choose more")
-    return float(summary["steps"] / summary["steps_per_second"])
+    return steps / summary["steps_per_second"], summary["accuracy_min"]
 
 
-def _run_ddp(network: Network, hosts: NetnsProvider, data_dir: Path, _gradients: int, accuracy: float) -> float:
-    """The seconds until DDP's model is so accurate."""
-    meeting = f"{hosts.address(0)}:{PORTS[2]}"
-    batch = registry.find("mnist").local_batch
-    names = tuple(map(hosts.namespace, range(NODES)))
-    return run_ddp(Run("mnist", data_dir, network.n, batch, _DDP_STEPS_MAX, meeting, names, accuracy))
+def _run_torch(network: Network, hosts: NetnsProvider, data_dir: Path, steps: int) -> tuple[float, float]:
+    """The same for torch."""
+    run = Run(
+        TASK,
+        data_dir,
+        NODES,
+        registry.find(TASK).local_batch,
+        steps * network.local_steps,
+        f"{hosts.address(0)}:{PORTS[2]}",
+        tuple(map(hosts.namespace, range(NODES))),
+        local_steps=None if network.recipe == DDP else network.local_steps,
+        wire=network.wire,
+        channels_last=network.layout == CHANNELS_LAST,
+        evaluate=True,
+    )
+    outcome = run_ddp(replace(run, steps=max(1, run.steps - run.warm_steps)))
+    assert outcome.accuracy is not None
+    return outcome.seconds * run.steps, outcome.accuracy
