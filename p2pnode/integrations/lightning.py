@@ -1,5 +1,6 @@
 """Lets a Lightning `Trainer` join a network: `Trainer(…, callbacks=[P2PNodeCallback()])`."""
 
+import math
 import re
 import sys
 from collections.abc import Sized
@@ -40,7 +41,10 @@ class P2PNodeCallback(Callback):
             if re.search("DeepSpeed|FSDP|WeightAveraging", name := type(part).__name__):
                 raise ConfigError(f"{name}: it keeps weights of its own, which the node cannot set. Remedy: remove it")
         data = getattr(trainer.train_dataloader, "dataset", None)
-        steps = trainer.estimated_stepping_batches - trainer.global_step
+        steps, optimizers = trainer.estimated_stepping_batches, max(1, len(trainer.optimizers))
+        if trainer.max_steps > 0:  # it counts the steps of all optimizers, as global_step does
+            steps = min(steps, math.ceil(trainer.max_steps / optimizers))
+        steps -= trainer.global_step // optimizers
         known = {
             "steps": steps if isinstance(steps, int) and steps > 0 else None,
             "samples": len(data) if isinstance(data, Sized) else None,

@@ -40,16 +40,17 @@ class P2PNodeCallback(TrainerCallback):
             )
         if args.deepspeed or args.fsdp:
             raise ConfigError("deepspeed, fsdp: they shard what the node needs whole. Remedy: use DDP within a site")
+        if "schedule_free" in args.optim:
+            raise ConfigError("optim: it keeps weights of its own, which the node cannot set. Remedy: choose another")
         _training.get(self._home, self).close()
         data = getattr(given["train_dataloader"], "dataset", None)
-        known = {"steps": state.max_steps - state.global_step or None, "samples": _length(data)}
+        known = {"steps": max(0, state.max_steps - state.global_step) or None, "samples": _length(data)}
         self.network = p2pnode.attach(given["model"], None, self._home, **(known | self._options)).__enter__()
         _training[self._home] = self
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         assert self.network is not None
-        if not self.network.finished:
-            self.network.step()
+        self.network.step()
         if self.network.finished and not control.should_training_stop:
             control.should_training_stop = True
             control.should_save |= args.save_strategy == "steps"  # as the trainer does at its own last step

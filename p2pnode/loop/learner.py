@@ -15,10 +15,14 @@ from torch import Tensor
 
 from p2pnode.errors import Interrupted, ShapeMismatch
 from p2pnode.loop.live_model import LiveModel
+from p2pnode.loop.watch import COUNT_STEPS
 from p2pnode.training.normalisation import load_statistics, running_statistics
 from p2pnode.training.scoring import Evaluation
 
 Answer = TypeVar("Answer")
+
+IDLE_S = 60.0
+"""Time without a counted step after which the node warns."""
 
 
 @dataclass(frozen=True)
@@ -42,14 +46,14 @@ class LoopLearner:
     private = None
     batch_loss = None
 
-    def __init__(self, model: LiveModel, samples: int | None) -> None:
+    def __init__(self, model: LiveModel, samples: int | None, warn: Callable[[str], None] = lambda _: None) -> None:
         self.module, self.length, self.samples = model.module, model.length, samples
         self.exchanged, self.personal, self.norm_layers = model.exchanged, model.personal, model.norm_layers
         self.before_gradient: Callable[[], None] = lambda: None
         self.local_steps = 1
         self.round = 0
         self.reported: Evaluation | None = None
-        self._model = model
+        self._model, self._warn = model, warn
         self._own = self._copy_own()
         self._taken = 0
         self._changed = threading.Condition()
@@ -111,8 +115,8 @@ class LoopLearner:
     def add_update(self, t: int, base: Tensor, into: Tensor, enough: Callable[[int], bool] = lambda _: False) -> int:
         def hand_over() -> int:
             self.before_gradient()
+            self._model.require_same_parameters()
             if self._taken:
-                self._model.require_same_parameters()
                 self._model.add_difference(base, into, t)
             return self._taken
 
@@ -161,7 +165,14 @@ class LoopLearner:
             self._changed.wait_for(lambda: self._request is None or self._loop_left)
             request = self._request = _Request(work, enough)
             self._changed.notify_all()
-            self._changed.wait_for(lambda: request.answer.done() or self._loop_left)
+            taken = self._taken
+            while not self._changed.wait_for(lambda: request.answer.done() or self._loop_left, IDLE_S):
+                if taken == self._taken:
+                    self._warn(
+                        f"the node has counted no optimizer step for {IDLE_S:g} s, and this site's round waits for "
+                        f"one. Remedy: none if the loop is only slow. Check that it still gets data; {COUNT_STEPS}"
+                    )
+                taken = self._taken
             if request.answer.done():
                 return cast(Answer, request.answer.result())
             self._request = None

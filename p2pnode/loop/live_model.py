@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from p2pnode.errors import ConfigError, ShapeMismatch
 from p2pnode.training.flat_model import exchanged_parameters, require_finite, trainable_parameters
 from p2pnode.training.normalisation import norm_layers
+from p2pnode.training.weights import content, plain_names
 
 CHUNK = 2**18
 """Numbers that are handled at once, unless one row of a parameter is longer. It bounds temporary memory."""
@@ -37,6 +38,7 @@ class LiveModel:
         self._exchanged = exchanged_parameters(self.module, personal)
         self.length = sum(parameter.numel() for parameter in self._exchanged.values())
         self.norm_layers = list(norm_layers(self.module).values())
+        self._layout = self._present_layout()
 
     @property
     def exchanged(self) -> list[nn.Parameter]:
@@ -51,6 +53,15 @@ class LiveModel:
     def changing(self) -> list[Tensor]:
         """The exchanged parameters, and `own`."""
         return [parameter.detach() for parameter in self._exchanged.values()] + self.own
+
+    @property
+    def constants(self) -> dict[str, Tensor]:
+        """All other weights by name: frozen parameters, and buffers."""
+        known = {*self._trainable.values(), *(buffer for layer in self.norm_layers for buffer in layer.buffers())}
+        return {name: tensor.detach() for name, tensor in self._weights().items() if tensor not in known}
+
+    def is_personal(self, name: str) -> bool:
+        return self.personal is not None and f"{name}.".startswith(f"{self.personal}.")
 
     def read(self) -> Tensor:
         """A copy of the exchanged parameters."""
@@ -83,10 +94,10 @@ class LiveModel:
             into[place] += values.to("cpu", torch.float32).flatten() - base[place].to(values.dtype).float()
 
     def require_same_parameters(self) -> None:
-        """Check that the loop trains only the parameters that it attached.
+        """Check that the loop trains only the parameters that it attached, in the layout that all members sign.
 
         Raises:
-            ConfigError: if it has unfrozen, added or replaced one.
+            ConfigError: if it has unfrozen, added or replaced one, or changed any weight's name, shape or dtype.
         """
         known = set(self._trainable.values())
         for name, parameter in self.module.named_parameters():
@@ -95,6 +106,12 @@ class LiveModel:
                     f"model: {name} was unfrozen, added or replaced after attach, so the members do not exchange it. "
                     "Remedy: let it be trainable when you attach; you may freeze it for a while afterwards"
                 )
+        if differing := self._layout ^ self._present_layout():
+            raise ConfigError(
+                f"model: {min(name for name, _, _ in differing)} was added, removed, resized or cast after attach, so "
+                "the members' models differ. Remedy: cast, prune or extend the model before attach or after the block; "
+                "if its first pass does so, run one before attach"
+            )
 
     def require_even_ranks(self) -> None:
         """Check that DDP does not let some ranks take fewer steps: the others would wait for them for ever.
@@ -107,6 +124,12 @@ class LiveModel:
                 "model: under DDP's join, ranks take different numbers of steps, but a round ends at all of them "
                 "together. Remedy: give each rank as many batches, as DistributedSampler does"
             )
+
+    def _weights(self) -> dict[str, Tensor]:
+        return plain_names(content(self.module, {}, None)[0])
+
+    def _present_layout(self) -> set[tuple[str, torch.dtype, torch.Size]]:
+        return {(name, tensor.dtype, tensor.shape) for name, tensor in self._weights().items()}
 
     def _chunks(self) -> Iterator[tuple[Tensor, slice]]:
         """Views of some rows of each parameter, and their place in the vector."""

@@ -1,5 +1,6 @@
 """`p2pnode.attach`: lets a training loop take part in a network."""
 
+import logging
 import os
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -19,10 +20,13 @@ from p2pnode.loop.node_thread import NodeThread
 from p2pnode.loop.probe import Probe
 from p2pnode.loop.ranks import Ranks
 from p2pnode.loop.site import Position, Site, State
+from p2pnode.loop.steps import NOT_ENTERED, after_each_step, allow_steps, checked, refuse_next_step
+from p2pnode.loop.watch import COUNT_STEPS, Watch, checksum
 from p2pnode.monitoring.levels import Console
 from p2pnode.node.status import Result
 from p2pnode.sitedata.loop_data import LoopData
 from p2pnode.sitedata.statistics import Scaler
+from p2pnode.training.custom import notices
 
 
 def attach(
@@ -58,6 +62,7 @@ def attach(
     Raises:
         ConfigError: if the home is invalid, the model differs from the genesis, or the network has `--privacy`.
         P2PNodeError: from `optimizer.step()` or the end of the block, if the node failed.
+        RunFailed: likewise, if this site skipped or discarded most rounds. The home still has the final model.
     """
     folder = home or os.environ.get(environment.HOME)
     if environment.PROBE in os.environ or environment.TESTNET in os.environ:
@@ -71,7 +76,7 @@ def attach(
         if value is not None and (not isinstance(value, int) or value < 1):
             raise ConfigError(f"{name} = {value!r}: not a positive integer. Remedy: give one, or leave it out")
     live, place = LiveModel(model, personal), Home(Path(folder).absolute())
-    counted = None if optimizer is None else _checked(optimizer, live.module)
+    counted = None if optimizer is None else checked(optimizer, live.module)
     shown = None if data is None else LoopData(data)
     samples = samples or (None if shown is None else len(shown))
     if environment.PROBE in os.environ:
@@ -89,11 +94,15 @@ class Network:
         self._site: Site | None = None
         self._ranks: Ranks | None = None
         self._position = Position(State.STOPPED)
-        self._final: list[Tensor] = []
-        self._knows_the_end = self._stepping = False
+        self._watch: Watch | None = None
+        self._inside = self._stepped = self._exchanged = False
+        self._will_ask = False
+        """Whether the loop was last told to go on. It may then complete its epoch without a warning."""
         self._scaler: Scaler | None = None
         self._scaler_unused = False
         self._cleanup = ExitStack()
+        if optimizer is not None:
+            refuse_next_step(optimizer)
 
     @property
     def scaler(self) -> Scaler:
@@ -112,8 +121,16 @@ class Network:
 
     @property
     def finished(self) -> bool:
-        """Whether the last round is over. Inside the block, further optimizer steps are then undone."""
-        self._knows_the_end = True
+        """Whether the last round is over. Inside the block, further optimizer steps are then undone.
+
+        Raises:
+            P2PNodeError: if a loop would wait for it for ever: before the block, or inside it after the node failed.
+        """
+        if self._ranks is None:
+            raise ConfigError(NOT_ENTERED)
+        self._will_ask = self._position.state != State.FINISHED
+        if self._inside and self._will_ask:
+            self._require_running()
         return self._position.state == State.FINISHED
 
     @property
@@ -149,31 +166,45 @@ class Network:
     def report(self, **metrics: SupportsFloat) -> None:
         """Show your evaluation, such as `accuracy=` and `loss=`, in the node's status. It stays at this site.
 
-        Once the network has finished, also after the block, the metrics go into the result.
+        Once the network has finished, also after the block, the metrics go into the result. They must be those of the
+        final model.
         """
-        if self._site is not None:
+        if self._position.state == State.FINISHED and self._watch is not None and self._watch.changed:
+            self._warn(
+                "the model is no longer the network's final one, so its metrics are not in the result. Remedy: report "
+                "before you load other weights, cast them, or train on"
+            )
+        elif self._site is not None:
             plain = {name: value.detach() if isinstance(value, Tensor) else value for name, value in metrics.items()}
             self._site.report({name: float(value) for name, value in plain.items()})
 
     def __enter__(self) -> Self:
         if self._ranks is not None:
             raise ConfigError("attach: its result serves one with block. Remedy: call p2pnode.attach again")
+        if self._optimizer is not None:
+            allow_steps(self._optimizer)
         self._ranks = Ranks()
         with self._cleanup as cleanup:
             cleanup.callback(self._ranks.close)
             self._advance(lambda site: site.start(), whole=True)
             self._share_scaler(self._ranks)
             if self._optimizer is not None:
-                cleanup.enter_context(self._optimizer.register_step_pre_hook(self._before_step))
-                cleanup.enter_context(self._optimizer.register_step_post_hook(self._after_step))
+                cleanup.enter_context(after_each_step(self._optimizer, self._count_step))
             self._cleanup = cleanup.pop_all()
+        self._inside = True
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        assert self._watch is not None
+        self._inside = False
         with self._cleanup:
+            if kind is None and not self._stepped and self._watch.changed:
+                self._warn(
+                    "the script changed the weights after its last counted step, and the final model replaces them. "
+                    f"Remedy: load or constrain weights after the with block; {COUNT_STEPS}"
+                )
             if self._position.state == State.FINISHED:
-                self._undo()
-                self._final = []
+                self._watch.undo(last=True)
             elif kind is not None:
                 self._stop()
             else:
@@ -189,20 +220,11 @@ class Network:
             ranks.tensors([shared])
             self._scaler, self._scaler_unused = Scaler(*map(tuple, shared.tolist())), True
 
-    def _before_step(self, *_: object) -> None:
-        self._stepping = True
-
-    def _after_step(self, *_: object) -> None:
-        if self._stepping:  # an optimizer that calls super().step() may run its hooks twice
-            self._stepping = False
-            self._count_step()
-
     def _count_step(self) -> None:
-        if self._position.state == State.FINISHED:
-            self._undo()
-            if not self._knows_the_end and self._site is not None:
-                self._knows_the_end = True
-                self._site.warn(
+        if self._position.state == State.FINISHED and self._watch is not None:
+            self._watch.undo()
+            if self._inside and not self._will_ask:
+                self._warn(
                     f"the network has finished its {self.rounds} rounds, so further optimizer steps are "
                     "undone. Remedy: end the loop when network.finished is true, or give the network more --steps"
                 )
@@ -214,8 +236,22 @@ class Network:
         self._model.require_even_ranks()
         assert self._ranks is not None
         [due] = self._ranks.numbers(self._site is not None and self._site.count_step())
+        self._stepped = True
         if due:
+            if not self._exchanged:
+                self._exchanged = True
+                self._check_first_round(self._ranks)
             self._advance(lambda site: site.exchange(trains=True))
+
+    def _check_first_round(self, ranks: Ranks) -> None:
+        for text in () if self._optimizer is None else notices.of_optimizer(self._optimizer):
+            self._warn(text)
+        own = checksum(self._model.exchanged)
+        if ranks.numbers(own) != [own]:
+            logging.getLogger("p2pnode").warning(
+                "attach: this rank has other weights than rank 0, and only those count. Remedy: train through "
+                "DistributedDataParallel; or start each member as a script of its own, without torchrun"
+            )
 
     def _advance(self, work: Callable[[Site], Position], *, whole: bool = False, last: bool = False) -> None:
         """Let rank 0 do this work. All ranks take its position and its model, the `whole` or what rounds change."""
@@ -237,13 +273,14 @@ class Network:
             raise SystemExit(EXIT_GOOD)
         module = self._model.module
         ranks.tensors([*module.parameters(), *module.buffers()] if whole else self._model.changing)
+        self._watch, self._stepped = self._watch or Watch(self._model, self._warn), False
+        self._watch.note_outcome()
         if self._position.state == State.FINISHED and not last:
-            self._final = [tensor.to("cpu", copy=True) for tensor in self._model.changing]
+            self._watch.keep_final()
 
-    def _undo(self) -> None:
-        for tensor, final in zip(self._model.changing, self._final, strict=False):
-            tensor.copy_(final)
-        torch.clear_autocast_cache()
+    def _warn(self, text: str) -> None:
+        if self._site is not None:
+            self._site.warn(text)
 
     def _stop(self) -> None:
         self._position = self._position._replace(state=State.STOPPED)
@@ -256,23 +293,3 @@ class Network:
                 "the node does not run, so this model is not the network's. Remedy: train inside `with "
                 "p2pnode.attach(…)`, and let errors and Ctrl-C leave that block"
             )
-
-
-def _checked(optimizer: object, module: nn.Module) -> Optimizer:
-    """The optimizer that changes the module, without the wrappers of Accelerate, Lightning and Opacus."""
-    for name in ("optimizer", "original_optimizer"):
-        if isinstance(inner := getattr(optimizer, name, None), Optimizer) and inner is not optimizer:
-            return _checked(inner, module)
-    if not isinstance(optimizer, Optimizer):
-        raise ConfigError(
-            f"optimizer: a {type(optimizer).__name__}. Remedy: give one torch.optim.Optimizer, of several the one that "
-            "steps last; or give None, and call network.step() after each step"
-        )
-    held = {each for group in optimizer.param_groups for each in group["params"] if each.requires_grad}
-    if outside := held - set(module.parameters()):
-        raise ConfigError(
-            f"optimizer: {len(outside)} of its {len(held)} parameters are not in the model, so the members would not "
-            "exchange them. Remedy: attach a module that holds all, such as an nn.ModuleDict; personal= keeps a part "
-            "at this site"
-        )
-    return optimizer

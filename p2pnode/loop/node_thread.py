@@ -5,12 +5,10 @@ import gc
 import json
 import math
 import os
-import signal
-import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -29,6 +27,7 @@ from p2pnode.loop.fitness import require_fit
 from p2pnode.loop.forks import kept_from_children
 from p2pnode.loop.learner import LoopLearner
 from p2pnode.loop.live_model import LiveModel
+from p2pnode.loop.signals import exit_on_signals
 from p2pnode.loop.site import Position, State
 from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import open_log
@@ -43,11 +42,15 @@ from p2pnode.protocols.change import Decision
 from p2pnode.sitedata.loop_data import LoopData, require_data
 from p2pnode.sitedata.site import scaler_of
 from p2pnode.sitedata.statistics import Scaler
+from p2pnode.training.custom import notices
 from p2pnode.training.scoring import Evaluation
 from p2pnode.user_code import describe_error
 
 _OF_THE_TRAINER = ("local_batch", "autocast", "micro_batches")
 """Settings in `node.toml` that a loop makes by itself."""
+
+_MOST = 0.9
+"""Share of its planned steps that a script may take without a warning. Any busy machine loses a few."""
 
 _LARGE = 2**20
 """Parameters from which an ended node's vectors are worth a garbage collection."""
@@ -85,28 +88,33 @@ class NodeThread:
         self._stop_node: Callable[[], object] = lambda: None
         self._stopping = False
         self._failure: BaseException | None = None
-        self._completed = 0
+        self._completed = self._counted = self._expected = 0
+        self._warned: set[str] = set()
 
     def start(self) -> Position:
         home, config, module = self._home, self._config, self._model.module
         self._held.enter_context(home.lock())
-        self._held.enter_context(_exit_on_sigterm())
+        self._held.enter_context(exit_on_signals())
         shown = self._console or "people"
         self._log = open_log(
             home.log, config.name, shown, "info" if self._console else "warning", bytes_max=config.log_bytes_max
         )
         load_member(home, latest_genesis(home, self._genesis), config.name, self._ask)  # asks where Ctrl-C arrives
         replaced = not self._testnet and start_replaces_trained(home, module)
+        unused = [*notices.of_constants(module, home.start), *notices.of_precision(module, "round")]
         load_start(home, self._genesis, module, self._model.personal)
+        for text in unused:
+            self.warn(text)
         if replaced:
             self.warn(
                 f"model: its weights are replaced by the network's initial ones, from {home.start}. Remedy: if yours "
                 "are pretrained, create the network from this script: p2pnode init … -- python SCRIPT"
             )
-        self._learner = LoopLearner(self._model, self._samples)
+        self._learner = LoopLearner(self._model, self._samples, self.warn)
         _running.add(self)
         self._thread.start()
         position = self.exchange(trains=True)
+        self._expected = min(self._steps or 0, (position.rounds - position.round) * position.local_steps)
         for text in self._surprises(position):
             self.warn(text)
         return position
@@ -115,6 +123,7 @@ class NodeThread:
         return scaler_of(self._home, self._genesis)
 
     def count_step(self) -> bool:
+        self._counted += 1
         return self._learner.count_step()
 
     def exchange(self, *, trains: bool) -> Position:
@@ -128,6 +137,11 @@ class NodeThread:
             return Position(State.TRAINS, learner.round, self._genesis.training.steps, learner.local_steps)
         self._thread.join()
         self._conclude()
+        if trains and self._counted < _MOST * self._expected:
+            self.warn(
+                f"the network finished after {self._counted} of the script's {self._steps} optimizer steps, so its "
+                "schedules are cut short. Remedy: raise --patience, or plan fewer steps at this slow site"
+            )
         self.stop()
         return Position(State.FINISHED, self._completed, self._genesis.training.steps, learner.local_steps)
 
@@ -143,7 +157,9 @@ class NodeThread:
         self.result.save(self._home)
 
     def warn(self, text: str) -> None:
-        self._log.warning("not as set up", reason=text)
+        if text not in self._warned:
+            self._warned.add(text)
+            self._log.warning("not as set up", reason=text)
 
     def stop(self) -> None:
         if self._thread.is_alive():
@@ -162,14 +178,13 @@ class NodeThread:
         save_final(self._home, self._genesis, self._model.module, self._completed)
         if self._completed < self._genesis.training.steps:
             self.warn(f"the members removed this site after round {self._completed}. The model is that round's")
-        if self.result.discarded > self.result.skipped or self._genesis.resolved_recipe.consensus is None:
-            self.result.require_success()
+        self.result.require_success()
 
     def _surprises(self, position: Position) -> Iterator[str]:
         """What the script or `node.toml` has set up, and this run will not do."""
         left = (position.rounds - position.round) * position.local_steps
         if position.state == State.FINISHED:
-            yield "the network has finished already, so the model is its final one and learns nothing more"
+            yield notices.FINISHED
         elif self._steps is not None and self._steps > left:
             yield (
                 f"the script plans {self._steps} optimizer steps, but the network ends after {left} more. Remedy: plan "
@@ -247,31 +262,6 @@ def _require_loop_network(genesis: Genesis, home: Home) -> None:
         raise ConfigError(
             f"{home.genesis}: this network {what}. Remedy: create one from the script: p2pnode init … -- python SCRIPT"
         )
-
-
-@contextmanager
-def _exit_on_sigterm() -> Iterator[None]:
-    """Let SIGTERM leave the `with` block, so that the node saves. A handler of the script's own stays."""
-    main, process = threading.main_thread(), os.getpid()
-    if threading.current_thread() is not main or signal.getsignal(signal.SIGTERM) != signal.SIG_DFL:
-        yield
-        return
-
-    def leave(number: int, _: object) -> None:
-        if os.getpid() != process:  # a pool ends its workers so
-            os._exit(128 + number)
-        signal.signal(number, ignore)
-        sys.exit(128 + number)
-
-    def ignore(*_: object) -> None:
-        """Supervisors repeat their signals."""
-
-    signal.signal(signal.SIGTERM, leave)
-    try:
-        yield
-    finally:
-        if threading.current_thread() is main and signal.getsignal(signal.SIGTERM) in (leave, ignore):
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
 def _stop_all() -> None:

@@ -3,7 +3,9 @@
 DDP keeps their models equal during a round. Rank 0 runs the node, and broadcasts the outcome of each round.
 """
 
+import logging
 import os
+import threading
 from collections.abc import Iterable
 from datetime import timedelta
 
@@ -14,6 +16,9 @@ from p2pnode.errors import ConfigError
 
 _WAIT = timedelta(days=365)
 """The other ranks wait as long as the network makes rank 0 wait. If its process ends, they fail at once."""
+
+LATE_S = 30.0
+"""Time after which a rank says that it waits for the others to attach."""
 
 
 class Ranks:
@@ -34,7 +39,15 @@ class Ranks:
             )
         self.several: bool = grouped and distributed.get_world_size() > 1
         self.leads: bool = not grouped or distributed.get_rank() == 0
-        self._group = distributed.new_group(backend="gloo", timeout=_WAIT) if self.several else None
+        self._group = None
+        if self.several:
+            text = "attach: this rank waits for the others. Remedy: attach at every rank, not only at rank 0"
+            reminder = threading.Timer(LATE_S, logging.getLogger("p2pnode").warning, [text])
+            reminder.start()
+            try:
+                self._group = distributed.new_group(backend="gloo", timeout=_WAIT)
+            finally:
+                reminder.cancel()
 
     def numbers(self, *values: int) -> list[int]:
         """The values of rank 0."""

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset, SubsetRandomSampler
 
 from p2pnode.config.data_schema import DataSchema, name_key, value_key
 from p2pnode.config.genesis import Genesis
@@ -30,11 +30,18 @@ class LoopData:
         self._columns, self._classes = column_names(data), class_names(data)
         if isinstance(data, Tensor | np.ndarray) or hasattr(data, "to_numpy"):
             data = (data, data)  # no check needs labels
-        self._samples = Samples(data.dataset if isinstance(data, DataLoader) else data)
-        self._features = feature_matrix(self._samples)
+        whole = data.dataset if isinstance(data, DataLoader) else data
+        if isinstance(whole, IterableDataset):
+            raise ConfigError("data: the node cannot check a stream. Remedy: leave data= out, and give samples=")
+        self._samples = Samples(whole)
+        self._features, self._length = feature_matrix(self._samples), len(self._samples)
+        sampler = getattr(getattr(data, "batch_sampler", None), "sampler", None)
+        if isinstance(sampler, SubsetRandomSampler | list | range):  # the other samples may be held out
+            rows = torch.as_tensor(getattr(sampler, "indices", sampler))
+            self._features, self._length = None if self._features is None else self._features[rows], len(rows)
 
     def __len__(self) -> int:
-        return len(self._samples)
+        return self._length
 
     def own_scaler(self) -> Scaler:
         """The statistics of these data alone, for a trial without a network."""

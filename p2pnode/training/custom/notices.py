@@ -1,15 +1,24 @@
-"""Tells users what they set up and the built-in trainer does not use."""
+"""Tells users what they set up and the node does not use."""
 
 import math
 from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from p2pnode.training.weights import constants, plain_names, read
+
+FINISHED = "the network has finished already, so the model is its final one and learns nothing more"
 
 _LIGHTNING_METHODS = ("training_step", "validation_step", "configure_", "optimizer_step", "backward", "setup", "on_")
 
 _COMPARED_MAX = 2**16
 """Numbers of a weight that `seem_trained` looks at."""
+
+_COMPARED_MIN = 16
+"""Fewer numbers may be alike by chance."""
 
 
 class Notices:
@@ -48,8 +57,7 @@ def of_model(module: nn.Module, *, own_optimiser: bool) -> Iterator[str]:
             "model: its configure_optimizers is not used; the node trains by SGD with the lr of the genesis. Remedy: "
             f"add optimizer={type(module).__name__}.configure_optimizers"
         )
-    if any(parameter.requires_grad and parameter.dtype == torch.float64 for parameter in module.parameters()):
-        yield "model: its float64 parameters are rounded to float32 after each step; only the passes are in float64"
+    yield from of_precision(module, "step")
     for name, layer in module.named_children():
         resting = any(isinstance(each, nn.Dropout) and each.p and not each.training for each in layer.modules())
         if module.training and not layer.training and resting and any(p.requires_grad for p in layer.parameters()):
@@ -57,6 +65,46 @@ def of_model(module: nn.Module, *, own_optimiser: bool) -> Iterator[str]:
                 f"model: {name} is in evaluation mode, as after from_pretrained, so it trains without dropout. "
                 "Remedy: call model.train() first, if you want dropout"
             )
+
+
+def of_precision(module: nn.Module, exchange: str) -> Iterator[str]:
+    """What float32 vectors lose. `exchange` names how often."""
+    if any(parameter.requires_grad and parameter.dtype == torch.float64 for parameter in module.parameters()):
+        yield f"model: its float64 parameters are rounded to float32 after each {exchange}; the passes stay in float64"
+
+
+def of_constants(module: nn.Module, start: Path) -> Iterator[str]:
+    """What a file of initial weights would replace, and no training would bring back."""
+    given = plain_names(read(start)[0]) if start.exists() else {}
+    names = [
+        name.rpartition(" ")[2].lstrip(".")
+        for name, own in constants(module).items()
+        if name in given
+        and own.shape == given[name].shape
+        and not own.detach().cpu().allclose(given[name].to(own.dtype), equal_nan=True)
+    ]
+    if names:
+        yield (
+            f"model: the network's initial values replace this site's in {names[0]}"
+            f"{f' and {len(names) - 1} more constants' if names[1:] else ''}. Remedy: keep a site's own values, such "
+            "as class weights, outside the model. Random ones need no remedy"
+        )
+
+
+def of_optimizer(optimizer: Optimizer) -> Iterator[str]:
+    """Finds master, slow or averaged weights in the state of an optimizer that has stepped."""
+    for parameter, state in optimizer.state.items():
+        if not isinstance(parameter, Tensor) or parameter.ndim < 2 or parameter.numel() < _COMPARED_MIN:
+            continue
+        for name, kept in state.items():
+            if isinstance(kept, Tensor) and kept.shape == parameter.shape and not kept.is_sparse:
+                own, other = (each.detach().flatten()[:_COMPARED_MAX].cpu().float() for each in (parameter, kept))
+                if own.dist(other) < (own - own.mean()).norm() / 2:
+                    yield (
+                        f"optimizer: {type(optimizer).__name__} keeps a copy of the weights in {name!r}, which the "
+                        "peers' updates do not reach. Steps from that copy undo them. Remedy: choose one without"
+                    )
+                    return
 
 
 def of_call(model: nn.Module, plain: nn.Module) -> Iterator[str]:
@@ -76,7 +124,7 @@ def seem_trained(module: nn.Module, start: Mapping[str, Tensor]) -> bool:
         if name in start and not nn.parameter.is_lazy(parameter) and parameter.shape == start[name].shape
     ]
     changed = [(own, other) for own, other in pairs if not torch.equal(own.cpu(), other)]
-    rewritten = all(own._version > 1 for own, _ in pairs)  # torch's layers write a new parameter once
+    rewritten = any(own._version > 1 for own, _ in changed)  # torch's layers write a new parameter once
     return bool(changed) and (rewritten or not all(_independent_draws(own, other) for own, other in changed))
 
 

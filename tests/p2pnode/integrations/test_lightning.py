@@ -7,7 +7,7 @@ import torch
 from safetensors.torch import load_file
 from torch.utils.data import DataLoader
 
-from tests.loops import EXACT, a_model, homes_for, vector
+from tests.loops import EXACT, a_model, homes_for, vector, warnings_of
 
 
 @pytest.mark.filterwarnings("ignore")
@@ -56,6 +56,24 @@ def test_trainer_joins_by_its_callback(tmp_path):
         assert trainer.global_step == steps
         assert torch.equal(vector(kept), load_file(home.checkpoint)["model"])
         assert callback.network.result.loss == pytest.approx(kept.training_step(data).item())
+
+    class Alternating(Adder):
+        automatic_optimization = False
+
+        def training_step(self, x):
+            self.manual_backward(super().training_step(x))
+            for optimizer in self.optimizers():
+                optimizer.step()
+                optimizer.zero_grad()
+
+        def configure_optimizers(self):
+            return [torch.optim.SGD(layer.parameters()) for layer in self.layers[::2]]
+
+    # 24 steps of two optimizers are 12 local steps.
+    [home] = homes_for(module := Alternating(), tmp_path / "two")
+    options = {"max_steps": 24, "barebones": True, "accelerator": "cpu"}
+    lightning.Trainer(callbacks=[P2PNodeCallback(home.path)], **options).fit(module, DataLoader(data, 4))
+    assert warnings_of(home) == []
 
     # An exception frees the home, and the next fit continues.
     [home] = homes_for(first, tmp_path / "again")

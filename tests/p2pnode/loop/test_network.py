@@ -9,6 +9,7 @@ import threading
 import time
 import weakref
 from contextlib import nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from urllib.request import urlopen
 
@@ -79,11 +80,14 @@ def test_round_gives_each_loop_the_mean_of_their_models(tmp_path, model):
 
 
 def test_loops_that_end_earlier_or_later_all_leave_with_the_final_model(tmp_path, model):
-    homes = homes_for(model, tmp_path, 4, 1, rounds=6)
+    homes = homes_for(model, tmp_path, 4, 1, rounds=6, patience=PATIENCE_S)
+    all_there = threading.Barrier(4)
 
     def site(index, steps):
         loop = Loop(model, index)
         with loop.attach(homes[index]):
+            asyncio.run(until(lambda: homes[index].log.read_text().count('"connected"') >= 3))
+            all_there.wait(PATIENCE_S)
             inside = loop.train(steps).vector
         return loop, inside
 
@@ -111,10 +115,12 @@ def test_rounds_after_the_last_loop_has_ended_change_nothing_and_are_no_failure(
         (ZeroDivisionError, lambda: 1 / 0),
         (KeyboardInterrupt, lambda: signal.default_int_handler(signal.SIGINT, None)),
         (SystemExit, lambda: signal.getsignal(signal.SIGTERM)(signal.SIGTERM, None)),
+        (SystemExit, lambda: signal.getsignal(signal.SIGHUP)(signal.SIGHUP, None)),
     ],
 )
-def test_interrupted_script_resumes_after_its_last_round(tmp_path, model, error, cause, recipe):
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+def test_interrupted_script_resumes_after_its_last_round(tmp_path, model, error, cause, recipe, request):
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        request.addfinalizer(partial(signal.signal, number, signal.signal(number, signal.SIG_DFL)))
     [home] = homes_for(model, tmp_path, personal="2", **recipe)
     loop, again = Loop(model), Loop(a_model())
     with suppress(error), loop.attach(home, personal="2") as network:
@@ -122,7 +128,7 @@ def test_interrupted_script_resumes_after_its_last_round(tmp_path, model, error,
         loop.train(2)
         cause()
     assert not network.finished
-    assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
+    assert signal.getsignal(signal.SIGTERM) == signal.getsignal(signal.SIGHUP) == signal.SIG_DFL
     loop.train(5)  # the optimizer is the script's own again
     with again.attach(home, personal="2") as network:
         assert network.round == 1
@@ -211,6 +217,26 @@ def test_loop_that_diverges_fails_and_keeps_a_finite_model(tmp_path, model):
     assert torch.equal(loop.vector, vector(model))
 
 
+def test_site_that_missed_most_rounds_fails_as_in_fit(tmp_path, model):
+    homes, late, reached = homes_for(model, tmp_path, 4, 1, rounds=12, patience=0.05), Loop(model), threading.Event()
+
+    def site(home):
+        loop = Loop(model)
+        with loop.attach(home) as network:
+            while not network.finished:
+                if network.round == 11:
+                    reached.set()
+                    asyncio.run(until(lambda: not torch.equal(late.vector, vector(model))))
+                loop.train()
+        return loop.vector
+
+    others = [started(site, home) for home in homes[:3]]
+    assert reached.wait(PATIENCE_S)
+    with pytest.raises(RunFailed, match="skipped"):
+        late.run(homes[3])
+    assert torch.equal(results(others)[0], saved(homes[3]))
+
+
 def test_parameter_that_is_unfrozen_later_is_refused(tmp_path, model):
     model[0].requires_grad_(False)
     [home] = homes_for(model, tmp_path)
@@ -219,7 +245,8 @@ def test_parameter_that_is_unfrozen_later_is_refused(tmp_path, model):
     loop.model.requires_grad_(True)
     with pytest.raises(ConfigError, match=r"0\.weight was unfrozen"):
         loop.train(4)
-    assert not network.finished
+    with pytest.raises(P2PNodeError, match="does not run"):
+        assert not network.finished, "a loop that skips failed batches would never end"
 
 
 def test_only_reports_on_the_final_model_reach_the_result(tmp_path, model, monkeypatch):
