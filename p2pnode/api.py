@@ -6,12 +6,13 @@ The model, data and loss are used unchanged. Training starts from the weights in
 import asyncio
 import logging
 import threading
-from collections.abc import Iterator
-from contextlib import ExitStack, nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
+import torch
 import uvloop
 from torch import nn
 
@@ -116,10 +117,12 @@ def fit(
         )
     optimiser = either_spelling(optimizer, optimiser)
     in_main = threading.current_thread() is threading.main_thread()  # only the main thread receives signals
-    with StopSignals() if in_main else nullcontext() as signals:
-        return uvloop.run(
-            _fit(model, data, loss, Path(home), test, metric, shared, optimiser, personal, on_step, console, signals)
-        )
+    unused = list(notices.of_signals()) if in_main else []
+    with ExitStack() as settings:
+        settings.callback(_restore_threads, torch.get_num_threads())
+        signals = settings.enter_context(StopSignals()) if in_main else None
+        options = test, metric, shared, optimiser, personal, on_step, console
+        return uvloop.run(_fit(model, data, loss, Path(home), *options, signals, unused))
 
 
 async def fit_async(
@@ -158,8 +161,9 @@ async def _fit(
     on_step: OnStep | None,
     console: Console,
     signals: StopSignals | None,
+    unused: Sequence[str] = (),
 ) -> Fitted:
-    """See `fit`. `signals` stop the node; None: handle none."""
+    """See `fit`. `signals` stop the node; None: handle none. `unused` are notices for the user."""
     home = Home(folder)
     config = NodeConfig.load(home.config)
     genesis = load_genesis(home, config)
@@ -179,8 +183,11 @@ async def _fit(
     modes = {layer: layer.training for layer in model.modules()}
     devices = {parameter.device for parameter in model.parameters()}
     with home.lock(), ExitStack() as workers:
-        log = open_log(home.log, config.name, console, bytes_max=config.log_bytes_max)
-        unused = [*notices.of_call(model, plain), *_replaced_weights(home, plain)]
+        printed = notices.Notices()
+        if console == "none":
+            printed.send_to(logging.getLogger("p2pnode").warning)
+        log = open_log(home.log, config.name, console, bytes_max=config.log_bytes_max, watch=printed.add_event)
+        unused = [*unused, *notices.of_call(model, plain), *_replaced_weights(home, plain)]
         ask = cache(passphrase_prompt())  # for each network that the node takes part in
         try:
             while True:
@@ -189,11 +196,12 @@ async def _fit(
                 trainer = node.worker.trainer
                 assert isinstance(trainer, Trainer)
                 workers.callback(trainer.close)
-                trainer.notices.add(*unused)
-                if console == "none":
-                    trainer.notices.send_to(logging.getLogger("p2pnode").warning)
-                    if node.site is not None:
-                        node.site.show_notes(logging.getLogger("p2pnode").warning)
+                trainer.notices.add(*unused, *notices.of_devices(devices, {p.device for p in trainer.parameters()}))
+                if node.worker.model_step >= load_genesis(home, config).training.steps:
+                    trainer.notices.add(notices.FINISHED)
+                trainer.notices.send_to(printed.add)
+                if node.site is not None:
+                    node.site.show_notes(printed.add)
                 if signals is not None:
                     signals.call(node.stop)
                 result = await node.run()
@@ -228,7 +236,13 @@ async def _fit(
     )
 
 
+def _restore_threads(threads: int) -> None:
+    if torch.get_num_threads() != threads:  # by `threads` in node.toml
+        torch.set_num_threads(threads)
+
+
 def _replaced_weights(home: Home, module: nn.Module) -> Iterator[str]:
+    yield from notices.of_constants(module, home.start)
     if start_replaces_trained(home, module):
         yield (
             f"model: its weights are replaced by the network's initial ones, from {home.start}. Remedy: if yours are "

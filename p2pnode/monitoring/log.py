@@ -38,6 +38,7 @@ def open_log(
     shown: Level = "info",
     where: Callable[[], Mapping[str, Any]] = dict,
     bytes_max: int = 0,
+    watch: Callable[[Mapping[str, Any]], None] = lambda _: None,
 ) -> Log:
     """A logger that appends to `path`, and also writes to the terminal: text on standard error, or JSON on standard
     output.
@@ -46,6 +47,7 @@ def open_log(
         shown: lowest level for the terminal; the file has all.
         where: returns the node's step and phase. Any thread may call it.
         bytes_max: of all files together, before the oldest is deleted; 0 keeps one file for ever.
+        watch: receives each event, in any thread.
 
     Raises:
         DiskError: if the file cannot be opened.
@@ -54,6 +56,7 @@ def open_log(
         file = _File(path, bytes_max // (1 + _OLD_FILES), console == "none")
 
     def add_position(_: object, __: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
+        watch(event)
         return {**where(), **event}
 
     log: Log = structlog.wrap_logger(

@@ -24,7 +24,8 @@ def norm_layers(module: nn.Module) -> dict[str, _NormBase]:
 
 def running_statistics(layers: Collection[_NormBase]) -> Tensor:
     """The running means of all these layers, and then their variances: (2·channels,) float32 on the CPU."""
-    return torch.cat([torch.empty(0), *(buffer.float().cpu() for buffer in _statistics(layers))])
+    none = torch.empty(0, dtype=torch.float32, device="cpu")  # whatever defaults the user has set
+    return torch.cat([none, *(buffer.float().cpu() for buffer in _statistics(layers))])
 
 
 def load_statistics(layers: Collection[_NormBase], statistics: Tensor) -> None:

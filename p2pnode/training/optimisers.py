@@ -19,7 +19,7 @@ from torch.utils.hooks import RemovableHandle
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import ConfigError
-from p2pnode.training.custom import schedules
+from p2pnode.training.custom import notices, schedules
 from p2pnode.training.custom.rollback import SavedState, State, pack, unpack
 from p2pnode.training.flat_model import FlatModel, require_like, trainable_parameters
 from p2pnode.training.scoring import Evaluation
@@ -247,6 +247,7 @@ class OwnOptimiser:
                 self._load(self._fresh.read)
                 rates = [rate_in(0)]
                 digest_after(0)
+                copies = list(notices.of_optimizer(self._optimiser))
                 self.adopt()
                 self._adopted = SavedState(unpack(self.state(), copied=False)[1], self._folder)
                 stepped = digest_after(1)
@@ -267,7 +268,7 @@ class OwnOptimiser:
                 "restarted node would step elsewhere. Remedy: choose another, or complete its state_dict()"
             )
         self._load(self._fresh.read)
-        for text in schedules.surprises(self._schedules, rates):
+        for text in (*copies, *schedules.surprises(self._schedules, rates)):
             self._warn(text)
 
 

@@ -1,8 +1,10 @@
 """Tells users what they set up and the node does not use."""
 
 import math
+import signal
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -11,6 +13,14 @@ from torch.optim import Optimizer
 from p2pnode.training.weights import constants, plain_names, read
 
 FINISHED = "the network has finished already, so the model is its final one and learns nothing more"
+
+_OF_EVENTS = {
+    "batch size": "data: the node takes batches of {of_this_node}, not its DataLoader's {of_the_loader}. Remedy: set "
+    "local_batch in node.toml",
+    "no progress": "the node waits for its peers. Remedy: start them; `p2pnode status` shows which are missing",
+    **dict.fromkeys(("sites differ", "fewer local steps", "model unchanged", "changes undone"), "{reason}"),
+}
+"""The warnings of a node that the caller of `fit` needs even without a console."""
 
 _LIGHTNING_METHODS = ("training_step", "validation_step", "configure_", "optimizer_step", "backward", "setup", "on_")
 
@@ -34,6 +44,11 @@ class Notices:
                 self.texts.append(text)
                 for report in self._reports:
                     report(text)
+
+    def add_event(self, event: Mapping[str, Any]) -> None:
+        """Add the text for an event of the node's log, if it has one."""
+        if (text := _OF_EVENTS.get(event["event"])) is not None:
+            self.add(text.format_map(event))
 
     def send_to(self, report: Callable[[str], object]) -> None:
         """Report all earlier and later texts there, too."""
@@ -81,6 +96,7 @@ def of_constants(module: nn.Module, start: Path) -> Iterator[str]:
         for name, own in constants(module).items()
         if name in given
         and own.shape == given[name].shape
+        and not own.cpu().equal(given[name])
         and not own.detach().cpu().allclose(given[name].to(own.dtype), equal_nan=True)
     ]
     if names:
@@ -114,6 +130,22 @@ def of_call(model: nn.Module, plain: nn.Module) -> Iterator[str]:
         yield f"model: the node trains it without {wrapper}. Remedy: to keep that, use p2pnode.attach in your own loop"
     if torch.is_autocast_enabled("cpu") or torch.is_autocast_enabled("cuda"):
         yield "torch.autocast around fit has no effect on the node's thread. Remedy: set autocast = true in node.toml"
+
+
+def of_signals() -> Iterator[str]:
+    """The script's own handlers that `fit` is about to suspend."""
+    for number in (signal.SIGINT, signal.SIGTERM):
+        if callable(handler := signal.getsignal(number)) and handler is not signal.default_int_handler:
+            yield (
+                f"{number.name} stops the node and lets fit return, but does not call your handler. Remedy: act when "
+                "fitted.finished is false, or use fit_async"
+            )
+
+
+def of_devices(before: set[torch.device], now: set[torch.device]) -> Iterator[str]:
+    """Whether the node has taken a model from the accelerator that the user chose."""
+    if left := sorted(str(device) for device in before - now if device.type != "cpu"):
+        yield f"model: it trains on {min(map(str, now))}, not on {left[0]}. Remedy: set device in node.toml"
 
 
 def seem_trained(module: nn.Module, start: Mapping[str, Tensor]) -> bool:

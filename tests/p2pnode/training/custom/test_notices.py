@@ -1,20 +1,24 @@
 """What a user sets up takes effect as in a plain loop, or the user is told."""
 
+import signal
+from functools import partial
 from pathlib import Path
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SubsetRandomSampler, TensorDataset
 
 import p2pnode
 from p2pnode.errors import ConfigError
-from p2pnode.training.custom.notices import of_call, seem_trained
+from p2pnode.training.custom.notices import of_call, of_devices, seem_trained
 from p2pnode.training.flat_model import copied
 from p2pnode.training.rehearsal import rehearse
 from p2pnode.training.samples import Samples
 from p2pnode.training.user_task import same_task
+from tests.loops import homes_for
 from tests.own_code import found_own
 from tests.small_trainer import X, Y, a_trainer, advance, net
 
@@ -113,6 +117,8 @@ class Lit(LightningModule):
     ("parts", "change", "texts"),
     [
         ({}, id, []),
+        ({"optimiser": lambda module: torch.optim.AdamW(module.parameters())}, id, []),
+        ({"optimiser": lambda module: torch.optim.ASGD(module.parameters())}, id, ["copy of the weights"]),
         ({"data": Mixing(DATA)}, id, ["Mixing.__iter__"]),
         ({"factory": lambda: Lit(4, 2)}, id, ["not training_step", "optimizer=Lit.configure_optimizers"]),
         ({"factory": lambda: net().double(), "data": (X.double(), Y)}, id, ["float64"]),
@@ -156,6 +162,40 @@ def test_fit_says_that_it_replaces_loaded_weights_and_names_its_metrics(tmp_path
     assert "--start FILE" in home.log.read_text()
     with pytest.raises(ConfigError, match="two spellings"):
         p2pnode.fit(module, DATA, cross_entropy, home.path, optimizer=id, optimiser=id)
+
+
+def test_loaded_backbone_under_a_new_head_seems_trained():
+    (module := net())[0].load_state_dict(net()[0].state_dict())
+    assert seem_trained(module, net().state_dict())
+
+
+def test_only_a_move_from_an_accelerator_is_reported():
+    cpu, first, second = ({torch.device(name)} for name in ("cpu", "cuda:0", "cuda:1"))
+    [text] = [*of_devices(cpu, first), *of_devices(first, first), *of_devices(second, first)]
+    assert "on cuda:0, not on cuda:1" in text
+
+
+def test_fit_prints_what_it_overrides_and_gives_the_threads_back(tmp_path, caplog, request):
+    request.addfinalizer(partial(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, print)))
+    request.addfinalizer(partial(torch.set_num_threads, torch.get_num_threads()))
+    (module := net()).register_buffer("balance", torch.ones(2))
+    [home] = homes_for(module, tmp_path)
+    module.balance += 1
+    torch.set_num_threads(2)
+    p2pnode.fit(module, DataLoader(DATA, 7), cross_entropy, home.path)
+    assert torch.get_num_threads() == 2
+    for text in ("DataLoader's 7", "SIGTERM stops the node", "this site's in balance"):
+        assert text in caplog.text
+    assert "finished already" not in caplog.text
+    p2pnode.fit(module, DATA, cross_entropy, home.path)
+    assert "finished already" in caplog.text
+
+
+def test_node_signs_the_common_model_though_on_step_writes_to_its_own(tmp_path, caplog):
+    [home] = homes_for(module := net(), tmp_path)
+    p2pnode.fit(module, DATA, cross_entropy, home.path, on_step=lambda _: module[0].weight.data.clamp_(-0.01, 0.01))
+    assert nn.utils.parameters_to_vector(module.parameters()).equal(load_file(home.checkpoint)["model"])
+    assert "on_step changed the weights" in caplog.text
 
 
 def test_task_is_named_after_its_file_and_asks_for_its_data_folder():
