@@ -82,6 +82,13 @@ def frozen_base(module: nn.Module) -> set[str]:
     return {name for name in untied(module) if name in frozen and ".original_module." not in name}
 
 
+def constants(module: nn.Module) -> dict[str, Tensor]:
+    """What initial weights may set and no round exchanges, by its plain name in their file. Without peft's copies."""
+    running, held = _running(module), _weights(module) | _unsaved(module)
+    names = [name for name in held if name not in running and ".original_module." not in name]
+    return {_plain(name): held[name] for name in names if not held[name].requires_grad}
+
+
 def frozen_digests(module: nn.Module) -> dict[str, str]:
     """The digest of each weight of the `frozen_base`, by name."""
     tensors = untied(module)

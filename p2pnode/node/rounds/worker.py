@@ -2,6 +2,8 @@
 
 from collections.abc import Callable, Mapping
 
+import torch
+
 from p2pnode.config.consensus import collusion_risk
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
@@ -18,6 +20,7 @@ from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.training.learner import Learner
 from p2pnode.training.opening import Opening
+from p2pnode.training.weights import tensor_digest
 from p2pnode.vectors import Vector
 
 _HURRIED_ROUNDS = 5
@@ -101,6 +104,19 @@ class RoundWorker(Worker, LearningReplica):
                 "Remedy: let every site train for all steps of the network, or lower the learning rate",
             )
         self._end_step(self.model_step)
+        if self._on_step is not None and self.model_step == self._steps:
+            self._undo_changes()
+
+    def _undo_changes(self) -> None:
+        """Members that signed different models would wait for each other. Earlier changes were part of an update."""
+        before = [tensor_digest(parameter) for parameter in self.learner.exchanged]
+        self.learner.adopt(torch.from_numpy(self.model.vector))
+        if before != [tensor_digest(parameter) for parameter in self.learner.exchanged]:
+            self._warn_once(
+                "changes undone",
+                "on_step changed the weights after the last round, and the members' final model replaces them. "
+                "Remedy: repeat the change after fit",
+            )
 
     def adopt(self, slot: Slot, state: Payload) -> None:
         with self._phases.during("aggregation"):

@@ -17,7 +17,7 @@ FINISHED = "the network has finished already, so the model is its final one and 
 _OF_EVENTS = {
     "batch size": "data: the node takes batches of {of_this_node}, not its DataLoader's {of_the_loader}. Remedy: set "
     "local_batch in node.toml",
-    "no progress": "the node waits for its peers. Remedy: start them; `p2pnode status` shows which are missing",
+    "no progress": "the node waits for its peers. Remedy: check that they run; `p2pnode status` names them",
     **dict.fromkeys(("sites differ", "fewer local steps", "model unchanged", "changes undone"), "{reason}"),
 }
 """The warnings of a node that the caller of `fit` needs even without a console."""
