@@ -27,6 +27,7 @@ from p2pnode.errors import ConfigError, DiskError, P2PNodeError, RunFailed
 from p2pnode.loop import environment, node_thread
 from p2pnode.node.joining import join
 from p2pnode.node.network_creation import create_home
+from p2pnode.protocols.rounds.sequence import RETAINED_ROUNDS
 from p2pnode.storage.proposals import approve
 from p2pnode.testbed.testnet.provider import free_ports
 from tests.loopback import PATIENCE_S, SETTINGS, until
@@ -218,13 +219,14 @@ def test_loop_that_diverges_fails_and_keeps_a_finite_model(tmp_path, model):
 
 
 def test_site_that_missed_most_rounds_fails_as_in_fit(tmp_path, model):
-    homes, late, reached = homes_for(model, tmp_path, 4, 1, rounds=12, patience=0.05), Loop(model), threading.Event()
+    homes = homes_for(model, tmp_path, 4, 1, rounds=RETAINED_ROUNDS + 4, patience=0.05, local_steps=1)
+    late, reached = Loop(model), threading.Event()
 
     def site(home):
         loop = Loop(model)
         with loop.attach(home) as network:
             while not network.finished:
-                if network.round == 11:
+                if network.round == network.rounds - 1:
                     reached.set()
                     asyncio.run(until(lambda: not torch.equal(late.vector, vector(model))))
                 loop.train()
