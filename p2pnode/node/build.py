@@ -22,8 +22,6 @@ from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer, TimedSigner, timed
 from p2pnode.node.certificate_checks import ParallelVerifier
-from p2pnode.node.certified.closing import ClosingReplica
-from p2pnode.node.certified.final_model import FinalModel
 from p2pnode.node.compute import ComputeWorker, OnStep
 from p2pnode.node.core import CoreStart, EventHandler, create_core
 from p2pnode.node.decisions import latest_genesis, load_memory
@@ -32,12 +30,13 @@ from p2pnode.node.own_proposals import ProposalStore
 from p2pnode.node.private_run import private_sums
 from p2pnode.node.recording import record
 from p2pnode.node.rounds.steps import RoundsStart
-from p2pnode.node.rounds.work import CorruptsRounds, RoundWork, recover
+from p2pnode.node.rounds.work import CorruptsRounds, recover
 from p2pnode.node.rounds.worker import RoundWorker
 from p2pnode.node.runtime import PHASES, NodeRuntime
+from p2pnode.node.shell.workers import Resumed, resume_rounds, resume_steps
 from p2pnode.node.step_protocol import StepProtocol
 from p2pnode.node.task_setup import build_trainer, site_task
-from p2pnode.protocols.header import Digest, PeerId, SigningRequest, Slot
+from p2pnode.protocols.header import PeerId, SigningRequest
 from p2pnode.protocols.reconfiguration import Memory
 from p2pnode.protocols.rounds.effects import Kept
 from p2pnode.sitedata.site import Site
@@ -50,6 +49,7 @@ from p2pnode.storage.spill_file import SpillFile
 from p2pnode.storage.vector_store import VectorStore
 from p2pnode.training.learner import Learner
 from p2pnode.training.opening import Opening
+from p2pnode.training.privacy import PrivateSums
 from p2pnode.training.rehearsal import rehearse
 from p2pnode.training.task import Task
 from p2pnode.user_code import user_code_errors
@@ -126,23 +126,7 @@ def build_node(
         if learner is not None:
             checked = None if check_data is None else check_data(home, genesis, config)
             return learner, checked, None if checked is None else checked.opening
-        own = task() if callable(task) else task
-        stages.append("builds its model and data")
-        own = site_task(home, genesis, config, own, me).comparing(config.compare)
-        if prepare is not None:
-            changed = prepare(own)
-            own = changed if isinstance(changed, SiteTask) else SiteTask.of(changed, own.site, own.rows, own.classes)
-        trainer = build_trainer(home, genesis, config, me, own, private=private)
-        if own.untrained is not None:
-            own.site.compare = partial(own.compare, trainer.module, config, stopped.is_set)
-        trainer.notices.send_to(lambda text: log.warning("not as set up", reason=text))
-        of_the_loader, of_this_node = trainer.batch_sizes
-        if of_the_loader not in (None, of_this_node):
-            log.warning("batch size", of_the_loader=of_the_loader, of_this_node=of_this_node)
-        trainer.start_workers()
-        stages.append("rehearses a step")
-        rehearse(trainer)
-        return trainer, own.site, own.opening
+        return _built_in_learner(home, genesis, config, me, task, prepare, private, stopped.is_set, stages.append, log)
 
     worker_thread = ThreadPoolExecutor(1, thread_name_prefix="worker")
     try:
@@ -156,27 +140,18 @@ def build_node(
         raise
     vectors = _vector_store(home, genesis, length, outbox, log)
     phases = PhaseTimer(PHASES, rest="idle")
-    proposals = ProposalStore(outbox, vectors, signer.is_reserved, recipe.dtype, phases, log)
     names = [member.name for member in genesis.members]
     history = History(names, me, recipe, genesis.f, length, time_share=config.monitoring_time_share)
-    worker: ComputeWorker | RoundWorker
+    checkpoint = load_checkpoint(home.checkpoint, genesis.first_network, report)
+    watchers = phases, history, log, on_step, stopped.is_set
     if recipe.consensus is None:
-        worker = ComputeWorker(
-            home, genesis, config, me, trainer, proposals, phases, history, log, on_step, stopped.is_set
-        )
-        if genesis.certify:
-            worker.final = FinalModel(home, genesis, trainer, log)
-            worker.replica = ClosingReplica(worker, worker.final, genesis, log)
-        # Peers must not wait for a proposal that the signer refuses to sign again.
-        proposed = {slot: digest for slot, digest in proposals.recover().items() if slot.step >= signer.min_step}
-        first_step = _resume(worker, home, genesis, proposed, signer, report)
+        proposals = ProposalStore(outbox, vectors, signer.is_reserved, recipe.dtype, phases, log)
+        of_steps = ComputeWorker(home, genesis, config, me, trainer, proposals, *watchers)
+        resumed = resume_steps(of_steps, checkpoint, home, genesis, round_log, signer.min_step, log)
     else:
-        worker = RoundWorker(
-            home, genesis, config, trainer, phases, history, log, on_step, stopped.is_set, opening=opening
-        )
-        if (checkpoint := load_checkpoint(home.checkpoint, genesis.first_network, report)) is not None:
-            worker.restore(checkpoint)
-        proposed, first_step = {}, max(genesis.first_step, worker.model_step)
+        of_rounds = RoundWorker(home, genesis, config, trainer, *watchers, opening=opening)
+        resumed = resume_rounds(of_rounds, checkpoint, home, genesis, round_log)
+    worker, rounds = resumed.worker, resumed.rounds
     reached = max(genesis.first_step, worker.model_step, outbox.next_step - 1)
     worker.work.resume(reached, trained=worker.model_step > 0)
     ring = SignatureVerifier([bytes.fromhex(member.public_key) for member in genesis.members])
@@ -184,12 +159,8 @@ def build_node(
     verify, timed_signer = timed(keys, phases), TimedSigner(signer, phases)
     faults = FaultLog(home, genesis, config, verify, log)
     changes = load_memory(home, genesis.network, signer)
-    start = _core_start(genesis, config, me, vectors, first_step, proposed, faults, changes, worker.model_step)
-    rounds = None
-    if (replica := worker.replica) is not None:
-        rounds = RoundWork(replica, round_log, genesis.network, home.path)
-        kept = replace(kept, unsigned=signer.unsigned_steps.get(genesis.network, 0))
-        start = replace(start, rounds=RoundsStart(replica.plan, replica.position, kept))
+    kept = replace(kept, unsigned=signer.unsigned_steps.get(genesis.network, 0))
+    start = _core_start(genesis, config, me, vectors, resumed, kept, faults, changes)
     sign_batch = _batch_signing(signer, phases) if batch_signatures.enabled_for(genesis.committee.n) else None
     partials: PartialTransfers[Any] = PartialTransfers(None if rounds is None else rounds.folders)
     core = create_core(genesis, start, timed_signer, verify, vectors, partials, faults.scores, sign_batch, tamper)
@@ -216,10 +187,42 @@ def build_node(
         log,
         stopped,
         worker_thread,
-        rounds,
+        resumed.drivers,
     )
     node.site = site
     return node
+
+
+def _built_in_learner(
+    home: Home,
+    genesis: Genesis,
+    config: NodeConfig,
+    me: PeerId,
+    task: Task | Callable[[], Task] | None,
+    prepare: TaskTransform | None,
+    private: Callable[[int, int], PrivateSums | None],
+    stopped: Callable[[], bool],
+    begins: Callable[[str], None],
+    log: Log,
+) -> tuple[Learner, Site, Opening | None]:
+    """The trainer of a task, after a rehearsal. `begins` is told of each stage, as they may take minutes."""
+    own = task() if callable(task) else task
+    begins("builds its model and data")
+    own = site_task(home, genesis, config, own, me).comparing(config.compare)
+    if prepare is not None:
+        changed = prepare(own)
+        own = changed if isinstance(changed, SiteTask) else SiteTask.of(changed, own.site, own.rows, own.classes)
+    trainer = build_trainer(home, genesis, config, me, own, private=private)
+    if own.untrained is not None:
+        own.site.compare = partial(own.compare, trainer.module, config, stopped)
+    trainer.notices.send_to(lambda text: log.warning("not as set up", reason=text))
+    of_the_loader, of_this_node = trainer.batch_sizes
+    if of_the_loader not in (None, of_this_node):
+        log.warning("batch size", of_the_loader=of_the_loader, of_this_node=of_this_node)
+    trainer.start_workers()
+    begins("rehearses a step")
+    rehearse(trainer)
+    return trainer, own.site, own.opening
 
 
 def _used_steps(signer: DurableSigner, outbox: Outbox, kept: Kept, network: bytes) -> dict[bytes, int]:
@@ -234,18 +237,18 @@ def _core_start(
     config: NodeConfig,
     me: PeerId,
     vectors: VectorStore,
-    first_step: int,
-    proposed: dict[Slot, Digest],
+    resumed: Resumed,
+    kept: Kept,
     faults: FaultLog,
     changes: Memory,
-    model_step: int,
 ) -> CoreStart:
+    replica = resumed.worker.replica
     return CoreStart(
         member=me,
         length=vectors.length,
         retained=_retained_steps(genesis, vectors.nbytes),
-        first_step=first_step,
-        proposed=proposed,
+        first_step=resumed.first_step,
+        proposed=resumed.proposed,
         proofs=dict(faults.proofs),
         grace_s=config.shutdown_grace_s,
         spare_vectors=_SPARE_BYTES // vectors.nbytes,
@@ -255,7 +258,8 @@ def _core_start(
         scores=faults.scores.dump(genesis.network, now := time.monotonic(), 0.0),
         now=now,
         changes=changes,
-        model_step=model_step,
+        model_step=resumed.worker.model_step,
+        rounds=None if replica is None else RoundsStart(replica.plan, replica.position, kept),
     )
 
 
@@ -289,31 +293,6 @@ def _retained_steps(genesis: Genesis, nbytes: int) -> int:
     recipe = genesis.resolved_recipe
     step_bytes = nbytes * recipe.slots(genesis.training.steps) * (genesis.committee.n if recipe.total else 1)
     return max(recipe.retained_steps, min(RETAINED_STEPS_MAX, _RETAINED_BYTES // step_bytes))
-
-
-def _resume(
-    worker: ComputeWorker,
-    home: Home,
-    genesis: Genesis,
-    proposed: dict[Slot, Digest],
-    signer: DurableSigner,
-    report: Callable[[Path, str], None],
-) -> int:
-    """Load the checkpoint of this network, or of one that it continues. Returns the step to resume in.
-
-    That is the last step in which the node proposed, the checkpoint's, or the first in which the signer may sign,
-    whichever is latest. An older checkpoint gives a stale model, which the step's exchanges replace.
-    """
-    last_proposed = max((slot.step for slot in proposed if slot == Slot(slot.step)), default=genesis.first_step)
-    checkpoint = load_checkpoint(home.checkpoint, genesis.first_network, report)
-    first_step = max(last_proposed, signer.min_step)
-    if checkpoint is None:
-        return first_step
-    worker.stepper.restore({name: torch.from_numpy(array) for name, array in checkpoint.tensors.items()})
-    worker.model_step = worker.saved_step = checkpoint.step
-    if isinstance(worker.replica, ClosingReplica):
-        worker.replica.restore(checkpoint)
-    return max(first_step, checkpoint.step)
 
 
 class _UnusableFiles:

@@ -7,7 +7,7 @@ drivers of `p2pnode.node.shell` perform those of steps, rounds and changes.
 import asyncio
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
@@ -30,7 +30,6 @@ from p2pnode.monitoring.usage_reports import UsageReporter
 from p2pnode.network.codec import Described, Done, Have, Heartbeat, Want, WireMessage
 from p2pnode.network.mesh import Mesh
 from p2pnode.node.certificate_checks import ParallelVerifier
-from p2pnode.node.compute import ComputeWorker
 from p2pnode.node.core import NodeCore
 from p2pnode.node.decisions import enter, load_decision, load_vouch
 from p2pnode.node.events import (
@@ -55,11 +54,8 @@ from p2pnode.node.events import (
 )
 from p2pnode.node.events import Log as LogAction
 from p2pnode.node.fault_log import FaultLog
-from p2pnode.node.rounds.work import RoundWork
 from p2pnode.node.shell.changes import ChangeDriver
 from p2pnode.node.shell.driver import Driver, Shell
-from p2pnode.node.shell.rounds import ConsensusDriver, RoundDriver
-from p2pnode.node.shell.steps import StepDriver
 from p2pnode.node.shell.threads import Threads
 from p2pnode.node.status import NodeStatus, Result
 from p2pnode.node.transfers import VectorSend
@@ -108,7 +104,7 @@ class NodeRuntime:
         log: receives the node's events.
         stopped: set to end the run.
         worker_thread: runs the worker, and has built its task: some databases serve one thread only.
-        rounds: handles the bytes of rounds, if the recipe has any.
+        drivers: make those that the recipe needs.
     """
 
     def __init__(
@@ -127,7 +123,7 @@ class NodeRuntime:
         log: Log,
         stopped: asyncio.Event,
         worker_thread: ThreadPoolExecutor,
-        rounds: RoundWork | None = None,
+        drivers: Sequence[Callable[[Shell], Driver]],
     ) -> None:
         self.home = home
         self.config = config
@@ -165,12 +161,6 @@ class NodeRuntime:
             self._stream,
         )
         self._changes = ChangeDriver(home, genesis, stopped, shell)
-        drivers: list[Callable[[Shell], Driver]]
-        if isinstance(worker, ComputeWorker):
-            drivers = [*([partial(RoundDriver, rounds)] if rounds else []), partial(StepDriver, worker)]
-        else:
-            assert rounds is not None
-            drivers = [partial(ConsensusDriver, rounds)]
         self._drivers = [*(make(shell) for make in drivers), self._changes]
         self._inbox: list[Event] = []
         self._unread: defaultdict[PeerId, int] = defaultdict(int)

@@ -8,7 +8,6 @@ from numpy.typing import NDArray
 
 from p2pnode.config.consensus import PATIENCE_S
 from p2pnode.config.genesis import Genesis
-from p2pnode.monitoring.log import Log
 from p2pnode.node.certified.final_model import FinalModel
 from p2pnode.node.certified.rules import trimmed_mean
 from p2pnode.node.compute import ComputeWorker
@@ -29,8 +28,8 @@ class ClosingReplica:
     models or fewer, half may be false. Then the state stays zeros, and members keep their models and sign none.
     """
 
-    def __init__(self, worker: ComputeWorker, final: FinalModel, genesis: Genesis, log: Log) -> None:
-        self._worker, self._final, self._genesis, self._log = worker, final, genesis, log
+    def __init__(self, worker: ComputeWorker, final: FinalModel, genesis: Genesis) -> None:
+        self._worker, self._final, self._genesis = worker, final, genesis
         self._split = 4 * worker.trainer.length
         self._state = np.zeros(self._split + final.length + 1, np.uint8)
         self._model, self._result = self._state[: self._split].view(np.float32), self._state[self._split :]
@@ -83,9 +82,8 @@ class ClosingReplica:
             self._worker.end_with(self._model)
             self._final.apply(self._result[:-1].tobytes())
         else:
-            self._log.warning(
-                "model not certified",
-                reason=f"fewer than {2 * self._genesis.f + 1} members took the last step, so each keeps its own model. "
-                "Remedy: let all take some more, by `p2pnode members propose HOME --steps +20`",
+            self._final.fail(
+                f"fewer than {2 * self._genesis.f + 1} members took the last step, so each keeps its own model. "
+                "Remedy: let all take some more, by `p2pnode members propose HOME --steps +20`"
             )
         self.position = self.plan.final

@@ -34,6 +34,8 @@ class FinalModel:
     Attributes:
         needs_round: whether the model has anything but exchanged parameters.
         signed: gives the quorum's signatures, if the node has them.
+        certified: whether a quorum has signed this site's model.
+        failure: cause and remedy, if the network has finished without that.
     """
 
     def __init__(self, home: Home, genesis: Genesis, learner: Learner, log: Log) -> None:
@@ -54,6 +56,8 @@ class FinalModel:
         self.length = self.result_length = 4 * self._numbers + DIGEST_BYTES * (len(self._compared) + 1)
         self.needs_round = len(tensors) > len(learner.exchanged)
         self.signed: Callable[[], ModelCertificate | None] = lambda: None
+        self.certified = False
+        self.failure: str | None = None
         self._agreed: list[str | None] = [None]
         self._manifest: Manifest | None = None
 
@@ -90,15 +94,21 @@ class FinalModel:
     def keep(self) -> None:
         """Store the model and its certificate in the home, if the run has ended with one."""
         home, genesis, manifest, signed = self._home, self._genesis, self._manifest, self.signed()
-        if manifest is None or signed is None or signed.model != manifest.digest:
+        if manifest is None:  # the node was removed before the end, or has failed already
+            return
+        if signed is None or signed.model != manifest.digest:
+            self.fail(
+                "too few members signed the model that this site made of the common state. Remedy: give all sites the "
+                "same release and the same code of the model, and run `p2pnode members propose HOME --steps +1`"
+            )
             return
         compact = not isinstance(self._learner, Trainer)  # as `attach` and `fit` leave it
         save_final(home, genesis, self._learner.module, genesis.training.steps, compact=compact)
         Certificate.of(home, genesis, manifest, signed).save(home.model_certificate)
         if self._compared and (difference := manifest.difference(*self._content(whole=True))):
-            reason = f"at this site, {difference}. Remedy: take a peer's export"
-            self._log.warning("model not certified", reason=reason)
+            self.fail(f"at this site, {difference}. Remedy: take a peer's export")
             return
+        self.certified = True
         self._log.info("model certified", digest=signed.model.hex())
         if differing := [name for name in self._compared if manifest.weights[name] is None]:
             self._log.warning(
@@ -106,6 +116,11 @@ class FinalModel:
                 reason=f"training changed {len(differing)} weights that are not exchanged, such as {differing[0]}. The "
                 "certificate does not cover them. Remedy: keep them outside the model, or name them personal",
             )
+
+    def fail(self, reason: str) -> None:
+        """The run ends without a certificate for this site's model."""
+        self.failure = f"model not certified: {reason}"
+        self._log.warning("model not certified", reason=reason)
 
     def _content(self, *, whole: bool) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
         steps = self._genesis.training.steps
