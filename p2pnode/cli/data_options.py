@@ -14,7 +14,7 @@ from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.schema_file import disclosure, load_schema
-from p2pnode.sitedata.wording import listed
+from p2pnode.sitedata.wording import counted, listed
 from p2pnode.training.registry import TaskDefaults
 
 if TYPE_CHECKING:
@@ -165,7 +165,7 @@ def check_tables(schema: DataSchema, data: Data) -> list[bytes]:
         table = load_table(schema, path, test, data.decimal)
         counts = f"{table.samples:,} rows, trains on {len(table.train):,}, tests on {len(table.test):,}"
         empty = sum(int((rows != rows).sum()) for rows in (table.train, table.test))
-        print_status("[bold]table[/]", f"{path}: {counts}; {empty:,} empty cells")
+        print_status("[bold]table[/]", f"{path}: {counts}; {counted(empty, 'empty cell')}")
         for note in table.notes:
             print_status("[yellow]note[/]", note)
         reports.append(report(quantities(table.train, schema)))

@@ -261,7 +261,8 @@ class _Examination:
         reached = sum(answer.member is not None for answer in answers.values())
         quorum = genesis.committee.gather_quorum - 1
         if reached < quorum:
-            self._find("peers", "note", f"{reached} reached; the node starts to learn when {quorum} are connected")
+            enough = "1 is" if quorum == 1 else f"{quorum} are"
+            self._find("peers", "note", f"{reached} reached; the node starts to learn when {enough} connected")
 
 
 def _peer_finding(genesis: Genesis, peer: PeerId, answer: ProbeResult) -> Finding:

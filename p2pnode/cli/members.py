@@ -236,7 +236,9 @@ def _propose(network: _Network, values: dict[str, Any], *, as_json: bool) -> Non
 
 def _print_approved(what: str, network: _Network, change: ChangeDocument, *, as_json: bool) -> None:
     if network.home.lock_owner_pid() is None:
-        print_status("[yellow]note[/]", "the node is stopped. It sends the approval when it runs again")
+        print_status(
+            "[yellow]note[/]", "the node is stopped. It sends the approval, and counts its peers', once it runs"
+        )
     digest, told = change.digest.hex(), describe(network.genesis, change)
     known = network.proposals.get(digest)
     missing = network.missing_approvals([network.name, *(known.approved if known else ())])

@@ -1,5 +1,6 @@
 """`node.toml`: the settings of one node, which its peers do not share."""
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -97,4 +98,8 @@ class NodeConfig(Settings):
         Raises:
             ConfigError: if the file is missing or has a mistake.
         """
-        return load(cls, path, "make a home with `p2pnode init`")
+        remedy = "make a home with `p2pnode init`"
+        with suppress(OSError):  # `load` reports it
+            if not path.exists() and (below := sorted(path.parent.glob(f"*/{path.name}"))):
+                remedy = f"name one of the homes in this folder, such as {below[0].parent}"
+        return load(cls, path, remedy)

@@ -17,7 +17,7 @@ from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.model import TableModel
 from p2pnode.sitedata.tables.rows import INPUTS_MAX, SCALED_MAX, matrix, open_table, target_of
 from p2pnode.sitedata.tables.values import DecimalMark, Values
-from p2pnode.sitedata.wording import listed
+from p2pnode.sitedata.wording import counted, listed
 
 _SHEET_ROWS_MAX = 2**20 - 1
 _FORMULA = re.compile(r"(^|(?<=[,;]))(?=[ \"]*[-=+@＝＋－＠])")
@@ -104,7 +104,7 @@ def _doubts(model: TableModel, values: Values, rows: Numbers) -> Iterator[str]:
         if (far := np.abs(cells - centre) > SCALED_MAX * scale).any():
             yield (
                 f"{values.cells.place(name, int(far.argmax()))} is far from the training data, {centre:.4g} ± "
-                f"{scale:.3g}, and was clipped ({far.sum():,} such cells). Remedy: check its unit"
+                f"{scale:.3g}, and was clipped ({counted(int(far.sum()), 'such cell')}). Remedy: check its unit"
             )
         elif (np.abs(cells - centre) > 3 * scale).mean() > 0.5:
             yield (

@@ -83,3 +83,9 @@ def test_top_without_homes_or_nodes_fails_with_a_remedy(call, rejected, tmp_path
     code, out, err = call("top", tmp_path, "--once", "--every", 0.1)
     assert (code, out) == (1, "")
     assert "no node answers. Remedy: start one with `p2pnode run HOME`" in err
+
+
+def test_folder_of_homes_is_refused_with_one_of_them(rejected, tmp_path):
+    (tmp_path / "north").mkdir()
+    (tmp_path / "north/node.toml").touch()
+    assert "name one of the homes" in rejected("run", tmp_path)
