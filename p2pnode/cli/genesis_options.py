@@ -72,9 +72,7 @@ class Learning:
     ] = None
     vectors: options.Vectors = "tls"
     expel: options.Expel = False
-    certify: Annotated[
-        bool, typer.Option("--certify", help="End with one signed model in any recipe, as consensus always does.")
-    ] = False
+    certify: options.Certify = False
     seed: Annotated[int, typer.Option(help="Seed of the initial model, data split and batches.")] = 0
     start: Annotated[Path | None, typer.Option(help="Initial weights, a safetensors file; default: random.")] = None
 

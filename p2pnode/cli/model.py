@@ -50,9 +50,11 @@ def export(
 
 @commands.command()
 def verify_model(
-    file: Annotated[Path, typer.Argument(help="A safetensors file from `export`.")],
+    file: Annotated[Path, typer.Argument(help="A safetensors file or a folder from `export`.")],
     genesis: Annotated[Path, typer.Option(help="The network's genesis, from before or after changes of members.")],
-    certificate: Annotated[Path | None, typer.Option(help="Any member's; default: FILE.certificate.")] = None,
+    certificate: Annotated[
+        Path | None, typer.Option(help="Any member's; default: the one that `export` wrote.")
+    ] = None,
     as_json: AsJson = False,
 ) -> None:
     """Check offline that a quorum of the members signed a model.
@@ -68,6 +70,10 @@ def verify_model(
         f"valid    {file}: {found.task} after {found.step} steps of network {found.network[:8]}\n"
         f"signed   by {len(found.signers)} of {found.members} members: {', '.join(found.signers)}"
     )
+    if found.part:
+        text += f"\npart     only the submodule {found.part} of the signed model"
+    if found.unsigned_files:
+        text += f"\nunsigned {', '.join(found.unsigned_files)}: check these as you would the model's code"
     print_result(asdict(found), lambda _: text + _uncovered(found.uncovered), as_json=as_json)
 
 

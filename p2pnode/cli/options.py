@@ -96,6 +96,9 @@ Privacy = Annotated[
 ]
 Delta = Annotated[float | None, typer.Option(help="δ of --privacy; default: 1e-5.")]
 Expel = Annotated[bool, typer.Option("--expel", help="Remove a node as soon as it is proven to equivocate.")]
+Certify = Annotated[
+    bool, typer.Option("--certify", help="End with one signed model in any recipe, as consensus always does.")
+]
 Vectors = Annotated[str, typer.Option(help="How vectors are sent: tls, or plain for trusted networks.")]
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]

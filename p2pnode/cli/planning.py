@@ -44,6 +44,7 @@ def plan(
     privacy: options.Privacy = None,
     delta: options.Delta = None,
     vectors: options.Vectors = "tls",
+    certify: options.Certify = False,
     link: Annotated[
         str | None,
         typer.Option(
@@ -86,7 +87,7 @@ def plan(
         outer_momentum=outer_momentum,
     )
     learning = Learning(task, data_dir, steps=steps, local_batch=local_batch, momentum=momentum, vectors=vectors)
-    learning = replace(learning, privacy=privacy, delta=delta)
+    learning = replace(learning, privacy=privacy, delta=delta, certify=certify)
     folder = data_folder(task, data_dir)
     script = scripts.script_of(context)
     recipe = recipe or (scripts.RECIPE if script else "trimmed")

@@ -174,6 +174,11 @@ def _partition(split: dict[str, Any] | None) -> str:
     return f"\n{sides} nodes; no side has a quorum of {split['quorum']}: {stepped}"
 
 
+def _certified(nodes: Sequence[Mapping[str, Any]]) -> list[str]:
+    signed = [node["certified"] for node in nodes if node.get("certified") is not None]
+    return [f"certified     the model of {sum(signed)} of {len(nodes)} honest nodes"] if signed else []
+
+
 def _metrics(nodes: list[dict[str, Any]]) -> list[str]:
     """The range of each named metric over the nodes."""
     found: dict[str, list[float]] = {}
@@ -195,6 +200,7 @@ def closing(result: dict[str, Any], path: Path) -> Text:
         *([f"backdoor      {_backdoor(result)}"] if "backdoor_success" in result else []),
         *_metrics(result["honest"]),
         f"disagreement  {number(result['disagreement'], '.4f')}",
+        *_certified(result["honest"]),
         *[f"privacy       {_privacy(node['privacy'])}" for node in result["honest"][:1] if node["privacy"]],
         f"time          {result['seconds']:.1f} s, first step after {result['startup_seconds']:.1f} s, {rate} steps/s",
         *[f"{row['name']:<13} {_attacker(row, result)}" for row in result["attackers"]],
@@ -370,6 +376,9 @@ def _costs(plan: dict[str, Any]) -> Table:
         "without protection": f"{_duration(plan['seconds_undefended'])} (dsgd): × {plan['slowdown']:.2f}",
         "CPU time per step": ", ".join(f"{name} {_duration(seconds)}" for name, seconds in plan["share"].items()),
     }
+    if closing := plan.get("closing_round"):
+        time = "" if closing["seconds"] is None else f"; at least {_duration(closing['seconds'])}"
+        rows["--certify, once"] = f"{closing['bytes'] / 1e6:.3g} MB more to send, receive, hold and store{time}"
     if proposal := plan["proposal"]:
         choices = " ".join(f"--{name.replace('_', '-')} {value}" for name, value in proposal["settings"].items())
         rows["proposal"] = (

@@ -458,7 +458,7 @@ class Genesis(Settings):
                 "exchanges. Remedy: choose more local_steps, or leave proximal out"
             )
         if genesis.certify:
-            _require_closing_round(genesis)
+            require_closing_round(genesis.committee)
         if genesis.training.opens:
             _require_opening_round(genesis)
         if genesis.training.privacy is not None:
@@ -466,8 +466,9 @@ class Genesis(Settings):
         return genesis
 
 
-def _require_closing_round(genesis: Genesis) -> None:
-    n, f = len(genesis.members), genesis.f
+def require_closing_round(committee: Committee) -> None:
+    """Raise `ConfigError` unless these members can agree on one model."""
+    n, f = committee.n, committee.f
     if not 3 * f < n <= ROUND_MEMBERS_MAX:
         raise ConfigError(
             f"certify: agreeing on one model needs from 3f+1 = {3 * f + 1} to {ROUND_MEMBERS_MAX} members, and there "

@@ -75,7 +75,7 @@ class ProgressLog:
         elif arriving or status["computing_seconds"] is not None:
             self._log.info("working", step=step, doing=describe_work(status) or "receives vectors")
         else:
-            if step < status["steps"] and not status["finished"]:
+            if (step < status["steps"] or awaited) and not status["finished"]:
                 self._note_wait(status, now - self._busy_at)
             return
         self._busy_at, self._warned_after_s = now, 0.0

@@ -52,7 +52,8 @@ class Result:
         seconds: from the start of the run until its result.
         phases: the same, by what the node did or waited for; see `p2pnode.node.runtime.PHASES`.
         skipped, discarded: steps that the node missed, and steps whose update or aggregate was not finite.
-        failure: cause and remedy, if these are most of its steps; None for a successful run.
+        failure: cause and remedy, if these are most of its steps or the certificate fails; None for a successful run.
+        certified: whether a quorum signed this site's final model; None if the network signs none.
         samples, data_notes: how many samples the node has, trains on and tests on; and its warnings about them.
         comparison: of the final model with one that the site trained alone; None unless `compare` is on.
         used_by_peers: how often and how much the peers used this site: `counted`, `weight`, and perhaps a `warning`.
@@ -75,6 +76,7 @@ class Result:
     skipped: int = field(default=0, kw_only=True)
     discarded: int = field(default=0, kw_only=True)
     failure: str | None = field(default=None, kw_only=True)
+    certified: bool | None = field(default=None, kw_only=True)
     used_by_peers: dict[str, Any] = field(default_factory=dict, kw_only=True)
     metrics: dict[str, float | None] = field(default_factory=dict, kw_only=True)
     samples: Counts | None = field(default=None, kw_only=True)
@@ -205,6 +207,7 @@ class NodeStatus:
     def result(self) -> Result:
         """The result of the run, after the final evaluation."""
         evaluation = self._worker.evaluation or Evaluation(math.nan, math.nan, 1)  # a loop evaluates by itself
+        final = self._worker.final
         return Result(
             self._name,
             finite(evaluation.accuracy),
@@ -223,7 +226,8 @@ class NodeStatus:
             metrics={name: finite(value) for name, value in evaluation.metrics.items()},
             skipped=self._worker.work.skipped,
             discarded=self._worker.work.discarded,
-            failure=self._worker.work.failure,
+            failure=self._worker.work.failure or (None if final is None else final.failure),
+            certified=None if final is None else final.certified,
         )
 
     def not_ready_reason(self) -> str | None:

@@ -158,7 +158,7 @@ def export_from_home(
 ) -> dict[str, Any]:
     """Write a home's model to a safetensors file, and return its metadata. Needs no code after `save_final`.
 
-    The certificate of a final model is written beside the file. `uncertified` says why a network's is not.
+    The certificate of a final model is written beside the file, or into the folder. `uncertified` says why not.
 
     Args:
         folder: write a folder for `from_pretrained` instead.
@@ -172,8 +172,6 @@ def export_from_home(
     result = _export_weights(home, genesis, out, source, folder=folder, compact=compact)
     if not genesis.ends_certified:
         return result
-    if folder:
-        return result | {"uncertified": "a folder has no certificate. Remedy: also export to a file"}
     return result | _export_certificate(home, genesis, out)
 
 
@@ -190,7 +188,7 @@ def _export_certificate(home: Home, genesis: Genesis, out: Path) -> dict[str, An
         return {"uncertified": "members sign only the final model. Remedy: run the node until it has finished"}
     try:
         verified = verify_model(out, genesis, home.model_certificate)
-    except NotCertified as error:
+    except (NotCertified, ConfigError) as error:  # a folder may hold other weights, too
         return {"uncertified": str(error)}
     certificate.save(beside(out))
     return {"certificate": str(beside(out)), "uncovered": verified.uncovered}

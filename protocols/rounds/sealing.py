@@ -1,5 +1,7 @@
 """Collects a quorum's signatures on the final model. An honest member signs one model, so only one is certified."""
 
+from collections import Counter
+
 from p2pnode.protocols.effects import ReportFault
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Digest, PeerId, Slot
@@ -17,6 +19,12 @@ class Sealing:
         self._party = party
         self._final = final
         self._ignored: set[PeerId] = set()
+
+    @property
+    def is_split(self) -> bool:
+        """Whether no model can get a quorum any more. Liars alone cannot cause this: the n−f others are a quorum."""
+        committee, most = self._party.committee, Counter(one.model for one in self.seals.values()).most_common(1)
+        return any(equal + committee.n - len(self.seals) < committee.echo_quorum for _, equal in most)
 
     def sign(self, model: Digest) -> list[RoundEffect]:
         party = self._party

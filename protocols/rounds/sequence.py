@@ -375,23 +375,22 @@ class Rounds:
         elif self._waited(Wait.QUORUM, STUCK_S):
             return True
         if self.state is None or not self._end_decided or not (self._at_end or self._model is not None):
-            return self._is_certified() and self._end_decided
+            return self._sealing_is_over() and self._end_decided
         there = self.vouches.holders(self.position, self.state) | handover.moved
         if not (self._at_end or handover.moved) or not handover.may_begin(there):
-            return self._is_certified()
+            return self._sealing_is_over()
         return there >= self.attendance.connected or self._waited(Wait.PATIENCE, self.plan.patience_s)
 
-    def _is_certified(self) -> bool:
-        """Sign the final model, once n−f members have its state. Returns whether a quorum has signed one."""
+    def _sealing_is_over(self) -> bool:
+        """Sign the final model, once n−f members have its state. Returns whether a quorum has signed one, or cannot."""
         if self._model is None:
             return False
         if self._confirmed:
             self._emit(self.sealing.sign(self._model))
         certificate = self.sealing.certificate
-        if certificate is not None and certificate.model != self._model and self._confirmed:
-            self._once(Notice("model not certified", "the peers make another model of the same state"))
-            return True
-        return certificate is not None and certificate.model == self._model
+        if certificate is None:
+            return self._confirmed and self.sealing.is_split
+        return self._confirmed or certificate.model == self._model
 
     def _wanted(self) -> dict[bytes, list[Source]]:
         """The missing bytes and their sources. Until an update counts, only its origin is asked."""

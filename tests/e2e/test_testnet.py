@@ -34,6 +34,7 @@ HONEST = [
     "privacy",
     "steps",
     "failure",
+    "certified",
     "bytes_sent",
     "bytes_received",
     "peak_rss_mib",

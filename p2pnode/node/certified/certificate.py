@@ -18,6 +18,7 @@ from p2pnode.errors import ConfigError, P2PNodeError, WireError, disk_errors
 from p2pnode.files import replace_file, write_all
 from p2pnode.formats import Format
 from p2pnode.json_text import dump_json
+from p2pnode.node.certified import folders
 from p2pnode.node.certified.manifest import Manifest
 from p2pnode.node.decisions import decision_of, successor
 from p2pnode.protocols.header import PeerId
@@ -106,7 +107,13 @@ class Certificate(Settings):
 
 @dataclass(frozen=True, slots=True)
 class Verified:
-    """What a certificate proves of a file. `uncovered` names the weights of which every site has its own."""
+    """What a certificate proves of a file or a folder.
+
+    Args:
+        uncovered: the weights of which every site has its own.
+        part: the submodule that a folder holds, if the signed model wraps it.
+        unsigned_files: all else in a folder.
+    """
 
     model: str
     digest: str
@@ -116,24 +123,31 @@ class Verified:
     members: int
     signers: list[str]
     uncovered: list[str]
+    part: str
+    unsigned_files: list[str]
 
 
 def beside(model: Path) -> Path:
-    """Where the certificate of a model's file is."""
-    return model.parent / f"{model.name}.certificate"
+    """Where the certificate of a model's file is. A folder has it inside."""
+    return model / "model.certificate" if model.is_dir() else model.parent / f"{model.name}.certificate"
 
 
 def verify_model(model: Path, genesis: Genesis, certificate: Path | None = None) -> Verified:
-    """Check that a quorum signed the content of a file. It needs no network, and no code of the model.
+    """Check that a quorum signed a file, or the weights in a folder. It needs no network, and no code of the model.
 
     Raises:
         ConfigError: if a file is missing or unreadable.
         NotCertified: if the certificate does not prove it.
     """
-    tensors, metadata = weights.read(model, as_stored=True)
+    file = folders.weights_file(model) if model.is_dir() else model
+    tensors, metadata = weights.read(file, as_stored=True)
     proof = Certificate.load(certificate or beside(model))
     last, manifest = proof.signed_in(genesis), proof.manifest
-    if difference := manifest.difference(tensors, metadata):
+    if file == model:
+        part, difference = "", manifest.difference(tensors, metadata)
+    else:
+        part, difference = folders.compare(manifest, file, tensors)
+    if difference:
         raise NotCertified(f"{model}: {difference}. Remedy: {_AGAIN}")
     return Verified(
         model=str(model),
@@ -144,4 +158,6 @@ def verify_model(model: Path, genesis: Genesis, certificate: Path | None = None)
         members=len(last.members),
         signers=sorted(proof.signatures),
         uncovered=sorted(name for name, digest in manifest.weights.items() if digest is None),
+        part=part,
+        unsigned_files=sorted(path.name for path in model.glob("*") if path not in (file, beside(model))),
     )

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.aggregation.limits import limits
-from p2pnode.config.genesis import RecipeSettings, Training, require_constant_batches
+from p2pnode.config.genesis import RecipeSettings, Training, require_closing_round, require_constant_batches
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.recipe import build_recipe
 from p2pnode.config.settings import check
@@ -64,6 +64,8 @@ def plan(
     recipe = check(RecipeSettings, values["recipe"], "settings").for_new_network().recipe(committee)
     if training.privacy is not None:
         require_constant_batches(recipe)
+    if closes := values.get("certify") and recipe.consensus is None:
+        require_closing_round(committee)
     if isinstance(own, Description):
         subject = of_script(own, recipe)
     else:
@@ -100,6 +102,7 @@ def plan(
         "memory_bytes": level,
         "memory_ahead_bytes": ahead,
         "footprint": {"training_bytes": subject.peak_bytes, **asdict(needs)},
+        "closing_round": _closing_round(nodes, subject.parameters, link) if closes else None,
         "link": link,
         "seconds": seconds,
         "steps_per_second": 1 / seconds,
@@ -112,3 +115,9 @@ def plan(
         "privacy": private,
         "limits": [asdict(limit) for limit in limits(network.exchanging.n, network.exchanging.f)],
     }
+
+
+def _closing_round(nodes: int, parameters: int, link: float | None) -> dict[str, float | None]:
+    """Each node sends its whole model to all others as float32, whatever the recipe's wire, slices and circles."""
+    nbytes = 4 * parameters * (nodes - 1)
+    return {"bytes": nbytes, "seconds": None if link is None else 8 * nbytes / link}

@@ -394,7 +394,8 @@ async def _poll(session: aiohttp.ClientSession, node: NodeView) -> None:
 def failed_runs(results: list[dict[str, Any]], f: int) -> list[str]:
     """Why honest nodes' runs failed. Empty if only f or fewer were away, while the others took the steps."""
     failed = [result for result in results if result.get("failure")]
-    if len(failed) <= min(f, len(results) - 1) and not any(result["discarded"] for result in failed):
+    only_away = not any(result["discarded"] or result.get("certified") is False for result in failed)
+    if len(failed) <= min(f, len(results) - 1) and only_away:
         return []
     return [f"{result['name']}: {result['failure']}" for result in failed]
 
@@ -446,6 +447,7 @@ def _node_row(node: NodeView) -> dict[str, Any]:
         "privacy",
         "steps",
         "failure",
+        "certified",
         "bytes_sent",
         "bytes_received",
         "peak_rss_mib",

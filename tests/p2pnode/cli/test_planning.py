@@ -21,8 +21,9 @@ def test_unknown_list_is_rejected(rejected):
 
 
 def test_plan_estimates_a_network(call):
-    code, out, _ = call("plan", "--nodes", 5, "--byzantine", 1, "--link", "1Gbit", "--json")
+    code, out, _ = call("plan", "--nodes", 5, "--byzantine", 1, "--link", "1Gbit", "--certify", "--json")
     plan = json.loads(out)
+    assert plan["closing_round"] == {"bytes": 76_960, "seconds": pytest.approx(0.00061568)}
     assert code == 0
     assert (plan["parameters"], plan["exchanges"][0]["needs"]) == (4810, "n ≥ 4f+1")
     assert [(limit["unit"], limit["status"]) for limit in plan["limits"]] == [("G", "proven")] * 3
@@ -49,3 +50,7 @@ def test_invalid_plan_is_rejected_before_measuring(rejected, no_sockets):
         (("--vectors", "carrier-pigeon"), "choose tls or plain"),
     ):
         assert remedy in rejected("plan", *wrong)
+
+
+def test_plan_refuses_a_certificate_that_the_network_cannot_make(rejected):
+    assert "to 128 members" in rejected("plan", "--nodes", 129, "--certify")

@@ -5,7 +5,7 @@ import uvloop
 
 from p2pnode.config.changes import ChangeDocument
 from p2pnode.config.genesis import Genesis
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, RunFailed
 from p2pnode.node.recording import replay
 from p2pnode.storage.proposals import approve
 from tests.loopback import found_network, until
@@ -52,8 +52,10 @@ def test_untrained_models_are_never_certified(tmp_path):
         nodes = [make(home) for home in homes]
         for replica in (node.worker.replica for node in nodes[2:]):
             replica.propose = lambda *job, true=replica.propose: true(*job) * 0
-        await run_all(*nodes)
-        assert all(node._log.of("model not certified") for node in nodes)
+        for result in await run_all(*nodes):
+            assert result.certified is False
+            with pytest.raises(RunFailed, match="not certified: fewer than 3"):
+                result.require_success()
 
     uvloop.run(work())
     assert not any(home.model_certificate.exists() for home in homes)

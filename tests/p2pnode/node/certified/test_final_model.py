@@ -1,12 +1,14 @@
 """Sites export the same bytes, and the certificate covers all that they have in common."""
 
 import asyncio
+import json
 
 import pytest
 import torch
 from torch import nn
 
 from p2pnode.config.genesis import Genesis
+from p2pnode.errors import RunFailed
 from p2pnode.node.certified.certificate import NotCertified, beside, verify_model
 from p2pnode.node.task_setup import describe_task
 from p2pnode.node.trained_model import export_from_home, load_from_home
@@ -14,7 +16,7 @@ from p2pnode.training import weights
 from tests.loopback import found_network
 from tests.loops import Loop, homes_for, results, started
 from tests.own_code import modules_as_before  # noqa: F401
-from tests.running_nodes import run_homes
+from tests.running_nodes import make, run_all, run_homes
 
 CODE = """
 import torch
@@ -96,6 +98,22 @@ def test_site_whose_buffer_was_outvoted_does_not_call_its_model_certified(tmp_pa
     model.register_buffer("seen", torch.zeros(()))
     homes, loops = homes_for(model, tmp_path, 4, 1, rounds=1), [Loop(model, seed) for seed in range(4)]
     loops[0].model.register_forward_pre_hook(lambda net, inputs: (net.seen.add_(1), inputs)[1])
-    results(started(loop.run, home) for loop, home in zip(loops, homes, strict=True))
-    assert ["model certified" in home.log.read_text() for home in homes] == [False, True, True, True]
-    assert "'seen' has other values" in homes[0].log.read_text()
+    outvoted, *others = [started(loop.run, home) for loop, home in zip(loops, homes, strict=True)]
+    results(others)
+    with pytest.raises(RunFailed, match="'seen' has other values"):
+        results([outvoted])
+    assert [json.loads(home.result.read_text())["certified"] for home in homes] == [False, True, True, True]
+
+
+@pytest.mark.parametrize(("f", "certified"), [(0, [False, False]), (1, [False, True, True, True])])
+def test_site_that_signs_another_model_fails_and_nobody_waits_for_ever(tmp_path, f, certified):
+    _, homes = found_network(tmp_path, len(certified), f, steps=1, recipe={"name": "consensus", "local_steps": 1})
+
+    async def work():
+        nodes = [make(home) for home in homes]
+        final = nodes[0].worker.final
+        final._content = lambda whole, true=final._content: (true(whole=whole)[0], {"of": "another release"})
+        return await run_all(*nodes)
+
+    ended = asyncio.run(work())
+    assert [one.certified for one in ended] == [one.failure is None for one in ended] == certified

@@ -1,0 +1,81 @@
+"""Compares a folder for `from_pretrained` with the manifest that members signed.
+
+The folder has other names than the trained module. They follow from the signed names alone, so nobody can swap weights
+by a false table. Configurations name paths and versions of one site; like the model's code, they are not signed.
+"""
+
+import re
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from torch import Tensor
+
+from p2pnode.errors import ConfigError
+from p2pnode.node.certified.manifest import Manifest
+from p2pnode.training.weights import plain_names, tensor_digest
+
+_MODEL, _ADAPTER = "model.safetensors", "adapter_model.safetensors"
+
+_LOADED = re.compile(r"(adapter_|pytorch_)?model\b.*\.(safetensors|bin)(\.index\.json)?")
+"""Files from which transformers or peft may take weights."""
+
+_PEFT = "base_model.model."
+"""Begins all names in the file of an adapter."""
+
+Digests = Mapping[str, str | None]
+
+
+def weights_file(folder: Path) -> Path:
+    """The file with a folder's weights.
+
+    Raises:
+        ConfigError: if there is none, or a loader might take another one.
+    """
+    found = sorted(path.name for path in folder.glob("*") if _LOADED.fullmatch(path.name))
+    if found not in ([_MODEL], [_ADAPTER]):
+        raise ConfigError(
+            f"{folder}: its weights must be in either {_MODEL} or {_ADAPTER}, and it has "
+            f"{', '.join(found) or 'neither'}. Remedy: let `p2pnode export` write a new folder"
+        )
+    return folder / found[0]
+
+
+def compare(manifest: Manifest, file: Path, tensors: Mapping[str, Tensor]) -> tuple[str, str | None]:
+    """Which submodule of the signed model the file holds, "" for all; and how it differs from that, if it does."""
+    found = {name: tensor_digest(tensor) for name, tensor in plain_names(tensors).items()}
+    signed, root = (_adapter(manifest.weights), _PEFT) if file.name == _ADAPTER else (manifest.weights, "")
+    verdicts = [(part, _difference(found, of, ties=not root)) for part, of in _submodules(signed, found, root)]
+    unknown = "", "the names of its weights are not those that the members signed"
+    return min(verdicts, key=lambda verdict: verdict[1] is not None, default=unknown)
+
+
+def _adapter(signed: Digests) -> Digests:
+    """The weights of the adapter, named as peft saves them: `q.lora_A.NAME.weight` lies beside `q.base_layer`."""
+    layers = {name.rpartition(".base_layer.")[0] for name in signed if ".base_layer." in name}
+    inner = (name[len(layer) + 1 :].split(".") for layer in layers for name in signed if name.startswith(f"{layer}."))
+    adapters = {parts[1] for parts in inner if parts[0] != "base_layer" and len(parts) > 1}
+    if len(adapters) != 1:
+        return {}
+    own = re.escape(adapters.pop())
+    marker = re.compile(rf"(?<=lora_magnitude_vector)\.{own}\.weight$|(\.modules_to_save)?\.{own}(?=\.|$)")
+    return {marker.sub("", name): digest for name, digest in signed.items() if marker.search(name)}
+
+
+def _submodules(signed: Digests, found: Digests, root: str) -> Iterator[tuple[str, Digests]]:
+    """Each submodule that has a weight of every name found, and its weights by such names."""
+    first = min(found, default="").removeprefix(root)
+    for prefix in sorted(name.removesuffix(first) for name in signed if f".{name}".endswith(f".{first}")):
+        inside = {root + name.removeprefix(prefix): one for name, one in signed.items() if name.startswith(prefix)}
+        if found.keys() <= inside.keys():
+            yield prefix.removesuffix(root).removesuffix("."), inside
+
+
+def _difference(found: Digests, signed: Digests, *, ties: bool) -> str | None:
+    """With `ties`, the file may leave out copies of a weight."""
+    copies = {signed[name] for name in found} if ties else set()
+    for name, digest in signed.items():
+        if name not in found and digest not in copies:
+            return f"it lacks {name!r}"
+        if name in found and digest not in (None, found[name]):
+            return f"{name!r} has other values than the members signed"
+    return None

@@ -1,0 +1,66 @@
+"""A folder for `from_pretrained` is valid only with all the signed weights, each under its own name."""
+
+import json
+
+import peft
+import pytest
+import torch
+import transformers
+from torch import nn
+
+import p2pnode
+from p2pnode.config.genesis import Genesis
+from p2pnode.errors import ConfigError
+from p2pnode.node.certified.certificate import NotCertified, verify_model
+from p2pnode.node.trained_model import export_from_home
+from p2pnode.training import weights
+from tests.loops import homes_for
+
+
+def gpt(kind=transformers.GPT2LMHeadModel):
+    return kind(transformers.GPT2Config(vocab_size=9, n_embd=8, n_layer=2, n_head=1, n_positions=8))
+
+
+def adapted(name="default", **options):
+    config = peft.LoraConfig(task_type="SEQ_CLS", r=2, fan_in_fan_out=True, **options)
+    return peft.get_peft_model(gpt(transformers.GPT2ForSequenceClassification), config, name)
+
+
+def with_added_adapter():
+    (model := gpt()).add_adapter(peft.LoraConfig(r=2, fan_in_fan_out=True))
+    return model
+
+
+@pytest.mark.parametrize(
+    ("make", "part"),
+    [(gpt, ""), (adapted, ""), (with_added_adapter, ""), (lambda: nn.Sequential(adapted("ours", use_dora=True)), "0")],
+)
+def test_exported_folder_is_valid_until_a_weight_is_changed_swapped_dropped_or_added(tmp_path, make, part):
+    torch.manual_seed(0)
+    (home,) = homes_for(model := make(), tmp_path, rounds=1)
+    sgd = torch.optim.SGD([one for one in model.parameters() if one.requires_grad], 0.1)
+    with p2pnode.attach(model, sgd, home.path) as network:
+        while not network.finished:
+            model(torch.arange(8)[None]).logits.square().mean().backward()
+            sgd.step()
+    folder, genesis = tmp_path / "out", Genesis.load(home.genesis)
+    assert "certificate" in (exported := export_from_home(home, folder, folder=True)), json.dumps(exported)
+    verified = verify_model(folder, genesis)
+    assert (verified.part, verified.unsigned_files) == (part, sorted(path.name for path in folder.glob("*.json")))
+    (file,) = folder.glob("*.safetensors")
+    true, metadata = weights.read(file)
+    one = next(name for name in true if ".h.0." in name)
+    other = one.replace(".h.0.", ".h.1.")
+    for false, why in [
+        (true | {one: true[one] + 1e-3}, "other values"),
+        (true | {one: true[other], other: true[one]}, "other values"),
+        ({name: true[name] for name in true if name != other}, "lacks"),
+        (true | {"more": torch.ones(1)}, "names"),
+        ({}, "names"),
+    ]:
+        weights.write_tensors(file, false, metadata)
+        with pytest.raises(NotCertified, match=why):
+            verify_model(folder, genesis)
+    (folder / "pytorch_model.bin").touch()
+    with pytest.raises(ConfigError, match=r"pytorch_model\.bin"):
+        verify_model(folder, genesis)
