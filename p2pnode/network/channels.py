@@ -16,6 +16,7 @@ import numpy as np
 from p2pnode.errors import FrameTooLarge, LinkError, Malformed, P2PNodeError, WireError
 from p2pnode.network.buffer_pool import BufferPool
 from p2pnode.network.codec import MESSAGE_BYTES_MAX
+from p2pnode.network.compression import PIECE_BYTES, Compressor, Frames
 from p2pnode.network.rate_limits import PeerRateLimiter
 from p2pnode.protocols.header import DIGEST_BYTES, Digest, PeerId, Slot
 from p2pnode.storage import scratch
@@ -26,6 +27,9 @@ from p2pnode.vectors import WireVector
 _LENGTH = struct.Struct(">I")
 _VECTOR_HEAD = struct.Struct(f">QBHQQ{DIGEST_BYTES}s")
 """Step, exchange, sub-round, length, offset, digest."""
+
+_COMPRESSED = 1 << 63
+"""Added to the offset of a vector that comes in frames."""
 
 _PIECE_BYTES = 256 * 1024
 """Bytes of a vector written in one turn of the loop, so that a message waits for the encryption of one piece only."""
@@ -236,7 +240,7 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
     A vector may begin at an offset. The receiver then has the bytes before it from an interrupted transfer.
 
     The channel closes if several vectors with more than `backlog_bytes_max` bytes wait for the peer. `partials` keeps
-    interrupted vectors for the next channel.
+    interrupted vectors for the next channel. `compression` is whether the link's wire version has it.
     """
 
     def __init__(
@@ -246,13 +250,20 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
         backlog_bytes_max: int,
         partials: PartialTransfers[IncomingVector],
         peer: PeerId,
+        *,
+        compression: bool = False,
     ) -> None:
         super().__init__(receiver, limiter)
         self._backlog_bytes_max = backlog_bytes_max
         self._partials = partials
         self._peer = peer
-        self._queue: deque[tuple[Slot, Digest, int, memoryview]] = deque()
+        self._queue: deque[tuple[Slot, Digest, int, WireVector]] = deque()
         self._sending: memoryview | None = None
+        self._compressor = Compressor() if compression else None
+        self._compressing: Compressor | None = None
+        """The compressor, if the vector that is being sent goes in frames."""
+        self._frames: Frames | None = None
+        """Those of the vector that is being received, if it is compressed."""
         self._writable = True
         self._write_scheduled = False
         self._head = bytearray(_VECTOR_HEAD.size)
@@ -292,11 +303,11 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
         """Queue a vector from byte `offset` on, without a copy. It must not change any more."""
         if any((queued, begin) == (digest, offset) for _, queued, begin, _ in self._queue):
             return
-        unsent = sum(len(view) - begin for _, _, begin, view in self._queue)
+        unsent = sum(queued.nbytes - begin for _, _, begin, queued in self._queue)
         if len(self._queue) > 1 and unsent > self._backlog_bytes_max:
             self._fail(LinkError(f"more than {self._backlog_bytes_max} bytes of vectors wait for the peer"))
             return
-        self._queue.append((slot, digest, offset, vector.view(np.uint8).data))
+        self._queue.append((slot, digest, offset, vector))
         self._write_piece()
 
     def pause_writing(self) -> None:
@@ -312,16 +323,22 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
         if not self._sending:
             if not self._queue:
                 return
-            slot, digest, offset, vector = self._queue.popleft()
-            self._write(_VECTOR_HEAD.pack(slot.step, slot.exchange, slot.sub_round, len(vector), offset, digest))
-            self._sending = vector[offset:]
-        piece, self._sending = self._sending[:_PIECE_BYTES], self._sending[_PIECE_BYTES:] or None
+            self._sending = self._write_head(*self._queue.popleft())
+        most = PIECE_BYTES if self._compressing else _PIECE_BYTES
+        piece, self._sending = self._sending[:most], self._sending[most:] or None
         if piece:
-            self._write(piece)
+            self._write(self._compressing.frame(piece) if self._compressing else piece)
             scratch.touched(piece)
         if self._sending or self._queue:
             self._write_scheduled = True
             asyncio.get_running_loop().call_soon(self._write_next)
+
+    def _write_head(self, slot: Slot, digest: Digest, offset: int, vector: WireVector) -> memoryview:
+        """Begin a vector. Returns the bytes that must follow."""
+        self._compressing = self._compressor if self._compressor and self._compressor.pays(vector) else None
+        stated = offset + _COMPRESSED if self._compressing else offset
+        self._write(_VECTOR_HEAD.pack(slot.step, slot.exchange, slot.sub_round, vector.nbytes, stated, digest))
+        return vector.view(np.uint8).data[offset:]
 
     def _write_next(self) -> None:
         self._write_scheduled = False
@@ -335,6 +352,8 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
     # Receiving: a head, then its vector's bytes, into their memory or a scratch buffer.
 
     def get_buffer(self, sizehint: int) -> memoryview:
+        if self._frames is not None:
+            return self._frames.free
         return self._incoming.free if self._incoming is not None else self._buffer[self._filled :]
 
     def buffer_updated(self, nbytes: int) -> None:
@@ -346,6 +365,8 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
             asyncio.get_running_loop().call_soon(self._next_turn)
         if self._pending is None:
             self._head_updated(nbytes)
+        elif self._frames is not None:
+            self._frame_updated(self._frames, nbytes)
         else:
             self._body_updated(nbytes)
 
@@ -371,6 +392,8 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
         self._filled += nbytes
         if self._filled == len(self._head):
             step, exchange, sub_round, length, offset, digest = _VECTOR_HEAD.unpack(self._head)
+            if self._compressor and offset >= _COMPRESSED:
+                offset, self._frames = offset - _COMPRESSED, Frames()
             self._pending = (Slot(step, exchange, sub_round), digest, length, offset)
             self._admit()
 
@@ -404,6 +427,19 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
         if not self._left:
             self._body_updated(0)
 
+    def _frame_updated(self, frames: Frames, nbytes: int) -> None:
+        piece = min(self._left, PIECE_BYTES)
+        try:
+            if not frames.advance(nbytes):
+                return
+            if self._incoming is not None:
+                self._incoming.free[:piece] = frames.expanded(piece)
+        except Malformed as error:
+            self._fail(error)
+            return
+        self._read_in_turn += piece  # a few bytes may stand for it
+        self._body_updated(piece)
+
     def _body_updated(self, nbytes: int) -> None:
         self._left -= nbytes
         if self._incoming is not None:
@@ -428,6 +464,6 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
             self._fail(Malformed("a vector whose bytes do not hash to its digest"))
 
     def _expect_head(self) -> None:
-        self._pending = self._incoming = None
+        self._pending = self._incoming = self._frames = None
         self._waiting = False
         self._buffer, self._filled = memoryview(self._head), 0

@@ -9,6 +9,7 @@ from typing import Protocol, cast
 
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import LinkError, Malformed, WireError
+from p2pnode.network import compression
 from p2pnode.network.channels import Channel, ControlChannel, IncomingVector, VectorChannel
 from p2pnode.network.codec import ADDED_IN, Heartbeat, WireMessage, decode, encode
 from p2pnode.network.connectivity import Connectivity
@@ -113,8 +114,8 @@ class Link:
         if name == CONTROL:
             channel = ControlChannel(self, self.limiter, self.config.control_backlog_bytes_max)
         else:
-            limit = self.config.vector_backlog_bytes_max
-            channel = VectorChannel(self, self.limiter, limit, self.partials, self.peer)
+            limit, known = self.config.vector_backlog_bytes_max, self.version >= compression.WIRE_VERSION
+            channel = VectorChannel(self, self.limiter, limit, self.partials, self.peer, compression=known)
         set_socket_options(transport)
         transport.pause_reading()  # the node cannot answer before the link is up
         transport.set_protocol(channel)

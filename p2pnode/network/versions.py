@@ -37,8 +37,8 @@ class WireVersions:
         return f"the peer has wire version {theirs}, this node {self}, none in common. Remedy: upgrade p2pnode {older}"
 
 
-WIRE_VERSIONS = WireVersions(1, 3)
-"""The versions that this release has. `p2pnode.network.codec.ADDED_IN` tells what came with each."""
+WIRE_VERSIONS = WireVersions(1, 4)
+"""The versions that this release has. `p2pnode.network.codec.ADDED_IN` tells which messages came with each."""
 
 
 def announced_versions(head: bytes) -> WireVersions | None:

@@ -41,6 +41,7 @@ from p2pnode.network.codec import (
     encode_evidence,
     encode_kept,
 )
+from p2pnode.network.compression import FRAME_BYTES_MAX, Compressor
 from p2pnode.network.connectivity import Connectivity
 from p2pnode.network.peer_scores import PeerScores
 from p2pnode.network.rate_limits import PeerRateLimiter, RateLimits
@@ -185,14 +186,14 @@ def _received_messages(stream, sizes):
     return receiver.message_bytes, None if channel.open else type(channel.failure)
 
 
-def _reads_vector_channel(data):
+def _reads_vector_channel(data, compression=False):
     stream, sizes = _pieces(data)
     transport = FakeTransport()
-    channel = VectorChannel(_Receiver(), PLENTY, MESSAGE_BYTES_MAX, PartialTransfers(), 0)
+    channel = VectorChannel(_Receiver(), PLENTY, MESSAGE_BYTES_MAX, PartialTransfers(), 0, compression=compression)
     channel.connection_made(transport)
     while stream and transport.reading and channel.open:
         room = channel.get_buffer(-1)
-        assert 0 < len(room) <= max(HEAD_BYTES, VECTOR.nbytes), "memory"
+        assert 0 < len(room) <= (FRAME_BYTES_MAX if compression else max(HEAD_BYTES, VECTOR.nbytes)), "memory"
         taken = min(len(room), next(sizes), len(stream))
         room[:taken] = stream[:taken]
         channel.buffer_updated(taken)
@@ -205,6 +206,13 @@ def _vector_streams():
     steps = [step for step, verdict in enumerate(Admission) if verdict in (Admission.TAKE, Admission.DISCARD)]
     sent = b"".join(on_wire(VECTOR, Slot(step, 1, 2)) for step in steps)
     return [bytes([size] * _SIZES) + sent for size in (0, 3, 200)]
+
+
+def _compressed_streams():
+    steps = [step for step, verdict in enumerate(Admission) if verdict in (Admission.TAKE, Admission.DISCARD)]
+    frame = Compressor().frame(VECTOR.data)
+    heads = [struct.pack(">QBHQQ32s", step, 1, 2, VECTOR.nbytes, 2**63, digest_of(VECTOR)) for step in steps]
+    return [bytes([size] * _SIZES) + b"".join(head + frame for head in heads) for size in (0, 3, 200)]
 
 
 def _control_streams():
@@ -581,6 +589,7 @@ TARGETS = {
     ),
     "control-channel": Target(_reads_control_channel, _control_streams, (*_FRAMES, *_MSGPACK)),
     "vector-channel": Target(_reads_vector_channel, _vector_streams, (b"\0" * 7 + b"\x10", b"\xff" * 8)),
+    "compressed": Target(lambda data: _reads_vector_channel(data, True), _compressed_streams, (b"\x28\xb5\x2f\xfd",)),
     "connectivity": Target(_reads_connectivity, lambda: [b'{"linked":[1,2],"apart":[[1,2]]}'], _JSON),
     "table": Target(_accepted(_read_table), _table_samples, (b'"', b",", b";", b"\n", b"1.234", b"1e999", b"\xff\xfe")),
     "schema": Target(_accepted(load_schema), lambda: [schema_text(test_rows.SCHEMA).encode()], _TOML),

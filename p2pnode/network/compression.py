@@ -1,0 +1,91 @@
+"""Lossless compression of updates on the wire.
+
+Quantised updates use few of their levels, and are zero wherever a unit or an embedding got no gradient. Each piece is a
+Zstandard frame of its own. So a receiver needs the memory of one piece, and an interrupted transfer loses no more.
+"""
+
+import struct
+
+import numpy as np
+import zstandard
+
+from p2pnode.errors import Malformed
+from p2pnode.vectors import WireVector
+
+WIRE_VERSION = 4
+"""The first that has compressed vectors."""
+
+PIECE_BYTES = 64 * 1024
+"""Bytes of the vector in each frame but the last."""
+
+FRAME_BYTES_MAX = PIECE_BYTES + 1024
+"""Bytes that cannot be compressed grow a little."""
+
+_LENGTH = struct.Struct(">I")
+_LEVEL = 1
+_SAMPLES, _SAMPLE_BYTES = 32, 256
+_WORTHWHILE = 0.8
+"""Share of its size to which a sample must shrink. A core compresses a few gigabits a second, and slows fast links."""
+
+
+class Compressor:
+    """Compresses the vectors of one channel."""
+
+    def __init__(self) -> None:
+        self._zstd = zstandard.ZstdCompressor(level=_LEVEL)
+
+    def pays(self, vector: WireVector) -> bool:
+        """Whether this is an encoded update, and an even sample of it shrinks enough."""
+        stride = len(vector) // _SAMPLES
+        if vector.dtype != np.uint8 or stride < _SAMPLE_BYTES:
+            return False
+        sample = vector[: _SAMPLES * stride].reshape(_SAMPLES, stride)[:, :_SAMPLE_BYTES].tobytes()
+        return len(self._zstd.compress(sample)) <= _WORTHWHILE * len(sample)
+
+    def frame(self, piece: memoryview) -> bytes:
+        """A piece as it is sent: compressed, behind its length."""
+        frame = self._zstd.compress(piece)
+        return _LENGTH.pack(len(frame)) + frame
+
+
+class Frames:
+    """Receives the frames of one vector."""
+
+    def __init__(self) -> None:
+        self._zstd = zstandard.ZstdDecompressor(max_window_size=PIECE_BYTES)
+        self._length = bytearray(_LENGTH.size)
+        self._frame = bytearray()
+        self.free = memoryview(self._length)
+        """Memory for the next bytes."""
+
+    def advance(self, nbytes: int) -> bool:
+        """Take the bytes that arrived in `free`. Returns whether they complete a frame.
+
+        Raises:
+            Malformed: if no frame has the announced length.
+        """
+        self.free = self.free[nbytes:]
+        if self.free:
+            return False
+        if self.free.obj is self._frame:
+            self.free = memoryview(self._length)
+            return True
+        (length,) = _LENGTH.unpack(self._length)
+        if not 0 < length <= FRAME_BYTES_MAX:
+            raise Malformed(f"a compressed piece of {length} bytes; the maximum is {FRAME_BYTES_MAX}")
+        self._frame = bytearray(length)
+        self.free = memoryview(self._frame)
+        return False
+
+    def expanded(self, nbytes: int) -> bytes:
+        """The content of the frame that was just completed.
+
+        Raises:
+            Malformed: unless it is exactly one frame that states and has `nbytes` bytes.
+        """
+        try:
+            if zstandard.frame_content_size(self._frame) == nbytes:  # the library allocates what a frame states
+                return self._zstd.decompress(self._frame, allow_extra_data=False)
+        except zstandard.ZstdError as error:
+            raise Malformed(f"a compressed piece that is no Zstandard frame: {error}") from None
+        raise Malformed(f"a compressed piece that does not state its {nbytes} bytes")

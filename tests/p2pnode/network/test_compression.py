@@ -1,0 +1,116 @@
+"""Compressed vectors between two channels."""
+
+import asyncio
+import struct
+import tracemalloc
+
+import numpy as np
+import pytest
+import zstandard
+
+from p2pnode.errors import Malformed
+from p2pnode.network.channels import VectorChannel
+from p2pnode.network.compression import FRAME_BYTES_MAX, PIECE_BYTES
+from p2pnode.protocols.header import Slot
+from p2pnode.storage.partial_transfers import PartialTransfers
+from p2pnode.storage.vector_store import Admission
+from p2pnode.vectors import digest_of
+from tests.p2pnode.network.test_channels import BACKLOG, HEAD_BYTES, FakeTransport, Receiver, framed, limited
+
+
+def update(length=3 * PIECE_BYTES + 7, levels=4, seed=0):
+    return np.random.default_rng(seed).integers(levels, size=length, dtype=np.uint8)
+
+
+def channel_of(admission=Admission.TAKE, partials=None, compression=True):
+    partials = PartialTransfers() if partials is None else partials
+    channel = VectorChannel(Receiver(admission), limited(), BACKLOG, partials, 0, compression=compression)
+    channel.connection_made(FakeTransport())
+    return channel
+
+
+def sent(*vectors, offset=0, compression=True):
+    async def send():
+        channel = channel_of(compression=compression)
+        for vector in vectors:
+            channel.send(Slot(1), digest_of(vector), vector, offset)
+        for _ in range(50):
+            await asyncio.sleep(0)
+        assert channel.bytes_sent == len(channel.transport.bytes)
+        return channel.transport.bytes
+
+    return asyncio.run(send())
+
+
+def receive(channel, stream, seed=0):
+    async def feed(stream):
+        rng = np.random.default_rng(seed)
+        while stream and channel.open:
+            room = channel.get_buffer(-1)
+            taken = min(len(room), len(stream), int(2 ** rng.uniform(0, 16)))
+            assert taken
+            room[:taken], stream = stream[:taken], stream[taken:]
+            channel.buffer_updated(taken)
+
+    asyncio.run(feed(stream))
+    return [vector.tobytes() for _, vector in channel.receiver.vectors]
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_compressed_and_other_vectors_arrive_whole_wherever_the_stream_is_cut(seed):
+    partly_noise = np.concatenate([update(PIECE_BYTES, 256, seed), np.zeros(2 * PIECE_BYTES, np.uint8)])
+    vectors = [update(PIECE_BYTES + seed - 3, seed=seed), update(9000, 256, seed), partly_noise, update(5)]
+    assert receive(channel_of(), sent(*vectors), seed) == [vector.tobytes() for vector in vectors]
+
+
+def test_only_updates_that_shrink_are_compressed():
+    assert len(sent(update())) < 0.35 * len(update())
+    for vector in (update(levels=200), np.zeros(PIECE_BYTES, np.float32)):
+        assert sent(vector)[HEAD_BYTES:] == vector.tobytes()
+
+
+def test_link_of_an_older_version_neither_sends_nor_takes_frames():
+    assert sent(update(), compression=False)[HEAD_BYTES:] == update().tobytes()
+    assert receive(old := channel_of(compression=False), sent(update())) == []
+    assert isinstance(old.failure, Malformed)
+
+
+def test_discarded_vector_is_skipped():
+    first, second = update(), update(seed=1)
+    assert receive(channel_of({digest_of(first): Admission.DISCARD}), sent(first, second)) == [second.tobytes()]
+
+
+@pytest.mark.parametrize(("first", "then"), [(True, True), (True, False), (False, True)])
+def test_interrupted_vector_continues_in_either_form(first, then):
+    vector, partials = update(), PartialTransfers()
+    stream = sent(vector, compression=first)
+    receive(broken := channel_of(partials=partials), stream[: len(stream) // 2])
+    broken.close()
+    offset = partials.offset(digest_of(vector), 0)
+    assert offset >= PIECE_BYTES
+    assert receive(channel_of(partials=partials), sent(vector, offset=offset, compression=then)) == [vector.tobytes()]
+
+
+PIECE = zstandard.compress(bytes(PIECE_BYTES))
+WRONG = {
+    "empty": framed(b""),
+    "too long": struct.pack(">I", FRAME_BYTES_MAX + 1),
+    "no frame": framed(b"no frame"),
+    "cut": framed(PIECE[:-1]),
+    "two frames": framed(PIECE + PIECE),
+    "short": framed(zstandard.compress(bytes(PIECE_BYTES - 1))),
+    "bomb": framed(zstandard.compress(bytes(2**24))),
+    "no size": framed(zstandard.ZstdCompressor(write_content_size=False).compress(bytes(PIECE_BYTES))),
+    "skippable": framed(struct.pack("<II", 0x184D2A50, PIECE_BYTES) + bytes(PIECE_BYTES)),
+}
+
+
+@pytest.mark.parametrize("name", WRONG)
+def test_wrong_frame_closes_the_channel_and_takes_little_memory(name):
+    stream, channel = sent(update())[:HEAD_BYTES] + WRONG[name], channel_of()
+    tracemalloc.start()
+    receive(channel, stream)
+    peak = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert isinstance(channel.failure, Malformed)
+    assert peak < 2**21
