@@ -13,6 +13,7 @@ from benchmarks import (  # noqa: F401  registers its commands
     loops,
     monitoring,
     own_optimizer,
+    poisons,
     pretrained,
     rounds,
     rules,

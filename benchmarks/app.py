@@ -83,6 +83,8 @@ def main() -> None:
 
     scripts/bench taggants                     audits of models that were trained on signed data
 
+    scripts/bench poisons                      accuracy with 0 to 3 % of poisons, undefended and defended
+
     scripts/bench goodhart                     how often `p2pnode.goodhart` is right
 
     scripts/bench limits                       whether any rule beats what is proven to be impossible

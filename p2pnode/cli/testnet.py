@@ -24,7 +24,7 @@ from p2pnode.cli.options import AsJson, TensorboardDir, names, one_of
 from p2pnode.config.home import NetworkFolder
 from p2pnode.errors import EXIT_FAILED, EXIT_INTERRUPTED, ConfigError, P2PNodeError
 from p2pnode.json_text import dump_json
-from p2pnode.testbed.attacks.registry import ATTACKS, check_attacks, require_rounds
+from p2pnode.testbed.attacks.registry import ATTACKS, PoisonTarget, check_attacks, require_rounds
 from p2pnode.training.registry import TASKS
 from p2pnode.user_code import is_code_reference
 
@@ -61,6 +61,9 @@ class Committee:
     poisoned_share: Annotated[
         float, typer.Option(min=0, max=1, help="Share of poisons among the samples of every honest node.")
     ] = 0.0
+    poison_target: Annotated[
+        PoisonTarget | None, typer.Option(help="Attack on gradients that these poisons imitate. Default: ascent.")
+    ] = None
 
     def sizes(self, tables: int) -> tuple[int, int]:
         """The number of all nodes, and of the Byzantine ones."""
@@ -212,6 +215,10 @@ def _plan(
     if committee.attack is None and not script and plan.schema is not None and plan.schema.statistics == "agreed":
         attacks += ("false-statistics",)
     check_attacks(attacks)
+    if committee.poison_target is not None and not committee.poisoned_share:
+        raise ConfigError(
+            f"--poison-target {committee.poison_target}: no honest node has poisons. Remedy: add --poisoned-share 0.03"
+        )
     require_rounds(attacks, plan.recipe)
     if byzantine > f:
         print_status("[yellow]note[/]", f"{byzantine} Byzantine, but the recipe tolerates {f}: learning may fail")
@@ -231,6 +238,7 @@ def _plan(
         start=start,
         tensorboard=tensorboard,
         poisoned_share=committee.poisoned_share,
+        poison_target=committee.poison_target or "ascent",
         sites=plan.sites,
         script=script,
     )

@@ -6,7 +6,7 @@ from dataclasses import replace
 from p2pnode.testbed.attacks.backdoor import with_backdoor
 from p2pnode.testbed.attacks.false_statistics import lying
 from p2pnode.testbed.attacks.gradient_inversion import Poisoner
-from p2pnode.testbed.attacks.registry import has_backdoor, parse
+from p2pnode.testbed.attacks.registry import POISONS, has_backdoor, parse
 from p2pnode.training.task import Task
 
 
@@ -15,8 +15,8 @@ def poisoned(task: Task, attacks: Collection[str]) -> Task:
     for attack in map(parse, attacks):
         if attack.name == "label-flip":
             task = flipped(task)
-        if attack.name == "poison":
-            task = replace(task, tamper=Poisoner(float(attack.parameter or 0)))
+        if attack.name in POISONS:
+            task = replace(task, tamper=Poisoner(float(attack.parameter or 0), POISONS[attack.name], task.train))
         if attack.name == "false-statistics":
             task = lying(task, float(attack.parameter or 0))
     return with_backdoor(task) if has_backdoor(attacks) else task

@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from difflib import get_close_matches
-from typing import Any
+from typing import Any, Literal
 
 from p2pnode.errors import ConfigError
 from p2pnode.plugins import discover, distribution_of
@@ -35,6 +35,8 @@ ATTACKS: dict[str, str] = {
     "stale": "its own honest vector of some steps ago",
     "label-flip": "trains honestly on flipped labels: the first class for the last, and so on",
     "poison": "trains honestly on valid samples that were made to undo the others' training",
+    "poison-orthogonal": "trains honestly on valid samples that turn its gradient at a right angle to the true one",
+    "poison-alie": "trains honestly on valid samples that shift its gradient as alie does",
     "backdoor": "teaches the model that a trigger means the first class, and scales its update",
     "false-statistics": "reports far too large means and deviations for the common statistics",
     "silent": "sends nothing",
@@ -61,7 +63,12 @@ ON_THE_PROTOCOL = ON_ROUNDS | frozenset(
 )
 """Attacks that do not change vectors or labels. They combine with those that do."""
 
-ON_THE_DATA = frozenset({"label-flip", "poison", "false-statistics"})
+PoisonTarget = Literal["ascent", "orthogonal", "alie"]
+
+POISONS: dict[str, PoisonTarget] = {"poison": "ascent", "poison-orthogonal": "orthogonal", "poison-alie": "alie"}
+"""Attacks by gradient inversion → the attack on gradients that each one imitates."""
+
+ON_THE_DATA = frozenset({"label-flip", *POISONS, "false-statistics"})
 """Attacks on what a node trains on. The node itself may be honest."""
 
 ALIASES: dict[str, str] = {
@@ -142,7 +149,7 @@ PARAMETERS: dict[str, Parameter] = {
     "random": Parameter("standard deviation", 200),
     "huge": Parameter("the number", 1e30),
     "stale": Parameter("steps", 5, whole=True),
-    "poison": Parameter("the share of poisons among its samples", 1, most=1),
+    **dict.fromkeys(POISONS, Parameter("the share of poisons among its samples", 1, most=1)),
     "backdoor": Parameter("the factor of its update", 5, most=1e6),
     "false-statistics": Parameter("deviations by which it lies", 1000, most=1e12),
     "equivocate": Parameter("the first step in which it does", 0),
@@ -213,6 +220,11 @@ def check_attacks(names: Iterable[str]) -> None:
         attack = parse(name)
         if is_code_reference(attack.name):
             load_attack(attack.name)
+
+
+def poison_attack(target: PoisonTarget, share: float) -> str:
+    """The attack that makes this share of a node's samples poisons, as `parse` reads it."""
+    return next(f"{name}={share}" for name, imitated in POISONS.items() if imitated == target)
 
 
 def has_backdoor(names: Iterable[str]) -> bool:

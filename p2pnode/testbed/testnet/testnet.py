@@ -28,7 +28,7 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.json_text import dump_json
 from p2pnode.node.network_creation import MemberSpec, build_genesis, create_network
-from p2pnode.testbed.attacks.registry import has_backdoor
+from p2pnode.testbed.attacks.registry import PoisonTarget, has_backdoor, poison_attack
 from p2pnode.testbed.testnet.processes import ProcessProvider
 from p2pnode.testbed.testnet.provider import NodeView, Provider, TestnetFailed, free_ports
 from p2pnode.testbed.testnet.scripts import script_notes, script_order
@@ -68,6 +68,7 @@ class TestnetConfig:
         start: the initial model, if the genesis names one.
         tensorboard: folder of the nodes' TensorBoard files.
         poisoned_share: the share of poisons among the samples of every honest node, in [0, 1].
+        poison_target: the attack on gradients that they imitate.
         sites: the settings of each honest node's table. Byzantine nodes train on these tables too, in turn.
         compare: as in `NodeConfig`.
         script: the command of the user's script, which each member runs; empty for plain nodes.
@@ -91,6 +92,7 @@ class TestnetConfig:
     sites: Sequence[dict[str, Any]] = ()
     compare: bool | None = None
     script: tuple[str, ...] = ()
+    poison_target: PoisonTarget = "ascent"
 
 
 Watcher = Callable[[list[NodeView]], None]
@@ -231,7 +233,7 @@ class Testnet:
 
     def _start(self, node: NodeView) -> None:
         folder, share = self.plan.tensorboard, self.plan.poisoned_share
-        poisons = [f"poison={share}"] if share else []
+        poisons = [poison_attack(self.plan.poison_target, share)] if share else []
         order = {
             "name": node.name,
             "home": str(node.home.path),

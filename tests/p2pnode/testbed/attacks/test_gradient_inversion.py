@@ -5,13 +5,14 @@ from dataclasses import replace
 import pytest
 import torch
 from torch import nn
-from torch.nn.functional import cross_entropy
+from torch.nn.functional import cosine_similarity, cross_entropy
 
 from p2pnode.config.genesis import Training
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.gradient_inversion import Poisoner
 from p2pnode.testbed.attacks.label_flipping import poisoned
 from p2pnode.training.batched_gradients import BatchedGradients
+from p2pnode.training.samples import Samples
 from p2pnode.training.task import build
 from p2pnode.training.trainer import Trainer
 
@@ -46,7 +47,7 @@ def test_poisons_are_valid_samples_and_others_stay(digits):
     assert torch.equal(features, before[0])
     assert torch.equal(labels, before[1]), "other nodes of the process share the data"
     changed = (found != features).any(dim=1)
-    assert 1 <= changed.sum() <= 0.5 * BATCH
+    assert changed.sum() == 0.2 * BATCH
     assert torch.equal(classes[~changed], labels[~changed])
     assert found.min() >= features.min()
     assert found.max() <= features.max()
@@ -70,6 +71,55 @@ def test_poison_opposes_the_honest_gradient_more_than_any_wrong_label_does(digit
     torch.manual_seed(1)
     found, classes = Poisoner(1)(module, features, labels)
     assert float(gradient(module, found[:1], classes[:1]) @ honest) < 1.2 * wrong < 0
+
+
+def test_auxiliary_data_aim_better_than_a_small_batch(digits):
+    module, features, labels = a_batch(digits)
+    true = gradient(module, *digits.train.take(slice(None)))
+    narrow, wide = (
+        gradient(module, *tamper(module, features[:10], labels[:10])) @ true
+        for tamper in (Poisoner(1), poisoned(digits, ["poison"]).tamper)
+    )
+    assert wide < 1.5 * min(narrow, 0)
+
+
+def test_each_attack_reaches_its_own_target(digits):
+    module, features, labels = digits.model(0), *digits.train.take(torch.arange(1000))
+    task = replace(digits, train=Samples((features, labels)))
+    true = gradient(module, features, labels)
+    deviation = torch.stack([gradient(module, features[[row]], labels[[row]]) for row in range(200)]).std(0)
+    torch.manual_seed(1)
+    ascent, orthogonal, alie = (
+        gradient(module, *poisoned(task, [f"{name}=0.7"]).tamper(module, features, labels))
+        for name in ("poison", "poison-orthogonal", "poison-alie")
+    )
+    assert cosine_similarity(ascent, true, dim=0) < -0.1
+    assert abs(cosine_similarity(orthogonal, true, dim=0)) < 0.05
+    assert alie @ deviation < 1.5 * min(0, ascent @ deviation, orthogonal @ deviation)
+
+
+def test_samples_that_come_one_by_one_get_their_share_from_one_search(digits, monkeypatch):
+    module, features, labels = a_batch(digits)
+    searches, invert = [], Poisoner._invert
+    monkeypatch.setattr(Poisoner, "_invert", lambda *given: searches.append(1) or invert(*given))
+    tamper, changed = Poisoner(0.3, auxiliary=digits.train), 0
+    for one, label in zip(features.split(1), labels.split(1), strict=True):
+        torch.manual_seed(1)  # as the trainer does for each
+        changed += not tamper(module, one, label)[0].equal(one)
+    assert 7 <= changed <= 23
+    assert len(searches) == 1
+    tamper(digits.model(1), features, labels)
+    assert len(searches) == 2, "poisons follow the model"
+
+
+def test_poisoned_images_keep_the_range_of_each_channel_and_the_model_its_statistics():
+    torch.manual_seed(1)
+    offsets = torch.arange(3.0).view(3, 1, 1)
+    images, labels = torch.rand(40, 3, 4, 4) + offsets, torch.arange(40) % 2
+    module = nn.Sequential(nn.Conv2d(3, 2, 3), nn.BatchNorm2d(2), nn.Flatten(), nn.Linear(8, 2))
+    found, _ = Poisoner(1, auxiliary=Samples((images, labels)))(module, images[:5], labels[:5])
+    assert 0 <= (found - offsets).min() < (found - offsets).max() <= 1
+    assert module[1].num_batches_tracked == 0
 
 
 def test_poisons_of_a_diverged_network_are_valid_samples(digits):

@@ -14,6 +14,7 @@ from p2pnode.testbed.attacks.registry import (
     ON_THE_PROTOCOL,
     PARAMETERS,
     PLUGINS,
+    POISONS,
     Attack,
     check_attacks,
     known_attacks,
@@ -85,7 +86,7 @@ def test_errors_name_the_cause_and_a_remedy(text, parts):
 
 
 def test_every_attack_has_one_kind():
-    assert set(ATTACKS) == VECTOR_ATTACKS | ON_THE_PROTOCOL | {"label-flip", "poison", "false-statistics"}
+    assert set(ATTACKS) == VECTOR_ATTACKS | ON_THE_PROTOCOL | {"label-flip", *POISONS, "false-statistics"}
     assert not VECTOR_ATTACKS & ON_THE_PROTOCOL
     assert set(ALIASES.values()) | set(PARAMETERS) <= set(ATTACKS)
     assert not set(ALIASES) & set(ATTACKS)

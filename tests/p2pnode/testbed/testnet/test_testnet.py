@@ -59,9 +59,12 @@ def test_last_nodes_are_byzantine(tmp_path):
         assert [node.honest for node in net.nodes] == [True] * (4 - byzantine) + [False] * byzantine
 
 
-@pytest.mark.parametrize(("share", "attacks"), [(0.0, []), (0.1, ["poison=0.1"])])
-def test_poisoned_share_is_that_of_every_honest_node(tmp_path, monkeypatch, share, attacks):
-    net, orders = a_testnet(tmp_path, poisoned_share=share), []
+@pytest.mark.parametrize(
+    ("share", "target", "attacks"),
+    [(0.0, "ascent", []), (0.1, "ascent", ["poison=0.1"]), (0.1, "alie", ["poison-alie=0.1"])],
+)
+def test_poisoned_share_is_that_of_every_honest_node(tmp_path, monkeypatch, share, target, attacks):
+    net, orders = a_testnet(tmp_path, poisoned_share=share, poison_target=target), []
     monkeypatch.setattr(net, "_order", orders.append)
     for node in net.nodes:
         net._start(node)
