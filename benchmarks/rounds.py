@@ -72,7 +72,7 @@ SILENT_NETWORKS = tuple(
 )
 QUICK_SILENT_NETWORKS = SILENT_NETWORKS[:3]
 
-DOWN_LOCAL_STEPS = 10
+DOWN_LOCAL_STEPS, DOWN_REPEATS = 10, 3
 DOWN_NETWORKS = tuple(
     Network("consensus", n, 1, silent=how, local_steps=DOWN_LOCAL_STEPS)
     for n, how in ((4, NOBODY), (5, NOBODY), (5, ABSENT))
@@ -197,7 +197,7 @@ def member_down(
     data_dir: DataDir = None, steps: Steps = None, repeats: Repeats = None, as_json: AsJson = False
 ) -> None:
     """Time rounds of consensus with one of five members down, beside four members that have as much of the machine."""
-    taken = measure(DOWN_NETWORKS, data_dir, (steps or SILENCE_STEPS) * DOWN_LOCAL_STEPS, repeats or REPEATS)
+    taken = measure(DOWN_NETWORKS, data_dir, (steps or SILENCE_STEPS) * DOWN_LOCAL_STEPS, repeats or DOWN_REPEATS)
     seconds = {network: timing.gradient * DOWN_LOCAL_STEPS for network, timing in taken.items()}
     task, complete = _task(data_dir).name, seconds[DOWN_NETWORKS[0]]
     rows = [SilenceRow(one.n, one.f, one.silent, task, 1 / each, each / complete) for one, each in seconds.items()]

@@ -24,7 +24,6 @@ from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import open_log
 from p2pnode.node.build import build_node
 from p2pnode.node.compute import OnStep
-from p2pnode.node.decisions import enter
 from p2pnode.node.status import Result
 from p2pnode.node.stop_signals import StopSignals
 from p2pnode.node.task_setup import start_replaces_trained
@@ -206,10 +205,9 @@ async def _fit(
                     signals.call(node.stop)
                 result = await node.run()
                 genesis = load_genesis(home, config)
-                if node.decision is None:
+                if not node.move_on():
                     break
                 workers.close()
-                enter(home, genesis, node.decision)
                 unflatten(model)
             if result is not None:
                 save_final(home, genesis, plain, node.worker.model_step, compact=False)  # for a strict load_state_dict

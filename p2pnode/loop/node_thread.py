@@ -32,13 +32,12 @@ from p2pnode.loop.site import Position, State
 from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import open_log
 from p2pnode.node.build import ByzantineWrapper, build_node
-from p2pnode.node.decisions import enter, latest_genesis
+from p2pnode.node.decisions import latest_genesis
 from p2pnode.node.process import write_metrics
 from p2pnode.node.runtime import NodeRuntime
 from p2pnode.node.status import Result
 from p2pnode.node.task_setup import load_start, start_replaces_trained
 from p2pnode.node.trained_model import save_final
-from p2pnode.protocols.change import Decision
 from p2pnode.sitedata.loop_data import LoopData, require_data
 from p2pnode.sitedata.site import scaler_of
 from p2pnode.sitedata.statistics import Scaler
@@ -206,14 +205,12 @@ class NodeThread:
 
     def _run(self) -> None:
         try:
-            while not self._stopping:
-                decision = uvloop.run(self._run_in_network())
+            goes_on = True
+            while goes_on and not self._stopping:
+                goes_on = uvloop.run(self._run_in_network())
                 self._stop_node = lambda: None
                 if self._model.length >= _LARGE:
                     gc.collect()
-                if decision is None:
-                    break
-                enter(self._home, self._genesis, decision)
         except BaseException as error:
             self._failure = error
             reason = str(error) if isinstance(error, P2PNodeError) else describe_error(error)
@@ -221,7 +218,8 @@ class NodeThread:
         finally:
             self._learner.node_ended()
 
-    async def _run_in_network(self) -> Decision | None:
+    async def _run_in_network(self) -> bool:
+        """Returns whether another network follows."""
         node = build_node(
             self._home, self._log, self._tamper(), ask=self._ask, learner=self._learner, check_data=self._check_data
         )
@@ -238,7 +236,7 @@ class NodeThread:
         if metrics is not None:
             metrics.cancel()
         self.result, self._completed = result if node.decision is None else None, node.worker.model_step
-        return node.decision
+        return node.move_on()
 
     def _ports(self, node: NodeRuntime) -> set[int]:
         addresses = (node.config.listen, node.config.admin, *(member.address for member in self._genesis.members))

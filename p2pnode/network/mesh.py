@@ -6,6 +6,8 @@ channel. It cannot forge them, as members signed their digests. The node blames 
 """
 
 import asyncio
+import errno
+import time
 from collections import Counter
 from collections.abc import Collection, Coroutine
 from contextlib import suppress
@@ -35,6 +37,9 @@ TRAFFIC = tuple(f"{channel}_{direction}" for channel in CHANNELS for direction i
 
 _WARNINGS_MAX = 1024
 """Different warnings about connections that are logged in all: non-members must not fill the log."""
+
+_STARTING_S = 30.0
+"""Members start in any order. For so long, a peer that does not listen is no cause for a warning."""
 
 _SHUTDOWN_S = 0.5
 """Seconds that a node waits for its links to close."""
@@ -70,6 +75,7 @@ class Mesh:
         self._members = {der: PeerId(i) for i, der in enumerate(genesis.certificates_der)}
         allowed = allowance(genesis.resolved_recipe, genesis.committee, genesis.training.steps)
         self._limiters = {peer: PeerRateLimiter(allowed) for peer in genesis.committee.members}
+        self._starts_until = time.monotonic() + _STARTING_S
         callbacks = LinkCallbacks(
             self._new_link,
             self._established,
@@ -244,8 +250,12 @@ class Mesh:
         return self._members.get(transport.get_extra_info("ssl_object").getpeercert(binary_form=True))
 
     def _no_link(self, peer: PeerId, reason: str) -> None:
+        name, known = self._genesis.members[peer].name, self._obstacles.get(peer) == reason
         self._obstacles[peer] = reason
-        self._log_once("no link yet", peer=self._genesis.members[peer].name, reason=reason)
+        if time.monotonic() >= self._starts_until or f"[Errno {errno.ECONNREFUSED}]" not in reason:
+            self._log_once("no link yet", peer=name, reason=reason)
+        elif not known:
+            self._log.info("no link yet", peer=name, reason=reason)
 
     def _log_once(self, event: str, **details: str) -> None:
         warning = f"{event} {sorted(details.items())}"

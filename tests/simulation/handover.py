@@ -15,11 +15,11 @@ from typing import NamedTuple
 from p2pnode.node.events import ChangeReceived, Compute, Finish, OwnerApproves, Started
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.reconfiguration import STOP_MARGIN, Decided, Reconfiguration, Remember, SendChange
-from p2pnode.protocols.rounds.effects import PeerMoved, Removed, SendRound
+from p2pnode.protocols.rounds.effects import PeerMoved, Removed, SendRound, StateReady
 from p2pnode.protocols.rounds.handover import Succession
 from p2pnode.protocols.rounds.messages import Vouch
 from p2pnode.protocols.rounds.plan import TRAINING
-from p2pnode.protocols.rounds.sequence import STUCK_S
+from p2pnode.protocols.rounds.sequence import FORGET_EVERY, STUCK_S
 from p2pnode.testbed.simulation.invariants import Violation
 from p2pnode.testbed.simulation.network import SimulatedNetwork
 from p2pnode.testbed.simulation.rounds.machine import HashReplica
@@ -71,6 +71,7 @@ class OldNetwork(RoundNetwork):
         self._aim = self._stream("handover")
         self._away = self._aim.choice((None, *sorted(self.next.staying & self._honest)))
         self.fault_stretch = self._aim.choice((1, 4, 4 * STOP_MARGIN))
+        self._approved_in = self._aim.choice((0, FORGET_EVERY))  # then members forget rounds before the end
 
     def run(self):
         self.checks.ended = self.checks.worked = self.checks.told = lambda *_: None  # they expect all steps
@@ -96,8 +97,9 @@ class OldNetwork(RoundNetwork):
 
     def _enqueue(self, process, event):
         super()._enqueue(process, event)
-        if isinstance(event, Started):
+        if isinstance(event, StateReady) and event.slot.step >= self._approved_in:
             super()._enqueue(process, OwnerApproves(b"change"))
+        if isinstance(event, Started):
             for member, vouch in self.moved.items():
                 self._tell(member, process, vouch)
 

@@ -898,3 +898,16 @@ async def test_address_in_use_is_reported_with_a_remedy(tmp_path):
     with socket.create_server(a.address), pytest.raises(LinkError, match=message):
         await a.mesh.start()
     await a.mesh.stop()
+
+
+@on_both_loops
+async def test_peer_that_does_not_listen_is_a_warning_only_after_the_start(tmp_path):
+    genesis, homes = found_network(tmp_path, 2)
+    a, warnings = Member(genesis, homes[0]), []
+    a.log.warning = lambda event, **_: warnings.append(event)
+    a.mesh._starts_until = float("inf")
+    async with running(a):
+        await until(lambda: a.log.of("no link yet"), "the note")
+        assert not warnings
+        a.mesh._starts_until = 0.0
+        await until(lambda: warnings == ["no link yet"], "the warning")
