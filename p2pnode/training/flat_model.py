@@ -6,6 +6,7 @@ that a node takes from its peers, and the aggregation rule defends all of it.
 """
 
 import copy
+import math
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
@@ -181,6 +182,12 @@ class FlatModel:
         """Set `gradient` to the gradient of a scalar loss."""
         self.accumulate([loss])
 
+    def differentiate(self, loss: Tensor) -> None:
+        """As `backward`, without the passes that zero and add. Only for models whose code ignores `.grad`."""
+        parameters, _, parts = zip(*self._exact, *self._rounded, strict=True)
+        for slopes, found in zip(parts, torch.autograd.grad(loss, parameters, materialize_grads=True), strict=True):
+            slopes.copy_(found)
+
     def accumulate(self, losses: Iterable[Tensor], copies: Sequence["FlatModel"] = ()) -> Tensor:
         """Set `gradient` to that of the sum of some scalar losses, and return the sum, on the device.
 
@@ -346,7 +353,7 @@ def require_finite(vector: Tensor, t: int) -> None:
         NonFinite: if it has.
     """
     # NaN and infinity survive every sum, which takes half the time of aminmax. Finite numbers may overflow in it, too.
-    if not vector.sum().isfinite() and not vector.isfinite().all():
+    if not math.isfinite(vector.sum()) and not vector.isfinite().all():
         raise NonFinite(f"step {t} leads to NaN or infinity; a smaller lr may keep it finite")
 
 

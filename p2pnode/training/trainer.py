@@ -520,7 +520,8 @@ class Trainer:
     def _begin_training(self) -> None:
         """Put the model and its copies in training mode, at θ."""
         for model in (self._model, *self._copies):
-            model.train()
+            if not (self.built_in and model.module.training):
+                model.train()
         for other in self._copies:
             other.load(self._model.vector)
 
@@ -540,6 +541,10 @@ class Trainer:
             self._batch_loss = self._samples.mean(t, samples, lambda: self._layer_noise(t))
             return self._model.gradient
         features, labels = self._tampered(self.minibatch(t), t)
+        if self.built_in and self._micro_batches == 1 and not self._copies:
+            self._model.differentiate(loss := self._loss(features, labels))
+            self._batch_loss = loss.detach()
+            return self._model.gradient
         with nullcontext() if self.built_in else self._layer_noise(t):
             self._batch_loss = self._model.accumulate(self._losses(features, labels), self._copies)
         return self._model.gradient
