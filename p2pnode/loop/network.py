@@ -238,6 +238,8 @@ class Network:
         [due] = self._ranks.numbers(self._site is not None and self._site.count_step())
         self._stepped = True
         if due:
+            if self._optimizer is not None:
+                checked(self._optimizer, self._model.module)  # it may have new groups
             if not self._exchanged:
                 self._exchanged = True
                 self._check_first_round(self._ranks)

@@ -142,7 +142,8 @@ class Worker(ABC):
             named = {"metrics": dict(seen.metrics)} if seen.metrics.keys() - {"accuracy"} else {}
             self._log.info("evaluated", step=steps, accuracy=seen.accuracy, loss=seen.loss, **named)
         if isinstance(self.trainer, Trainer) and not self.trainer.built_in and str(steps).strip("0") == "1":
-            require_no_memory(self.trainer, steps)  # after 1, 10, 100, … steps
+            # After 1, 10, 100, … steps, on the batches that a loader's workers have ready.
+            require_no_memory(self.trainer, steps * self._recipe.local_steps)
         if self._on_step is not None and not self.enough:
             last = self.evaluation
             accuracy, loss = (None, None) if last is None else (last.accuracy, last.loss)

@@ -227,8 +227,10 @@ class FlatModel:
             _gradient_of(parameter).zero_()
 
     def _collect_rounded(self) -> None:
-        """Add the gradients of rounded parameters to the vector, and zero them."""
-        for parameter, _, slopes in self._rounded:
+        """Add the gradients of rounded parameters to the vector, and zero them. Keep what code wrote to them."""
+        for parameter, values, slopes in self._rounded:
+            if not torch.equal(parameter.data, rounded := values.to(parameter.dtype)):
+                values.copy_(values.where(parameter.data == rounded, parameter.data))
             slopes.add_(_gradient_of(parameter))
             _gradient_of(parameter).zero_()
 

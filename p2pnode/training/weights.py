@@ -286,7 +286,7 @@ def _unsaved(module: nn.Module) -> dict[str, Tensor]:
         for name, value in {**vars(layer), **buffers}.items():
             if isinstance(value, np.ndarray) and value.dtype.kind in "bif" and value.flags.writeable:
                 value = torch.from_numpy(value)
-            if isinstance(value, Tensor) and not value.is_meta:
+            if isinstance(value, Tensor) and not value.is_meta and value.layout == torch.strided:
                 found[f"{_UNSAVED}{layer_name}.{name}"] = value
     return found
 

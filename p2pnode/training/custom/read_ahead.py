@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, Dataset, get_worker_info
+from torch.utils.data import DataLoader, Dataset, Subset, get_worker_info
 
 from p2pnode.config.home import Home
 from p2pnode.training.batches import Batch
@@ -97,12 +97,16 @@ class ReadAhead:
         )
         self._batches: Iterator[tuple[Batch, Batch]] = iter(())
         self._next = -1
+        self._watched = None if given.persistent_workers else given.dataset
+        """A plain loop's workers would copy it again in each epoch."""
+        self._settings = _settings(self._watched)
         self._recent: dict[int, tuple[Batch, Batch]] = {}
 
     def batch(self, t: int) -> tuple[Batch, Batch]:
         """Features and labels of batch t, owned by the caller."""
         failure = ""
         if self._loader is not None:
+            self._report_changes()
             try:
                 return copy.deepcopy(self._from_workers(self._loader, t))
             except Exception as error:  # an error of the data set is raised again below, with its own traceback
@@ -117,6 +121,16 @@ class ReadAhead:
         """End the workers."""
         self._loader, self._batches = None, iter(())
 
+    def _report_changes(self) -> None:
+        for name, value in _settings(self._watched).items():
+            if self._settings.get(name, value) is not value:
+                self._watched = None
+                self._warn(
+                    f"data: its {name} changed in training, but the workers keep their first copy of the data set. "
+                    "Remedy: set num_workers=0, or use p2pnode.attach in your own loop"
+                )
+                return
+
     def _from_workers(self, loader: DataLoader[Any], t: int) -> tuple[Batch, Batch]:
         if t not in self._recent:
             if t != self._next:
@@ -126,6 +140,13 @@ class ReadAhead:
             if len(self._recent) > _RECENT:
                 del self._recent[next(iter(self._recent))]
         return self._recent[t]
+
+
+def _settings(data: object) -> dict[str, object]:
+    """The public attributes of a data set, also within a `Subset`."""
+    if isinstance(data, Subset):
+        return _settings(data.dataset)
+    return {name: value for name, value in getattr(data, "__dict__", {}).items() if not name.startswith("_")}
 
 
 def _unchanged(batch: Batch) -> Batch:

@@ -51,6 +51,13 @@ def test_optimizer_with_its_own_weights_is_reported(loop, home):
     assert "ASGD keeps a copy of the weights in 'ax'" in text
 
 
+def test_later_group_outside_the_model_is_refused(loop, home):
+    network = loop.attach(home)
+    loop.optimizer.add_param_group({"params": a_model().parameters()})
+    with pytest.raises(ConfigError, match="not in the model"), network:
+        loop.train(4)
+
+
 def with_closure(loop):
     def closure():
         loop.optimizer.zero_grad()

@@ -52,6 +52,7 @@ def test_changing_buffers_are_reported_at_once_and_end_as_certified(tmp_path):
 @pytest.mark.parametrize("keep", [setattr, nn.Module.register_buffer])
 def test_replaced_class_weights_of_a_site_are_reported(tmp_path, keep):
     keep(model := a_model(), "balance", torch.ones(3))
+    model.graph = torch.eye(2).to_sparse()  # no file holds it
     loop, home = alone(model, tmp_path)
     loop.model.balance[1] = 5
     loop.run(home)

@@ -82,6 +82,12 @@ def test_code_that_writes_to_parameters_trains_as_in_a_plain_loop(act, optimiser
     torch.testing.assert_close(trainer.vector, nn.utils.parameters_to_vector(plain.parameters()).detach())
 
 
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float64])
+def test_writes_to_parameters_of_other_dtypes_count_too(dtype):
+    trainer = a_trainer(lambda: Acting(lambda layer: layer.bias.data.fill_(50)).to(dtype), data=(X.to(dtype), Y))
+    assert advance(trainer, [0]).vector[-2:].tolist() == pytest.approx([50, 50], abs=0.1)
+
+
 def test_parameter_outside_the_vector_is_refused():
     with pytest.raises(ConfigError, match="weight was unfrozen, added or replaced"):
         rehearse(a_trainer(lambda: Acting(lambda layer: setattr(layer, "weight", nn.Parameter(layer.weight + 0)))))

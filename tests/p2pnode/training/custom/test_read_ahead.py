@@ -5,8 +5,11 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, TensorDataset, get_worker_info
 
+import p2pnode
 from p2pnode.config.home import Home
-from tests.small_trainer import X, Y, a_trainer
+from p2pnode.training.custom.read_ahead import ReadAhead
+from tests.loops import homes_for, warnings_of
+from tests.small_trainer import X, Y, a_trainer, net
 
 
 class Augmented(TensorDataset):
@@ -44,6 +47,18 @@ def test_workers_read_the_nodes_own_batches_in_any_order_and_hold_no_lock(tmp_pa
     assert (ahead.evaluate(15).samples, ahead.evaluate().samples) == (20, 40)
     ahead.close()
     assert set(multiprocessing.active_children()) <= before
+
+
+def test_rounds_read_in_order_and_report_a_change_that_the_workers_miss(tmp_path, monkeypatch):
+    asked, batch = [], ReadAhead.batch
+    monkeypatch.setattr(ReadAhead, "batch", lambda ahead, t: asked.append(t) or batch(ahead, t))
+    (data := Augmented(X, Y)).opened = True
+    [home] = homes_for(module := net(), tmp_path)
+    loader, loss = DataLoader(data, 16, num_workers=1, multiprocessing_context="fork"), torch.nn.CrossEntropyLoss()
+    p2pnode.fit(module, loader, loss, home.path, test=(X, Y), on_step=lambda _: setattr(data, "tensors", (-X, Y)))
+    assert max(asked) == 11
+    assert all(t >= max(asked[: index + 1]) - 1 for index, t in enumerate(asked)), "a jump restarts the workers"
+    assert "its tensors changed in training" in warnings_of(home)[-1]
 
 
 def test_node_takes_over_from_failed_workers_and_raises_the_data_sets_own_error(tmp_path):
