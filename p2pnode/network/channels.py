@@ -32,9 +32,13 @@ _COMPRESSED = 1 << 63
 """Added to the offset of a vector that comes in frames."""
 
 _PIECE_BYTES = 256 * 1024
-"""Bytes of a vector written in one turn of the loop, so that a message waits for the encryption of one piece only."""
+"""Bytes of a vector in one write. The TLS buffers of each link grow with it."""
 
-_TURN_BYTES = 1024 * 1024
+_TURN_PIECES = 8
+"""Pieces written in one turn of the loop. Messages wait for their encryption, a millisecond or two. With fewer, the
+links take turns more often: each peer wakes up for each piece, and TLS finds its buffers out of the cache."""
+
+_TURN_BYTES = _TURN_PIECES * _PIECE_BYTES
 """Bytes of vectors read in one turn of the loop. A fast sender would otherwise delay messages until the vector ends."""
 
 _WRITE_BUFFER_BYTES_MAX = 1024 * 1024
@@ -297,7 +301,7 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
             self._partials.keep(self._peer, self._pending[1], self._incoming)
         self._expect_head()
 
-    # Sending: one piece in each turn of the loop, while the transport has room.
+    # Sending: a few pieces in each turn of the loop, while the transport has room.
 
     def send(self, slot: Slot, digest: Digest, vector: WireVector, offset: int = 0) -> None:
         """Queue a vector from byte `offset` on, without a copy. It must not change any more."""
@@ -308,30 +312,33 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
             self._fail(LinkError(f"more than {self._backlog_bytes_max} bytes of vectors wait for the peer"))
             return
         self._queue.append((slot, digest, offset, vector))
-        self._write_piece()
+        self._write_turn()
 
     def pause_writing(self) -> None:
         self._writable = False
 
     def resume_writing(self) -> None:
         self._writable = True
-        self._write_piece()
+        self._write_turn()
+
+    def _write_turn(self) -> None:
+        if self._write_scheduled:
+            return
+        for _ in range(_TURN_PIECES):
+            if not (self._writable and self.open and (self._sending or self._queue)):
+                return
+            self._write_piece()
+        self._write_scheduled = True
+        asyncio.get_running_loop().call_soon(self._write_next)
 
     def _write_piece(self) -> None:
-        if self._write_scheduled or not self._writable or not self.open:
-            return
         if not self._sending:
-            if not self._queue:
-                return
             self._sending = self._write_head(*self._queue.popleft())
         most = PIECE_BYTES if self._compressing else _PIECE_BYTES
         piece, self._sending = self._sending[:most], self._sending[most:] or None
         if piece:
             self._write(self._compressing.frame(piece) if self._compressing else piece)
             scratch.touched(piece)
-        if self._sending or self._queue:
-            self._write_scheduled = True
-            asyncio.get_running_loop().call_soon(self._write_next)
 
     def _write_head(self, slot: Slot, digest: Digest, offset: int, vector: WireVector) -> memoryview:
         """Begin a vector. Returns the bytes that must follow."""
@@ -342,7 +349,7 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
 
     def _write_next(self) -> None:
         self._write_scheduled = False
-        self._write_piece()
+        self._write_turn()
 
     def _write(self, data: bytes | memoryview) -> None:
         assert self.transport is not None

@@ -422,7 +422,7 @@ async def test_reading_pauses_after_each_turn_of_the_loop():
     while wire[channel.bytes_received :]:
         before = channel.bytes_received
         feed(channel, transport, wire[before:])
-        assert channel.bytes_received - before <= 2 * MIB
+        assert channel.bytes_received - before <= 2 * MIB + HEAD_BYTES
         channel.retry()
         assert receiver.vectors or not transport.reading, "only the next turn resumes it"
         await asyncio.sleep(0)
@@ -526,18 +526,27 @@ async def test_vectors_are_written_in_pieces_while_the_transport_has_room():
     channel.send(Slot(0), digest_of(each), each)
     channel.send(Slot(1), digest_of(small), small)
     assert transport.written == []
-    turns = 0
+    write = transport.write
+    transport.write = lambda data: (write(data), channel.pause_writing())
     while len(transport.bytes) < len(stream):
         before = len(transport.bytes)
         channel.resume_writing()
-        channel.resume_writing()  # writes no second piece in one turn
-        channel.pause_writing()
         await asyncio.sleep(0)
-        assert before < len(transport.bytes) <= before + 2 * (256 * 1024 + HEAD_BYTES)
-        turns += 1
+        assert before < len(transport.bytes) <= before + 256 * 1024 + HEAD_BYTES
     assert transport.bytes == stream
     assert channel.bytes_sent == len(stream)
-    assert turns >= 8
+
+
+@in_event_loop
+async def test_fast_link_gets_two_mebibytes_in_each_turn_of_the_loop():
+    each = vector(1, 3 * MIB // 2)
+    channel, _, transport = vectors()
+    channel.send(Slot(0), digest_of(each), each)
+    for turn in (1, 2, 3):
+        channel.resume_writing()  # begins no second turn
+        assert channel.bytes_sent == HEAD_BYTES + turn * 2 * MIB
+        await asyncio.sleep(0)
+    assert transport.bytes == on_wire(each)
 
 
 def test_queued_vector_is_neither_copied_nor_queued_twice():
