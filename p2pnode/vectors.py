@@ -56,13 +56,16 @@ def digest_of(vector: WireVector) -> Digest:
 
 
 def is_finite(vector: WireVector) -> bool:
-    """Whether no element is NaN or infinite. It makes no copy, and takes half the time of a sum.
+    """Whether no element is NaN or infinite. It makes no copy.
 
+    A finite sum proves it in one pass. A sum may overflow, and short floats have no fast one; then two passes decide.
     Floats of one sign are ordered like their bits, with NaN beyond infinity. The largest signed integer is therefore
     the largest positive float, and the largest unsigned integer the most negative one, if any.
     """
     if vector.dtype == np.int8:
         return bool(np.abs(_scales_and_integers(vector)[0]).max() <= _SCALE_MAX)
+    if vector.dtype == np.float32 and np.isfinite(np.einsum("i->", vector)):  # `sum` adds pairwise, which is slower
+        return True
     infinity, sign = _INFINITY[vector.dtype], 1 << (8 * vector.itemsize - 1)
     signed, unsigned = (vector.view(f"{kind}{vector.itemsize}") for kind in "iu")
     return bool(signed.max() < infinity and unsigned.max() < sign | infinity)

@@ -174,3 +174,15 @@ def test_scale_that_makes_integers_infinite_is_not_finite(scale):
     with np.errstate(over="ignore"):
         assert not np.isfinite(from_wire(vector)).all()
     assert not is_finite(vector)
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("others", [1.0, 3e38, -3e38], ids=["small", "sum overflows", "sum overflows below"])
+def test_each_number_decides_whether_a_vector_is_finite_and_not_their_sum(others):
+    vector = np.full(70, others, np.float32)
+    assert is_finite(vector)
+    for index in range(len(vector)):
+        for bad in (np.nan, np.inf, -np.inf):
+            vector[index] = bad
+            assert not is_finite(vector)
+        vector[index] = others
