@@ -48,8 +48,7 @@ class Owner:
             wanted |= {change.digest: change for change in changes}
         new = {digest: change for digest, change in wanted.items() if digest not in self._seen}
         self._seen.update(new)
-        network = self._genesis.network.hex()
-        mine = [change.encoded for change in new.values() if change.network == network]
+        mine = [change.encoded for change in new.values() if change.network == self._genesis.network.hex()]
         return [document for document in mine if applies(self._genesis, document)]
 
     def tell(self, approvals: Mapping[bytes, tuple[PeerId, ...]], step: int) -> None:
