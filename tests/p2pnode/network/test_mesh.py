@@ -247,10 +247,10 @@ async def test_nothing_is_lost_when_both_sides_send_as_soon_as_the_link_is_up(tm
 async def test_malformed_bytes_close_the_link_and_blame_their_sender(tmp_path, channel):
     async with linked_members(tmp_path, 2) as (a, b):
         for attacker, victim in ((a, b), (b, a)):
-            links = len(victim.links)
+            links, ends = len(victim.links), len(victim.ends)
             getattr(attacker.mesh._links[victim.me], channel).transport.write(b"\xff" * 64)
             await until(lambda v=victim, n=links: len(v.links) > n, "a second link")
-            peer, reason = victim.ends[-1]
+            peer, reason = victim.ends[ends]  # if both dial, the next link may have ended, too
             assert peer == attacker.me
             assert isinstance(reason, WireError)
             await linked(a, b)
