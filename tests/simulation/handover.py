@@ -145,9 +145,10 @@ class OldNetwork(RoundNetwork):
         if me in self._honest and process.core.rounds.position.step > self.decision.change.step:
             raise Violation("one history", f"{me} takes a step of the next network")
         if me not in self._honest and all(liar != me for liar, _ in self._deaf):
-            self._deaf |= {(me, peer) for peer in self._members if peer == me or self._aim.random() < 0.5}
-            for peer in self._honest:
-                if self._aim.random() < 0.3:
+            hearing = self._aim.sample(sorted(self._honest - {self._away}), self._aim.choice((0, 1, 1, 2)))
+            self._deaf |= {(me, peer) for peer in self._members if peer not in hearing}
+            for peer in sorted(self._honest) if self._aim.random() < 0.5 else ():
+                if self._aim.random() < 0.5:
                     self._tell(me, self._of[peer][0], (process.core.rounds.position, bytes(32)))
 
     def _send(self, process, to, message, event):
