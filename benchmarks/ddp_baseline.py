@@ -46,6 +46,7 @@ class Run:
         wire: the number format in which those models travel, one of `WIRES`.
         channels_last: the layout of the convolutions.
         evaluate: whether to measure the last model's accuracy.
+        lr, momentum, lr_decay_every: as in a genesis.
     """
 
     task: str
@@ -60,6 +61,9 @@ class Run:
     wire: str = "float32"
     channels_last: bool = False
     evaluate: bool = False
+    lr: float = LR
+    momentum: float = MOMENTUM
+    lr_decay_every: int = 0
 
     @property
     def warm_steps(self) -> int:
@@ -96,7 +100,7 @@ def _train(rank: int, run: Run, task: Task) -> None:
     if run.local_steps is None:
         model = DistributedDataParallel(model)
     warm, every = run.warm_steps, run.local_steps or _EVALUATE_EVERY
-    optimizer = torch.optim.SGD(model.parameters(), lr=LR, momentum=MOMENTUM)
+    optimizer = torch.optim.SGD(model.parameters(), lr=run.lr, momentum=run.momentum)
     part = task.part(rank, run.world, 0, None)
     evaluating = 0.0
     for step in range(warm + run.steps):
@@ -107,6 +111,8 @@ def _train(rank: int, run: Run, task: Task) -> None:
         features, labels = task.train.take(rows)
         loss = task.loss(model(features), labels)
         loss.backward()  # type: ignore[no-untyped-call]
+        if run.lr_decay_every:
+            optimizer.param_groups[0]["lr"] = run.lr / (1 + step // (run.local_steps or 1) // run.lr_decay_every)
         optimizer.step()
         if run.local_steps and (step + 1) % run.local_steps == 0:
             _average(model, WIRES[run.wire])

@@ -13,22 +13,20 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from benchmarks.app import AsJson, BenchFailed, Repeats, app, report, tracked
-from benchmarks.ddp_baseline import LR, MOMENTUM, WIRES, Run
-from benchmarks.rounds import CHANNELS_LAST, DDP, LAYOUTS, Network, run_ddp
+from benchmarks.ddp_baseline import WIRES, Run
+from benchmarks.rounds import CHANNELS_LAST, DDP, LAYOUTS, Network, run_ddp, settings_of
 from p2pnode.testbed.testnet.netns import NetnsProvider
 from p2pnode.testbed.testnet.provider import PORTS
 from p2pnode.testbed.testnet.testnet import Testnet, TestnetConfig
-from p2pnode.training import registry
 
 NODES = 5
 ATTACK = "sign-flip"
 REPEATS = 1
-TASK = "mnist"
 LOCAL_SGD = "local-sgd-gloo"
 
 _STALL_S = 600.0
@@ -68,11 +66,11 @@ def slow_links(
     nodes = Network("trimmed", NODES, 1, local_steps=local_steps, wire=wire)
     method = DDP if (local_steps, wire) == (1, "float32") else LOCAL_SGD
     peers = [replace(nodes, recipe=method, f=0, vectors="plain", layout=layout) for layout in LAYOUTS if wire in WIRES]
-    steps = max(2, -(-gradients // local_steps))
+    values = settings_of(nodes, data_dir, max(gradients, 2 * local_steps))
     taken: dict[Network, list[tuple[float, float]]] = {network: [] for network in (nodes, *peers)}
     with NetnsProvider(NODES, link_mbit) as hosts:
         for network in tracked([*taken] * (repeats or REPEATS)):
-            seconds, reached = (_run_torch if network in peers else _run_nodes)(network, hosts, data_dir, steps)
+            seconds, reached = (_run_torch if network in peers else _run_nodes)(network, hosts, data_dir, values)
             if reached < accuracy:
                 raise BenchFailed(f"{network.recipe} reached an accuracy of {reached:.3f}. Remedy: more --gradients")
             taken[network].append((seconds, reached))
@@ -82,39 +80,39 @@ def slow_links(
         Row(one.recipe, one.f, local_steps, wire, one.layout, seconds, reached, seconds / best if best else None)
         for one, (seconds, reached) in medians.items()
     ]
-    report(rows, as_json, f"Medians for {steps * local_steps} gradients over {link_mbit:g} Mbit/s")
+    report(
+        rows, as_json, f"Medians for {values['training']['steps'] * local_steps} gradients over {link_mbit:g} Mbit/s"
+    )
 
 
-def _run_nodes(network: Network, hosts: NetnsProvider, data_dir: Path, steps: int) -> tuple[float, float]:
-    """The seconds of so many exchanges, and the accuracy after them."""
-    batch = registry.find(TASK).local_batch
-    values = {
-        "f": network.f,
-        "recipe": {"name": network.recipe, "local_steps": network.local_steps, "wire": network.wire},
-        "training": {"task": TASK, "steps": steps, "local_batch": batch, "lr": LR, "momentum": MOMENTUM},
-    }
+def _run_nodes(network: Network, hosts: NetnsProvider, data_dir: Path, values: dict[str, Any]) -> tuple[float, float]:
+    """The seconds of a run with these settings of a genesis, and the accuracy after it."""
     data = str(data_dir.resolve())
     with TemporaryDirectory(prefix="p2pnode-") as folder:
         out = Path(folder) / "net"
         plan = TestnetConfig(out, values, NODES, network.f, (ATTACK,), data, _STALL_S, evaluations=0, provider=hosts)
         summary = asyncio.run(Testnet(plan, time.time(), lambda _: None).run())
-    return steps / summary["steps_per_second"], summary["accuracy_min"]
+    return summary["steps"] / summary["steps_per_second"], summary["accuracy_min"]
 
 
-def _run_torch(network: Network, hosts: NetnsProvider, data_dir: Path, steps: int) -> tuple[float, float]:
+def _run_torch(network: Network, hosts: NetnsProvider, data_dir: Path, values: dict[str, Any]) -> tuple[float, float]:
     """The same for torch."""
+    training = values["training"]
     run = Run(
-        TASK,
+        training["task"],
         data_dir,
         NODES,
-        registry.find(TASK).local_batch,
-        steps * network.local_steps,
+        training["local_batch"],
+        training["steps"] * network.local_steps,
         f"{hosts.address(0)}:{PORTS[2]}",
         tuple(map(hosts.namespace, range(NODES))),
         local_steps=None if network.recipe == DDP else network.local_steps,
         wire=network.wire,
         channels_last=network.layout == CHANNELS_LAST,
         evaluate=True,
+        lr=training["lr"],
+        momentum=training["momentum"],
+        lr_decay_every=training["lr_decay_every"],
     )
     outcome = run_ddp(replace(run, steps=max(1, run.steps - run.warm_steps)))
     assert outcome.accuracy is not None

@@ -7,14 +7,14 @@ import pytest
 
 from benchmarks import slow_links
 from benchmarks.app import BenchFailed
-from benchmarks.ddp_baseline import LR, MOMENTUM, Outcome
+from benchmarks.ddp_baseline import Outcome
 
 
 @pytest.fixture
 def compare(monkeypatch, capsys, tmp_path):
     """Returns the rows, the nodes' genesis, and torch's runs."""
     config, testnet = MagicMock(), MagicMock()
-    testnet().run = AsyncMock(return_value={"steps_per_second": 0.5, "accuracy_min": 0.99})
+    testnet().run = AsyncMock(return_value={"steps": 3, "steps_per_second": 0.5, "accuracy_min": 0.99})
     torch = MagicMock(side_effect=lambda run: Outcome(0.1 if run.channels_last else 0.2, 0.98))
     for name, value in {
         "NetnsProvider": MagicMock(),
@@ -39,12 +39,12 @@ def test_torch_gets_the_settings_of_the_nodes_in_both_layouts(compare, local_ste
     rows, genesis, runs = compare(local_steps=local_steps, wire=wire)
     training = genesis["training"]
     assert genesis["recipe"] == {"name": "trimmed", "local_steps": local_steps, "wire": wire}
-    assert (training["lr"], training["momentum"]) == (LR, MOMENTUM)
     assert [run.channels_last for run in runs] == [True, False]
     for run in runs:
+        assert all(getattr(run, name) == training[name] for name in ("lr", "momentum", "lr_decay_every"))
         assert (run.local_steps, run.wire, run.batch) == (period, wire, training["local_batch"])
         assert run.warm_steps + run.steps == training["steps"] * local_steps
-    assert [row["ratio_to_ddp"] for row in rows] == pytest.approx([20 / local_steps, 1, 2])
+    assert [row["ratio_to_ddp"] for row in rows] == pytest.approx([6 / (0.1 * training["steps"] * local_steps), 1, 2])
 
 
 def test_number_format_that_torch_lacks_is_not_compared(compare):
