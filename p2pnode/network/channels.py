@@ -423,7 +423,9 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
     def _begin_body(self, digest: Digest, length: int, offset: int, *, wanted: bool) -> None:
         self._left, self._filled = length - offset, 0
         if wanted and offset:
-            self._incoming = self._partials.resume(digest, self._peer, offset)
+            part = self._partials.resume(digest, self._peer, offset)
+            # A liar may have begun an update under the digest of a state.
+            self._incoming = part if part is not None and part.vector.nbytes == length else None
         elif wanted:
             self._incoming = IncomingVector(length, self._partials.folders.get(length))
         if self._incoming is None:

@@ -9,7 +9,7 @@ import pytest
 import zstandard
 
 from p2pnode.errors import Malformed
-from p2pnode.network.channels import VectorChannel
+from p2pnode.network.channels import IncomingVector, VectorChannel
 from p2pnode.network.compression import FRAME_BYTES_MAX, PIECE_BYTES
 from p2pnode.protocols.header import Slot
 from p2pnode.storage.partial_transfers import PartialTransfers
@@ -114,3 +114,17 @@ def test_wrong_frame_closes_the_channel_and_takes_little_memory(name):
     tracemalloc.stop()
     assert isinstance(channel.failure, Malformed)
     assert peak < 2**21
+
+
+@pytest.mark.parametrize("compression", [True, False])
+@pytest.mark.parametrize("length", [1000, 5 * PIECE_BYTES])
+def test_part_that_a_liar_began_with_another_length_costs_the_honest_sender_nothing(length, compression):
+    """A member may announce an update with the digest of a state."""
+    vector, partials, part = update(), PartialTransfers(), IncomingVector(length)
+    part.advance(100)
+    partials.keep(1, digest_of(vector), part)
+    stream = sent(vector, offset=100, compression=compression) + sent(vector, compression=compression)
+    asked, channel = [], channel_of(partials=partials)
+    channel.receiver.retransmission_needed = asked.append
+    assert receive(channel, stream) == [vector.tobytes()]
+    assert (asked, channel.failure, len(partials)) == ([digest_of(vector)], None, 0)
