@@ -2,6 +2,7 @@
 
 import mmap
 import os
+import shutil
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -17,6 +18,10 @@ PIECE_BYTES = 2**22
 RESIDENT_SHARE = 1 / 64
 """Of an array, which stays in the process's memory beside one piece. Each release walks all of its pages."""
 
+SPARE_ARRAYS = 3
+"""Room that a file leaves on its disk, in its own lengths. Peers decide when there is one, and a node halts if its next
+checkpoint does not fit: the state, the residual, and the optimizer's moments."""
+
 
 class _Mapping(mmap.mmap):
     touched = 0
@@ -25,12 +30,13 @@ class _Mapping(mmap.mmap):
 def empty(nbytes: int, folder: Path | None) -> NDArray[np.uint8]:
     """An uninitialized array, whose file ends with its last view. Report all reads and writes to `touched`.
 
-    It is in memory if there is no folder, or its space cannot be reserved: a full disk would kill the process.
+    It is in memory if there is no folder, or its space cannot be spared and reserved: a full disk kills the process.
     """
     if folder is not None and nbytes > PIECE_BYTES and hasattr(os, "posix_fallocate"):
         with suppress(OSError), TemporaryFile(dir=folder) as file:
-            os.posix_fallocate(file.fileno(), 0, nbytes)
-            return np.ndarray(nbytes, np.uint8, _Mapping(file.fileno(), nbytes))
+            if shutil.disk_usage(folder).free >= (1 + SPARE_ARRAYS) * nbytes:
+                os.posix_fallocate(file.fileno(), 0, nbytes)
+                return np.ndarray(nbytes, np.uint8, _Mapping(file.fileno(), nbytes))
     return np.empty(nbytes, np.uint8)
 
 

@@ -1,5 +1,6 @@
 import errno
 import os
+import shutil
 
 import numpy as np
 import pytest
@@ -28,3 +29,11 @@ def test_full_disk_leaves_the_bytes_in_memory(tmp_path, monkeypatch):
     whole = scratch.joined([np.ones(scratch.PIECE_BYTES, np.uint8)] * 2, tmp_path)
     assert whole.flags.owndata
     assert whole.sum() == 2 * scratch.PIECE_BYTES
+
+
+@pytest.mark.parametrize(("states", "in_memory"), [(1.5, True), (10, False)])
+def test_state_that_a_peer_asks_for_leaves_room_for_a_checkpoint(tmp_path, monkeypatch, states, in_memory):
+    nbytes = 2 * scratch.PIECE_BYTES
+    usage = shutil.disk_usage(tmp_path)._replace(free=int(states * nbytes))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    assert scratch.empty(nbytes, tmp_path).flags.owndata == (in_memory or not hasattr(os, "posix_fallocate"))
