@@ -6,6 +6,7 @@
 from dataclasses import dataclass
 
 import p2pnode.aggregation.registry as rules
+from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import BROADCASTS, Exchange, Recipe, build_recipe, contraction
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.protocols.committee import NEAREST_NEIGHBOUR_OVER_PLAIN, Committee
@@ -61,26 +62,31 @@ class Guarantees:
     measured: tuple[Claim, ...]
 
 
-def guarantees(recipe: Recipe, committee: Committee) -> Guarantees:
-    """The claims about a network that `build_recipe` accepts. They follow its rules and options, not only its name."""
+def guarantees(recipe: Recipe, committee: Committee, training: Training | None = None) -> Guarantees:
+    """The claims about a network that `build_recipe` accepts. They follow its rules and options, not only its name.
+
+    Without `training`, they are for the recipe's default one.
+    """
+    # The rules' bounds are for equal weights.
+    weighted = recipe.consensus is not None and training is not None and training.average_samples is not None
     has_proof: dict[Claim, bool] = {}
     if committee.f and all(BROADCASTS[one.broadcast].consistent for one in recipe.exchanges):
         has_proof[CONSISTENCY] = True
     if committee.f and not _is_undefended(recipe):
-        has_proof[ROBUSTNESS] = all(_has_error_bound(one) for one in recipe.exchanges)
+        has_proof[ROBUSTNESS] = not weighted and all(_has_error_bound(one) for one in recipe.exchanges)
     if recipe.consensus is not None:
         has_proof[ONE_MODEL] = True
     else:
         has_proof[CONTRACTION] = recipe.circle is None and _contracts(recipe.exchanges[-1], committee)
-    has_proof[CONVERGENCE] = _is_jungle_as_published(recipe, committee)
+    has_proof[CONVERGENCE] = _is_jungle_as_published(recipe, committee, training)
     return Guarantees(
         proven=tuple(claim for claim, proven in has_proof.items() if proven),
-        assumed=_assumptions(recipe, committee),
+        assumed=_assumptions(recipe, committee, training),
         measured=tuple(claim for claim, proven in has_proof.items() if not proven),
     )
 
 
-def _assumptions(recipe: Recipe, committee: Committee) -> tuple[Claim, ...]:
+def _assumptions(recipe: Recipe, committee: Committee, training: Training | None) -> tuple[Claim, ...]:
     last = recipe.exchanges[-1]
     encoding = recipe.wire_dtype if recipe.consensus is None else recipe.consensus.codec
     short_monna = last.rule == "nearest-neighbour" and last.rounds == (1,)
@@ -92,7 +98,7 @@ def _assumptions(recipe: Recipe, committee: Committee) -> tuple[Claim, ...]:
         GOOD_DRAW: recipe.circle is not None,
         SMALL_ROUNDING: encoding != "float32",
         ONE_SUB_ROUND: short_monna and not NEAREST_NEIGHBOUR_OVER_PLAIN.covers(committee),
-        JUNGLE_CONDITIONS: _is_jungle_as_published(recipe, committee),
+        JUNGLE_CONDITIONS: _is_jungle_as_published(recipe, committee, training),
     }
     return (*(claim for claim, is_needed in needed.items() if is_needed), *_OF_THE_TASK.get(recipe.name, ()))
 
@@ -114,6 +120,10 @@ def _contracts(exchange: Exchange, committee: Committee) -> bool:
     return contraction(committee, exchange.broadcast, exchange.rule, exchange.stragglers_allowed) is not None
 
 
-def _is_jungle_as_published(recipe: Recipe, committee: Committee) -> bool:
+def _is_jungle_as_published(recipe: Recipe, committee: Committee, training: Training | None) -> bool:
     """Whether nodes run the learner of arXiv 2008.00742: growing batches, and ever closer agreement on gradients."""
+    if training is not None and (
+        training.momentum or training.clip or training.clip_samples or training.average_samples
+    ):
+        return False
     return RECIPES[recipe.name].batch_grows and recipe == build_recipe(recipe.name, committee, guarded=False)

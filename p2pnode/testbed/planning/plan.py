@@ -96,7 +96,7 @@ def plan(
         "task": training.task,
         "parameters": subject.parameters,
         "exchanges": tolerated(network),
-        "guarantees": asdict(guarantees(recipe, committee)),
+        "guarantees": asdict(guarantees(recipe, committee, training)),
         "bytes": counts.bytes,
         "words": counts.messages,
         "memory_bytes": level,

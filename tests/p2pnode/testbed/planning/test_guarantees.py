@@ -3,15 +3,16 @@
 import pytest
 
 from p2pnode.aggregation import RULES
+from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.protocols.committee import Committee
 from p2pnode.testbed.planning.guarantees import guarantees
 
 
-def status(claim, recipe, n=8, f=1, **options):
+def status(claim, recipe, n=8, f=1, training=None, **options):
     committee = Committee(n, f)
-    found = guarantees(build_recipe(recipe, committee, **options), committee)
+    found = guarantees(build_recipe(recipe, committee, **options), committee, training)
     kinds = ("proven", "assumed", "measured")
     return "+".join(kind for kind in kinds if claim in [one.name for one in getattr(found, kind)])
 
@@ -50,3 +51,16 @@ def test_only_the_published_learner_has_a_proof_of_convergence():
 )
 def test_claims_follow_the_options(claim, recipe, options, before, after):
     assert (status(claim, recipe), status(claim, recipe, **options)) == (before, after)
+
+
+@pytest.mark.parametrize(
+    ("claim", "recipe", "options", "setting"),
+    [
+        *(("convergence", "jungle-rb", {}, name) for name in ("momentum", "clip", "clip_samples", "average_samples")),
+        ("robustness", "consensus", {"rule": "nnm+geometric-median"}, "average_samples"),
+    ],
+)
+def test_claims_follow_the_training(claim, recipe, options, setting):
+    plain = Training(steps=1, local_batch=1, momentum=0, lr=0.1)
+    both = plain, plain.model_copy(update={setting: 0.5})
+    assert [status(claim, recipe, training=one, **options) for one in both] == ["proven", "measured"]
