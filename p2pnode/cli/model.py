@@ -72,6 +72,8 @@ def verify_model(
     )
     if found.part:
         text += f"\npart     only the submodule {found.part} of the signed model"
+    if found.adapter:
+        text += "\nadapter  its base model is not checked; an export to a file covers that, too"
     if found.unsigned_files:
         text += f"\nunsigned {', '.join(found.unsigned_files)}: check these as you would the model's code"
     print_result(asdict(found), lambda _: text + _uncovered(found.uncovered), as_json=as_json)

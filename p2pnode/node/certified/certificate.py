@@ -112,6 +112,7 @@ class Verified:
     Args:
         uncovered: the weights of which every site has its own.
         part: the submodule that a folder holds, if the signed model wraps it.
+        adapter: whether a folder holds only an adapter. Its base model is then not checked.
         unsigned_files: all else in a folder.
     """
 
@@ -124,6 +125,7 @@ class Verified:
     signers: list[str]
     uncovered: list[str]
     part: str
+    adapter: bool
     unsigned_files: list[str]
 
 
@@ -159,5 +161,6 @@ def verify_model(model: Path, genesis: Genesis, certificate: Path | None = None)
         signers=sorted(proof.signatures),
         uncovered=sorted(name for name, digest in manifest.weights.items() if digest is None),
         part=part,
+        adapter=file != model and folders.is_adapter(file),
         unsigned_files=sorted(path.name for path in model.glob("*") if path not in (file, beside(model))),
     )

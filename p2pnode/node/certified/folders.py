@@ -16,8 +16,8 @@ from p2pnode.training.weights import plain_names, tensor_digest
 
 _MODEL, _ADAPTER = "model.safetensors", "adapter_model.safetensors"
 
-_LOADED = re.compile(r"(adapter_|pytorch_)?model\b.*\.(safetensors|bin)(\.index\.json)?")
-"""Files from which transformers or peft may take weights."""
+_LOADED = re.compile(r"(.*\.safetensors|(adapter_|pytorch_)?model\b.*\.bin)(\.index\.json)?")
+"""Files from which transformers or peft may take weights. `config.json` can name any safetensors file."""
 
 _PEFT = "base_model.model."
 """Begins all names in the file of an adapter."""
@@ -31,7 +31,7 @@ def weights_file(folder: Path) -> Path:
     Raises:
         ConfigError: if there is none, or a loader might take another one.
     """
-    found = sorted(path.name for path in folder.glob("*") if _LOADED.fullmatch(path.name))
+    found = sorted(str(path.relative_to(folder)) for path in folder.rglob("*") if _LOADED.fullmatch(path.name))
     if found not in ([_MODEL], [_ADAPTER]):
         raise ConfigError(
             f"{folder}: its weights must be in either {_MODEL} or {_ADAPTER}, and it has "
@@ -40,17 +40,25 @@ def weights_file(folder: Path) -> Path:
     return folder / found[0]
 
 
+def is_adapter(file: Path) -> bool:
+    """Whether a folder's `weights_file` lacks the base model."""
+    return file.name == _ADAPTER
+
+
 def compare(manifest: Manifest, file: Path, tensors: Mapping[str, Tensor]) -> tuple[str, str | None]:
     """Which submodule of the signed model the file holds, "" for all; and how it differs from that, if it does."""
     found = {name: tensor_digest(tensor) for name, tensor in plain_names(tensors).items()}
-    signed, root = (_adapter(manifest.weights), _PEFT) if file.name == _ADAPTER else (manifest.weights, "")
+    signed, root = (_adapter(manifest.weights, found), _PEFT) if is_adapter(file) else (manifest.weights, "")
     verdicts = [(part, _difference(found, of, ties=not root)) for part, of in _submodules(signed, found, root)]
     unknown = "", "the names of its weights are not those that the members signed"
     return min(verdicts, key=lambda verdict: verdict[1] is not None, default=unknown)
 
 
-def _adapter(signed: Digests) -> Digests:
-    """The weights of the adapter, named as peft saves them: `q.lora_A.NAME.weight` lies beside `q.base_layer`."""
+def _adapter(signed: Digests, found: Digests) -> Digests:
+    """The weights of the adapter, named as peft saves them: `q.lora_A.NAME.weight` lies beside `q.base_layer`.
+
+    It may also have trained biases of the base. The manifest does not tell which, so those count that were found.
+    """
     layers = {name.rpartition(".base_layer.")[0] for name in signed if ".base_layer." in name}
     inner = (name[len(layer) + 1 :].split(".") for layer in layers for name in signed if name.startswith(f"{layer}."))
     adapters = {parts[1] for parts in inner if parts[0] != "base_layer" and len(parts) > 1}
@@ -58,7 +66,9 @@ def _adapter(signed: Digests) -> Digests:
         return {}
     own = re.escape(adapters.pop())
     marker = re.compile(rf"(?<=lora_magnitude_vector)\.{own}\.weight$|(\.modules_to_save)?\.{own}(?=\.|$)")
-    return {marker.sub("", name): digest for name, digest in signed.items() if marker.search(name)}
+    endings = tuple(f".{name.removeprefix(_PEFT)}" for name in found if name.endswith("bias"))
+    biases = {name: digest for name, digest in signed.items() if f".{name}".endswith(endings)}
+    return biases | {marker.sub("", name): digest for name, digest in signed.items() if marker.search(name)}
 
 
 def _submodules(signed: Digests, found: Digests, root: str) -> Iterator[tuple[str, Digests]]:

@@ -33,7 +33,13 @@ def with_added_adapter():
 
 @pytest.mark.parametrize(
     ("make", "part"),
-    [(gpt, ""), (adapted, ""), (with_added_adapter, ""), (lambda: nn.Sequential(adapted("ours", use_dora=True)), "0")],
+    [
+        (gpt, ""),
+        (adapted, ""),
+        (with_added_adapter, ""),
+        (lambda: adapted(bias="all"), ""),
+        (lambda: nn.Sequential(adapted("ours", use_dora=True)), "0"),
+    ],
 )
 def test_exported_folder_is_valid_until_a_weight_is_changed_swapped_dropped_or_added(tmp_path, make, part):
     torch.manual_seed(0)
@@ -49,10 +55,11 @@ def test_exported_folder_is_valid_until_a_weight_is_changed_swapped_dropped_or_a
     assert (verified.part, verified.unsigned_files) == (part, sorted(path.name for path in folder.glob("*.json")))
     (file,) = folder.glob("*.safetensors")
     true, metadata = weights.read(file)
-    one = next(name for name in true if ".h.0." in name)
+    one = next(name for name in true if ".h.0." in name and name.endswith("weight"))
     other = one.replace(".h.0.", ".h.1.")
     for false, why in [
         (true | {one: true[one] + 1e-3}, "other values"),
+        *((true | {name: true[name] + 1}, "other values") for name in true if name.endswith("ln_f.bias")),
         (true | {one: true[other], other: true[one]}, "other values"),
         ({name: true[name] for name in true if name != other}, "lacks"),
         (true | {"more": torch.ones(1)}, "names"),
@@ -61,6 +68,8 @@ def test_exported_folder_is_valid_until_a_weight_is_changed_swapped_dropped_or_a
         weights.write_tensors(file, false, metadata)
         with pytest.raises(NotCertified, match=why):
             verify_model(folder, genesis)
-    (folder / "pytorch_model.bin").touch()
-    with pytest.raises(ConfigError, match=r"pytorch_model\.bin"):
-        verify_model(folder, genesis)
+    for name in ("pytorch_model.bin", "named_in_the_config.safetensors"):
+        (folder / name).touch()
+        with pytest.raises(ConfigError, match=name):
+            verify_model(folder, genesis)
+    assert verified.adapter == (make is not gpt)
