@@ -15,7 +15,7 @@ import typer
 from p2pnode.cli import options
 from p2pnode.cli.console import print_result, print_status
 from p2pnode.cli.tables import ID_DIGITS
-from p2pnode.config.changes import ChangeDocument, describe, extends, next_genesis, require_new_addresses
+from p2pnode.config.changes import ChangeDocument, describe, extends, handover_risk, next_genesis, require_new_addresses
 from p2pnode.config.genesis import Genesis, Member, Training
 from p2pnode.config.home import Home, load_genesis
 from p2pnode.config.node_config import NodeConfig
@@ -74,7 +74,8 @@ class _Network:
                     f"home {self.home.path}: the run has finished, so this would have no effect. Remedy: propose "
                     "it with more steps, as `--steps +100`"
                 )
-        next_genesis(self.genesis, change, self.genesis.first_step)
+        if risk := handover_risk(self.genesis, next_genesis(self.genesis, change, self.genesis.first_step)):
+            print_status("[yellow]note[/]", risk)
         files.approve(self.home, change)
 
 

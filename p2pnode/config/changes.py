@@ -21,7 +21,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.formats import CHANGE
 from p2pnode.protocols.change import Change, document_digest
 from p2pnode.protocols.committee import RECONFIGURATION
-from p2pnode.protocols.rounds.handover import Succession
+from p2pnode.protocols.rounds.handover import Succession, staying_min
 
 CHANGE_BYTES_MAX = 8192
 """Largest change, some 14 new members. Bounds the memory that a peer's proposal takes."""
@@ -154,7 +154,22 @@ def next_genesis(genesis: Genesis, change: ChangeDocument, step: int) -> Genesis
 
 def succession(genesis: Genesis, change: Change) -> Succession:
     """Which members stay after a decided change, and with which f."""
-    following = next_genesis(genesis, ChangeDocument.decode(change.document, "a change of the network"), change.step)
+    document = ChangeDocument.decode(change.document, "a change of the network")
+    return _succession(genesis, next_genesis(genesis, document, change.step))
+
+
+def handover_risk(genesis: Genesis, following: Genesis) -> str | None:
+    """A warning if so few members stay that the common state may not reach the next network."""
+    staying, needed = len(_succession(genesis, following).staying), staying_min(genesis.f, following.f)
+    if genesis.resolved_recipe.consensus is None or staying >= needed:
+        return None
+    return (
+        f"only {staying} members stay with their keys. With fewer than {needed}, a faulty one of them can stall the "
+        "next network. Remedy: admit new members first, and make the rest a second change"
+    )
+
+
+def _succession(genesis: Genesis, following: Genesis) -> Succession:
     keys = {member.public_key for member in following.members}
     staying = (peer for peer in genesis.committee.members if genesis.members[peer].public_key in keys)
     return Succession(frozenset(staying), following.f)

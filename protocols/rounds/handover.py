@@ -26,6 +26,11 @@ class Succession(NamedTuple):
     f: int
 
 
+def staying_min(f: int, next_f: int) -> int:
+    """The members that must stay for the guarantee."""
+    return 2 * min(f, next_f) + next_f + 1
+
+
 class Handover:
     """What one member knows of the move. Until a change is decided, all stay."""
 

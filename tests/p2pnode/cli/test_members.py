@@ -129,3 +129,19 @@ def test_proposals_are_of_the_present_network(call, network):
     assert "proposal" not in out, "the old one applies to nothing any more"
     assert call("members", "propose", home.path, "--steps", "+1")[0] == 0
     assert [(one.network, one.steps) for one in wanted(home)] == [(following.network.hex(), 401)]
+
+
+@pytest.mark.parametrize(
+    ("recipe", "options", "warns"),
+    [
+        ("consensus", ["--remove", "d"], True),
+        ("consensus", ["--remove", "d", "--f", "0"], False),
+        ("consensus", [], False),
+        ("jungle-rb", ["--remove", "d"], False),
+    ],
+)
+def test_owner_learns_that_too_few_members_stay_for_a_sure_handover(call, founded, tmp_path, recipe, options, warns):
+    specs = [MemberSpec(name, f"10.0.0.1:{port}", {}) for port, name in enumerate("abcd", 7000)]
+    create_network(tmp_path, specs, {"f": 1, "recipe": {"name": recipe}, "training": TRAINING})
+    code, _, err = call("members", "propose", tmp_path / "a", "--add", founded[2], *options)
+    assert (code, "only 3 members stay" in err, "stall" in err) == (0, warns, warns)
