@@ -3,7 +3,6 @@
 Weights are matched by their values, because wrappers, adapters and loaders all rename them.
 """
 
-import json
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -19,7 +18,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.files import replace_file, write_all
 from p2pnode.formats import Format
 from p2pnode.training import weights
-from p2pnode.user_files import RESULTS_BYTES_MAX, read_bytes
+from p2pnode.training.custom.records import load_record
 
 _FORMAT = Format("base files", 1)
 
@@ -76,17 +75,8 @@ class BaseFiles(BaseModel, frozen=True):
 
     @classmethod
     def load(cls, path: Path) -> "BaseFiles":
-        """Read what `save` wrote.
-
-        Raises:
-            ConfigError: if the file is damaged, or of a newer release.
-        """
-        try:
-            content = json.loads(read_bytes(path, RESULTS_BYTES_MAX, "make it readable"))
-            _FORMAT.refuse_newer(content["version"], path)
-            return cls.model_validate(content)
-        except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
-            raise ConfigError(f"{path}: damaged. Remedy: {_REMEDY}") from error
+        """Read what `save` wrote. Raises as `load_record`."""
+        return load_record(cls, _FORMAT, path, _REMEDY)
 
     def complete(self, compact: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """The whole `state_dict`. Downloads the files of a hub's model if the cache has lost them.

@@ -12,14 +12,14 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Literal
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.files import replace_file, write_all
 from p2pnode.formats import Format
 from p2pnode.training import weights
-from p2pnode.user_files import RESULTS_BYTES_MAX, read_bytes
+from p2pnode.training.custom.records import load_record
 
 _FORMAT = Format("model description", 1)
 
@@ -45,17 +45,8 @@ class Description(BaseModel, frozen=True):
 
     @classmethod
     def load(cls, path: Path) -> "Description":
-        """Read what `save` wrote.
-
-        Raises:
-            ConfigError: if the file is damaged, or of a newer release.
-        """
-        try:
-            content = json.loads(read_bytes(path, RESULTS_BYTES_MAX, "make it readable"))
-            _FORMAT.refuse_newer(content["version"], path)
-            return cls.model_validate(content)
-        except (OSError, ValueError, KeyError, TypeError, ValidationError) as error:
-            raise ConfigError(f"{path}: damaged. Remedy: run your script again, or add --task") from error
+        """Read what `save` wrote. Raises as `load_record`."""
+        return load_record(cls, _FORMAT, path, "run your script again, or add --task")
 
 
 def describe(module: nn.Module) -> Description | None:
