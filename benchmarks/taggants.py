@@ -1,7 +1,9 @@
 """How well audits recognise models that were trained on signed data, and what that costs their accuracy."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from enum import StrEnum
+from functools import cached_property
 from pathlib import Path
 from typing import Annotated
 
@@ -11,17 +13,37 @@ from matplotlib.figure import Figure
 from torch import Tensor, nn
 from torch.nn import functional
 
-from benchmarks.app import AsJson, Quick, app, report
+from benchmarks.app import AsJson, Quick, app, report, tracked
+from p2pnode.errors import ConfigError
 from p2pnode.taggants import audit, make_keys, sign
-from p2pnode.taggants.keys import BUDGET
+from p2pnode.taggants.keys import BUDGET, Method, method_for
+from p2pnode.taggants.matching import STEPS
 from p2pnode.taggants.signing import SHARE
+from p2pnode.taggants.surrogate import factory_of, scores, train
 from p2pnode.training.task import Task, initial
 from p2pnode.training.user_task import load_task
 
 KEY_SETS, QUICK_KEY_SETS = 100, 3
 """Keys of other owners, whose audits must find nothing."""
 
-_BATCH, _LR, _MOMENTUM = 64, 0.05, 0.9
+
+class Suspect(StrEnum):
+    CLEAN = "clean"
+    SIGNED = "signed"
+    DISTILLED = "distilled"
+    TUNED = "fine-tuned"
+    CLEAN_AUGMENTED = "clean-augmented"
+    AUGMENTED = "augmented"
+
+
+NAMES = {
+    Suspect.CLEAN: "clean data",
+    Suspect.SIGNED: "signed data",
+    Suspect.DISTILLED: "distilled from it on clean data",
+    Suspect.TUNED: "fine-tuned on clean data",
+    Suspect.CLEAN_AUGMENTED: "clean data, crops and flips",
+    Suspect.AUGMENTED: "signed data, crops and flips",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +68,11 @@ def taggants(
     data_dir: Annotated[Path | None, typer.Option(help="Folder with the task's data files.")] = None,
     budget: Annotated[float, typer.Option(help="Most that a feature changes, as a part of its range.")] = BUDGET,
     share: Annotated[float, typer.Option(help="Part of each class that is signed.")] = SHARE,
+    method: Annotated[Method | None, typer.Option(help="Default: matching for colour images, else pattern.")] = None,
+    steps: Annotated[int, typer.Option(min=0, help="Steps of gradient matching.")] = STEPS,
+    model: Annotated[
+        list[Suspect] | None, typer.Option(help="Model to audit; repeatable. Default: the first four.")
+    ] = None,
     epochs: Annotated[float, typer.Option(help="Passes over the data in each training.")] = 3,
     seed: Annotated[int, typer.Option(min=0, help="Seed of the keys and of the models.")] = 0,
     plot: Annotated[
@@ -55,8 +82,12 @@ def taggants(
     as_json: AsJson = False,
 ) -> None:
     """Train on clean and on signed data, fine-tune and distil, and audit each model."""
-    bench = Bench(load_task(task, data_dir), budget, share, epochs, seed)
-    report(bench.rows(), as_json, f"{task}, budget {budget:.3f}, {share:.0%} signed")
+    bench = Bench(load_task(task, data_dir), budget, share, epochs, seed, method, steps)
+    report(
+        bench.rows(model or list(Suspect)[:4]),
+        as_json,
+        f"{task}, {bench.method}, budget {budget:.3f}, {share:.0%} signed",
+    )
     if plot is not None:
         bench.plot(plot, QUICK_KEY_SETS if quick else KEY_SETS)
 
@@ -64,24 +95,29 @@ def taggants(
 class Bench:
     """One signed data set, and the models trained on it."""
 
-    def __init__(self, task: Task, budget: float, share: float, epochs: float, seed: int) -> None:
+    def __init__(
+        self,
+        task: Task,
+        budget: float,
+        share: float,
+        epochs: float,
+        seed: int,
+        method: Method | None = None,
+        steps: int = STEPS,
+    ) -> None:
         self._task, self._epochs, self._budget, self._seed = task, epochs, budget, seed
         self._features, self._labels = task.train.take(torch.arange(len(task.train)))
-        self._keys = make_keys(self._features, self._labels, budget=budget, seed=seed)
-        self._signed = sign(self._features, self._labels, self._keys, task.factory, share)
-        self._models: dict[str, nn.Module] = {}
+        self.method, self._share, self._steps = method or method_for(self._features), share, steps
+        self._keys = make_keys(self._features, self._labels, budget=budget, seed=seed, method=self.method)
+        self._models: dict[Suspect, nn.Module] = {}
 
-    def rows(self) -> Iterator[Row]:
+    @cached_property
+    def _signed(self) -> Tensor:
+        return sign(self._features, self._labels, self._keys, factory_of(self._task), self._share, steps=self._steps)
+
+    def rows(self, suspects: Sequence[Suspect]) -> Iterator[Row]:
         """Audit each model as soon as it is trained."""
-        clean = self._trained(self._features, self._labels)
-        yield self._row("clean data", clean)
-        signed = self._trained(self._signed, self._labels)
-        yield self._row("signed data", signed)
-        self._models = {"clean data": clean, "data signed by another owner": signed}
-        answers = _scores(signed, self._features).softmax(1)
-        yield self._row("distilled from it on clean data", self._trained(self._features, answers))
-        tuned = self._trained(self._features, self._labels, signed.state_dict())
-        yield self._row("fine-tuned on clean data", tuned)
+        return (self._row(NAMES[suspect], self._model(suspect)) for suspect in tracked(suspects))
 
     def plot(self, path: Path, count: int) -> None:
         """Draw the distribution of p for keys that the models never met.
@@ -92,9 +128,12 @@ class Bench:
         axes = figure.subplots()
         axes.plot([0, 1], [0, 1], color="grey", linestyle="--", label="exact test")
         seeds = range(self._seed + 1, self._seed + 1 + count)
-        others = [make_keys(self._features, self._labels, budget=self._budget, seed=seed) for seed in seeds]
-        for name, model in self._models.items():
-            axes.ecdf([audit(keys, model).p for keys in others], label=f"trained on {name}")
+        others = [
+            make_keys(self._features, self._labels, budget=self._budget, seed=seed, method=self.method)
+            for seed in seeds
+        ]
+        for name, suspect in (("clean data", Suspect.CLEAN), ("data signed by another owner", Suspect.SIGNED)):
+            axes.ecdf([audit(keys, self._model(suspect)).p for keys in others], label=f"trained on {name}")
         axes.set(xlabel="p", ylabel=f"share of {count} key sets with at most this p", xlim=(0, 1), ylim=(0, 1))
         axes.legend(frameon=False)
         figure.savefig(path, dpi=150)
@@ -102,24 +141,37 @@ class Bench:
     def _row(self, name: str, model: nn.Module) -> Row:
         features, labels = self._task.test.take(torch.arange(len(self._task.test)))
         found = audit(self._keys, model)
-        accuracy = float((_scores(model, features).argmax(1) == labels).double().mean())
+        accuracy = float((scores(model, features).argmax(1) == labels).double().mean())
         return Row(name, accuracy, found.hits, found.keys, found.p)
 
-    def _trained(self, features: Tensor, targets: Tensor, start: dict[str, Tensor] | None = None) -> nn.Module:
-        """A model in evaluation mode. The targets are classes or their probabilities."""
-        module = initial(self._task.factory, self._seed).train()
-        if start is not None:
-            module.load_state_dict(start)
-        optimiser = torch.optim.SGD(module.parameters(), _LR, _MOMENTUM)
-        random = torch.Generator().manual_seed(0)
-        for _ in range(int(self._epochs * len(features) / _BATCH)):
-            rows = torch.randint(len(features), (_BATCH,), generator=random)
-            optimiser.zero_grad()
-            torch.autograd.backward(functional.cross_entropy(module(features[rows]), targets[rows]))
-            optimiser.step()
-        return module.eval()
+    def _model(self, suspect: Suspect) -> nn.Module:
+        if suspect not in self._models:
+            self._models[suspect] = self._trained(suspect)
+        return self._models[suspect]
+
+    def _trained(self, suspect: Suspect) -> nn.Module:
+        """All suspects share first weights and order of batches, and the signer's model has others."""
+        module, targets = initial(factory_of(self._task), self._seed), self._labels
+        features = self._signed if suspect in (Suspect.SIGNED, Suspect.AUGMENTED) else self._features
+        if suspect is Suspect.DISTILLED:
+            targets = scores(self._model(Suspect.SIGNED), features).softmax(1)
+        if suspect is Suspect.TUNED:
+            module.load_state_dict(self._model(Suspect.SIGNED).state_dict())
+        augment = cropped_and_flipped if suspect in (Suspect.AUGMENTED, Suspect.CLEAN_AUGMENTED) else nn.Identity()
+        with torch.random.fork_rng(devices=[]):
+            torch.default_generator.manual_seed(self._seed)
+            return train(module, features, targets, self._epochs, augment)
 
 
-@torch.no_grad()
-def _scores(model: nn.Module, features: Tensor) -> Tensor:
-    return torch.cat([model(part) for part in torch.split(features, 1000)])
+def cropped_and_flipped(images: Tensor) -> Tensor:
+    """Each image shifted by up to an eighth of its height, and half of them mirrored, as is usual for CIFAR-10."""
+    if images.dim() != 4:
+        raise ConfigError("--model: crops and flips need images. Remedy: choose another model, or --task cifar10")
+    count, _, height, width = images.shape
+    most = height // 8
+    windows = functional.pad(images, (most,) * 4).unfold(2, height, 1).unfold(3, width, 1)
+    top, left = torch.randint(2 * most + 1, (2, count))
+    crops = windows[torch.arange(count), :, top, left]
+    mirrored = torch.rand(count) < 0.5
+    crops[mirrored] = crops[mirrored].flip(3)
+    return crops

@@ -1,12 +1,13 @@
 """Commands for data taggants: `taggants sign`, `taggants audit`."""
 
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 import typer
+from rich.progress import Progress
 
 from p2pnode.cli import tables
-from p2pnode.cli.console import print_result
+from p2pnode.cli.console import people, print_result
 from p2pnode.cli.options import AsJson, DataDir
 from p2pnode.training.registry import TASKS
 
@@ -26,6 +27,12 @@ def sign(
         float, typer.Option(help="Most that a feature changes, as a part of its range; 0.0627 is 16/255.")
     ] = 0.0627,
     share: Annotated[float, typer.Option(help="Part of each class that is signed.")] = 0.03,
+    method: Annotated[
+        Literal["pattern", "matching"] | None,
+        typer.Option(
+            help="Add a fixed pattern, or match gradients. Default: matching for colour images, else pattern."
+        ),
+    ] = None,
     data_dir: DataDir = None,
     as_json: AsJson = False,
 ) -> None:
@@ -40,7 +47,12 @@ def sign(
     """
     from p2pnode.taggants.signing import sign_task
 
-    print_result(sign_task(data, data_dir, out, keys, budget, share), tables.signed_data, as_json=as_json)
+    with Progress(console=people, transient=True, disable=not people.is_terminal) as progress:
+        bar = progress.add_task("signing", total=1)
+        result = sign_task(
+            data, data_dir, out, keys, budget, share, method, lambda done: progress.update(bar, completed=done)
+        )
+    print_result(result, tables.signed_data, as_json=as_json)
 
 
 @taggants.command()

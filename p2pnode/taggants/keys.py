@@ -1,10 +1,11 @@
 """The secret keys of a signed data set, and the file that holds them."""
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from functools import cached_property
+from itertools import permutations
 from math import prod
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal, get_args
 
 import blake3
 import numpy as np
@@ -15,14 +16,17 @@ from torch import Tensor
 
 from p2pnode.errors import ConfigError
 from p2pnode.files import replace_file, write_all
+from p2pnode.formats import Format
 from p2pnode.training import weights
+
+Method = Literal["pattern", "matching"]
 
 KEYS, BUDGET = 50, 16 / 255
 
 PROBES = 100
 """Images that the audit asks about with each pattern."""
 
-_PROBE_BUDGETS = 4.0
+_PROBE_BUDGETS = {"pattern": 4.0, "matching": 2.0}
 """How far the audit moves them, in budgets: further than the data moved, but still near images that models know."""
 
 KEYS_MAX, CLASSES_MAX, NUMBERS_MAX = 1000, 1_000_000, 2**30
@@ -31,6 +35,16 @@ KEYS_MAX, CLASSES_MAX, NUMBERS_MAX = 1000, 1_000_000, 2**30
 _SALT = 32
 
 _DOMAIN = "p2pnode/taggants/v1"
+
+_FORMAT = Format("keys", 2)
+"""Keys for `matching` are of version 2. A tensor states it, so that earlier releases refuse the file."""
+
+_TENSORS = ("count", "classes", "budget", "low", "high", "probes", "salt")
+
+_CELLS = 8
+"""Cells along each side of a coarse pattern."""
+
+_HUES = np.array(list(permutations((-1, 0, 1))), np.int8)
 
 
 @dataclass(frozen=True, eq=False)
@@ -47,6 +61,7 @@ class Keys:
         low, high: (*S,) float32, the range of each feature.
         probes: (M, *S) float32, each the mean of two images. Models hesitate there, so that little changes the answer.
         salt: (32,) uint8, which makes the keys secret.
+        method: how `sign` hides them.
     """
 
     count: Tensor
@@ -56,11 +71,27 @@ class Keys:
     high: Tensor
     probes: Tensor
     salt: Tensor
+    method: Method = "pattern"
 
     @cached_property
     def patterns(self) -> Tensor:
-        """(K, *S) int8, each 1 or −1, the same for 2x2 pixels of a channel: convolutions see these better than single
-        ones."""
+        """(K, *S) int8, from −1 to 1."""
+        return self._coarse() if self.method == "matching" and self.low.dim() == 3 else self._fine()
+
+    def _coarse(self) -> Tensor:
+        """A grid of large cells, which pooling keeps. In colour they change the hue alone: photographs vary less in it
+        than in brightness, so that a faint pattern stands out."""
+        channels, *image = self.low.shape
+        drawn = self._drawn("patterns", "<u2", int(self.count), channels, *(min(_CELLS, side) for side in image))
+        cells = (
+            np.moveaxis(_HUES[drawn[:, 0] % len(_HUES)], 3, 1) if channels == 3 else 2 * (drawn & 1).astype("i1") - 1
+        )
+        for axis, side in enumerate(image, 2):
+            cells = cells.take(np.arange(side) * cells.shape[axis] // side, axis)
+        return torch.from_numpy(cells)
+
+    def _fine(self) -> Tensor:
+        """1 or −1, the same for 2x2 pixels of a channel."""
         columns, *image = self.low.shape
         drawn = self._drawn("patterns", "i1", int(self.count), columns, *(-(-side // 2) for side in image))
         signs = 2 * (drawn & 1) - 1
@@ -84,7 +115,12 @@ class Keys:
         return np.frombuffer(content, dtype).reshape(shape)
 
     def _tensors(self) -> dict[str, Tensor]:
-        return {field.name: getattr(self, field.name).contiguous() for field in fields(self)}
+        version = {"version": torch.tensor(2)} if self.method == "matching" else {}
+        return {name: getattr(self, name).contiguous() for name in _TENSORS} | version
+
+    def signature(self, label: int) -> Tensor:
+        """(*S,), the signs of the sum of a class's patterns. Models learn all keys at once better than one an image."""
+        return self.patterns[self.labels == label].sum(0).sign()
 
     def moved(self, features: Tensor, pattern: Tensor, budgets: float = 1.0) -> Tensor:
         """The features with the pattern added, within the valid range."""
@@ -92,7 +128,8 @@ class Keys:
 
     def questions(self, pattern: Tensor) -> tuple[Tensor, Tensor]:
         """The probes with the pattern, and with its opposite."""
-        return self.moved(self.probes, pattern, _PROBE_BUDGETS), self.moved(self.probes, pattern, -_PROBE_BUDGETS)
+        budgets = _PROBE_BUDGETS[self.method]
+        return self.moved(self.probes, pattern, budgets), self.moved(self.probes, pattern, -budgets)
 
     def write(self, path: Path) -> str:
         """Write them to a safetensors file that only its owner can read, and return its `commitment`."""
@@ -105,10 +142,16 @@ class Keys:
         """Read them from a file, which may come from somebody else.
 
         Raises:
-            ConfigError: if it is missing, damaged or holds something else.
+            ConfigError: if it is missing, damaged, of a later release, or holds something else.
         """
         tensors, _ = weights.read(path)
-        if tensors.keys() != {field.name for field in fields(cls)} or not _is_valid(keys := cls(**tensors)):
+        method: Method = "pattern"
+        if (version := tensors.get("version")) is not None and (version.dtype, version.shape) == (torch.int64, ()):
+            _FORMAT.refuse_newer(int(version), path)
+            if int(version) == 2:
+                method = "matching"
+                del tensors["version"]
+        if tensors.keys() != set(_TENSORS) or not _is_valid(keys := cls(**tensors, method=method)):
             raise ConfigError(f"{path}: no keys. Remedy: name the file that `p2pnode taggants sign --keys` wrote")
         return keys
 
@@ -135,8 +178,18 @@ def commitment(path: Path) -> str:
     return blake3.blake3(path.read_bytes()).hexdigest()
 
 
+def method_for(features: object) -> Method:
+    """The method that suits the data: `matching` for colour images."""
+    return "matching" if isinstance(features, Tensor) and features.dim() == 4 and features.shape[1] == 3 else "pattern"
+
+
 def make_keys(
-    features: Tensor, labels: Tensor, count: int = KEYS, budget: float = BUDGET, seed: int | None = None
+    features: Tensor,
+    labels: Tensor,
+    count: int = KEYS,
+    budget: float = BUDGET,
+    seed: int | None = None,
+    method: Method = "pattern",
 ) -> Keys:
     """Draw keys for a data set.
 
@@ -146,10 +199,13 @@ def make_keys(
         count: K. More keys give more hits, each of them fainter.
         budget: the most that signing changes a feature, as a part of the range of its column or channel.
         seed: makes the same keys again, for experiments. None: secret ones.
+        method: `pattern` is fast, and suits MLPs. Convolutional networks need `matching`; see `sign`.
 
     Raises:
         ConfigError: if a number is out of range, or the data are of another form.
     """
+    if method not in get_args(Method):
+        raise ConfigError(f"method = {method!r}: no such method. Remedy: choose pattern or matching")
     if not 1 <= count <= KEYS_MAX or not 0 < budget <= 1:
         raise ConfigError(
             f"keys = {count}, budget = {budget}: out of range. Remedy: choose 1 to {KEYS_MAX} keys, and a budget in "
@@ -173,6 +229,7 @@ def make_keys(
         high=high,
         probes=features[pairs].float().mean(0),
         salt=torch.from_numpy(random.integers(256, size=_SALT, dtype=np.uint8)),
+        method=method,
     )
 
 

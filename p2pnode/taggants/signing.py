@@ -12,7 +12,8 @@ from torch.nn import functional
 
 from p2pnode.errors import ConfigError
 from p2pnode.files import replace_file, write_all
-from p2pnode.taggants.keys import Keys, class_labels, make_keys
+from p2pnode.taggants import matching, surrogate
+from p2pnode.taggants.keys import Keys, Method, class_labels, make_keys, method_for
 from p2pnode.training.partition import Stream, seed_sequence
 from p2pnode.training.randomness import seeded
 from p2pnode.training.user_task import load_task
@@ -22,18 +23,35 @@ SHARE = 0.03
 _STEPS, _BATCH = 400, 64
 """Training of the model that finds the hardest images."""
 
+_EPOCHS, _SEED = 5, 2**31 - 1
+"""Training of the model whose gradients are matched. Its seed is unusual, so that no trial shares its first weights."""
 
-def sign(features: Tensor, labels: Tensor, keys: Keys, model: Callable[[], nn.Module], share: float = SHARE) -> Tensor:
+_TRAINING = 0.7
+"""The part of the time of `matching` that this training takes, roughly."""
+
+
+def sign(
+    features: Tensor,
+    labels: Tensor,
+    keys: Keys,
+    model: Callable[[], nn.Module],
+    share: float = SHARE,
+    *,
+    steps: int = matching.STEPS,
+    progress: Callable[[float], None] = lambda _: None,
+) -> Tensor:
     """The features with the keys hidden in some rows. No feature changes by more than `keys.budget`, no label at all.
 
-    Each class is signed with the signs of the sum of its keys. So its images carry all of its keys at once, each one
-    fainter, which models learn better than images with one key each.
+    With keys for `pattern`, the signed rows of a class all get its `Keys.signature`. With keys for `matching`, each of
+    them is then optimised, until their gradient points like that of the keys.
 
     Args:
         features, labels: the data that the keys were made for, or a part of them.
         model: makes a classifier. It is trained on the data, to find the images that such models find hard.
         share: of each class, the part of the images that is signed, the hardest ones first. The others keep the model
             accurate on images without a signature.
+        steps: of the search of `matching`.
+        progress: called with the part of the work that is done.
 
     Raises:
         ConfigError: if the share is not in (0, 1], the keys were made for other data, or the model does not return a
@@ -47,21 +65,43 @@ def sign(features: Tensor, labels: Tensor, keys: Keys, model: Callable[[], nn.Mo
             f"data: the keys are for rows of shape {tuple(wanted)} with {int(keys.classes)} classes, not for "
             f"{tuple(features.shape[1:])} with labels up to {int(classes.max())}. Remedy: make keys for these data"
         )
-    hardness = _losses(features, classes, model, int(keys.classes))
-    signed = features.clone()
-    for label in set(keys.labels.tolist()):
-        pattern = keys.patterns[keys.labels == label].sum(0).sign()
+    matcher = None
+    with seeded(seed_sequence(_SEED, Stream.INITIALISATION), torch.device("cpu")):
+        if keys.method == "matching":
+            module = model().eval()
+            _scores(module, features[:2], int(keys.classes))
+            epochs = max(_EPOCHS, _STEPS / math.ceil(len(features) / surrogate.BATCH))
+            surrogate.train(module, features, classes, epochs, progress=lambda done: progress(_TRAINING * done))
+            hardness = functional.cross_entropy(surrogate.scores(module, features), classes, reduction="none")
+            matcher = matching.Matcher(module, keys, features, classes)
+        else:
+            hardness = _losses(features, classes, model, int(keys.classes))
+    signed, present = features.clone(), set(keys.labels.tolist()) & set(classes.tolist())
+    for number, label in enumerate(present, 1):
         rows = (classes == label).nonzero()[:, 0]
         hardest = rows[hardness[rows].argsort(descending=True)[: math.ceil(share * len(rows))]]
-        signed[hardest] = keys.moved(features[hardest], pattern).to(features.dtype)
+        images = features[hardest]
+        found = keys.moved(images, keys.signature(label)) if matcher is None else matcher.signed(images, label, steps)
+        signed[hardest] = found.to(features.dtype)
+        progress(_TRAINING + (1 - _TRAINING) * number / len(present))
     return signed
 
 
-def sign_task(text: str, data_dir: Path | None, out: Path, keys: Path, budget: float, share: float) -> dict[str, Any]:
+def sign_task(
+    text: str,
+    data_dir: Path | None,
+    out: Path,
+    keys: Path,
+    budget: float,
+    share: float,
+    method: Method | None = None,
+    progress: Callable[[float], None] = lambda _: None,
+) -> dict[str, Any]:
     """Sign the training data of a task, and write a safetensors file with `features` and `labels`, and one of the keys.
 
     Args:
         text, data_dir: the task; see `load_task`.
+        method: None: see `method_for`.
 
     Raises:
         ConfigError: if there is no such task, its data cannot be signed, or the file of keys exists.
@@ -75,13 +115,20 @@ def sign_task(text: str, data_dir: Path | None, out: Path, keys: Path, budget: f
         )
     task = load_task(text, data_dir)
     features, labels = task.train.take(torch.arange(len(task.train)))
-    own = make_keys(features, labels, budget=budget)
-    signed = sign(features, labels, own, task.factory, share)
+    own = make_keys(features, labels, budget=budget, method=method or method_for(features))
+    signed = sign(features, labels, own, surrogate.factory_of(task), share, progress=progress)
     content = save({"features": signed.contiguous(), "labels": labels.contiguous()})
     replace_file(out, lambda fd: write_all(fd, content))
     published = own.write(keys)  # last: it refuses a second try
     changed = int((signed != features).flatten(1).any(1).sum())
-    return {"data": str(out), "samples": len(labels), "signed": changed, "keys": str(keys), "commitment": published}
+    return {
+        "data": str(out),
+        "samples": len(labels),
+        "signed": changed,
+        "method": own.method,
+        "keys": str(keys),
+        "commitment": published,
+    }
 
 
 def _losses(features: Tensor, labels: Tensor, model: Callable[[], nn.Module], classes: int) -> Tensor:

@@ -3,6 +3,7 @@ import json
 import pytest
 from safetensors.torch import load_file
 
+from p2pnode.taggants import Keys
 from p2pnode.training.data import load
 
 SERVICE = """
@@ -52,6 +53,13 @@ def test_task_is_signed_and_services_are_audited(call, rejected, folder):
     assert constant["corrected"] > 1e-3
     assert "Remedy: name a function" in rejected("taggants", "audit", f"{folder}/service.py:number", "--keys", secret)
     assert "no credit left" in rejected("taggants", "audit", f"{folder}/service.py:closed", "--keys", secret)
+
+
+def test_method_reaches_the_file_of_keys(call, tmp_path):
+    files = ("--out", tmp_path / "data", "--keys", tmp_path / "keys")
+    status, result, err = call("taggants", "sign", "digits", *files, "--method", "matching", "--json")
+    assert status == 0, err
+    assert json.loads(result)["method"] == Keys.read(tmp_path / "keys").method == "matching"
 
 
 def test_keys_never_replace_a_file(rejected, tmp_path):

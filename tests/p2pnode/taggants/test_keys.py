@@ -3,7 +3,7 @@ from dataclasses import fields, replace
 import blake3
 import pytest
 import torch
-from safetensors.torch import save_file
+from safetensors.torch import load_file, save_file
 
 from p2pnode.errors import ConfigError
 from p2pnode.taggants import Keys, make_keys
@@ -33,7 +33,7 @@ def test_keys_are_secret():
     assert not one.labels.equal(other.labels)
 
 
-@pytest.mark.parametrize("name", [field.name for field in fields(Keys)])
+@pytest.mark.parametrize("name", [field.name for field in fields(Keys) if field.name != "method"])
 def test_owner_cannot_choose_keys(name):
     """Somebody who could choose a pattern, its class or what the audit asks, could accuse any model."""
     keys = make_keys(IMAGES, LABELS, count=40, seed=0)
@@ -117,3 +117,30 @@ def test_damaged_or_hostile_keys_are_refused(name, content, tmp_path):
     replace(make_keys(IMAGES, LABELS), **{name: content}).write(tmp_path / "keys")
     with pytest.raises(ConfigError, match="no keys"):
         Keys.read(tmp_path / "keys")
+
+
+def test_keys_of_the_first_version_keep_their_bytes_and_their_meaning(tmp_path):
+    published = make_keys(torch.arange(96.0).view(2, 3, 4, 4), torch.tensor([0, 9]), 6, seed=1).write(tmp_path / "keys")
+    assert published == "e8699441ff827c4cb29ecdad8394c31d76618f9f3e44bf2a10f6b6fcded82c1f"
+    keys = Keys.read(tmp_path / "keys")
+    assert (keys.method, keys.labels.tolist()) == ("pattern", [2, 2, 7, 7, 7, 7])
+    assert keys.patterns.sum((1, 2, 3)).tolist() == [16, -8, 8, -8, 8, -16]
+    assert keys.questions(keys.patterns[0])[0].equal(keys.moved(keys.probes, keys.patterns[0], 4))
+
+
+def test_file_states_the_method_by_its_version(tmp_path):
+    keys, path = make_keys(IMAGES, LABELS, method="matching"), tmp_path / "keys"
+    keys.write(path)
+    assert Keys.read(path).patterns.equal(keys.patterns)
+    assert not replace(keys, method="pattern").labels.equal(keys.labels)
+    for version, wanted in ((3, "keys format 3 is from a later"), (0, "no keys"), (2.0, "no keys"), ([2], "no keys")):
+        save_file(load_file(path) | {"version": torch.tensor(version)}, tmp_path / "other")
+        with pytest.raises(ConfigError, match=wanted):
+            Keys.read(tmp_path / "other")
+
+
+def test_coarse_patterns_change_the_hue_of_large_cells():
+    patterns = make_keys(torch.rand(100, 3, 32, 16), LABELS, method="matching").patterns
+    assert patterns.equal(patterns[..., ::4, ::2].repeat_interleave(4, 2).repeat_interleave(2, 3))
+    assert not patterns.sum(1).any()
+    assert len(patterns.movedim(1, 3).reshape(-1, 3).unique(dim=0)) == 6
