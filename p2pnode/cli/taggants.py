@@ -7,7 +7,7 @@ import typer
 from rich.progress import Progress
 
 from p2pnode.cli import tables
-from p2pnode.cli.console import people, print_result
+from p2pnode.cli.console import people, print_result, print_status
 from p2pnode.cli.options import AsJson, DataDir
 from p2pnode.training.registry import TASKS
 
@@ -52,6 +52,8 @@ def sign(
         result = sign_task(
             data, data_dir, out, keys, budget, share, method, lambda done: progress.update(bar, completed=done)
         )
+    if result["note"]:
+        print_status("[yellow]note[/]", result["note"])
     print_result(result, tables.signed_data, as_json=as_json)
 
 

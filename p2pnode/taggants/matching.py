@@ -34,10 +34,9 @@ class Matcher:
 
     def __init__(self, module: nn.Module, keys: Keys, features: Tensor, labels: Tensor) -> None:
         self._module, self._keys, self._dtype = module, keys, features.dtype
-        self._parameters = [each for each in module.parameters() if each.requires_grad]
         square = torch.zeros(())
         for rows in torch.randint(len(features), (_NOISE_BATCHES, _NOISE_BATCH)):
-            square = square + self._gradient(features[rows], labels[rows]).square()
+            square = square + _gradient(module, features[rows], labels[rows]).square()
         if not (square.isfinite().all() and square.any()):
             raise ConfigError(
                 "model: after training, its gradients are zero or not finite. Remedy: scale the features, or choose "
@@ -67,23 +66,29 @@ class Matcher:
         optimiser = torch.optim.Adam([change], maximize=True)
         for step in range(steps):
             optimiser.param_groups[0]["lr"] = _STEP * (1 - step / steps)
-            try:
-                (slope,) = torch.autograd.grad(self.cosine(self._keys.moved(images, change), label, target), change)
-            except RuntimeError as error:
-                raise ConfigError(
-                    f"model: matching needs its second derivatives, which failed: {error}. Remedy: sign with another "
-                    "model, or choose the method pattern"
-                ) from error
+            (slope,) = torch.autograd.grad(self.cosine(self._keys.moved(images, change), label, target), change)
             change.grad = slope.sign()
             optimiser.step()
             change.detach().clamp_(-1, 1)
         return self._keys.moved(images, change.detach())
 
     def _scaled(self, images: Tensor, label: int) -> Tensor:
-        return self._scale * self._gradient(images.to(self._dtype), torch.full((len(images),), label))
+        return self._scale * _gradient(self._module, images.to(self._dtype), torch.full((len(images),), label))
 
-    def _gradient(self, images: Tensor, labels: Tensor) -> Tensor:
-        with sdpa_kernel(SDPBackend.MATH):  # fused attention has no second derivative
-            loss = functional.cross_entropy(self._module(images), labels)
-        parts = torch.autograd.grad(loss, self._parameters, create_graph=images.requires_grad, materialize_grads=True)
-        return torch.cat([part.flatten() for part in parts])
+
+def obstacle(module: nn.Module, features: Tensor) -> str:
+    """Why the module has no second derivatives, which matching needs; empty if it has them."""
+    images = features[:2].clone().requires_grad_()
+    try:
+        torch.autograd.grad(_gradient(module.eval(), images, torch.zeros(len(images)).long()).sum(), images)
+    except (RuntimeError, TypeError, ValueError) as error:
+        return str(error)
+    return ""
+
+
+def _gradient(module: nn.Module, images: Tensor, labels: Tensor) -> Tensor:
+    with sdpa_kernel(SDPBackend.MATH):  # fused attention has no second derivative
+        loss = functional.cross_entropy(module(images), labels)
+    parameters = [each for each in module.parameters() if each.requires_grad]
+    parts = torch.autograd.grad(loss, parameters, create_graph=images.requires_grad, materialize_grads=True)
+    return torch.cat([part.flatten() for part in parts])

@@ -70,6 +70,11 @@ def sign(
         if keys.method == "matching":
             module = model().eval()
             _scores(module, features[:2], int(keys.classes))
+            if reason := matching.obstacle(module, features):
+                raise ConfigError(
+                    f"model: matching needs its second derivatives, but: {reason}. Remedy: sign with another model, "
+                    "or choose the method pattern"
+                )
             epochs = max(_EPOCHS, _STEPS / math.ceil(len(features) / surrogate.BATCH))
             surrogate.train(module, features, classes, epochs, progress=lambda done: progress(_TRAINING * done))
             hardness = functional.cross_entropy(surrogate.scores(module, features), classes, reduction="none")
@@ -115,7 +120,10 @@ def sign_task(
         )
     task = load_task(text, data_dir)
     features, labels = task.train.take(torch.arange(len(task.train)))
-    own = make_keys(features, labels, budget=budget, method=method or method_for(features))
+    chosen, note = method or method_for(features), None
+    if method is None and chosen == "matching" and (reason := matching.obstacle(task.factory(), features)):
+        chosen, note = "pattern", f"signed by the weaker method pattern: matching needs second derivatives ({reason})"
+    own = make_keys(features, labels, budget=budget, method=chosen)
     signed = sign(features, labels, own, surrogate.factory_of(task), share, progress=progress)
     content = save({"features": signed.contiguous(), "labels": labels.contiguous()})
     replace_file(out, lambda fd: write_all(fd, content))
@@ -126,6 +134,7 @@ def sign_task(
         "samples": len(labels),
         "signed": changed,
         "method": own.method,
+        "note": note,
         "keys": str(keys),
         "commitment": published,
     }

@@ -7,6 +7,8 @@ from torch import nn
 from p2pnode.errors import ConfigError
 from p2pnode.taggants import make_keys, matching, sign, signing
 from p2pnode.taggants.matching import Matcher
+from p2pnode.training.samples import Samples
+from p2pnode.training.task import Task
 
 LABELS = torch.arange(120) % 3
 
@@ -57,6 +59,16 @@ def test_matching_keeps_share_budget_and_range_also_where_a_class_is_missing(sha
 def test_models_without_usable_derivatives_are_refused():
     with pytest.raises(ConfigError, match="not finite"):
         a_matcher(nn.Threshold(0, torch.nan))
-    matcher, _, _, images = a_matcher(nn.Hardsigmoid())
+    _, module, keys, images = a_matcher(nn.Hardsigmoid())
     with pytest.raises(ConfigError, match="second derivatives"):
-        matcher.signed(images, 0)
+        sign(images, LABELS[:40], keys, lambda: module, progress=lambda _: pytest.fail("it trained first"))
+
+
+@pytest.mark.parametrize(("layer", "method"), [(nn.ReLU, "matching"), (nn.Hardsigmoid, "pattern")])
+def test_colour_images_are_matched_by_default_if_the_model_allows_it(layer, method, monkeypatch, tmp_path):
+    _, module, _, images = a_matcher(layer())
+    data = Samples((images, LABELS[:40]))
+    monkeypatch.setattr(signing, "_STEPS", 5)
+    monkeypatch.setattr(signing, "load_task", lambda *_: Task("own", lambda: module, None, None, data, data))
+    result = signing.sign_task("own", None, tmp_path / "data", tmp_path / "keys", 0.1, 0.1)
+    assert (result["method"], bool(result["note"])) == (method, method == "pattern")
