@@ -45,7 +45,8 @@ class Fitted:
     """The result of a fit.
 
     Args:
-        model: the given module, with the agreed weights, on its original device.
+        model: the given module, with this node's final weights, on its original device. They equal the peers' only
+            with `consensus` or `--certify`.
         finished: whether the network finished; else the same call continues the training.
         accuracy, loss: of the final model on the whole test data; None if not finished, or not finite.
         evidence: proofs of equivocation, for `p2pnode verify-evidence`.
@@ -96,7 +97,7 @@ def fit(
             Lightning's forms work, too, and count epochs.
         optimiser: another spelling of `optimizer`.
         personal: name of a layer, such as "head", whose parameters this node trains for itself and does not exchange.
-        on_step: called after every step, in a thread. `Step.stop` stops early; an exception ends the fit.
+        on_step: called after every step; training waits for it. `Step.stop` stops early; an exception ends the fit.
         console: log format on the terminal: "none", "people" or "json".
 
     Raises:
