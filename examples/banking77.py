@@ -1,6 +1,9 @@
 """Fine-tune all-MiniLM-L6-v2 on questions to a bank with `transformers.Trainer`, at five sites, one of them Byzantine.
 
-    p2pnode testnet --nodes 5 --alpha 0.5 --attack sign-flip -- python examples/banking77.py data/banking77
+    p2pnode testnet --nodes 5 --alpha 0.5 --attack sign-flip --outer-lr 1 -- python examples/banking77.py data/banking77
+
+Adam divides by the noise of its small batches, so the mean of the sites' updates is shorter than a step on pooled data.
+`--outer-lr 1` makes up for that in this short run. Leave it out where the learning rate is already near its limit.
 
 It needs the extra `transformers`. The folder has train.csv, test.csv and categories.json of Banking77, from
 https://github.com/PolyAI-LDN/task-specific-datasets (CC BY 4.0; Casanueva et al., arXiv 2003.04807).
