@@ -10,7 +10,7 @@ from p2pnode.protocols.rounds.sequence import FORGET_EVERY, RETAINED_ROUNDS
 from p2pnode.updates.payload import UpdateFormat
 from p2pnode.vectors import wire_bytes
 
-LIBRARY_BYTES = 130 * 2**20
+LIBRARY_BYTES = 110 * 2**20
 """The node's libraries beside torch, and its compiled kernels. Measured."""
 
 SMALL_FILE_BYTES = 2**18
@@ -24,7 +24,7 @@ class Footprint:
     Args:
         memory_bytes: at the peak, beyond a loop that trains the model alone.
         disk_bytes: the home after the run.
-        disk_peak_bytes: the home while a checkpoint is written beside the last one.
+        disk_peak_bytes: the home while a checkpoint or the final model is written beside the last one.
     """
 
     memory_bytes: int
@@ -52,10 +52,12 @@ def footprint(
     else:
         updates = nodes * UpdateFormat(recipe.consensus.codec, parameters).nbytes
         state = model * (2 if recipe.consensus.outer_momentum else 1)
-        memory = state + model + updates + 2 * updates // nodes  # the residual, and the own update as it is made
+        # With the residual. The own update exists only between passes, when the loop is below its peak.
+        memory = state + model + updates - updates // nodes
         kept = min(steps, RETAINED_ROUNDS + (steps - RETAINED_ROUNDS) % FORGET_EVERY) * updates
         most = min(steps, RETAINED_ROUNDS + FORGET_EVERY) * updates
     checkpoint = state + (trainer_bytes or 0)
     running = SMALL_FILE_BYTES + start_bytes + checkpoint
-    final = running + kept + (start_bytes if trainer_bytes is None or recipe.consensus is not None else 0)
-    return Footprint(LIBRARY_BYTES + memory, final, max(final, running + most + checkpoint))
+    final_bytes = start_bytes if trainer_bytes is None or recipe.consensus is not None else 0
+    final = running + kept + final_bytes
+    return Footprint(LIBRARY_BYTES + memory, final, max(final + final_bytes, running + most + checkpoint))
