@@ -184,4 +184,5 @@ def own_update(slot: Slot, base: Digest, update: Payload) -> Record:
 
 
 def _sending(action: SendUpdate | SendState, data: Payload) -> VectorSend:
-    return VectorSend(action.to, action.slot, action.digest, data, min(action.offset, len(data)))
+    # An offset beyond the end continues other bytes, which a liar began under this digest.
+    return VectorSend(action.to, action.slot, action.digest, data, action.offset if action.offset < len(data) else 0)
