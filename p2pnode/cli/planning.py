@@ -92,7 +92,7 @@ def plan(
     script = scripts.script_of(context)
     recipe = recipe or (scripts.RECIPE if script else "trimmed")
     spec, own = (
-        scripts.script_spec(script, recipe, exchange, learning, nodes, _TIMED_STEPS)
+        scripts.script_spec(script, recipe, exchange, learning, nodes, _TIMED_STEPS, colocated=link is None)
         if script
         else (task_spec_from_options(learning), task)
     )

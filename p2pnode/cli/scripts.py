@@ -78,12 +78,15 @@ def script_spec(
     learning: Learning,
     nodes: int | None = None,
     timed: int = 0,
+    *,
+    colocated: bool = True,
 ) -> tuple["TaskSpec", Description]:
     """Run a script until it attaches, and describe it as a task.
 
     Args:
         nodes: of a testnet, in which the script splits its data; None for real sites.
         timed: optimizer steps to measure.
+        colocated: whether those nodes share the cores of this machine.
 
     Raises:
         ConfigError: if an option is the script's own business, or the script fails or does not attach.
@@ -92,6 +95,8 @@ def script_spec(
     unused = _OF_THE_SCRIPT if nodes else (*_OF_THE_SCRIPT, "alpha")
     refuse_with_script({name: getattr(learning, name) != getattr(Learning, name) for name in unused})
     variables = environment.of_shard(0, nodes, learning.seed, learning.alpha) if nodes else {}
+    if nodes and colocated:
+        variables |= environment.of_shared_machine(nodes)
     print_status("[bold]starting[/]", f"{shlex.join(command)}, once, to find its model")
     with reminding(lambda seconds: print_status("[bold]starting[/]", f"for {seconds} s")):
         found, start = describe(command, variables, timed)

@@ -1,5 +1,7 @@
 """The environment variables by which commands instruct a training script. Standard library only."""
 
+import os
+
 HOME = "P2PNODE_HOME"
 """The node's folder."""
 
@@ -20,6 +22,11 @@ TESTNET = "P2PNODE_TESTNET"
 
 PROBE = "P2PNODE_PROBE"
 """A number of optimizer steps. The script takes these alone, describes itself in the folder `HOME`, and ends."""
+
+
+def of_shared_machine(nodes: int) -> dict[str, str]:
+    """The variable that gives each of so many scripts its part of the cores, unless the user has set it."""
+    return {"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(max(1, (os.cpu_count() or 1) // nodes)))}
 
 
 def of_shard(index: int, nodes: int, seed: int, alpha: float | None) -> dict[str, str]:

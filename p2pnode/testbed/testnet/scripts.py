@@ -1,7 +1,6 @@
 """Members of a testnet that are copies of the user's script."""
 
 import json
-import os
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -31,7 +30,7 @@ def script_order(command: Sequence[str], order: Mapping[str, Any], index: int, g
         **environment.of_shard(index, nodes, genesis.seed, genesis.training.alpha),
         environment.HOME: str(Path(order["home"]).absolute()),
         environment.TESTNET: json.dumps({key: order[key] for key in ("attacks", "liars", "tensorboard")}),
-        "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(max(1, (os.cpu_count() or 1) // nodes))),
+        **environment.of_shared_machine(nodes),
         "PET_MASTER_PORT": str(port),  # else the torchruns of all members would meet at one port
         "PYTHONUNBUFFERED": "1",
     }

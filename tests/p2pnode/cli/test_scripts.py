@@ -43,6 +43,14 @@ def test_double_dash_still_ends_the_options(call, tmp_path):
     assert len(Genesis.load(tmp_path / "g.json").members) == 2
 
 
+@pytest.mark.parametrize(("options", "threads"), [((), "2"), (("--link", "1Gbit"), "all")])
+def test_plan_times_the_script_with_the_threads_that_it_will_have(call, monkeypatch, options, threads):
+    monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
+    monkeypatch.setattr("os.cpu_count", lambda: 8)
+    tells = "import os; exit('threads=' + os.environ.get('OMP_NUM_THREADS', 'all'))"
+    assert f"threads={threads}" in call("plan", "--nodes", 4, *options, "--", sys.executable, "-c", tells)[2]
+
+
 def test_plan_uses_what_the_script_measured(call, script):
     code, out, err = call("plan", "--nodes", 4, "--local-steps", 8, "--link", "1Gbit", "--json", *script)
     assert code == 0, err
