@@ -292,7 +292,8 @@ def signed_data(result: dict[str, Any]) -> str:
 
 def audits(result: dict[str, Any]) -> Table:
     """The audit of models by taggants."""
-    table = Table("model", "hits", "probability by chance")
+    caption = "Below 1e-06 is strong evidence. A high probability does not clear a model."
+    table = Table("model", "hits", "probability by chance", caption=caption, caption_justify="left")
     for row in result["models"]:
         table.add_row(row["model"], f"{row['hits']} of {row['keys']}", f"{row['corrected']:.2g}")
     return table
@@ -453,6 +454,8 @@ def _long_work(node: "NodeView") -> str | None:
 
 def _line(nodes: "list[NodeView]", plan: "TestnetConfig", seconds: float) -> str:
     known = [node for node in nodes if node.honest and node.exit is None and node.status]
+    if not known and any(node.result for node in nodes):
+        return f"{seconds:4.0f} s  finishing"
     if not known:
         return f"{seconds:4.0f} s  starting" + "".join(
             f", {one.name} {work}" for one in nodes[:1] if (work := _long_work(one))

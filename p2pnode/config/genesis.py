@@ -501,7 +501,9 @@ def require_constant_batches(recipe: Recipe) -> None:
 
 
 def read_json(
-    path: Path, missing: str = "make one with `p2pnode init`", damaged: str = "copy it again from another member"
+    path: Path,
+    missing: str = "make one with `p2pnode init`, or name the one in a member's home",
+    damaged: str = "copy it again from another member",
 ) -> dict[str, Any]:
     """Read a JSON object.
 

@@ -83,7 +83,7 @@ class Cells:
             raise ConfigError(f"{self.path}: {count} columns are named {name!r}. Remedy: rename or remove all but one")
         if not count:
             near = get_close_matches(name, self.names, n=1)
-            remedy = f"rename {near[0]!r}, if that is it" if near else "add it; its cells may be empty"
+            remedy = "add it; its cells may be empty" + (f". Or rename {near[0]!r}, if that is it" if near else "")
             raise ConfigError(f"{self.path}: no column {name!r} among {listed(self.names)}. Remedy: {remedy}")
         return self.columns[self.keys.index(key)]
 
