@@ -1,7 +1,7 @@
 """Gradient matching: alters images until training on them moves a model as training on the keys would.
 
 Source: data taggants (arXiv 2410.09101): signed Adam on the cosine of two gradients, in a model trained on clean data.
-Two differences make it work in small networks. A key's gradient is the difference between those of the audit's two
+There are two differences, for small networks. A key's gradient is the difference between those of the audit's two
 questions: that of one image mostly favours its class, which the clean data undo. And the search starts at the keys'
 pattern: from the clean image it finds changes that hardly transfer to other models.
 """
