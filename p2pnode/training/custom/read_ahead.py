@@ -8,6 +8,7 @@ import copy
 import os
 import signal
 from collections.abc import Callable, Iterator
+from concurrent.futures import thread
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -40,6 +41,8 @@ class _Reader(Dataset[Any]):
     def start(self, worker: int) -> None:
         signal.set_wakeup_fd(-1)  # the node's
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # the node completes its step first
+        # Forked from a pool's thread, it would join itself at its end, and fail. Later Pythons clear this themselves.
+        getattr(thread, "_threads_queues", {}).clear()
         if self.home is not None:
             _release_files(self.home)
         loader = self.samples.loader

@@ -49,6 +49,7 @@ def test_workers_read_the_nodes_own_batches_in_any_order_and_hold_no_lock(tmp_pa
     assert set(multiprocessing.active_children()) <= before
 
 
+@pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")  # of a worker that ends badly
 def test_rounds_read_in_order_and_report_a_change_that_the_workers_miss(tmp_path, monkeypatch):
     asked, batch = [], ReadAhead.batch
     monkeypatch.setattr(ReadAhead, "batch", lambda ahead, t: asked.append(t) or batch(ahead, t))
