@@ -150,25 +150,26 @@ def test_stop_saves_the_last_model_even_if_its_job_was_cancelled(tmp_path):
 
     async def work():
         driver, cancelled = make(home), threading.Event()
-        compute_, shut_down = driver._compute, driver._worker_thread.shutdown
+        steps, threads = driver._drivers[0], driver._threads
+        compute_, shut_down = steps.perform, threads._worker.shutdown
 
         def computing(action):
-            if isinstance(action.job, CommitModel) and action.job.step == 3:
-                driver._in_worker(lambda: cancelled.wait(RUN_S))
+            if isinstance(getattr(action, "job", None), CommitModel) and action.job.step == 3:
+                threads.in_worker(lambda: cancelled.wait(RUN_S))
                 driver.stop()
-            compute_(action)
+            return compute_(action)
 
         def shutting_down(cancel_futures):
             shut_down(wait=False, cancel_futures=cancel_futures)
             cancelled.set()
             shut_down()
 
-        driver._compute, driver._worker_thread.shutdown = computing, shutting_down
+        steps.perform, threads._worker.shutdown = computing, shutting_down
         assert await asyncio.wait_for(driver.run(), RUN_S) is None
         assert driver._log.of("node stops") == [{"step": 4}]
         kept = load_checkpoint(home.checkpoint, driver.core.protocol.party.network)
         assert kept.step == 4
-        assert kept.tensors["model"].tobytes() == driver._latest_model[1].tobytes()
+        assert kept.tensors["model"].tobytes() == steps._latest_model[1].tobytes()
         again = make(home)
         assert again.core.protocol.position == Slot(4)
         assert again.worker.trainer.vector.numpy().tobytes() == kept.tensors["model"].tobytes()
