@@ -296,6 +296,9 @@ def _plain(name: str) -> str:
     return name.replace("_orig_mod.", "")
 
 
+plain_name = _plain
+
+
 def _running(module: nn.Module) -> set[str]:
     """Names of the buffers that hold running statistics."""
     layers = norm_layers(module).items()

@@ -4,6 +4,7 @@ The folder has other names than the trained module. They follow from the signed 
 by a false table. Configurations name paths and versions of one site; like the model's code, they are not signed.
 """
 
+import os
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -12,11 +13,11 @@ from torch import Tensor
 
 from p2pnode.errors import ConfigError
 from p2pnode.node.certified.manifest import Manifest
-from p2pnode.training.weights import plain_names, tensor_digest
+from p2pnode.training.weights import tensor_digest
 
 _MODEL, _ADAPTER = "model.safetensors", "adapter_model.safetensors"
 
-_LOADED = re.compile(r"(.*\.safetensors|(adapter_|pytorch_)?model\b.*\.bin)(\.index\.json)?")
+_LOADED = re.compile(r"(.*\.safetensors|(adapter_|pytorch_)?model\b.*\.bin)(\.index\.json)?", re.I | re.S)
 """Files from which transformers or peft may take weights. `config.json` can name any safetensors file."""
 
 _PEFT = "base_model.model."
@@ -31,13 +32,19 @@ def weights_file(folder: Path) -> Path:
     Raises:
         ConfigError: if there is none, or a loader might take another one.
     """
-    found = sorted(str(path.relative_to(folder)) for path in folder.rglob("*") if _LOADED.fullmatch(path.name))
+    found = sorted(str(path.relative_to(folder)) for path in folder.rglob("*") if _may_hold_weights(path))
     if found not in ([_MODEL], [_ADAPTER]):
         raise ConfigError(
             f"{folder}: its weights must be in either {_MODEL} or {_ADAPTER}, and it has "
             f"{', '.join(found) or 'neither'}. Remedy: let `p2pnode export` write a new folder"
         )
     return folder / found[0]
+
+
+def _may_hold_weights(path: Path) -> bool:
+    """Also true of a linked or unlistable directory: `rglob` does not look into it, but a loader does."""
+    hides = path.is_dir() and (path.is_symlink() or not os.access(path, os.R_OK))
+    return hides or _LOADED.fullmatch(path.name) is not None
 
 
 def is_adapter(file: Path) -> bool:
@@ -47,7 +54,7 @@ def is_adapter(file: Path) -> bool:
 
 def compare(manifest: Manifest, file: Path, tensors: Mapping[str, Tensor]) -> tuple[str, str | None]:
     """Which submodule of the signed model the file holds, "" for all; and how it differs from that, if it does."""
-    found = {name: tensor_digest(tensor) for name, tensor in plain_names(tensors).items()}
+    found = {name: tensor_digest(tensor) for name, tensor in tensors.items()}
     signed, root = (_adapter(manifest.weights, found), _PEFT) if is_adapter(file) else (manifest.weights, "")
     verdicts = [(part, _difference(found, of, ties=not root)) for part, of in _submodules(signed, found, root)]
     unknown = "", "the names of its weights are not those that the members signed"

@@ -71,12 +71,14 @@ def write_folder(folder: Path, description: Description, tensors: Mapping[str, T
     Raises:
         ConfigError: if the frozen weights cannot be loaded, or are others than in training.
     """
-    if not set(description.names.values()) <= tensors.keys():
+    names = {weights.plain_name(name): weights.plain_name(own) for name, own in description.names.items()}
+    tensors = weights.plain_names(tensors)
+    if not set(names.values()) <= tensors.keys():
         tensors = _with_base(description, tensors)
     with disk_errors(folder):
         folder.mkdir(parents=True, exist_ok=True)
     file = "adapter_model.safetensors" if "adapter_config" in description.configs else "model.safetensors"
-    renamed = {name: tensors[own] for name, own in description.names.items()}
+    renamed = {name: tensors[own] for name, own in names.items()}
     weights.write_tensors(folder / file, renamed, {"format": "pt"})
     for name, config in description.configs.items():
         _write_json(folder / f"{name}.json", config)
@@ -121,9 +123,10 @@ def _with_base(description: Description, tensors: Mapping[str, Tensor]) -> dict[
             f"export: the folder needs the frozen weights of {description.origin or 'the model'}, which do not load "
             f"({error}). Remedy: add --task FILE.py:NAME, or call save_pretrained in your script"
         ) from error
-    own = {name.removeprefix(description.prefix): tensor for name, tensor in tensors.items()}
+    prefix = weights.plain_name(description.prefix)
+    own = {name.removeprefix(prefix): tensor for name, tensor in tensors.items()}
     weights.load_weights(model, own, description.origin)
-    return {description.prefix + name: tensor for name, tensor in weights.untied(model).items()}
+    return {prefix + name: tensor for name, tensor in weights.untied(model).items()}
 
 
 def _as_json(value: object) -> object:

@@ -31,10 +31,30 @@ def with_added_adapter():
     return model
 
 
+def with_compiled_block():
+    model = gpt()
+    model.transformer.h[1] = torch.compile(model.transformer.h[1], backend="eager")
+    return model
+
+
+def trained_folder(tmp_path, make):
+    torch.manual_seed(0)
+    (home,) = homes_for(model := make(), tmp_path, rounds=1)
+    sgd = torch.optim.SGD([one for one in model.parameters() if one.requires_grad], 0.1)
+    with p2pnode.attach(model, sgd, home.path) as network, torch.compiler.set_stance("force_eager"):
+        while not network.finished:
+            model(torch.arange(8)[None]).logits.square().mean().backward()
+            sgd.step()
+    folder = tmp_path / "out"
+    assert "certificate" in (exported := export_from_home(home, folder, folder=True)), json.dumps(exported)
+    return folder, Genesis.load(home.genesis)
+
+
 @pytest.mark.parametrize(
     ("make", "part"),
     [
         (gpt, ""),
+        (with_compiled_block, ""),
         (adapted, ""),
         (with_added_adapter, ""),
         (lambda: adapted(bias="all"), ""),
@@ -42,34 +62,31 @@ def with_added_adapter():
     ],
 )
 def test_exported_folder_is_valid_until_a_weight_is_changed_swapped_dropped_or_added(tmp_path, make, part):
-    torch.manual_seed(0)
-    (home,) = homes_for(model := make(), tmp_path, rounds=1)
-    sgd = torch.optim.SGD([one for one in model.parameters() if one.requires_grad], 0.1)
-    with p2pnode.attach(model, sgd, home.path) as network:
-        while not network.finished:
-            model(torch.arange(8)[None]).logits.square().mean().backward()
-            sgd.step()
-    folder, genesis = tmp_path / "out", Genesis.load(home.genesis)
-    assert "certificate" in (exported := export_from_home(home, folder, folder=True)), json.dumps(exported)
+    folder, genesis = trained_folder(tmp_path, make)
     verified = verify_model(folder, genesis)
     assert (verified.part, verified.unsigned_files) == (part, sorted(path.name for path in folder.glob("*.json")))
     (file,) = folder.glob("*.safetensors")
     true, metadata = weights.read(file)
     one = next(name for name in true if ".h.0." in name and name.endswith("weight"))
-    other = one.replace(".h.0.", ".h.1.")
+    other, alias = one.replace(".h.0.", ".h.1."), one.replace(".h.0.", ".h._orig_mod.0.")
     for false, why in [
         (true | {one: true[one] + 1e-3}, "other values"),
         *((true | {name: true[name] + 1}, "other values") for name in true if name.endswith("ln_f.bias")),
         (true | {one: true[other], other: true[one]}, "other values"),
         ({name: true[name] for name in true if name != other}, "lacks"),
         (true | {"more": torch.ones(1)}, "names"),
+        (true | {one: true[one] + 1, alias: true[one]}, "names"),
+        ({alias if name == one else name: true[name] for name in true}, "names"),
         ({}, "names"),
     ]:
         weights.write_tensors(file, false, metadata)
         with pytest.raises(NotCertified, match=why):
             verify_model(folder, genesis)
-    for name in ("pytorch_model.bin", "named_in_the_config.safetensors"):
+    for name in ("pytorch_model.bin", "named_in_the_config.safetensors", "two\nlines.safetensors", "A.SAFETENSORS"):
         (folder / name).touch()
         with pytest.raises(ConfigError, match=name):
             verify_model(folder, genesis)
-    assert verified.adapter == (make is not gpt)
+    (folder / "linked").symlink_to(tmp_path, target_is_directory=True)
+    with pytest.raises(ConfigError, match="linked"):
+        verify_model(folder, genesis)
+    assert verified.adapter == (make not in (gpt, with_compiled_block))
