@@ -13,6 +13,10 @@ from p2pnode.training.scoring import Evaluation
 _VANISHED = 1e-3
 """Share of its peak below which a learning rate trains no more."""
 
+_LONGER = 1.5
+"""A schedule that is so many times as long as the run leaves the learning rate high."""
+
+_TO_THE_RUN = "Remedy: fit it to the length of the run"
 _BY_EPOCH = 'Remedy: if it counts epochs, return (optimizer, {"scheduler": schedule, "interval": "epoch"})'
 
 
@@ -116,9 +120,13 @@ def surprises(schedules: Sequence[Schedule], rates: Sequence[float]) -> Iterator
                     '{"scheduler": schedule, "interval": "step", "frequency": STEPS})'
                 )
         elif 2 * vanished > steps:
-            remedy = _BY_EPOCH if every == 1 else "Remedy: fit it to the length of the run"
+            remedy = _BY_EPOCH if every == 1 else _TO_THE_RUN
             yield f"{clock}, and the lr vanishes for {vanished} of them. {remedy}"
         elif isinstance(scheduler, CosineAnnealingLR) and every == 1 and 2 * scheduler.T_max <= steps:
             yield f"{clock}, so the lr rises again after T_max = {scheduler.T_max}. {_BY_EPOCH}"
         elif every >= steps > 1:
             yield f'{clock}, so never. Remedy: take more steps, or give it "interval": "step"'
+        elif (planned := getattr(scheduler, "total_steps", getattr(scheduler, "T_max", 0))) * every >= _LONGER * steps:
+            yield f"{clock}, but is made for {planned} advances. {_TO_THE_RUN}"
+        elif steps > 1 and rates[-1] > max(rates[:-every]):
+            yield f"{clock}, and the lr still rises at their end. {_TO_THE_RUN}"

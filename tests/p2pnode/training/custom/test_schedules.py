@@ -1,6 +1,6 @@
 import pytest
 from torch.optim import SGD
-from torch.optim.lr_scheduler import CosineAnnealingLR, ReduceLROnPlateau, StepLR
+from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, OneCycleLR, ReduceLROnPlateau, StepLR
 
 from p2pnode.errors import ConfigError
 from tests.small_trainer import a_trainer, advance, net
@@ -68,6 +68,11 @@ def test_lr_that_is_changed_between_steps_takes_effect_and_outlasts_a_repeated_s
         (lambda sgd: CosineAnnealingLR(sgd, 15), ["rises again"]),
         (lambda sgd: ReduceLROnPlateau(sgd, patience=20), ["too seldom"]),
         (lambda sgd: CosineAnnealingLR(sgd, 60), []),
+        (lambda sgd: CosineAnnealingLR(sgd, 600), ["made for 600"]),
+        (lambda sgd: OneCycleLR(sgd, 1.0, 10_000), ["made for 10000"]),
+        (lambda sgd: OneCycleLR(sgd, 1.0, 60), []),
+        (lambda sgd: LambdaLR(sgd, lambda step: min(1, step / 500)), ["still rises"]),
+        (lambda sgd: LambdaLR(sgd, lambda step: min(1, step / 10)), []),
     ],
 )
 def test_schedule_for_another_clock_is_reported(schedule, texts):
