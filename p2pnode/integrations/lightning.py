@@ -34,11 +34,12 @@ class P2PNodeCallback(Callback):
         self.network: p2pnode.Network | None = None
         self._options = {"home": home, **options}
         self._attached = False
-        self._counted = 0
+        self._counted = self._steps_left = 0
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         for part in (trainer.strategy, *getattr(trainer, "callbacks", ())):
-            if re.search("DeepSpeed|FSDP|WeightAveraging", name := type(part).__name__):
+            if any(re.search("DeepSpeed|FSDP|WeightAveraging", kind.__name__) for kind in type(part).__mro__):
+                name = type(part).__name__
                 raise ConfigError(f"{name}: it keeps weights of its own, which the node cannot set. Remedy: remove it")
         data = getattr(trainer.train_dataloader, "dataset", None)
         steps, optimizers = trainer.estimated_stepping_batches, max(1, len(trainer.optimizers))
@@ -49,20 +50,26 @@ class P2PNodeCallback(Callback):
             "steps": steps if isinstance(steps, int) and steps > 0 else None,
             "samples": len(data) if isinstance(data, Sized) else None,
         }
-        self.network = p2pnode.attach(pl_module, None, **(known | self._options)).__enter__()
-        self._attached, self._counted = True, trainer.global_step
+        options = known | self._options
+        self.network = p2pnode.attach(pl_module, None, **options).__enter__()
+        self._attached, self._counted, self._steps_left = True, trainer.global_step, options["steps"] or 0
 
     def on_train_batch_end(self, trainer: Trainer, *_: Any, **__: Any) -> None:
         assert self.network is not None
         if trainer.global_step == self._counted:  # gradients accumulate
             return
-        self._counted = trainer.global_step
+        self._counted, self._steps_left = trainer.global_step, self._steps_left - 1
         trainer.should_stop |= self.network.finished
-        self.network.step()
+        self.network.step(*trainer.optimizers)
         trainer.should_stop |= self.network.finished
         last_batch = trainer.is_last_batch or trainer.fit_loop.batch_idx + 1 == trainer.num_training_batches
         if 0 <= trainer.max_steps <= self._counted or (last_batch and trainer.current_epoch + 1 == trainer.max_epochs):
             self._leave(None)  # so the last validation and checkpoint have the final model
+        elif self.network.finished and self._steps_left <= 0 and (trainer.max_steps, trainer.max_epochs) != (-1, -1):
+            self.network.warn(  # attach could not foresee it
+                f"the network has finished, and stops the trainer at step {self._counted} in epoch "
+                f"{trainer.current_epoch}, before its own end. Remedy: give the network more --steps"
+            )
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._leave(None)

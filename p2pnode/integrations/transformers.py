@@ -4,6 +4,7 @@ from collections.abc import Sized
 from pathlib import Path
 from typing import Any
 
+import torch
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 import p2pnode
@@ -16,7 +17,8 @@ _training: dict[Path | None, "P2PNodeCallback"] = {}
 class P2PNodeCallback(TrainerCallback):
     """Attaches a node for the time of `Trainer.train`, which returns with the network's final model.
 
-    The trainer stops when the network finishes. Its evaluations appear in the node's status and result.
+    The trainer stops when the network finishes. Its evaluations appear in the node's status and result. For a
+    model that generates text, they include the perplexity: e to the power of `eval_loss`.
 
     Args:
         home, options: as in `p2pnode.attach`.
@@ -48,9 +50,9 @@ class P2PNodeCallback(TrainerCallback):
         self.network = p2pnode.attach(given["model"], None, self._home, **(known | self._options)).__enter__()
         _training[self._home] = self
 
-    def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+    def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **given: Any) -> None:
         assert self.network is not None
-        self.network.step()
+        self.network.step(given["optimizer"])
         if self.network.finished and not control.should_training_stop:
             control.should_training_stop = True
             control.should_save |= args.save_strategy == "steps"  # as the trainer does at its own last step
@@ -62,14 +64,15 @@ class P2PNodeCallback(TrainerCallback):
         self._leave(None)
 
     def on_evaluate(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **given: Any) -> None:
+        metrics = {
+            name.removeprefix("eval_"): value
+            for name, value in given["metrics"].items()
+            if isinstance(value, int | float) and not name.endswith(("epoch", "runtime", "_time", "per_second"))
+        }
+        if "loss" in metrics and _has_loss_of_tokens(given["model"], args):
+            metrics.setdefault("perplexity", torch.tensor(metrics["loss"]).exp().item())
         if self.network is not None:
-            self.network.report(
-                **{
-                    name.removeprefix("eval_"): value
-                    for name, value in given["metrics"].items()
-                    if isinstance(value, int | float) and not name.endswith(("epoch", "runtime", "_time", "per_second"))
-                }
-            )
+            self.network.report(**metrics)
 
     def close(self) -> None:
         """Stop the node of a training that raised an exception, of which `Trainer` tells no callback.
@@ -82,6 +85,12 @@ class P2PNodeCallback(TrainerCallback):
         if _training.get(self._home) is self and self.network is not None:
             del _training[self._home]
             self.network.__exit__(error)
+
+
+def _has_loss_of_tokens(model: object, args: TrainingArguments) -> bool:
+    """Trainers with other losses, such as DPO's, bring their own class of arguments."""
+    plain = type(args).__module__.startswith("transformers.") and not args.label_smoothing_factor
+    return plain and bool(getattr(model, "can_generate", bool)())
 
 
 def _length(data: object) -> int | None:

@@ -2,7 +2,8 @@
 
 import logging
 import os
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -27,6 +28,9 @@ from p2pnode.node.status import Result
 from p2pnode.sitedata.loop_data import LoopData
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.training.custom import notices
+
+UNDONE_S = 10.0
+"""Time in which a loop may complete its epoch after the last round without a warning. A stream never ends."""
 
 
 def attach(
@@ -57,7 +61,8 @@ def attach(
         data: this site's training data: its raw features, a data set or a loader. The node checks them against the
             genesis and the peers. A network with `--standardize` computes `Network.scaler` from them.
         personal: name of a layer, such as "head", that this site trains for itself and does not exchange.
-        console: format of the node's log on the terminal: "none", "people" or "json". None: warnings only.
+        console: format of the node's log on the terminal: "none", "people" or "json". None: warnings, and the
+            progress of long starts and transfers.
 
     Raises:
         ConfigError: if the home is invalid, the model differs from the genesis, or the network has `--privacy`.
@@ -98,6 +103,7 @@ class Network:
         self._inside = self._stepped = self._exchanged = False
         self._will_ask = False
         """Whether the loop was last told to go on. It may then complete its epoch without a warning."""
+        self._advanced_at = 0.0
         self._scaler: Scaler | None = None
         self._scaler_unused = False
         self._cleanup = ExitStack()
@@ -153,15 +159,24 @@ class Network:
         """The content of `result.json`; None before the end, and at other ranks than 0."""
         return self._site.result if isinstance(self._site, NodeThread) else None
 
-    def step(self) -> None:
+    def step(self, *optimizers: Optimizer) -> None:
         """Count an optimizer step, and exchange the model if it ends a round. Only for `attach(model, None)`.
 
+        Args:
+            optimizers: those of the loop. The node checks that they train only the model, and keep no copy of it.
+
         Raises:
+            ConfigError: if one trains parameters outside the model.
             P2PNodeError: if the node failed.
         """
         if self._optimizer is not None:
             raise ConfigError("network.step: the optimizer's steps are counted already. Remedy: remove this call")
-        self._count_step()
+        self._count_step(optimizers)
+
+    def warn(self, text: str) -> None:
+        """Warn once, in the node's log and on the terminal, that the run is not as the script set it up."""
+        if self._site is not None:
+            self._site.warn(text)
 
     def report(self, **metrics: SupportsFloat) -> None:
         """Show your evaluation, such as `accuracy=` and `loss=`, in the node's status. It stays at this site.
@@ -170,7 +185,7 @@ class Network:
         final model.
         """
         if self._position.state == State.FINISHED and self._watch is not None and self._watch.changed:
-            self._warn(
+            self.warn(
                 "the model is no longer the network's final one, so its metrics are not in the result. Remedy: report "
                 "before you load other weights, cast them, or train on"
             )
@@ -189,7 +204,7 @@ class Network:
             self._advance(lambda site: site.start(), whole=True)
             self._share_scaler(self._ranks)
             if self._optimizer is not None:
-                cleanup.enter_context(after_each_step(self._optimizer, self._count_step))
+                cleanup.enter_context(after_each_step(self._optimizer, partial(self._count_step, [self._optimizer])))
             self._cleanup = cleanup.pop_all()
         self._inside = True
         return self
@@ -199,7 +214,7 @@ class Network:
         self._inside = False
         with self._cleanup:
             if kind is None and not self._stepped and self._watch.changed:
-                self._warn(
+                self.warn(
                     "the script changed the weights after its last counted step, and the final model replaces them. "
                     f"Remedy: load or constrain weights after the with block; {COUNT_STEPS}"
                 )
@@ -220,13 +235,14 @@ class Network:
             ranks.tensors([shared])
             self._scaler, self._scaler_unused = Scaler(*map(tuple, shared.tolist())), True
 
-    def _count_step(self) -> None:
+    def _count_step(self, optimizers: Sequence[Optimizer]) -> None:
         if self._position.state == State.FINISHED and self._watch is not None:
             self._watch.undo()
-            if self._inside and not self._will_ask:
-                self._warn(
+            if self._inside and (not self._will_ask or time.monotonic() - self._advanced_at >= UNDONE_S):
+                self.warn(
                     f"the network has finished its {self.rounds} rounds, so further optimizer steps are "
-                    "undone. Remedy: end the loop when network.finished is true, or give the network more --steps"
+                    "undone. Remedy: break out of the loop when network.finished is true, or give the network more "
+                    "--steps"
                 )
             return
         self._require_running()
@@ -238,16 +254,16 @@ class Network:
         [due] = self._ranks.numbers(self._site is not None and self._site.count_step())
         self._stepped = True
         if due:
-            if self._optimizer is not None:
-                checked(self._optimizer, self._model.module)  # it may have new groups
+            plain = [checked(each, self._model.module) for each in optimizers]  # they may have new groups
             if not self._exchanged:
                 self._exchanged = True
-                self._check_first_round(self._ranks)
+                self._check_first_round(self._ranks, plain)
             self._advance(lambda site: site.exchange(trains=True))
 
-    def _check_first_round(self, ranks: Ranks) -> None:
-        for text in () if self._optimizer is None else notices.of_optimizer(self._optimizer):
-            self._warn(text)
+    def _check_first_round(self, ranks: Ranks, optimizers: Sequence[Optimizer]) -> None:
+        for optimizer in optimizers:
+            for text in notices.of_optimizer(optimizer):
+                self.warn(text)
         own = checksum(self._model.exchanged)
         if ranks.numbers(own) != [own]:
             logging.getLogger("p2pnode").warning(
@@ -275,14 +291,11 @@ class Network:
             raise SystemExit(EXIT_GOOD)
         module = self._model.module
         ranks.tensors([*module.parameters(), *module.buffers()] if whole else self._model.changing)
-        self._watch, self._stepped = self._watch or Watch(self._model, self._warn), False
+        self._watch, self._stepped = self._watch or Watch(self._model, self.warn), False
         self._watch.note_outcome()
+        self._advanced_at = time.monotonic()
         if self._position.state == State.FINISHED and not last:
             self._watch.keep_final()
-
-    def _warn(self, text: str) -> None:
-        if self._site is not None:
-            self._site.warn(text)
 
     def _stop(self) -> None:
         self._position = self._position._replace(state=State.STOPPED)

@@ -27,8 +27,10 @@ from p2pnode.loop.fitness import require_fit
 from p2pnode.loop.forks import kept_from_children
 from p2pnode.loop.learner import LoopLearner
 from p2pnode.loop.live_model import LiveModel
+from p2pnode.loop.progress import Progress
 from p2pnode.loop.signals import exit_on_signals
 from p2pnode.loop.site import Position, State
+from p2pnode.monitoring.activity import reminding
 from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import open_log
 from p2pnode.node.build import ByzantineWrapper, build_node
@@ -94,14 +96,20 @@ class NodeThread:
         home, config, module = self._home, self._config, self._model.module
         self._held.enter_context(home.lock())
         self._held.enter_context(exit_on_signals())
-        shown = self._console or "people"
+        progress = Progress(shown=self._console is None)
         self._log = open_log(
-            home.log, config.name, shown, "info" if self._console else "warning", bytes_max=config.log_bytes_max
+            home.log,
+            config.name,
+            self._console or "people",
+            "info" if self._console else "warning",
+            bytes_max=config.log_bytes_max,
+            watch=progress.note,
         )
         load_member(home, latest_genesis(home, self._genesis), config.name, self._ask)  # asks where Ctrl-C arrives
-        replaced = not self._testnet and start_replaces_trained(home, module)
-        unused = [*notices.of_constants(module, home.start), *notices.of_precision(module, "round")]
-        load_start(home, self._genesis, module, self._model.personal)
+        with reminding(lambda seconds: self._log.info("starting", doing="loads the weights", seconds=seconds)):
+            replaced = not self._testnet and start_replaces_trained(home, module)
+            unused = [*notices.of_constants(module, home.start), *notices.of_precision(module, "round")]
+            load_start(home, self._genesis, module, self._model.personal)
         for text in unused:
             self.warn(text)
         if replaced:
@@ -113,6 +121,7 @@ class NodeThread:
         _running.add(self)
         self._thread.start()
         position = self.exchange(trains=True)
+        progress.starting = False
         self._expected = min(self._steps or 0, (position.rounds - position.round) * position.local_steps)
         for text in self._surprises(position):
             self.warn(text)

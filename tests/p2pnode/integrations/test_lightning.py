@@ -7,13 +7,14 @@ import torch
 from safetensors.torch import load_file
 from torch.utils.data import DataLoader
 
+from p2pnode.errors import ConfigError
 from tests.loops import EXACT, a_model, homes_for, vector, warnings_of
 
 
 @pytest.mark.filterwarnings("ignore")
 def test_trainer_joins_by_its_callback(tmp_path):
     import lightning
-    from lightning.pytorch.callbacks import LambdaCallback
+    from lightning.pytorch.callbacks import LambdaCallback, WeightAveraging
 
     from p2pnode.integrations.lightning import P2PNodeCallback
 
@@ -74,6 +75,22 @@ def test_trainer_joins_by_its_callback(tmp_path):
     options = {"max_steps": 24, "barebones": True, "accelerator": "cpu"}
     lightning.Trainer(callbacks=[P2PNodeCallback(home.path)], **options).fit(module, DataLoader(data, 4))
     assert warnings_of(home) == []
+
+    # Lightning cannot count the steps of a stream.
+    [home] = homes_for(first, tmp_path / "stream")
+    options = {"max_epochs": 5, "barebones": True, "accelerator": "cpu"}
+    lightning.Trainer(callbacks=[P2PNodeCallback(home.path)], **options).fit(Adder(), iter(data.split(1)))
+    assert "stops the trainer at step 12 in epoch 0" in warnings_of(home)[-1]
+
+    class Outside(Adder):
+        def configure_optimizers(self):
+            return torch.optim.SGD([*self.parameters(), torch.ones(1, requires_grad=True)])
+
+    [home] = homes_for(first, tmp_path / "refused")
+    with pytest.raises(ConfigError, match="not in the model"):
+        lightning.Trainer(callbacks=[P2PNodeCallback(home.path)], **options).fit(Outside(), DataLoader(data, 4))
+    with pytest.raises(ConfigError, match="Smooth: it keeps weights"):
+        fit(P2PNodeCallback(home.path), type("Smooth", (WeightAveraging,), {})())
 
     # An exception frees the home, and the next fit continues.
     [home] = homes_for(first, tmp_path / "again")

@@ -1,6 +1,7 @@
 """The libraries are imported inside the tests: that takes seconds in each process that collects them."""
 
 import copy
+import math
 
 import pytest
 import torch
@@ -32,6 +33,7 @@ def test_trainer_joins_by_its_callback(tmp_path):
     torch.testing.assert_close(vector(trainer.model), vector(train().model), atol=1e-6, rtol=0)
     assert torch.equal(vector(trainer.model), load_file(home.checkpoint)["model"])
     assert trainer.evaluate()["eval_loss"] == callback.network.result.loss
+    assert "perplexity" not in callback.network.result.metrics
 
     # The trainer's last checkpoint has the final model, whichever of the two ends first.
     for rounds, steps in ((2, 8), (4, 10)):
@@ -53,3 +55,24 @@ def test_trainer_joins_by_its_callback(tmp_path):
 
     with pytest.raises(ConfigError, match="load_best_model_at_end"):
         train(callback, load_best_model_at_end=True, eval_strategy="steps")
+
+
+def test_language_model_has_a_perplexity_and_its_optimizer_is_checked(tmp_path):
+    from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+
+    from p2pnode.integrations.transformers import P2PNodeCallback
+
+    model = GPT2LMHeadModel(GPT2Config(vocab_size=20, n_positions=6, n_embd=8, n_layer=1, n_head=1))
+    data = [{"input_ids": ids, "labels": ids} for ids in torch.randint(20, (8, 6))]
+    arguments = TrainingArguments(tmp_path / "out", max_steps=4, use_cpu=True, save_strategy="no")
+
+    callback = P2PNodeCallback(homes_for(model, tmp_path / "plain", rounds=1)[0].path)
+    (trainer := Trainer(model, arguments, None, data, data, callbacks=[callback])).train()
+    loss = trainer.evaluate()["eval_loss"]
+    assert callback.network.result.metrics["perplexity"] == pytest.approx(math.exp(loss))
+
+    callback = P2PNodeCallback(homes_for(model, tmp_path / "outside", rounds=1)[0].path)
+    optimizer = torch.optim.SGD([*model.parameters(), torch.ones(1, requires_grad=True)])
+    with pytest.raises(ConfigError, match="not in the model"):
+        Trainer(model, arguments, None, data, callbacks=[callback], optimizers=(optimizer, None)).train()
+    callback.close()

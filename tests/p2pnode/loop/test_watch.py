@@ -95,6 +95,18 @@ def test_loop_may_complete_its_epoch_but_undone_fine_tuning_is_reported(tmp_path
     assert "undone" in text
 
 
+def test_loop_over_an_endless_stream_is_told_that_the_network_has_finished(tmp_path, monkeypatch):
+    loop, home = alone(a_model(), tmp_path)
+    with loop.attach(home) as network:
+        assert not network.finished
+        loop.train(20)
+        assert warnings_of(home) == []
+        monkeypatch.setattr("p2pnode.loop.network.UNDONE_S", 0)
+        loop.train()
+    [text] = warnings_of(home)
+    assert "break out of the loop" in text
+
+
 def test_metrics_of_another_checkpoint_are_not_the_result(tmp_path):
     loop, home = alone(best := a_model(), tmp_path)
     network = loop.run(home)
