@@ -74,6 +74,10 @@ def verify_model(
         text += f"\npart     only the submodule {found.part} of the signed model"
     if found.adapter:
         text += "\nadapter  its base model is not checked; an export to a file covers that, too"
+    if found.absent:
+        more = f" and {len(found.absent) - 3} more (see --json)" if found.absent[3:] else ""
+        source = "the base model" if found.adapter else "tied weights"
+        text += f"\nwithout  {', '.join(found.absent[:3])}{more}: signed, but the loader must take them from {source}"
     if found.unsigned_files:
         text += f"\nunsigned {', '.join(found.unsigned_files)}: check these as you would the model's code"
     print_result(asdict(found), lambda _: text + _uncovered(found.uncovered), as_json=as_json)

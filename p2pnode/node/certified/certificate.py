@@ -114,6 +114,7 @@ class Verified:
         part: the submodule that a folder holds, if the signed model wraps it.
         adapter: whether a folder holds only an adapter. Its base model is then not checked.
         unsigned_files: all else in a folder.
+        absent: signed weights that a folder leaves to its loader: copies of others, or biases of an adapter's base.
     """
 
     model: str
@@ -127,6 +128,7 @@ class Verified:
     part: str
     adapter: bool
     unsigned_files: list[str]
+    absent: list[str]
 
 
 def beside(model: Path) -> Path:
@@ -146,9 +148,10 @@ def verify_model(model: Path, genesis: Genesis, certificate: Path | None = None)
     proof = Certificate.load(certificate or beside(model))
     last, manifest = proof.signed_in(genesis), proof.manifest
     if file == model:
-        part, difference = "", manifest.difference(tensors, metadata)
+        part, difference, absent = folders.Verdict("", manifest.difference(tensors, metadata), [])
     else:
-        part, difference = folders.compare(manifest, file, tensors)
+        trained = 0 if last.training.model is None else last.training.model.parameters
+        part, difference, absent = folders.compare(manifest, file, tensors, trained)
     if difference:
         raise NotCertified(f"{model}: {difference}. Remedy: {_AGAIN}")
     return Verified(
@@ -163,4 +166,5 @@ def verify_model(model: Path, genesis: Genesis, certificate: Path | None = None)
         part=part,
         adapter=file != model and folders.is_adapter(file),
         unsigned_files=sorted(path.name for path in model.glob("*") if path not in (file, beside(model))),
+        absent=absent,
     )

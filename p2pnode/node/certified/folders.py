@@ -8,6 +8,7 @@ import os
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 from torch import Tensor
 
@@ -23,7 +24,25 @@ _LOADED = re.compile(r"(.*\.safetensors|(adapter_|pytorch_)?model\b.*\.bin)(\.in
 _PEFT = "base_model.model."
 """Begins all names in the file of an adapter."""
 
+_ADAPTED = re.compile(r"\.(modules_to_save|original_module|lora_B)\.")
+"""In the names of biases that belong to an adapter, or that it replaces."""
+
 Digests = Mapping[str, str | None]
+
+
+class Verdict(NamedTuple):
+    """How a folder's weights compare with the signed model.
+
+    Args:
+        part: the submodule that the folder holds; "" for all.
+        difference: None if the folder is valid.
+        absent: signed weights that a valid folder lacks: copies of others, or biases of an adapter's base. The manifest
+            does not show whether the copies are tied, or the biases frozen.
+    """
+
+    part: str
+    difference: str | None
+    absent: list[str]
 
 
 def weights_file(folder: Path) -> Path:
@@ -52,13 +71,25 @@ def is_adapter(file: Path) -> bool:
     return file.name == _ADAPTER
 
 
-def compare(manifest: Manifest, file: Path, tensors: Mapping[str, Tensor]) -> tuple[str, str | None]:
-    """Which submodule of the signed model the file holds, "" for all; and how it differs from that, if it does."""
+def compare(manifest: Manifest, file: Path, tensors: Mapping[str, Tensor], trained: int) -> Verdict:
+    """Compare the file with the submodule that fits best. Every export holds all the `trained` parameters."""
     found = {name: tensor_digest(tensor) for name, tensor in tensors.items()}
     signed, root = (_adapter(manifest.weights, found), _PEFT) if is_adapter(file) else (manifest.weights, "")
-    verdicts = [(part, _difference(found, of, ties=not root)) for part, of in _submodules(signed, found, root)]
-    unknown = "", "the names of its weights are not those that the members signed"
-    return min(verdicts, key=lambda verdict: verdict[1] is not None, default=unknown)
+    verdicts = []
+    for part, of in _submodules(signed, found, root):
+        difference = _difference(found, of, ties=not root)
+        if not difference and (held := sum(tensors[name].numel() for name in found if of[name])) < trained:
+            difference = f"it lacks trained weights: it has {held} signed parameters, and the members trained {trained}"
+        absent = _absent_biases(manifest.weights, signed) if root else sorted(of.keys() - found.keys())
+        verdicts.append(Verdict(part, difference, absent))
+    unknown = Verdict("", "the names of its weights are not those that the members signed", [])
+    return min(verdicts, key=lambda verdict: verdict.difference is not None, default=unknown)
+
+
+def _absent_biases(signed: Digests, adapter: Digests) -> list[str]:
+    """Base biases that the adapter lacks. The count of parameters misses a trained one swapped for a frozen one."""
+    base = (name for name in signed if f".{name}".endswith(".bias") and not _ADAPTED.search(name))
+    return sorted(name for name in base if name not in adapter)
 
 
 def _adapter(signed: Digests, found: Digests) -> Digests:

@@ -90,3 +90,19 @@ def test_exported_folder_is_valid_until_a_weight_is_changed_swapped_dropped_or_a
     with pytest.raises(ConfigError, match="linked"):
         verify_model(folder, genesis)
     assert verified.adapter == (make not in (gpt, with_compiled_block))
+
+
+@pytest.mark.parametrize("bias", ["all", "lora_only"])
+def test_adapter_without_a_trained_bias_is_refused(tmp_path, bias):
+    folder, genesis = trained_folder(tmp_path, lambda: adapted(bias=bias))
+    assert bool(verify_model(folder, genesis).absent) == (bias != "all")
+    true, metadata = weights.read(file := folder / "adapter_model.safetensors")
+    biases = [name for name in true if name.endswith("bias")]
+    for dropped in (biases, biases[:1]):
+        weights.write_tensors(file, {name: true[name] for name in true if name not in dropped}, metadata)
+        with pytest.raises(NotCertified, match="lacks trained weights"):
+            verify_model(folder, genesis)
+
+
+def test_verdict_names_the_copies_that_a_folder_lacks(tmp_path):
+    assert verify_model(*trained_folder(tmp_path, gpt)).absent == ["lm_head.weight"]
