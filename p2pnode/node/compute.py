@@ -108,6 +108,8 @@ class ComputeWorker(Worker):
                 self._begin(step)
                 with self._phases.during("gradient"):
                     vector = self._local.train(step)
+                if self.final is not None:
+                    self.final.trained = True
                 return self._propose(Slot(step), vector, lambda digest: UpdateReady(step, digest))
             case PrefetchGradient(step):
                 with self._phases.during("gradient"):

@@ -3,9 +3,12 @@
 Training rounds make only the exchanged parameters equal. In the closing round, members pool their running statistics
 and compare digests of all other weights, which a user's loop may have changed. So the manifest follows from the common
 state, and honest members never wait for signatures on different ones.
+
+Honest members vouch for a buffer only at its initial value. A step counter is therefore never signed, even if most
+sites happen to agree on it. A buffer that all but f members of the round trained with and left unchanged is a constant.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 import torch
@@ -21,7 +24,7 @@ from p2pnode.protocols.header import DIGEST_BYTES, Digest
 from p2pnode.protocols.rounds.messages import ModelCertificate
 from p2pnode.training.learner import Learner
 from p2pnode.training.trainer import Trainer
-from p2pnode.training.weights import content, plain_names, tensor_digest
+from p2pnode.training.weights import content, plain_names, read, tensor_digest
 from p2pnode.vectors import Vector
 
 
@@ -33,6 +36,7 @@ class FinalModel:
 
     Attributes:
         needs_round: whether the model has anything but exchanged parameters.
+        trained: whether this process has taken a local step. The worker sets it.
         signed: gives the quorum's signatures, if the node has them.
         certified: whether a quorum has signed this site's model.
         failure: cause and remedy, if the network has finished without that.
@@ -52,6 +56,8 @@ class FinalModel:
         named = {name: id(tensor) for name, tensor in plain_names(tensors).items() if id(tensor) not in personal}
         self._common = [name for name in named if named[name] in common]
         self._compared = sorted(name for name in named if named[name] not in common)
+        self._initial = self._initial_buffers(plain_names(tensors))
+        self.trained = False
         self._numbers = int(self._shared.sum())
         self.length = self.result_length = 4 * self._numbers + DIGEST_BYTES * (len(self._compared) + 1)
         self.needs_round = len(tensors) > len(learner.exchanged)
@@ -64,7 +70,7 @@ class FinalModel:
     def propose(self) -> bytes:
         statistics: bytes = self._learner.statistics().numpy()[self._shared].tobytes()
         tensors = self._content(whole=True)[0]
-        digests = [*(tensor_digest(tensors[name]) for name in self._compared), outline(*self._content(whole=False))]
+        digests = [*(self._vote(name, tensors[name]) for name in self._compared), outline(*self._content(whole=False))]
         return statistics + bytes.fromhex("".join(digests))
 
     def combine(self, payloads: Sequence[bytes], f: int) -> bytes:
@@ -121,6 +127,23 @@ class FinalModel:
         """The run ends without a certificate for this site's model."""
         self.failure = f"model not certified: {reason}"
         self._log.warning("model not certified", reason=reason)
+
+    def _initial_buffers(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, str]:
+        """The digests of the compared buffers before training. After a reconfiguration, only the file has them."""
+        buffers = {name: tensors[name] for name in self._compared if not isinstance(tensors[name], torch.nn.Parameter)}
+        start = plain_names(read(self._home.start)[0]) if buffers and self._home.start.exists() else {}
+        return {name: tensor_digest(start.get(name, buffer).to(buffer.dtype)) for name, buffer in buffers.items()}
+
+    def _vote(self, name: str, tensor: torch.Tensor) -> str:
+        """The digest of a compared weight; zeros for a buffer that training changes, or may have changed elsewhere.
+
+        A site that has just joined or restarted has only initial values. With f liars it could outvote the rest.
+        """
+        genesis, digest = self._genesis, tensor_digest(tensor)
+        unsure = not self.trained and genesis.f > 0 and genesis.first_step < genesis.training.steps
+        if name in self._initial and (unsure or digest != self._initial[name]):
+            return bytes(DIGEST_BYTES).hex()
+        return digest
 
     def _content(self, *, whole: bool) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
         steps = self._genesis.training.steps

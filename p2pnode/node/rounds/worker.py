@@ -77,6 +77,7 @@ class RoundWorker(Worker, LearningReplica):
         with self._phases.during("gradient"):
             update = super().propose(slot, lambda: hurry() or self._stopped())
         if slot.exchange == TRAINING:
+            self.final.trained |= self.steps_taken > 0
             self._hurried = self._hurried + 1 if 0 < self.steps_taken < self._local_steps else 0
         if self._hurried == _HURRIED_ROUNDS:
             self._warn_once(

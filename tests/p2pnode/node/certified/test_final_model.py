@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -10,8 +11,10 @@ from torch import nn
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import RunFailed
 from p2pnode.node.certified.certificate import NotCertified, beside, verify_model
+from p2pnode.node.certified.final_model import FinalModel
 from p2pnode.node.task_setup import describe_task
 from p2pnode.node.trained_model import export_from_home, load_from_home
+from p2pnode.protocols.header import DIGEST_BYTES
 from p2pnode.training import weights
 from tests.loopback import found_network
 from tests.loops import Loop, homes_for, results, started
@@ -103,6 +106,31 @@ def test_site_whose_buffer_was_outvoted_does_not_call_its_model_certified(tmp_pa
     with pytest.raises(RunFailed, match="'seen' has other values"):
         results([outvoted])
     assert [json.loads(home.result.read_text())["certified"] for home in homes] == [False, True, True, True]
+
+
+def test_counter_is_not_signed_although_most_sites_agree_on_it(tmp_path):
+    model = nn.Linear(4, 1)
+    model.register_buffer("steps", torch.zeros(()))
+    model.register_buffer("constant", torch.ones(()))
+    homes = homes_for(model, tmp_path, 4, 1, rounds=1, local_steps=1)
+    loops = [Loop(model, seed) for seed in range(4)]
+    for loop, by in zip(loops, (1, 2, 2, 2), strict=True):
+        loop.model.register_forward_pre_hook(lambda net, inputs, by=by: (net.steps.fill_(by), inputs)[1])
+    results(started(loop.run, home) for loop, home in zip(loops, homes, strict=True))
+    assert [export_from_home(home, tmp_path / "out")["uncovered"] for home in homes] == [["steps"]] * 4
+
+
+def test_untrained_site_and_a_liar_cannot_sign_the_initial_value_of_a_counter(tmp_path):
+    model = nn.Linear(4, 1)
+    model.register_buffer("steps", torch.zeros(()))
+    home = homes_for(model, tmp_path, 4, 1)[0]
+    learner = SimpleNamespace(module=model, personal=None, norm_layers=[], exchanged=list(model.parameters()))
+    learner.statistics = lambda: torch.empty(0)
+    final = FinalModel(home, Genesis.load(home.genesis), learner, None)
+    joiner = final.propose()
+    final.trained = True
+    model.steps += 1
+    assert not any(final.combine([joiner, joiner, final.propose()], 1)[:DIGEST_BYTES])
 
 
 @pytest.mark.parametrize(("f", "certified"), [(0, [False, False]), (1, [False, True, True, True])])
