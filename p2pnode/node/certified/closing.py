@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pnode.config.consensus import PATIENCE_S
+from p2pnode.config.consensus import GROWN_PATIENCE_S, PATIENCE_S
 from p2pnode.config.genesis import Genesis
 from p2pnode.node.certified.final_model import FinalModel
 from p2pnode.node.certified.rules import trimmed_mean
@@ -26,6 +26,10 @@ class ClosingReplica:
     The state is zeros before that round, and then θ, the result of `final`, and the byte 1. An update is the same
     of one member, with the byte 0 if it did not take the last step, as after joining at the very end. Of 2f trained
     models or fewer, half may be false. Then the state stays zeros, and members keep their models and sign none.
+
+    But f members must have no veto. A node that skips steps still takes the last one, so in a network with steps only
+    a faulty member sends the byte 0. Up to f such updates stay in the rule, which trims them. In a network without
+    steps an honest joiner sends it, and a liar could pull the result to that untrained model. There they never count.
     """
 
     def __init__(self, worker: ComputeWorker, final: FinalModel, genesis: Genesis) -> None:
@@ -34,7 +38,8 @@ class ClosingReplica:
         self._state = np.zeros(self._split + final.length + 1, np.uint8)
         self._model, self._result = self._state[: self._split].view(np.float32), self._state[self._split :]
         nbytes, patience_s = len(self._state), genesis.recipe.patience or PATIENCE_S
-        self.plan = Plan(genesis.first_step, genesis.training.steps, {CLOSING: nbytes}, nbytes, patience_s)
+        most_s = patience_s if genesis.recipe.patience else GROWN_PATIENCE_S
+        self.plan = Plan(genesis.first_step, genesis.training.steps, {CLOSING: nbytes}, nbytes, patience_s, most_s)
         self.position = self.saved = self.plan.first
 
     def is_valid(self, slot: Slot, update: Payload) -> bool:
@@ -46,6 +51,8 @@ class ClosingReplica:
 
     def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
         f, rows = self._genesis.f, [update for update in updates.values() if update[-1]]
+        if self.plan.first_step < self.plan.steps and len(updates) - f <= len(rows) <= 2 * f:
+            rows = list(updates.values())
         if len(rows) > 2 * f:
             self._model[:] = trimmed_mean([row[: self._split].view(np.float32) for row in rows], f)
             result = self._final.combine([row[self._split : -1].tobytes() for row in rows], f)

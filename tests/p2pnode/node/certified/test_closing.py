@@ -1,11 +1,16 @@
 """Asynchronous recipes end with one certified model."""
 
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import numpy as np
 import pytest
 import uvloop
 
 from p2pnode.config.changes import ChangeDocument
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError, RunFailed
+from p2pnode.node.certified.closing import ClosingReplica
 from p2pnode.node.recording import replay
 from p2pnode.storage.proposals import approve
 from tests.loopback import found_network, until
@@ -60,6 +65,35 @@ def test_untrained_models_are_never_certified(tmp_path):
     uvloop.run(work())
     assert not any(home.model_certificate.exists() for home in homes)
     assert model(homes[0]).any()
+
+
+def closing(first_step=0, patience=None):
+    """The replica of a model with one parameter, in a network of 5 steps with f = 1; and its worker."""
+    worker, final = Mock(trainer=Mock(length=1)), Mock(length=0, combine=lambda payloads, f: b"")
+    genesis = SimpleNamespace(f=1, first_step=first_step, training=Mock(steps=5), recipe=Mock(patience=patience))
+    return ClosingReplica(worker, final, genesis), worker
+
+
+@pytest.mark.parametrize(
+    ("first_step", "updates", "expected"),
+    [
+        (0, [(1, True), (2, True), (99, False)], [2]),
+        (0, [(1, True), (2, True), (3, True), (0, False)], [2]),
+        (0, [(1, True), (0, False), (0, False)], []),
+        (5, [(1, True), (0, True), (0, False)], []),
+    ],
+    ids=["liar has no veto", "untrained is left out", "too few trained", "liar and joiner after the last step"],
+)
+def test_member_without_the_last_step_neither_vetoes_nor_spoils_the_model(first_step, updates, expected):
+    replica, worker = closing(first_step)
+    rows = [np.frombuffer(np.float32(value).tobytes() + bytes([trained]), np.uint8) for value, trained in updates]
+    replica.apply(replica.position, dict(enumerate(rows)))
+    assert [call.args[0].item() for call in worker.end_with.call_args_list] == expected
+
+
+@pytest.mark.parametrize(("chosen", "expected"), [(None, [5, 60, 600]), (7.0, [7, 7, 7])])
+def test_default_patience_grows_with_the_time_that_models_travel(chosen, expected):
+    assert [closing(patience=chosen)[0].plan.patience(seconds) for seconds in (1, 30, 900)] == expected
 
 
 def test_loops_end_with_common_statistics(tmp_path):
