@@ -50,8 +50,8 @@ Circle = Annotated[
 Patience = Annotated[
     float | None,
     typer.Option(
-        help="Seconds that a step waits for slow nodes at most; default: in consensus twice what the others took, "
-        f"from {PATIENCE_S:g} to {GROWN_PATIENCE_S:g}; else 0."
+        help=f"Seconds that a step waits for slow nodes; default: 0, in consensus {PATIENCE_S:g}. There, "
+        f"{PATIENCE_S:g} or more grow to twice what the others took, up to {GROWN_PATIENCE_S:g}."
     ),
 ]
 Codec = Annotated[

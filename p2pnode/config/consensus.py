@@ -82,12 +82,15 @@ def resolve_consensus(
 
 
 def resolve_patience(patience: float | None, patience_max: float | None) -> tuple[float, float]:
-    """The shortest and the longest patience of a round. A chosen one grows only up to a chosen maximum.
+    """The shortest and the longest patience of a round.
+
+    Raising the patience never shortens a wait. One below the default grows only up to a chosen maximum.
 
     Raises:
         ConfigError: if the maximum is the shorter one.
     """
-    least, most = (PATIENCE_S, GROWN_PATIENCE_S) if patience is None else (patience, patience)
+    least = PATIENCE_S if patience is None else patience
+    most = least if least < PATIENCE_S else max(least, GROWN_PATIENCE_S)
     if patience_max is not None and patience_max < least:
         raise ConfigError(f"patience_max = {patience_max:g}: the patience is {least:g}. Remedy: choose at least that")
     return least, most if patience_max is None else patience_max

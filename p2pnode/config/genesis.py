@@ -26,11 +26,11 @@ from p2pnode.config import genesis_versions as versions
 from p2pnode.config.circles import CIRCLE_MIN
 from p2pnode.config.consensus import (
     CODECS,
-    GROWN_PATIENCE_S,
     PATIENCE_MAX_S,
     PATIENCE_S,
     UNSTATED_RULE,
     require_weighable,
+    resolve_patience,
 )
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.keys import certificate_der, certified_key
@@ -125,7 +125,7 @@ class RecipeSettings(Settings):
             slices has other ones.
         patience: seconds for which a node that has a quorum's vectors waits for the other members, at most.
         patience_max: lets the patience of consensus grow to twice the time that the quorum took, up to these seconds.
-            A new genesis without a patience has 600.
+            A new genesis has 600, unless its patience is longer or below 5.
         codec: how consensus encodes an update.
         outer_lr: the rate of the step that consensus takes along the aggregate of the updates.
         outer_momentum: the Nesterov momentum of that step.
@@ -158,7 +158,7 @@ class RecipeSettings(Settings):
 
     @property
     def _leaves_patience_open(self) -> bool:
-        return self.name == "consensus" and self.patience is None and self.patience_max is None
+        return self.name == "consensus" and self.patience_max is None
 
     @property
     def _leaves_rule_open(self) -> bool:
@@ -168,7 +168,7 @@ class RecipeSettings(Settings):
         """These settings, stating each default that differs from what its absence means in a genesis."""
         stated: dict[str, object] = {}
         if self._leaves_patience_open:
-            stated["patience_max"] = GROWN_PATIENCE_S
+            stated["patience_max"] = resolve_patience(self.patience, None)[1]
         if self._leaves_rule_open:
             stated["rule"] = RECIPES[self.name].rule
         return self.model_copy(update=stated)
@@ -181,7 +181,7 @@ class RecipeSettings(Settings):
         """
         options = self.model_dump()
         if self._leaves_patience_open:
-            options["patience"] = PATIENCE_S
+            options["patience"] = options["patience_max"] = PATIENCE_S if self.patience is None else self.patience
         if self._leaves_rule_open:
             options["rule"] = UNSTATED_RULE
         return build_recipe(committee=committee, rounds=options.pop("sub_rounds"), guarded=guarded, **options)

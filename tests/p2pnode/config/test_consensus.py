@@ -68,8 +68,11 @@ def test_built_in_tasks_momentum_fits_into_a_round_unless_chosen(chosen, expecte
     assert (schedule["momentum"], schedule["lr"]) == expected
 
 
-@pytest.mark.parametrize(("chosen", "new", "old"), [(None, (5, 600), (5, 5)), (7.0, (7, 7), (7, 7))])
-def test_patience_grows_only_in_a_new_genesis_that_chooses_none(tmp_path, chosen, new, old):
+@pytest.mark.parametrize(
+    ("chosen", "new", "old"),
+    [(None, (5, 600), (5, 5)), (7.0, (7, 600), (7, 7)), (900.0, (900, 900), (900, 900)), (0.0, (0, 0), (0, 0))],
+)
+def test_patience_grows_only_in_a_new_genesis_and_also_if_raised(tmp_path, chosen, new, old):
     def patience(values):
         recipe = Genesis.checked(values, "genesis").resolved_recipe
         return recipe.patience_s, recipe.patience_max_s
