@@ -112,7 +112,7 @@ class Poisoner:
                 along = (self.share * along + (1 - self.share) * mean.norm()).abs()
             return along.nan_to_num(torch.inf)
 
-        axes = (0, 2, 3) if features.dim() == 4 else ()  # each channel of an image has its own range
+        axes = (0, 2, 3) if features.dim() == 4 else (0,) if features.dim() == 2 else ()  # of a channel, or a column
         low, high = features.amin(axes, keepdim=True), features.amax(axes, keepdim=True)
         starts = starts[:_CANDIDATES]
         with torch.no_grad():

@@ -80,7 +80,7 @@ def test_auxiliary_data_aim_better_than_a_small_batch(digits):
         gradient(module, *tamper(module, features[:10], labels[:10])) @ true
         for tamper in (Poisoner(1), poisoned(digits, ["poison"]).tamper)
     )
-    assert wide < 1.5 * min(narrow, 0)
+    assert wide < 1.3 * min(narrow, 0)
 
 
 def test_each_attack_reaches_its_own_target(digits):
@@ -120,6 +120,12 @@ def test_poisoned_images_keep_the_range_of_each_channel_and_the_model_its_statis
     found, _ = Poisoner(1, auxiliary=Samples((images, labels)))(module, images[:5], labels[:5])
     assert 0 <= (found - offsets).min() < (found - offsets).max() <= 1
     assert module[1].num_batches_tracked == 0
+
+
+def test_poisoned_rows_keep_the_range_of_each_column():
+    rows = torch.rand(40, 3) * torch.tensor([1, 100, 1000])
+    made, _ = Poisoner(1.0)(nn.Linear(3, 2), rows, torch.arange(40) % 2)
+    assert ((rows.amin(0) <= made) & (made <= rows.amax(0))).all()
 
 
 def test_poisons_of_a_diverged_network_are_valid_samples(digits):
