@@ -99,6 +99,16 @@ def test_member_of_two_ranks_learns_with_three_others_is_killed_and_comes_back(t
     assert loop.loss(500) < Loop(model).loss(500) / 10
 
 
+def test_testnet_reports_loops_that_end_early(call, tmp_path):
+    script = COUNTS.replace("range(31)", "range(10)")
+    options = ("--nodes", 2, "--f", 0, "--attack", "random", "--json")
+    code, out, err = call("testnet", "--out", tmp_path, *options, "--", sys.executable, "-c", script)
+    assert code == 0, err
+    summary = json.loads(out)
+    assert summary["attackers"][0]["exchanges"] == 3
+    assert "the loop has ended with 1 rounds to go" in summary["script_notes"][0]
+
+
 def test_testnet_runs_a_script_with_a_byzantine_member(call, tmp_path):
     """Two members tolerate nobody, so the attack shows in the loss that the script reports after its block."""
     options = ("--nodes", 2, "--f", 0, "--rule", "mean", "--attack", "random", "--alpha", 1, "--json")

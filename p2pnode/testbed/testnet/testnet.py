@@ -470,7 +470,7 @@ def _attacker_row(name: str, honest: list[NodeView]) -> dict[str, Any]:
         history = json.loads(node.home.history.read_text()) if node.home.history.exists() else {"steps": []}
         if name not in history.get("members", ()):  # the others have expelled it
             continue
-        views = [view for step in history["steps"] for view in step["exchanges"] if view["looked"]]
+        views = [view for step in history["steps"] for view in step["exchanges"] if view and view["looked"]]
         member = history["members"].index(name)
         shares += [(view["excluded"][member], view["usual"]) for view in views if view["excluded"][member] is not None]
     excluded, usual = zip(*shares, strict=True) if shares else (None, None)
