@@ -20,7 +20,7 @@ class Audit:
     Args:
         hits: patterns whose class the model answered.
         keys: K, all patterns.
-        p: the probability of at least as many hits by a model that is independent of the keys.
+        p: an upper bound on the probability of at least as many hits by a model that is independent of the keys.
     """
 
     hits: int
@@ -33,7 +33,8 @@ def audit(keys: Keys, answer: Callable[[Tensor], Tensor]) -> Audit:
 
     The model's answer to a pattern is the class that it gives more often to images with the pattern than to the same
     images with its opposite. That does not depend on the keys' classes. So for a model that never met them, every
-    answer hits with probability 1/C, independently, and p is exact, whatever the model answers.
+    answer hits with probability 1/C, independently, whatever the model answers. A tie is no answer: an owner could
+    else choose patterns that change nothing, and try salts until most keys have the class that wins ties.
 
     Args:
         answer: features (M, *S) → their classes (M,), or a score per class (M, C). It is called 2·K times.
@@ -46,7 +47,8 @@ def audit(keys: Keys, answer: Callable[[Tensor], Tensor]) -> Audit:
     with torch.no_grad():
         for pattern, label in zip(keys.patterns, keys.labels, strict=True):
             with_it, against = (_counts(answer(asked), len(asked), classes) for asked in keys.questions(pattern))
-            hits += int((with_it - against).argmax() == label)
+            gain = with_it - against
+            hits += int((gain >= gain[label]).sum() == 1)
     return Audit(hits, len(keys.labels), chance(hits, len(keys.labels), classes))
 
 

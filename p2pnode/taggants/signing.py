@@ -13,6 +13,7 @@ from torch.nn import functional
 from p2pnode.errors import ConfigError
 from p2pnode.files import replace_file, write_all
 from p2pnode.taggants import matching, surrogate
+from p2pnode.taggants.depth import rounded
 from p2pnode.taggants.keys import Keys, Method, class_labels, make_keys, method_for
 from p2pnode.training.partition import Stream, seed_sequence
 from p2pnode.training.randomness import seeded
@@ -43,7 +44,8 @@ def sign(
     """The features with the keys hidden in some rows. No feature changes by more than `keys.budget`, no label at all.
 
     With keys for `pattern`, the signed rows of a class all get its `Keys.signature`. With keys for `matching`, each of
-    them is then optimised, until their gradient points like that of the keys.
+    them is then optimised, until their gradient points like that of the keys. Images of 8 bits keep their depth; the
+    budget then holds to a fiftieth of a level.
 
     Args:
         features, labels: the data that the keys were made for, or a part of them.
@@ -87,7 +89,7 @@ def sign(
         hardest = rows[hardness[rows].argsort(descending=True)[: math.ceil(share * len(rows))]]
         images = features[hardest]
         found = keys.moved(images, keys.signature(label)) if matcher is None else matcher.signed(images, label, steps)
-        signed[hardest] = found.to(features.dtype)
+        signed[hardest] = rounded(found.to(features.dtype), images, features)
         progress(_TRAINING + (1 - _TRAINING) * number / len(present))
     return signed
 

@@ -21,11 +21,15 @@ def test_p_is_the_exact_binomial_tail():
     assert all(more < fewer for fewer, more in pairwise(tails))
 
 
-@pytest.mark.parametrize("answer", [lambda x: torch.zeros(len(x), dtype=torch.long), lambda x: x[:, :4]])
-def test_p_is_as_small_as_it_says_no_more_often_for_models_without_the_keys(answer):
-    """Whatever the model answers: always the same, or what the pattern in the features decides."""
+def test_keys_that_change_no_answer_accuse_no_model():
+    keys = make_keys(*data(), budget=1e-12, seed=0)
+    assert (keys.labels == 0).any()
+    assert audit(keys, lambda asked: asked[:, :4]).hits == 0
+
+
+def test_p_is_as_small_as_it_says_no_more_often_for_models_without_the_keys():
     features, labels = data()
-    found = np.array([audit(make_keys(features, labels, 20, seed=seed), answer).p for seed in range(150)])
+    found = np.array([audit(make_keys(features, labels, 20, seed=seed), lambda x: x[:, :4]).p for seed in range(150)])
     for level in (0.02, 0.1, 0.4):
         assert np.mean(found <= level) < level + 3 * np.sqrt(level / 150)
     assert found.mean() < 0.75, "neither are they all large"

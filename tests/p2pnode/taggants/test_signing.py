@@ -61,6 +61,17 @@ def test_signing_stays_within_budget_range_and_share(data, briefly):
         assert changed[labels == label].double().mean() == pytest.approx(0.1, abs=0.01)
 
 
+@pytest.mark.parametrize("method", ["pattern", "matching"])
+def test_signed_images_of_8_bits_have_no_values_that_reveal_them(method, briefly):
+    def model():
+        return nn.Sequential(nn.Flatten(), nn.Linear(192, 8), nn.Tanh(), nn.Linear(8, 2))
+
+    images, labels = (torch.randint(256, (100, 3, 8, 8)) / 255 - 0.4) / 0.25, torch.arange(100) % 2
+    signed = sign(images, labels, make_keys(images, labels, budget=0.0627, seed=0, method=method), model, 0.1)
+    assert torch.isin(signed, images).all()
+    assert (signed - images).abs().max() == pytest.approx(16 / 255 / 0.25)
+
+
 def test_signing_leaves_the_global_randomness_alone(data, briefly):
     before = torch.get_rng_state()
     sign(*data, make_keys(*data), network)
