@@ -1,6 +1,6 @@
 """A plain PyTorch loop that joins a network. It needs no download.
 
-    p2pnode testnet --nodes 4 --attack sign-flip --alpha 0.5 --steps 30 -- python examples/own_loop.py
+    p2pnode testnet --nodes 4 --attack ipm=10 --alpha 0.5 --steps 30 -- python examples/own_loop.py
 
 One of the four sites is Byzantine. A site with two processes, as it would have with two GPUs:
 

@@ -20,7 +20,7 @@ import p2pnode
 
 
 def network() -> nn.Module:
-    """An ordinary perceptron; it knows nothing of signatures."""
+    """An ordinary MLP; it knows nothing of signatures."""
     return nn.Sequential(nn.Flatten(), nn.Linear(784, 100), nn.ReLU(), nn.Linear(100, 10))
 
 

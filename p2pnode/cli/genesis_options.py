@@ -68,7 +68,7 @@ class Learning:
         float | None, typer.Option(help="Average samples of a node, to weight nodes by theirs; default: all alike.")
     ] = None
     proximal: Annotated[
-        float | None, typer.Option(help="FedProx's μ, for several local steps on unlike data; default: 0.")
+        float | None, typer.Option(help="FedProx's μ, for several local steps on non-IID data; default: 0.")
     ] = None
     vectors: options.Vectors = "tls"
     expel: options.Expel = False

@@ -36,7 +36,9 @@ Broadcast = Annotated[
 SubRounds = Annotated[
     int | None, typer.Option(help="Sub-rounds per exchange; default: enough to halve the disagreement.")
 ]
-LocalSteps = Annotated[int | None, typer.Option(help="Gradient steps between two exchanges of models.")]
+LocalSteps = Annotated[
+    int | None, typer.Option(help="Gradient steps between two exchanges; default: 10 in consensus, else mostly 1.")
+]
 Wire = Annotated[str | None, typer.Option(help=f"Number format of sent vectors: {', '.join(WIRES)}; default: float32.")]
 Staleness = Annotated[
     int | None, typer.Option(help="1: compute the next gradient while models are exchanged; default: 0, afterwards.")
@@ -79,7 +81,10 @@ DataDir = Annotated[Path | None, typer.Option(help="Folder with the task's data 
 Alpha = Annotated[
     float | None, typer.Option(help="Dirichlet concentration of each node's labels; default: i.i.d. data.")
 ]
-Steps = Annotated[int | None, typer.Option(help="Learning steps; default: the task's.")]
+Steps = Annotated[
+    int | None,
+    typer.Option(help="Steps, or rounds, of the network, each of --local-steps gradients; default: the task's."),
+]
 LocalBatch = Annotated[int | None, typer.Option(help="Samples per step and node; default: the task's.")]
 Momentum = Annotated[float | None, typer.Option(help="β in m ← βm + (1−β)g; default: the task's.")]
 Lr = Annotated[float | None, typer.Option(help="Learning rate; default: the task's.")]

@@ -105,7 +105,10 @@ def summary(result: dict[str, Any], width: int) -> Table:
     byzantine = f"{result['byzantine']} Byzantine ({result['attack']})" if result["byzantine"] else "all honest"
     exchanges = ", then ".join(f"{one['what']} by {one['rule']} over {one['broadcast']}" for one in result["exchanges"])
     title = f"{result['recipe']} on {result['task']}: {result['nodes']} nodes, {byzantine}, f = {result['f']}"
-    table = Table(title=f"{title}\n{exchanges}", title_justify="left", padding=padding)
+    legend = "used, weight: how often and how much the peers counted a node"
+    table = Table(
+        title=f"{title}\n{exchanges}", title_justify="left", caption=legend, caption_justify="left", padding=padding
+    )
     for name in ("node", "accuracy", "loss", "steps", "used,\nweight", "MiB\nout", "MiB\nin", "MiB\npeak", "exit"):
         table.add_column(name, justify="left" if name == "node" else "right")
     for node in result["honest"]:
@@ -221,7 +224,7 @@ def _attacker(row: dict[str, Any], result: dict[str, Any]) -> str:
     text = f"its false vectors reached the {rule} in {row['aggregated']} of {row['exchanges']} {unit}"
     if row["excluded"] is None:
         return text
-    return f"{text}; it left out {row['excluded']:.0%} of them, where {row['excluded_usual']:.0%} is usual"
+    return f"{text}; the rule cut {row['excluded']:.0%} of each, and {row['excluded_usual']:.0%} of an average vector"
 
 
 def _privacy(found: dict[str, float] | None) -> str:
@@ -286,7 +289,7 @@ def signed_data(result: dict[str, Any]) -> str:
     return (
         f"data        {result['data']}: {result['signed']:,} of {result['samples']:,} samples signed\n"
         f"keys        {result['keys']}: keep it secret\n"
-        f"commitment  {result['commitment']}: publish it now"
+        f"commitment  {result['commitment']}: publish it before the data"
     )
 
 
@@ -318,6 +321,8 @@ _PRIVATE = {
 }
 """Figures of `p2pnode.testbed.planning.privacy`."""
 
+_WORK = {"carrying": "transfers", "handling": "messages"}
+
 
 def _duration(seconds: float) -> str:
     return f"{seconds:,.1f} s" if seconds >= 1 else f"{1e3 * seconds:.3g} ms"
@@ -327,7 +332,7 @@ def forecast(plan: dict[str, Any]) -> Group:
     """What a network tolerates and costs, and what it cannot have."""
     impossible = f" (not with {plan['nodes']} nodes and f = {plan['f']})"
     recipes = {one["recipe"]: one["when"] + ("" if one["possible"] else impossible) for one in plan["recipes"]}
-    advice = _pairs("when to choose which recipe", recipes)
+    advice = _pairs(f"when to choose which recipe; the estimate above is for {plan['recipe']}", recipes)
     return Group(_costs(plan), _guarantees(plan["guarantees"]), advice, _limits(plan["limits"]))
 
 
@@ -363,19 +368,22 @@ def _costs(plan: dict[str, Any]) -> Table:
     level, ahead = (plan[key] / 2**20 for key in ("memory_bytes", "memory_ahead_bytes"))
     needs = {name: _mib(nbytes) for name, nbytes in plan["footprint"].items()}
     where = "all on this machine" if plan["link"] is None else f"one machine each, {plan['link'] / 1e6:g} Mbit/s"
+    step = "round" if plan["recipe"] == "consensus" else "step"
     rows = {
         f"{one['what']} by {one['rule']} over {one['broadcast']}": (
             f"{one['needs']}, so f ≤ {one['tolerates']} of {plan['nodes']}\n{one['source']}"
         )
         for one in plan["exchanges"]
     } | {
-        "sent and received per step": f"{plan['bytes'] / 1e6:.3g} MB, {plan['words']} messages per node",
-        "vectors in memory": f"{level:.1f} MiB per node; {ahead:.1f} MiB if all others are a slot ahead",
+        f"sent and received per {step}": f"{plan['bytes'] / 1e6:.3g} MB, {plan['words']} messages per node",
+        "vectors in memory": f"{level:.1f} MiB per node; {ahead:.1f} MiB if all others are an exchange ahead",
         "peak memory": "{training_bytes} MiB to train alone, and {memory_bytes} MiB for the node".format(**needs),
         "home on disk": "{disk_bytes} MiB at the end, {disk_peak_bytes} MiB at most".format(**needs),
-        "time per step": f"{_duration(plan['seconds'])}, {plan['steps_per_second']:.3g} steps/s; {where}",
+        f"time per {step}": f"{_duration(plan['seconds'])}, {plan['steps_per_second']:.3g} {step}s/s; {where}",
         "without protection": f"{_duration(plan['seconds_undefended'])} (dsgd): × {plan['slowdown']:.2f}",
-        "CPU time per step": ", ".join(f"{name} {_duration(seconds)}" for name, seconds in plan["share"].items()),
+        f"CPU time per {step}": ", ".join(
+            f"{_WORK.get(name, name)} {_duration(seconds)}" for name, seconds in plan["share"].items()
+        ),
     }
     if closing := plan.get("closing_round"):
         time = "" if closing["seconds"] is None else f"; at least {_duration(closing['seconds'])}"

@@ -316,6 +316,8 @@ def _run(
     from p2pnode.testbed.testnet.testnet import NodeView, Testnet
 
     nodes: list[NodeView] = []
+    if NetworkFolder(plan.out).genesis.exists() and not quiet:
+        print_status("[bold]earlier run[/]", f"it moves to the next free one of {plan.out}.1, {plan.out}.2, …")
 
     def stop(task: "asyncio.Task[Any]") -> None:
         if not task.cancelling():  # supervisors repeat their signals

@@ -64,7 +64,7 @@ class Home:
         "privacy.json",
         "How much noise protected the node's data in each private run, JSON. Keep it with the journal.",
     )
-    checkpoint = _File("checkpoint.safetensors", "Model, optimiser and step, from which the node resumes.")
+    checkpoint = _File("checkpoint.safetensors", "Model, optimizer and step, from which the node resumes.")
     model = _File("model.safetensors", "The weights by name of a script's or a certified run, for `p2pnode export`.")
     model_certificate = _File("model.safetensors.certificate", "A quorum's signatures on the final model, JSON.")
     data = _File("data.json", "The data with which the run began, in short, and the common statistics, JSON.")

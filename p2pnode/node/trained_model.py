@@ -19,7 +19,7 @@ from p2pnode.node.task_setup import build_trainer
 from p2pnode.sitedata.own_data import as_exported
 from p2pnode.sitedata.site import export_metadata
 from p2pnode.storage.checkpoint import Checkpoint, load_checkpoint
-from p2pnode.training import weights
+from p2pnode.training import registry, weights
 from p2pnode.training.custom import base_files, pretrained
 from p2pnode.training.scoring import Evaluation
 from p2pnode.training.task import Task, build
@@ -294,6 +294,11 @@ def load_from_file(file: Path, text: str | None, data_dir: Path | None, device: 
 
 def _task_of(file: Path, name: str, data_dir: Path | None) -> Task:
     """Load the task that a file names. Files are not trusted, so this runs installed code only."""
+    if name not in registry.known():
+        raise ConfigError(
+            f"{file}: no such task as {name!r} is installed: the model is of your own code. Remedy: name its task by "
+            "--task FILE.py:NAME, or load the file in your script by safetensors.torch.load_file"
+        )
     try:
         return build(name, data_dir)
     except ConfigError as error:

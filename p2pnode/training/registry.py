@@ -103,7 +103,7 @@ TASKS: dict[str, TaskDefaults] = {
         replace(
             _MNIST,
             name="mnist-mlp",
-            summary="28x28 handwritten digits, a perceptron of 79,510 parameters",
+            summary="28x28 handwritten digits, an MLP of 79,510 parameters",
             local_batch=83,
             momentum=0.9,
             lr=0.5,

@@ -102,7 +102,7 @@ def test_built_in_task_is_found_by_the_name_in_the_file(tmp_path):
 
 def test_weights_file_cannot_run_code(home, tmp_path, code):
     load_from_home(home).export(tmp_path / "w")
-    with pytest.raises(ConfigError, match=r"w: task = 'net': no such task.*or name your own code by --task"):
+    with pytest.raises(ConfigError, match=r"w: no such task as 'net'.*name its task by --task"):
         load_from_file(tmp_path / "w", None, None, "cpu")
     from p2pnode.training import weights
 
