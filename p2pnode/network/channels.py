@@ -7,6 +7,7 @@ import asyncio
 import struct
 import time
 from collections import deque
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Protocol, cast
 
@@ -264,8 +265,8 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
         self._queue: deque[tuple[Slot, Digest, int, WireVector]] = deque()
         self._sending: memoryview | None = None
         self._compressor = Compressor() if compression else None
-        self._compressing: Compressor | None = None
-        """The compressor, if the vector that is being sent goes in frames."""
+        self._compressing: Iterator[bytes] | None = None
+        """The frames of the vector that is being sent, if it is compressed."""
         self._frames: Frames | None = None
         """Those of the vector that is being received, if it is compressed."""
         self._writable = True
@@ -337,12 +338,15 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
         most = PIECE_BYTES if self._compressing else _PIECE_BYTES
         piece, self._sending = self._sending[:most], self._sending[most:] or None
         if piece:
-            self._write(self._compressing.frame(piece) if self._compressing else piece)
+            self._write(next(self._compressing) if self._compressing else piece)
             scratch.touched(piece)
+        if not self._sending:
+            self._compressing = None  # it holds the vector
 
     def _write_head(self, slot: Slot, digest: Digest, offset: int, vector: WireVector) -> memoryview:
         """Begin a vector. Returns the bytes that must follow."""
-        self._compressing = self._compressor if self._compressor and self._compressor.pays(vector) else None
+        if self._compressor and self._compressor.pays(vector):
+            self._compressing = self._compressor.frames(vector, offset)
         stated = offset + _COMPRESSED if self._compressing else offset
         self._write(_VECTOR_HEAD.pack(slot.step, slot.exchange, slot.sub_round, vector.nbytes, stated, digest))
         return vector.view(np.uint8).data[offset:]

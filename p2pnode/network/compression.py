@@ -5,6 +5,8 @@ Zstandard frame of its own. So a receiver needs the memory of one piece, and an 
 """
 
 import struct
+import weakref
+from collections.abc import Iterator
 
 import numpy as np
 import zstandard
@@ -27,6 +29,9 @@ _SAMPLES, _SAMPLE_BYTES = 32, 256
 _WORTHWHILE = 0.8
 """Share of its size to which a sample must shrink. A core compresses a few gigabits a second, and slows fast links."""
 
+_SHARED: dict[int, dict[int, bytes]] = {}
+"""The frames of a vector by their offset, under its id. They end with it, and are never much longer."""
+
 
 class Compressor:
     """Compresses the vectors of one channel."""
@@ -41,6 +46,18 @@ class Compressor:
             return False
         sample = vector[: _SAMPLES * stride].reshape(_SAMPLES, stride)[:, :_SAMPLE_BYTES].tobytes()
         return len(self._zstd.compress(sample)) <= _WORTHWHILE * len(sample)
+
+    def frames(self, vector: WireVector, offset: int) -> Iterator[bytes]:
+        """The frames of an update from this byte on. A node's own is compressed once for all its peers."""
+        known = _SHARED.get(id(vector)) if not offset else None
+        if known is None and not offset and vector.flags.owndata:  # no state that waits in a file
+            known = _SHARED[id(vector)] = {}
+            weakref.finalize(vector, _SHARED.pop, id(vector), None).atexit = False
+        for begin in range(offset, len(vector), PIECE_BYTES):
+            frame = (known or {}).get(begin) or self.frame(vector.data[begin : begin + PIECE_BYTES])
+            if known is not None:
+                known[begin] = frame
+            yield frame
 
     def frame(self, piece: memoryview) -> bytes:
         """A piece as it is sent: compressed, behind its length."""

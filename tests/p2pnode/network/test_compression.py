@@ -10,7 +10,7 @@ import zstandard
 
 from p2pnode.errors import Malformed
 from p2pnode.network.channels import IncomingVector, VectorChannel
-from p2pnode.network.compression import FRAME_BYTES_MAX, PIECE_BYTES
+from p2pnode.network.compression import _SHARED, FRAME_BYTES_MAX, PIECE_BYTES, Compressor
 from p2pnode.protocols.header import Slot
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import Admission
@@ -67,6 +67,17 @@ def test_only_updates_that_shrink_are_compressed():
     assert len(sent(update())) < 0.35 * len(update())
     for vector in (update(levels=200), np.zeros(PIECE_BYTES, np.float32)):
         assert sent(vector)[HEAD_BYTES:] == vector.tobytes()
+
+
+def test_update_is_compressed_once_for_all_peers_and_its_frames_end_with_it(monkeypatch):
+    pieces, frame = [], Compressor.frame
+    monkeypatch.setattr(Compressor, "frame", lambda self, piece: pieces.append(len(piece)) or frame(self, piece))
+    name = id(vector := update())
+    assert [receive(channel_of(), sent(vector)) for _ in range(3)] == [[vector.tobytes()]] * 3
+    assert sum(pieces) == len(vector)
+    assert name in _SHARED
+    del vector
+    assert name not in _SHARED
 
 
 def test_link_of_an_older_version_neither_sends_nor_takes_frames():
