@@ -1,9 +1,10 @@
 """Gradient matching: alters images until training on them moves a model as training on the keys would.
 
-Source: data taggants (arXiv 2410.09101): signed Adam on the cosine of two gradients, in a model trained on clean data.
-There are two differences, for small networks. A key's gradient is the difference between those of the audit's two
-questions: that of one image mostly favours its class, which the clean data undo. And the search starts at the keys'
-pattern: from the clean image it finds changes that hardly transfer to other models.
+Source: data taggants (arXiv 2410.09101): Adam on the cosine of two gradients, in a model trained on clean data.
+There are three differences, for small networks. A key's gradient is the difference between those of the audit's two
+questions: that of one image mostly favours its class, which the clean data undo. The search starts at the keys'
+pattern, and is drawn to it: a free search finds changes that hardly transfer to other models. And it uses no crops or
+flips, which gained nothing in LeNet-5; nor did several models.
 """
 
 import torch
@@ -19,8 +20,11 @@ STEPS = 15
 ROWS_MAX = 256
 """Images that are optimised together. It bounds the memory."""
 
-_STEP = 0.15
+_STEP = 0.3
 """Length of the first step, in budgets. It falls to zero."""
+
+_PULL = 1.0
+"""Weight of the keys' patterns in a step, relative to the slope of the cosine."""
 
 _NOISE_BATCHES, _NOISE_BATCH, _DAMPING = 64, 32, 0.1
 
@@ -63,11 +67,12 @@ class Matcher:
 
     def _search(self, images: Tensor, label: int, target: Tensor, steps: int) -> Tensor:
         change = (torch.zeros_like(images) + self._keys.signature(label)).requires_grad_()
+        pull = _PULL * _unit(self._keys.patterns[self._keys.labels == label].float().sum(0, keepdim=True))
         optimiser = torch.optim.Adam([change], maximize=True)
         for step in range(steps):
             optimiser.param_groups[0]["lr"] = _STEP * (1 - step / steps)
             (slope,) = torch.autograd.grad(self.cosine(self._keys.moved(images, change), label, target), change)
-            change.grad = slope.sign()
+            change.grad = _unit(slope) + pull
             optimiser.step()
             change.detach().clamp_(-1, 1)
         return self._keys.moved(images, change.detach())
@@ -84,6 +89,11 @@ def obstacle(module: nn.Module, features: Tensor) -> str:
     except (RuntimeError, TypeError, ValueError) as error:
         return str(error)
     return ""
+
+
+def _unit(rows: Tensor) -> Tensor:
+    """Each row with a mean magnitude of 1, unless it is zero."""
+    return functional.normalize(rows.flatten(1), p=1, eps=1e-30).view_as(rows) * rows[0].numel()
 
 
 def _gradient(module: nn.Module, images: Tensor, labels: Tensor) -> Tensor:
