@@ -35,6 +35,9 @@ if TYPE_CHECKING:
 
 ENGINES = ("processes", "netns", "containers")
 
+_SCRIPT_POLL_S = 1.0
+"""A status takes its time from the training loop, and scripts run for long."""
+
 commands = typer.Typer()
 
 
@@ -189,7 +192,7 @@ def _plan(
     script: tuple[str, ...] = (),
 ) -> "TestnetConfig":
     from p2pnode.testbed.testnet.scripts import require_no_attack_on_data
-    from p2pnode.testbed.testnet.testnet import TestnetConfig
+    from p2pnode.testbed.testnet.testnet import POLL_S, TestnetConfig
 
     nodes, byzantine = committee.sizes(len(data.table or ()))
     f = committee.f if committee.f is not None else (0 if recipe == "dsgd" else byzantine)
@@ -241,6 +244,7 @@ def _plan(
         poison_target=committee.poison_target or "ascent",
         sites=plan.sites,
         script=script,
+        poll_s=_SCRIPT_POLL_S if script else POLL_S,
     )
 
 

@@ -99,8 +99,9 @@ class Worker(ABC):
         self._first_network = genesis.first_network
         self._steps = genesis.training.steps
         self._config = config
-        self._timer = CheckpointTimer(config)
         self._recipe = genesis.resolved_recipe
+        own_state = isinstance(trainer, Trainer) or bool(trainer.local_state())
+        self._timer = CheckpointTimer(config, replayed=self._recipe.consensus is not None and not own_state)
         self._phases = phases
         self._history = history
         self._log = log

@@ -13,9 +13,16 @@ _TIME_SHARE_MAX = 0.1
 
 
 class CheckpointTimer:
-    """Calls for a checkpoint every `checkpoint_every_s`, and after each slow step if that costs little time."""
+    """Calls for a checkpoint every `checkpoint_every_s`, and after each slow step if that costs little time.
 
-    def __init__(self, config: NodeConfig, clock: Callable[[], float] = time.monotonic) -> None:
+    Args:
+        replayed: whether a restart restores all of the later steps from the disk. Slow ones then need no checkpoint.
+    """
+
+    def __init__(
+        self, config: NodeConfig, clock: Callable[[], float] = time.monotonic, *, replayed: bool = False
+    ) -> None:
+        self._replayed = replayed
         wanted = config.checkpoint_every or "checkpoint_every_s" in config.model_fields_set
         self._every_s = config.checkpoint_every_s if wanted else 0.0
         self._clock = clock
@@ -28,7 +35,7 @@ class CheckpointTimer:
         slow, self._stepped_at = now - self._stepped_at >= _SLOW_STEP_S, now
         unsaved_s = now - self._saved_at
         cheap = self._cost_s <= _TIME_SHARE_MAX * unsaved_s
-        return self._every_s > 0 and (unsaved_s >= self._every_s or (slow and cheap))
+        return self._every_s > 0 and (unsaved_s >= self._every_s or (slow and cheap and not self._replayed))
 
     @contextmanager
     def saving(self) -> Iterator[None]:

@@ -39,6 +39,8 @@ __all__ = ("EVALUATIONS", "Ask", "NodeView", "Testnet", "TestnetConfig", "Testne
 EVALUATIONS = 20
 """Default number of times that each node evaluates its model."""
 
+POLL_S = 0.25
+
 _POLL_TIMEOUT_S = 2.0
 
 _LINK_S = 0.06
@@ -84,7 +86,7 @@ class TestnetConfig:
     evaluations: int = EVALUATIONS
     provider: Provider = field(default_factory=ProcessProvider)
     ban_s: float = 0.0
-    poll_s: float = 0.25
+    poll_s: float = POLL_S
     source: str | None = None
     start: bytes | None = None
     tensorboard: Path | None = None

@@ -125,6 +125,17 @@ def test_schedule_that_short_rounds_cut_is_reported(tmp_path, monkeypatch):
     assert "after 3 of the script's 12" in warnings_of(home)[0]
 
 
+@pytest.mark.parametrize(("model", "saved"), [(a_model, False), (normalised, True)])
+def test_slow_round_gets_a_checkpoint_only_if_a_restart_would_lose_something(tmp_path, monkeypatch, model, saved):
+    monkeypatch.setattr("p2pnode.storage.checkpoint_timer._SLOW_STEP_S", 0)
+    loop, home = alone(model(), tmp_path)
+    with loop.attach(home):
+        loop.train(4)
+        assert home.checkpoint.exists() is saved
+        loop.train(8)
+    assert home.checkpoint.exists()
+
+
 def test_held_out_samples_of_a_loader_do_not_count(tmp_path):
     loop, home = alone(a_model(), tmp_path)
     (x := torch.randn(9, 4))[0] = torch.nan
