@@ -4,7 +4,7 @@ All functions take vectors that pass `dispatch.serves_cpu`, and return (d,) of t
 `NonFiniteInput` if a vector that contributes has NaN or infinity.
 
 Threads take shares of the coordinates one by one. A coordinate's result does not depend on its share, so any number of
-threads gives the same bits. Threads end with the call, so forks are safe and concurrent callers do not interfere.
+threads gives the same bits. Forks are safe, and concurrent callers do not interfere.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pnode.aggregation.kernels import llvm
+from p2pnode.aggregation.kernels import llvm, openmp
 from p2pnode.aggregation.kernels.dispatch import NonFiniteInput, Weights
 from p2pnode.aggregation.rows import Rows, each
 
@@ -24,7 +24,10 @@ SHARES_PER_THREAD = 4
 """More than one share per thread, so that a core that is busy elsewhere delays the result less."""
 
 ALONE = 1 << 22
-"""Up to this many numbers, a second thread saves nothing: it takes 0.4 ms to start and end. Measured at n = 10, 26."""
+"""Up to this many numbers, a new thread saves nothing: it takes 0.4 ms to start and end. Measured at n = 10, 26."""
+
+POOLED_MIN = 1 << 16
+"""Coordinates from which the running threads of torch help, as they do with its own operations."""
 
 
 def mean_of_ranks(vectors: Rows, first: int, stop: int, weights: Weights | None = None) -> Tensor:
@@ -74,8 +77,11 @@ def spread(work: Callable[[int, int], None], rows: int, d: int, share: int) -> N
         for start, stop in left:  # all threads draw from one iterator
             work(start, stop)
 
-    helpers = min(torch.get_num_threads(), len(shares)) - 1 if rows * d > ALONE else 0
-    if helpers < 1:
+    helpers = min(torch.get_num_threads(), len(shares)) - 1
+    if helpers > 0 and d >= POOLED_MIN and openmp.available():
+        openmp.in_threads(take, torch.get_num_threads())  # another number would rebuild the pool
+        helpers = 0  # `take` finds nothing left, unless a signal kept this thread from beginning
+    if helpers < 1 or rows * d <= ALONE:
         take()
         return
     # The calling thread works too, so helpers that start late find less left to do.
