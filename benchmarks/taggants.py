@@ -19,7 +19,7 @@ from p2pnode.taggants import audit, make_keys, sign
 from p2pnode.taggants.keys import BUDGET, Method, method_for
 from p2pnode.taggants.matching import STEPS
 from p2pnode.taggants.signing import SHARE
-from p2pnode.taggants.surrogate import factory_of, scores, train
+from p2pnode.taggants.surrogate import LR, factory_of, scores, train
 from p2pnode.training.task import Task, initial
 from p2pnode.training.user_task import load_task
 
@@ -40,7 +40,7 @@ NAMES = {
     Suspect.CLEAN: "clean data",
     Suspect.SIGNED: "signed data",
     Suspect.DISTILLED: "distilled from it on clean data",
-    Suspect.TUNED: "fine-tuned on clean data",
+    Suspect.TUNED: "fine-tuned for an epoch on clean data",
     Suspect.CLEAN_AUGMENTED: "clean data, crops and flips",
     Suspect.AUGMENTED: "signed data, crops and flips",
 }
@@ -157,10 +157,11 @@ class Bench:
             targets = scores(self._model(Suspect.SIGNED), features).softmax(1)
         if suspect is Suspect.TUNED:
             module.load_state_dict(self._model(Suspect.SIGNED).state_dict())
+        epochs, rate = (1, LR / 10) if suspect is Suspect.TUNED else (self._epochs, LR)
         augment = cropped_and_flipped if suspect in (Suspect.AUGMENTED, Suspect.CLEAN_AUGMENTED) else nn.Identity()
         with torch.random.fork_rng(devices=[]):
             torch.default_generator.manual_seed(self._seed)
-            return train(module, features, targets, self._epochs, augment)
+            return train(module, features, targets, epochs, augment, lr=rate)
 
 
 def cropped_and_flipped(images: Tensor) -> Tensor:

@@ -9,9 +9,9 @@ from torch.nn import functional
 
 from p2pnode.training.task import Task
 
-BATCH = 128
+BATCH, LR = 128, 0.004
 
-_LR, _DECAY, _WARM_UP = 0.004, 0.05, 0.1
+_DECAY, _WARM_UP = 0.05, 0.1
 
 
 def factory_of(task: Task) -> Callable[[], nn.Module]:
@@ -28,6 +28,7 @@ def train(
     epochs: float,
     augment: Callable[[Tensor], Tensor] = lambda batch: batch,
     progress: Callable[[float], None] = lambda _: None,
+    lr: float = LR,
 ) -> nn.Module:
     """Train by AdamW, and return the module in evaluation mode. Batches follow torch's global randomness.
 
@@ -36,6 +37,7 @@ def train(
     Args:
         targets: classes (N,), or their probabilities (N, C).
         progress: called with the part that is done.
+        lr: the highest learning rate.
     """
     optimiser = torch.optim.AdamW(module.train().parameters(), weight_decay=_DECAY, fused=True)
     per_epoch = math.ceil(len(features) / BATCH)
@@ -44,7 +46,7 @@ def train(
         if step % per_epoch == 0:
             batches = torch.randperm(len(features)).tensor_split(per_epoch)
         rows, done = batches[step % per_epoch], (step + 0.5) / steps
-        optimiser.param_groups[0]["lr"] = _LR * min(done / _WARM_UP, (1 - done) / (1 - _WARM_UP))
+        optimiser.param_groups[0]["lr"] = lr * min(done / _WARM_UP, (1 - done) / (1 - _WARM_UP))
         optimiser.zero_grad()
         outputs = module(augment(features.index_select(0, rows)))
         torch.autograd.backward(functional.cross_entropy(outputs, targets[rows]))
