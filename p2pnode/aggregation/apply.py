@@ -116,18 +116,18 @@ def _if_all_finite(
         return None
     try:
         own = _own(rule, vectors, list(range(len(vectors))), own)
-        return AggregationResult(*_applied(rule, vectors, f, own, centre, seed), ())
+        return AggregationResult(*_applied(rule, vectors, f, own, centre, seed, finite=rule.only_sorts), ())
     except (NonFinite, NonFiniteInput):
         return None
 
 
 def _applied(
-    rule: Rule, vectors: Rows, f: int, own: int | None, centre: Tensor | None, seed: int
+    rule: Rule, vectors: Rows, f: int, own: int | None, centre: Tensor | None, seed: int, *, finite: bool = False
 ) -> tuple[Tensor, tuple[int, ...]]:
     from p2pnode.aggregation.points import WeightedPoints  # needs torch
 
     vector, kept = rule.apply(WeightedPoints(vectors), {"f": f, "own": own, "centre": centre, "seed": seed})
-    if _not_finite([vector]):
+    if not finite and _not_finite([vector]):
         raise NonFinite(f"{rule.name}: the rows to be averaged differ by more than {vector.dtype} can hold")
     return vector, kept
 

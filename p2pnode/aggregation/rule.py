@@ -210,6 +210,11 @@ class Rule(Part):
         return not self.is_foreign and all(pre.keeps_rows for pre in self.before)
 
     @property
+    def only_sorts(self) -> bool:
+        """Whether it averages sorted values of the rows. Compiled kernels then give a finite result, or raise."""
+        return not self.before and self.kernel in ("coordinate:median", "coordinate:trimmed_mean")
+
+    @property
     def wants_own(self) -> bool:
         """Whether it needs to know the member's own vector."""
         return "own" in self.arguments
