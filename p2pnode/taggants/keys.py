@@ -199,7 +199,7 @@ def make_keys(
         count: K. More keys give more hits, each of them fainter.
         budget: the most that signing changes a feature, as a part of the range of its column or channel.
         seed: makes the same keys again, for experiments. None: secret ones.
-        method: `pattern` is fast, and suits MLPs. Convolutional networks need `matching`; see `sign`.
+        method: `pattern` is fast, and suits MLPs. `matching` suits convolutional networks; see `sign`.
 
     Raises:
         ConfigError: if a number is out of range, or the data are of another form.
