@@ -297,7 +297,7 @@ def _task_of(file: Path, name: str, data_dir: Path | None) -> Task:
     if name not in registry.known():
         raise ConfigError(
             f"{file}: no such task as {name!r} is installed: the model is of your own code. Remedy: name its task by "
-            "--task FILE.py:NAME, or load the file in your script by safetensors.torch.load_file"
+            "--task FILE.py:NAME, or load the file in your script with safetensors"
         )
     try:
         return build(name, data_dir)

@@ -35,7 +35,8 @@ def run(monkeypatch, training_s, steps, attacks=(), **options):
 
 def test_slower_site_counts_in_long_rounds_unless_a_short_patience_is_chosen(monkeypatch):
     assert run(monkeypatch, (60, 60, 60, 90), 4) == ([4] * 4, pytest.approx([90] * 4, abs=1))
-    assert run(monkeypatch, (60, 60, 60, 90), 4, patience=5)[0] == [3] * 4
+    assert run(monkeypatch, (60, 60, 60, 90), 4, patience=4)[0] == [3] * 4
+    assert run(monkeypatch, (60, 60, 60, 90), 4, patience=10)[0] == [4] * 4
 
 
 @pytest.mark.parametrize(("work_s", "patience_s"), [(1, 5), (60, 120), (1000, 600)])
