@@ -4,7 +4,7 @@ All functions take vectors that pass `dispatch.serves_cpu`, and return (d,) of t
 `NonFiniteInput` if a vector that contributes has NaN or infinity.
 
 Threads take shares of the coordinates one by one. A coordinate's result does not depend on its share, so any number of
-threads gives the same bits. Forks are safe, and concurrent callers do not interfere.
+threads gives the same bits. Concurrent callers do not interfere. A fork is as safe as for torch itself.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -80,7 +80,7 @@ def spread(work: Callable[[int, int], None], rows: int, d: int, share: int) -> N
     helpers = min(torch.get_num_threads(), len(shares)) - 1
     if helpers > 0 and d >= POOLED_MIN and openmp.available():
         openmp.in_threads(take, torch.get_num_threads())  # another number would rebuild the pool
-        helpers = 0  # `take` finds nothing left, unless a signal kept this thread from beginning
+        return
     if helpers < 1 or rows * d <= ALONE:
         take()
         return

@@ -13,29 +13,38 @@ import torch
 
 _Job = ctypes.CFUNCTYPE(None, ctypes.c_void_p)
 
-_parallel: list[Callable[..., None]] = []
-"""GOMP_parallel, if torch has loaded it. A forked child forgets it: it would wait for threads that it does not have."""
+_entries: list[Callable[..., None]] = []
+"""Start and end of a parallel region, if torch has loaded them. A forked child lacks the threads, and forgets them."""
 
 with suppress(OSError, AttributeError):
-    _Parallel = ctypes.CFUNCTYPE(None, _Job, ctypes.c_void_p, ctypes.c_uint, ctypes.c_uint)
-    _parallel.append(_Parallel(("GOMP_parallel", ctypes.CDLL(torch._C.__file__))))
-os.register_at_fork(after_in_child=_parallel.clear)
+    _library = ctypes.CDLL(torch._C.__file__)
+    _entries += [
+        ctypes.CFUNCTYPE(None, _Job, ctypes.c_void_p, ctypes.c_uint)(("GOMP_parallel_start", _library)),
+        ctypes.CFUNCTYPE(None)(("GOMP_parallel_end", _library)),
+    ]
+os.register_at_fork(after_in_child=_entries.clear)
 
 
 def available() -> bool:
-    return bool(_parallel)
+    return bool(_entries)
 
 
 def in_threads(job: Callable[[], None], threads: int) -> None:
     """Call a job in up to so many threads, among them this one. Raises what one of the calls raised."""
     failures: list[BaseException] = []
 
+    @_Job
     def guarded(_: object) -> None:
         try:
             job()
         except BaseException as error:  # ctypes would only print it
             failures.append(error)
 
-    _parallel[0](_Job(guarded), None, threads, 0)
+    start, end = _entries
+    try:
+        start(guarded, None, threads)
+        job()  # in no callback, which would swallow Ctrl-C
+    finally:
+        end()
     if failures:
         raise failures[0]
