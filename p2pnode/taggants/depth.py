@@ -14,7 +14,10 @@ _SLACK = 0.02
 
 
 def rounded(signed: Tensor, clean: Tensor, data: Tensor) -> Tensor:
-    """The signed images, moved towards the clean ones onto values that the data have, in each channel of 8 bits."""
+    """The signed images, moved towards the clean ones onto values that the data have, in each channel of 8 bits.
+
+    Changes that are all smaller than a level stay as they are, because nothing would be left of them.
+    """
     if data.dim() != 4:
         return signed
     result, sample = signed.clone(), data[:: -(-len(data) // _SAMPLED)]
@@ -26,4 +29,4 @@ def rounded(signed: Tensor, clean: Tensor, data: Tensor) -> Tensor:
             above = levels[torch.searchsorted(levels, new - slack).clamp(max=len(levels) - 1)]
             up, down = below.where(below <= new + slack, old), above.where(above >= new - slack, old)
             result[:, channel] = torch.where(new > old, up.maximum(old), down.minimum(old))
-    return result
+    return signed if result.equal(clean) else result

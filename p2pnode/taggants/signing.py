@@ -44,8 +44,8 @@ def sign(
     """The features with the keys hidden in some rows. No feature changes by more than `keys.budget`, no label at all.
 
     With keys for `pattern`, the signed rows of a class all get its `Keys.signature`. With keys for `matching`, each of
-    them is then optimised, until their gradient points like that of the keys. Images of 8 bits keep their depth; the
-    budget then holds to a fiftieth of a level.
+    them is then optimised, until their gradient points like that of the keys. Images of 8 bits keep their depth, if the
+    budget reaches one level; it then holds to a fiftieth of a level.
 
     Args:
         features, labels: the data that the keys were made for, or a part of them.

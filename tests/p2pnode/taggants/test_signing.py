@@ -70,6 +70,8 @@ def test_signed_images_of_8_bits_have_no_values_that_reveal_them(method, briefly
     signed = sign(images, labels, make_keys(images, labels, budget=0.0627, seed=0, method=method), model, 0.1)
     assert torch.isin(signed, images).all()
     assert (signed - images).abs().max() == pytest.approx(16 / 255 / 0.25)
+    faint = sign(images, labels, make_keys(images, labels, budget=0.003, seed=0, method=method), model, 0.1)
+    assert (faint != images).flatten(1).any(1).sum() == 10
 
 
 def test_signing_leaves_the_global_randomness_alone(data, briefly):
