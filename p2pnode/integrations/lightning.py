@@ -67,8 +67,8 @@ class P2PNodeCallback(Callback):
             self._leave(None)  # so the last validation and checkpoint have the final model
         elif self.network.finished and self._steps_left <= 0 and (trainer.max_steps, trainer.max_epochs) != (-1, -1):
             self.network.warn(  # attach could not foresee it
-                f"the network has finished, and stops the trainer at step {self._counted} in epoch "
-                f"{trainer.current_epoch}, before its own end. Remedy: give the network more --steps"
+                f"the network has finished its {self.network.rounds} rounds, and asks the trainer to stop before its "
+                "own end. Remedy: give the network more --steps"
             )
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:

@@ -80,7 +80,7 @@ def test_trainer_joins_by_its_callback(tmp_path):
     [home] = homes_for(first, tmp_path / "stream")
     options = {"max_epochs": 5, "barebones": True, "accelerator": "cpu"}
     lightning.Trainer(callbacks=[P2PNodeCallback(home.path)], **options).fit(Adder(), iter(data.split(1)))
-    assert "stops the trainer at step 12 in epoch 0" in warnings_of(home)[-1]
+    assert "its 3 rounds, and asks the trainer to stop" in warnings_of(home)[-1]
 
     class Outside(Adder):
         def configure_optimizers(self):
