@@ -287,6 +287,21 @@ def test_controls_change_the_view(browser):
     looking(browser, work, Node(recipe="jungle-rb", steps=80))
 
 
+def test_answer_that_arrives_after_a_pause_does_not_hide_it(browser):
+    async def work(page, server, node):
+        await page.js(
+            "{ const ask = fetch, wait = setTimeout; window.fetch = (...given) => {"
+            "  if (String(given[0]).includes('status')) document.querySelector('#pause').click();"
+            "  return ask(...given); };"
+            "window.polls = 0; window.setTimeout = (next, ms) => {"
+            "  window.polls += next.name === 'pollStatus'; return wait(next, ms); }; }"
+        )
+        await page.until("window.polls > 2")
+        assert await page.text("#answer") == "Paused."
+
+    looking(browser, work, Node())
+
+
 def test_unexamined_steps_are_left_out(browser):
     async def work(page, server, node):
         assert await page.js("document.querySelector('#distance').data[1].x") == list(range(0, 30, 3))

@@ -194,6 +194,7 @@
   }
 
   function announce(words, kind = "") {
+    if (paused && kind !== "paused") return; // the answer to a request from before the pause
     if (at("answer").textContent !== words) at("answer").textContent = words;
     at("answer").className = kind;
   }
