@@ -33,7 +33,6 @@ def in_threads(job: Callable[[], None], threads: int) -> None:
     """Call a job in up to so many threads, among them this one. Raises what one of the calls raised."""
     failures: list[BaseException] = []
 
-    @_Job
     def guarded(_: object) -> None:
         try:
             job()
@@ -41,8 +40,9 @@ def in_threads(job: Callable[[], None], threads: int) -> None:
             failures.append(error)
 
     start, end = _entries
+    callback = _Job(guarded)
     try:
-        start(guarded, None, threads)
+        start(callback, None, threads)
         job()  # in no callback, which would swallow Ctrl-C
     finally:
         end()
