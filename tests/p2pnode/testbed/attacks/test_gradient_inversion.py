@@ -76,11 +76,12 @@ def test_poison_opposes_the_honest_gradient_more_than_any_wrong_label_does(digit
 def test_auxiliary_data_aim_better_than_a_small_batch(digits):
     module, features, labels = a_batch(digits)
     true = gradient(module, *digits.train.take(slice(None)))
+    small = torch.arange(BATCH).split(10)
     narrow, wide = (
-        gradient(module, *tamper(module, features[:10], labels[:10])) @ true
+        sum(gradient(module, *tamper(module, features[rows], labels[rows])) @ true for rows in small)
         for tamper in (Poisoner(1), poisoned(digits, ["poison"]).tamper)
     )
-    assert wide < 1.3 * min(narrow, 0)
+    assert wide < 1.5 * min(narrow, 0)
 
 
 def test_each_attack_reaches_its_own_target(digits):
