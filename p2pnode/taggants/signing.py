@@ -13,7 +13,7 @@ from torch.nn import functional
 from p2pnode.errors import ConfigError
 from p2pnode.files import replace_file, write_all
 from p2pnode.taggants import matching, surrogate
-from p2pnode.taggants.depth import rounded
+from p2pnode.taggants.depth import levels_of, rounded
 from p2pnode.taggants.keys import Keys, Method, class_labels, make_keys, method_for
 from p2pnode.training.partition import Stream, seed_sequence
 from p2pnode.training.randomness import seeded
@@ -84,12 +84,13 @@ def sign(
         else:
             hardness = _losses(features, classes, model, int(keys.classes))
     signed, present = features.clone(), set(keys.labels.tolist()) & set(classes.tolist())
+    levels = levels_of(features)
     for number, label in enumerate(present, 1):
         rows = (classes == label).nonzero()[:, 0]
         hardest = rows[hardness[rows].argsort(descending=True)[: math.ceil(share * len(rows))]]
         images = features[hardest]
         found = keys.moved(images, keys.signature(label)) if matcher is None else matcher.signed(images, label, steps)
-        signed[hardest] = rounded(found.to(features.dtype), images, features)
+        signed[hardest] = rounded(found.to(features.dtype), images, levels)
         progress(_TRAINING + (1 - _TRAINING) * number / len(present))
     return signed
 
