@@ -49,15 +49,17 @@ class Compressor:
 
     def frames(self, vector: WireVector, offset: int) -> Iterator[bytes]:
         """The frames of an update from this byte on. A node's own is compressed once for all its peers."""
-        known = _SHARED.get(id(vector)) if not offset else None
-        if known is None and not offset and vector.flags.owndata:  # no state that waits in a file
-            known = _SHARED[id(vector)] = {}
+        starts = range(offset, len(vector), PIECE_BYTES)
+        if offset or not vector.flags.owndata:  # a resumed transfer, or a state that waits in a file
+            yield from (self.frame(vector.data[begin : begin + PIECE_BYTES]) for begin in starts)
+            return
+        if id(vector) not in _SHARED:
             weakref.finalize(vector, _SHARED.pop, id(vector), None).atexit = False
-        for begin in range(offset, len(vector), PIECE_BYTES):
-            frame = (known or {}).get(begin) or self.frame(vector.data[begin : begin + PIECE_BYTES])
-            if known is not None:
-                known[begin] = frame
-            yield frame
+        known = _SHARED.setdefault(id(vector), {})
+        for begin in starts:
+            if begin not in known:
+                known[begin] = self.frame(vector.data[begin : begin + PIECE_BYTES])
+            yield known[begin]
 
     def frame(self, piece: memoryview) -> bytes:
         """A piece as it is sent: compressed, behind its length."""

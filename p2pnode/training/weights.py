@@ -67,7 +67,7 @@ def fingerprint(module: nn.Module, personal: str | None = None) -> Fingerprint:
     layout, start = blake3.blake3(_DOMAIN + b"layout"), blake3.blake3(_DOMAIN + b"start")
     for name, tensor in _weights(module).items():
         if name not in running:
-            layout.update(f"{_plain(name)!r} {tensor.dtype} {tuple(tensor.shape)} {name in exchanged}\n".encode())
+            layout.update(f"{plain_name(name)!r} {tensor.dtype} {tuple(tensor.shape)} {name in exchanged}\n".encode())
             start.update(_bytes(tensor))
     parameters = sum(parameter.numel() for parameter in exchanged.values())
     return Fingerprint(parameters, layout.hexdigest(), start.hexdigest())
@@ -86,7 +86,7 @@ def constants(module: nn.Module) -> dict[str, Tensor]:
     """What initial weights may set and no round exchanges, by its plain name in their file. Without peft's copies."""
     running, held = _running(module), _weights(module) | _unsaved(module)
     names = [name for name in held if name not in running and ".original_module." not in name]
-    return {_plain(name): held[name] for name in names if not held[name].requires_grad}
+    return {plain_name(name): held[name] for name in names if not held[name].requires_grad}
 
 
 def frozen_digests(module: nn.Module) -> dict[str, str]:
@@ -97,8 +97,8 @@ def frozen_digests(module: nn.Module) -> dict[str, str]:
 
 def left_out(module: nn.Module, weights: Mapping[str, Tensor]) -> set[str]:
     """Names of the frozen parameters that the weights of a file hold as a digest only."""
-    present = {_plain(name) for name in weights}
-    return {name for name in frozen_base(module) if _plain(name) not in present} if BASE in weights else set()
+    present = {plain_name(name) for name in weights}
+    return {name for name in frozen_base(module) if plain_name(name) not in present} if BASE in weights else set()
 
 
 def untied(module: nn.Module) -> dict[str, Tensor]:
@@ -190,7 +190,7 @@ def tensor_digest(tensor: Tensor) -> str:
 
 def plain_names(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """The weights by the names that they have where no part of the module is compiled."""
-    return {_plain(name): tensor for name, tensor in tensors.items()}
+    return {plain_name(name): tensor for name, tensor in tensors.items()}
 
 
 def _digest(tensors: Iterable[Tensor]) -> str:
@@ -227,7 +227,7 @@ def read(path: Path, *, as_stored: bool = False) -> tuple[dict[str, Tensor], dic
 
 def lacks_running_statistics(module: nn.Module, weights: Mapping[str, Tensor]) -> bool:
     """Whether some running statistics of the module are not among these weights."""
-    return not {_plain(name) for name in _running(module)} <= {_plain(name) for name in weights}
+    return not {plain_name(name) for name in _running(module)} <= {plain_name(name) for name in weights}
 
 
 def load_weights(module: nn.Module, weights: Mapping[str, Tensor], source: str | Path) -> nn.Module:
@@ -240,14 +240,14 @@ def load_weights(module: nn.Module, weights: Mapping[str, Tensor], source: str |
     Raises:
         ConfigError: naming `source`, if a weight is missing, unknown, or of another shape.
     """
-    unsaved = {_plain(name): tensor for name, tensor in _unsaved(module).items()}
-    constants = {_plain(name): tensor for name, tensor in weights.items() if name.startswith(_UNSAVED)}
+    unsaved = {plain_name(name): tensor for name, tensor in _unsaved(module).items()}
+    constants = {plain_name(name): tensor for name, tensor in weights.items() if name.startswith(_UNSAVED)}
     base = weights.get(BASE)
-    weights = {_plain(name): tensor for name, tensor in weights.items() if not name.startswith((_UNSAVED, BASE))}
-    wanted = {_plain(name): tensor for name, tensor in _weights(module).items()}
+    weights = {plain_name(name): tensor for name, tensor in weights.items() if not name.startswith((_UNSAVED, BASE))}
+    wanted = {plain_name(name): tensor for name, tensor in _weights(module).items()}
     if all(name.startswith(_PARALLEL) for name in weights) and not any(name in wanted for name in weights):
         weights = {name.removeprefix(_PARALLEL): tensor for name, tensor in weights.items()}
-    running = {_plain(name) for name in _running(module)}
+    running = {plain_name(name) for name in _running(module)}
     given = {id(wanted[name]) for name in weights if name in wanted}
     missing = [name for name, tensor in wanted.items() if id(tensor) not in given and name not in running]
     unknown = [name for name in weights if name not in wanted]
@@ -291,12 +291,9 @@ def _unsaved(module: nn.Module) -> dict[str, Tensor]:
     return found
 
 
-def _plain(name: str) -> str:
+def plain_name(name: str) -> str:
     """The name of a weight without those that torch.compile gives to compiled parts of the module."""
     return name.replace("_orig_mod.", "")
-
-
-plain_name = _plain
 
 
 def _running(module: nn.Module) -> set[str]:
