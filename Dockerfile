@@ -25,7 +25,7 @@ COPY protocols protocols
 COPY p2pnode p2pnode
 # The import compiles what a node loads, and nothing else: a root that is not written to cannot keep it.
 RUN pip install --no-compile --no-deps . \
-    && cd / && /opt/p2pnode/bin/python -c "import p2pnode.cli, p2pnode.node.process, p2pnode.testbed.attacks.byzantine_node"
+    && cd / && /opt/p2pnode/bin/python -c "import p2pnode.cli, p2pnode.node.runtime.process, p2pnode.testbed.attacks.byzantine_node"
 
 FROM python:3.11-slim-bookworm
 RUN useradd --uid 10001 --home-dir /home/node --create-home --shell /usr/sbin/nologin node

@@ -39,7 +39,7 @@ from p2pnode.node.events import (
     VectorReceived,
 )
 from p2pnode.node.events import StepEvent as Event
-from p2pnode.node.step_protocol import StepProtocol
+from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.protocols.effects import (
     AcceptVector,
     Aggregate,

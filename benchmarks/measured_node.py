@@ -6,7 +6,7 @@ standard input. Then it runs the node of that home, and prints as JSON:
 - `tallies`: the totals after each step, see `Meter`;
 - `idle_bytes`: memory with everything loaded and no model, `library_bytes` of it for code and tables of libraries;
 - `peak_bytes`: peak memory. All three are null without Linux;
-- `phases`: seconds of the run by `p2pnode.node.runtime.PHASES`.
+- `phases`: seconds of the run by `p2pnode.node.runtime.event_loop.PHASES`.
 
 Its model has `LENGTH` parameters and a gradient of one pass over them, so that training hides no cost of the node.
 """
@@ -28,11 +28,11 @@ from benchmarks.memory import forget_peak, libraries, peak
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.monitoring.log import open_log
-from p2pnode.node.build import build_node
 from p2pnode.node.events import CommitModel, NodeEffect, Received
 from p2pnode.node.events import StepEvent as Event
-from p2pnode.node.runtime import NodeRuntime
-from p2pnode.node.step_protocol import StepProtocol
+from p2pnode.node.runtime.build import build_node
+from p2pnode.node.runtime.event_loop import NodeRuntime
+from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.protocols.effects import Evidence, Hello, Send, SendAll
 from p2pnode.protocols.header import PeerId, Signature, Signer, SigningRequest
 from p2pnode.storage.vector_store import VectorStore
@@ -53,7 +53,7 @@ class Meter:
         self._count = dict.fromkeys(("messages_sent", "messages_received", "signed", "checked"), 0)
 
     def over(self, node: StepProtocol, _vectors: VectorStore, _genesis: Genesis) -> "Meter":
-        """Count for this node; a `p2pnode.node.runtime.ByzantineWrapper`."""
+        """Count for this node; a `p2pnode.node.runtime.event_loop.ByzantineWrapper`."""
         verify = node.party.verify
 
         def counted(member: PeerId, statement: bytes, signature: Signature, /) -> bool:

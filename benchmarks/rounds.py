@@ -22,7 +22,7 @@ from typing import Any
 
 from benchmarks.app import AsJson, BenchFailed, DataDir, Quick, Repeats, Steps, app, report, tracked
 from benchmarks.ddp_baseline import Outcome, Run
-from p2pnode.node.runtime import PHASES
+from p2pnode.node.runtime.event_loop import PHASES
 from p2pnode.testbed.planning.proposal import exchange_after
 from p2pnode.testbed.testnet.testnet import NodeView, Testnet, TestnetConfig, free_ports
 from p2pnode.training import registry
@@ -97,7 +97,7 @@ class Row:
         ratio_to_plain: of these to those of plain averaging after each gradient, under TLS.
         ratio_to_ddp: the same for torch's DDP in its default layout.
         ratio_to_ddp_channels_last: and in the nodes' layout.
-        phases: seconds per node and gradient of each `p2pnode.node.runtime.PHASES` but the evaluation; empty for DDP.
+        phases: seconds per node and gradient of each of the runtime's `PHASES` but the evaluation; empty for DDP.
     """
 
     recipe: str

@@ -25,7 +25,7 @@ from benchmarks.link_endpoints import HOST
 from benchmarks.memory import available
 from p2pnode.config.genesis import RecipeSettings
 from p2pnode.config.recipe import Recipe
-from p2pnode.node.network_creation import MemberSpec, create_network
+from p2pnode.node.membership.network_creation import MemberSpec, create_network
 from p2pnode.protocols.committee import Committee
 from p2pnode.testbed.simulation.cost import Cost, fault_free_cost
 from p2pnode.testbed.simulation.scenario import Scenario

@@ -25,9 +25,9 @@ from benchmarks.rounds import Network, settings_of
 from p2pnode.config.home import Home
 from p2pnode.monitoring.log import open_log
 from p2pnode.monitoring.phase_timer import PhaseTimer
-from p2pnode.node.build import build_node
-from p2pnode.node.network_creation import MemberSpec, create_network
-from p2pnode.node.runtime import PHASES
+from p2pnode.node.membership.network_creation import MemberSpec, create_network
+from p2pnode.node.runtime.build import build_node
+from p2pnode.node.runtime.event_loop import PHASES
 from p2pnode.testbed.testnet.testnet import free_ports
 from p2pnode.training.task import build
 
@@ -93,7 +93,7 @@ class RecordingTimer(PhaseTimer):
 def record(home: Path) -> Recorded:
     """Run the node of a home to its end."""
     steps: dict[int, float] = {}
-    with patch("p2pnode.node.build.PhaseTimer", RecordingTimer):
+    with patch("p2pnode.node.runtime.build.PhaseTimer", RecordingTimer):
         log = open_log(Home(home).log, home.name)
         node = build_node(Home(home), log, on_step=lambda done: steps.update({done.step: time.monotonic()}))
     uvloop.run(node.run())

@@ -17,18 +17,18 @@ if TYPE_CHECKING:
     from p2pnode.loop.network import attach as attach
     from p2pnode.loop.shards import shard as shard
     from p2pnode.monitoring.goodhart import goodhart as goodhart
-    from p2pnode.node.compute import Step as Step
-    from p2pnode.node.early_stopping import EarlyStopping as EarlyStopping
+    from p2pnode.node.runtime.early_stopping import EarlyStopping as EarlyStopping
+    from p2pnode.node.steps.step_worker import Step as Step
     from p2pnode.sitedata.comparison import compare as compare
     from p2pnode.training.user_task import task as task
 
 __version__ = "0.2.0"
 
 _EXPORTS = {
-    "EarlyStopping": "p2pnode.node.early_stopping",
+    "EarlyStopping": "p2pnode.node.runtime.early_stopping",
     "Fitted": "p2pnode.api",
     "Network": "p2pnode.loop.network",
-    "Step": "p2pnode.node.compute",
+    "Step": "p2pnode.node.steps.step_worker",
     "attach": "p2pnode.loop.network",
     "compare": "p2pnode.sitedata.comparison",
     "fit": "p2pnode.api",

@@ -19,7 +19,7 @@ from p2pnode.config.home import Home, NetworkFolder
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import Settings, documented
 from p2pnode.monitoring.metrics import families
-from p2pnode.node.runtime import PHASES
+from p2pnode.node.runtime.event_loop import PHASES
 from p2pnode.testbed.experiments.grid import ExperimentFile, Options, Plot, TrialSettings
 from p2pnode.testbed.testnet.perturbations import Perturbation, Perturbations
 from scripts import reference_guarantees, reference_python

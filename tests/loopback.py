@@ -6,7 +6,7 @@ from pathlib import Path
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
-from p2pnode.node.network_creation import MemberSpec, create_network
+from p2pnode.node.membership.network_creation import MemberSpec, create_network
 from p2pnode.testbed.testnet.testnet import free_ports
 
 PATIENCE_S = 120.0

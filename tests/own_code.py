@@ -8,7 +8,7 @@ import pytest
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
-from p2pnode.node.task_setup import describe_task
+from p2pnode.node.runtime.task_setup import describe_task
 from tests.loopback import found_network
 
 INSTALLED = tuple(sysconfig.get_path(kind) for kind in ("stdlib", "platstdlib", "purelib", "platlib"))

@@ -4,7 +4,7 @@ import asyncio
 
 from safetensors.numpy import load_file
 
-from p2pnode.node.build import build_node
+from p2pnode.node.runtime.build import build_node
 from tests.loopback import LogBook
 
 RUN_S = 60.0

@@ -19,7 +19,7 @@ from p2pnode.training.registry import TaskDefaults
 
 if TYPE_CHECKING:
     from p2pnode.cli.genesis_options import Learning
-    from p2pnode.node.task_setup import TaskSpec
+    from p2pnode.node.runtime.task_setup import TaskSpec
 
 TABLE_DEFAULTS = TaskDefaults(
     TABLE_TASK, "the sites' tables", False, steps=600, local_batch=64, momentum=0.0, lr=0.1, lr_decay_every=100

@@ -19,7 +19,7 @@ from p2pnode.errors import P2PNodeError
 from p2pnode.network.connectivity import running, unlinked_pairs
 from p2pnode.network.listener import listen
 from p2pnode.network.probe import ProbeResult, probe_own_address, probe_peers
-from p2pnode.node.task_setup import needs_code, site_task
+from p2pnode.node.runtime.task_setup import needs_code, site_task
 from p2pnode.protocols.header import NETWORK_BYTES, PeerId
 from p2pnode.storage.checkpoint import load_checkpoint
 from p2pnode.storage.signer import DurableSigner

@@ -20,7 +20,7 @@ from p2pnode.training import registry
 from p2pnode.user_code import is_code_reference
 
 if TYPE_CHECKING:
-    from p2pnode.node.task_setup import TaskSpec
+    from p2pnode.node.runtime.task_setup import TaskSpec
 
 
 @dataclass(frozen=True)
@@ -166,7 +166,7 @@ def task_spec_from_options(learning: Learning) -> "TaskSpec | None":
         data_folder(learning.task, learning.data_dir)
         if learning.start is None:
             return None
-    from p2pnode.node.task_setup import describe_task
+    from p2pnode.node.runtime.task_setup import describe_task
 
     return describe_task(learning.task, learning.data_dir, learning.seed, learning.start)
 

@@ -172,7 +172,7 @@ def join_network(home: options.HomeFolder, passphrase_file: options.PassphraseFi
 
       p2pnode members join e && p2pnode run e
     """
-    from p2pnode.node.joining import join
+    from p2pnode.node.membership.joining import join
 
     told: list[str] = []
 

@@ -34,7 +34,7 @@ def export(
 
       p2pnode export a adapter/
     """
-    from p2pnode.node.trained_model import export_from_home
+    from p2pnode.export.trained_model import export_from_home
 
     folder = out.endswith("/") or Path(out).is_dir()
     result = export_from_home(Home(home), Path(out), task, folder=folder, compact=compact)
@@ -63,7 +63,7 @@ def verify_model(
 
       p2pnode verify-model model.safetensors --genesis genesis.json
     """
-    from p2pnode.node.certified.certificate import verify_model as verify
+    from p2pnode.node.rounds.certified.certificate import verify_model as verify
 
     found = verify(file, Genesis.load(genesis), certificate)
     text = (
@@ -105,7 +105,7 @@ def evaluate(
 
       p2pnode evaluate model.safetensors --task train.py:task
     """
-    from p2pnode.node.trained_model import load_from_file, load_from_home
+    from p2pnode.export.trained_model import load_from_file, load_from_home
 
     if what.is_dir():
         if data_dir is not None:

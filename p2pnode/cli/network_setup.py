@@ -23,11 +23,11 @@ from p2pnode.config.home import START, Home, NetworkFolder
 from p2pnode.config.keys import NodeKey
 from p2pnode.config.passphrase import passphrase_prompt
 from p2pnode.errors import ConfigError
-from p2pnode.node.network_creation import MemberSpec, create_home, create_network, genesis_from_cards
+from p2pnode.node.membership.network_creation import MemberSpec, create_home, create_network, genesis_from_cards
 from p2pnode.user_code import absolute_reference
 
 if TYPE_CHECKING:
-    from p2pnode.node.task_setup import TaskSpec
+    from p2pnode.node.runtime.task_setup import TaskSpec
 
 commands = typer.Typer()
 genesis_commands = typer.Typer(help="Create or show the genesis file that all members share.", no_args_is_help=True)

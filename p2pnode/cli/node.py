@@ -51,7 +51,7 @@ def run_home(
     console: Console = "json" if as_json or log_as_json else "people"
     attacks = names(attack) if attack else ()
     check_attacks(attacks)
-    from p2pnode.node.process import run_node
+    from p2pnode.node.runtime.process import run_node
 
     ask = passphrase_prompt(passphrase_file)
     behaviour = None
@@ -145,7 +145,7 @@ def replay(
 
       p2pnode replay runs/testnet/node0/recordings/0.jsonl
     """
-    from p2pnode.node.recording import replay as run_again
+    from p2pnode.node.runtime.recording import replay as run_again
 
     done = run_again(file)
     text = f"the same {done.actions:,} actions after {done.calls:,} inputs"

@@ -22,7 +22,7 @@ from p2pnode.monitoring.activity import reminding
 from p2pnode.training.registry import TaskDefaults
 
 if TYPE_CHECKING:
-    from p2pnode.node.task_setup import TaskSpec
+    from p2pnode.node.runtime.task_setup import TaskSpec
 
 RECIPE = "consensus"
 """The default for scripts."""
@@ -109,7 +109,7 @@ def script_spec(
     rounds = ROUNDS if found.steps is None else math.ceil(found.steps / local_steps)
     if learning.steps is None:
         print_status("[bold]rounds[/]", f"{rounds}, of {local_steps} optimizer steps; see --steps and --local-steps")
-    from p2pnode.node.task_setup import TaskSpec
+    from p2pnode.node.runtime.task_setup import TaskSpec
 
     name = next((Path(word).name for word in command if word.endswith(".py") and ":" not in word), "script")
     # Batch and rate serve only members that use p2pnode.fit. The outer step assumes this momentum, which is Adam's.

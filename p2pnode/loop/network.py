@@ -24,7 +24,7 @@ from p2pnode.loop.site import Position, Site, State
 from p2pnode.loop.steps import NOT_ENTERED, after_each_step, allow_steps, checked, refuse_next_step
 from p2pnode.loop.watch import COUNT_STEPS, Watch, checksum
 from p2pnode.monitoring.levels import Console
-from p2pnode.node.status import Result
+from p2pnode.node.runtime.status import Result
 from p2pnode.sitedata.loop_data import LoopData
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.training.custom import notices

@@ -21,6 +21,7 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.passphrase import passphrase_prompt
 from p2pnode.config.settings import split_address
 from p2pnode.errors import ConfigError, P2PNodeError
+from p2pnode.export.trained_model import save_final
 from p2pnode.json_text import finite
 from p2pnode.loop import environment
 from p2pnode.loop.fitness import require_fit
@@ -33,13 +34,12 @@ from p2pnode.loop.site import Position, State
 from p2pnode.monitoring.activity import reminding
 from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import open_log
-from p2pnode.node.build import ByzantineWrapper, build_node
-from p2pnode.node.decisions import latest_genesis
-from p2pnode.node.process import write_metrics
-from p2pnode.node.runtime import NodeRuntime
-from p2pnode.node.status import Result
-from p2pnode.node.task_setup import load_start, start_replaces_trained
-from p2pnode.node.trained_model import save_final
+from p2pnode.node.membership.decisions import latest_genesis
+from p2pnode.node.runtime.build import ByzantineWrapper, build_node
+from p2pnode.node.runtime.event_loop import NodeRuntime
+from p2pnode.node.runtime.process import write_metrics
+from p2pnode.node.runtime.status import Result
+from p2pnode.node.runtime.task_setup import load_start, start_replaces_trained
 from p2pnode.sitedata.loop_data import LoopData, require_data
 from p2pnode.sitedata.site import scaler_of
 from p2pnode.sitedata.statistics import Scaler

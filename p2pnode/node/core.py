@@ -18,7 +18,6 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.recipe import Recipe
 from p2pnode.network.codec import Done, Have, Want
 from p2pnode.network.peer_scores import PeerScores
-from p2pnode.node.echo_batching import EchoBatcher
 from p2pnode.node.events import (
     Action,
     Aggregated,
@@ -65,12 +64,13 @@ from p2pnode.node.events import (
     VectorReceived,
     VectorStored,
 )
-from p2pnode.node.progress.patience import Patience
-from p2pnode.node.progress.resync import ModelAge
-from p2pnode.node.rounds.steps import RoundHandler, RoundsStart, StepsInRounds
-from p2pnode.node.step_protocol import StepProtocol
-from p2pnode.node.stragglers import StragglerDetector
-from p2pnode.node.transfers import VectorTransfers
+from p2pnode.node.rounds.round_engine import RoundHandler, RoundsStart, StepsInRounds
+from p2pnode.node.steps.echo_batching import EchoBatcher
+from p2pnode.node.steps.patience import Patience
+from p2pnode.node.steps.stale_model import ModelAge
+from p2pnode.node.steps.step_protocol import StepProtocol
+from p2pnode.node.steps.stragglers import StragglerDetector
+from p2pnode.node.steps.transfers import VectorTransfers
 from p2pnode.protocols.change import Change
 from p2pnode.protocols.effects import (
     AcceptVector,

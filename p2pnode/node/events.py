@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
 from p2pnode.network.codec import Done, Have, Want
-from p2pnode.node.transfers import VectorSend
+from p2pnode.node.steps.transfers import VectorSend
 from p2pnode.protocols.change import ChangeMessage
 from p2pnode.protocols.effects import Aggregate, Effect, Evidence, Hello, Message, ReportFault, Send, SendAll
 from p2pnode.protocols.header import Digest, Header, PeerId, Slot

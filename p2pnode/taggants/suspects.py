@@ -8,7 +8,7 @@ from torch import Tensor
 
 from p2pnode.config.home import Home
 from p2pnode.errors import ConfigError
-from p2pnode.node.trained_model import load_from_file, load_from_home
+from p2pnode.export.trained_model import load_from_file, load_from_home
 from p2pnode.taggants.audit import audit
 from p2pnode.taggants.keys import Keys, commitment
 from p2pnode.training.batches import call

@@ -66,17 +66,9 @@ from p2pnode.protocols.rounds.messages import (
 )
 from p2pnode.protocols.rounds.peers import Attendance, Vouches
 from p2pnode.protocols.rounds.plan import TRAINING, Plan
+from p2pnode.protocols.rounds.retention import Retention
 from p2pnode.protocols.rounds.round import Round
 from p2pnode.protocols.rounds.sealing import Sealing
-
-RETAINED_ROUNDS = 16
-"""Past rounds that stay on disk for slower peers. A state takes about as many bytes as 16 updates of 4 bits."""
-
-UNSAVED_ROUNDS_MAX = 32
-"""Rounds between two checkpoints, at most. Until then the disk keeps their updates."""
-
-FORGET_EVERY = 8
-"""Rounds that are forgotten together, because the signer rewrites its journal for it."""
 
 START_PATIENCES = 4
 """A new network waits so many times its patience for members that have not started."""
@@ -106,6 +98,7 @@ class Rounds:
     ) -> None:
         self.party = party
         self.plan = plan
+        self.retention = Retention.of(plan, party.committee)
         self.position = max(position, plan.first)
         self.state: Digest | None = None
         """None while the worker changes the state, and if it has none of this network."""
@@ -280,10 +273,10 @@ class Rounds:
             self.round = Round(party, slot, self._votes.get(slot, Votes()), self._bases.setdefault(slot, {}))
             if slot.step < self._unsigned and self.round.ballots.abstain_if_votes_are_lost():
                 self._once(Notice("votes lost", "the disk lost votes of this round, so the node casts no more in it"))
-        self._forget(min(self._saved.step, slot.step - RETAINED_ROUNDS))
+        self._forget(min(self._saved.step, slot.step - self.retention.rounds))
 
     def _forget(self, step: int) -> None:
-        if step < self._forgotten + FORGET_EVERY:
+        if step < self._forgotten + self.retention.batch:
             return
         self._forgotten = step
         for table in (self._bases, self._own, self._votes):
@@ -357,7 +350,7 @@ class Rounds:
             return
         self.attendance.counted(choice.origins)
         following = self.plan.after(slot)
-        save = following.step >= min(self._end, self._saved.step + UNSAVED_ROUNDS_MAX)
+        save = following.step >= min(self._end, self._saved.step + self.retention.unsaved)
         self._change_state(ApplyChoice(slot, choice, save))
 
     def _change_state(self, job: ApplyChoice | AdoptState) -> None:
@@ -457,7 +450,7 @@ class Rounds:
 
     @property
     def _far_behind(self) -> bool:
-        return self.vouches.frontier.step - self.position.step >= RETAINED_ROUNDS
+        return self.vouches.frontier.step - self.position.step >= self.retention.rounds
 
     def _waited(self, wait: Wait, seconds: float) -> bool:
         """Whether so many seconds have passed since the first call in this round."""

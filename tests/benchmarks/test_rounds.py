@@ -2,7 +2,7 @@ import pytest
 
 from benchmarks import rounds
 from benchmarks.rounds import CHANNELS_LAST, DDP, DEFAULT_LAYOUT, LAYOUTS, PLAIN, Network
-from p2pnode.node.runtime import PHASES
+from p2pnode.node.runtime.event_loop import PHASES
 
 NETWORKS = (Network(PLAIN, 2), *(Network(DDP, 2, vectors="plain", layout=layout) for layout in LAYOUTS))
 

@@ -3,7 +3,7 @@ import subprocess
 import sys
 
 from benchmarks.trace import Recorded, events
-from p2pnode.node.runtime import PHASES
+from p2pnode.node.runtime.event_loop import PHASES
 
 
 def test_trace_has_one_step_of_all_nodes(tmp_path):

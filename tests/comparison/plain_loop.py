@@ -17,8 +17,8 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils.data import DataLoader
 
 import p2pnode
-from p2pnode.node.task_setup import describe_task
-from p2pnode.node.trained_model import load_from_home
+from p2pnode.export.trained_model import load_from_home
+from p2pnode.node.runtime.task_setup import describe_task
 from p2pnode.training.partition import Stream, batch, seed_sequence
 from p2pnode.training.randomness import seeded
 from p2pnode.training.trainer import CALIBRATION_BATCHES, EVALUATION_BATCH

@@ -10,7 +10,7 @@ import uvloop
 
 from benchmarks.flood_client import FLOODS, Attacker
 from benchmarks.memory import forget_peak, peak
-from p2pnode.node.build import build_node
+from p2pnode.node.runtime.build import build_node
 from tests.loopback import LogBook, found_network, until
 
 MIB = 2**20

@@ -15,7 +15,7 @@ from p2pnode.config.recipe import build_recipe
 from p2pnode.monitoring import dashboard as page_module
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.server import AdminServer
-from p2pnode.node.runtime import PHASES
+from p2pnode.node.runtime.event_loop import PHASES
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.effects import Gathered
 from p2pnode.protocols.header import Slot

@@ -11,7 +11,7 @@ import time
 import uvloop
 
 from p2pnode.errors import EXIT_FAILED, EXIT_SETTINGS
-from p2pnode.node.build import build_node
+from p2pnode.node.runtime.build import build_node
 from p2pnode.testbed.testnet.testnet import free_ports
 from tests.loopback import LogBook, found_network, until
 from tests.machines import needs_mounts

@@ -20,8 +20,8 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from p2pnode.node.reserved_steps import ReservedSteps
-from p2pnode.node.resuming import RESERVED_STEPS_MAX
+from p2pnode.node.steps.meeting import RESERVED_STEPS_MAX
+from p2pnode.node.steps.reserved_steps import ReservedSteps
 from p2pnode.protocols.header import Signature, SigningRequest
 from p2pnode.storage import recent_signatures
 from p2pnode.storage.signer import DurableSigner

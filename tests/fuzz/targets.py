@@ -29,6 +29,7 @@ from p2pnode.config.keys import NodeKey, certificate_der, certified_key
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError, JournalCorrupt, Malformed, NonCanonical
+from p2pnode.export.base_files import BaseFiles
 from p2pnode.formats import NewerFormat
 from p2pnode.network.channels import ControlChannel, VectorChannel
 from p2pnode.network.codec import (
@@ -45,7 +46,7 @@ from p2pnode.network.compression import FRAME_BYTES_MAX, Compressor
 from p2pnode.network.connectivity import Connectivity
 from p2pnode.network.peer_scores import PeerScores
 from p2pnode.network.rate_limits import PeerRateLimiter, RateLimits
-from p2pnode.node.certified.certificate import Certificate, NotCertified
+from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified
 from p2pnode.protocols.ballots import Votes
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import SigningRequest, Slot
@@ -62,7 +63,6 @@ from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.round_log import Record, RoundLog
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.vector_store import Admission
-from p2pnode.training.custom.base_files import BaseFiles
 from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
 from p2pnode.updates.payload import Claim, UpdateFormat
@@ -70,7 +70,7 @@ from p2pnode.vectors import digest_of
 from tests.p2pnode.config.test_genesis import GENESIS, VALUES, member
 from tests.p2pnode.network.test_channels import HEAD_BYTES, FakeTransport, framed, on_wire
 from tests.p2pnode.network.test_codec import CHOSEN, EVIDENCE, IN_ROUNDS, ONE_OF_EACH
-from tests.p2pnode.node.certified import test_certificate
+from tests.p2pnode.node.rounds.certified import test_certificate
 from tests.p2pnode.sitedata import test_description
 from tests.p2pnode.sitedata.tables import test_predictions, test_rows
 

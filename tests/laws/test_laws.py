@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-import p2pnode.node.step_protocol
+import p2pnode.node.steps.step_protocol
 from p2pnode.config.recipe import Exchange, Recipe
 from p2pnode.node.events import Received, Started, UpdateReady, VectorInvalid, VectorReceived
-from p2pnode.node.step_protocol import StepProtocol
+from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.protocols.averaging import AveragingAgreement
 from p2pnode.protocols.best_effort import BestEffortBroadcast
 from p2pnode.protocols.broadcast import Broadcast
@@ -107,7 +107,7 @@ class Subject:
             slot, self.mix = self.mix.gathered.slot, None
             mixture = digest("mixed", slot)
             if self.node:
-                return self.it.handle(p2pnode.node.step_protocol.Aggregated(slot, mixture))
+                return self.it.handle(p2pnode.node.steps.step_protocol.Aggregated(slot, mixture))
             return self.it.aggregated(mixture)
         if self.node and self.it.training:
             return self.it.handle(UpdateReady(self.it.position.step, OWN))
@@ -220,7 +220,7 @@ def test_protocols_are_deterministic_total_and_idempotent(name, moves_taken):
 
 @every_subject
 def test_flood_leaves_memory_bounded(name, monkeypatch):
-    monkeypatch.setattr(p2pnode.node.step_protocol, "DEFERRED_MAX", 16)
+    monkeypatch.setattr(p2pnode.node.steps.step_protocol, "DEFERRED_MAX", 16)
     subject, random, weights = Subject(name), Random(1), {}
     subject.take(("go",))
     subject.take(("go",))

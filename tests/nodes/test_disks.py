@@ -13,7 +13,8 @@ import uvloop
 
 from p2pnode.errors import ConfigError, DiskError, JournalCorrupt, JournalMissing
 from p2pnode.network.mesh import Mesh
-from p2pnode.node import build, runtime
+from p2pnode.node.runtime import build
+from p2pnode.node.runtime import event_loop as runtime
 from p2pnode.protocols.effects import Certificate, Echo, Proposal
 from p2pnode.storage.checkpoint import OUTBOX_STEPS
 from p2pnode.storage.signer import DurableSigner
@@ -101,7 +102,7 @@ def test_no_signature_is_sent_before_it_or_its_step_is_on_disk(tmp_path, monkeyp
     monkeypatch.setattr(build, "DurableSigner", WatchedSigner)
     monkeypatch.setattr(runtime, "Mesh", WatchedMesh)
     _, homes = found_network(tmp_path, 5, 1, steps=12)
-    monkeypatch.setattr("p2pnode.node.reserved_steps.reserved_steps_max", lambda steps: 64)  # as in a long run
+    monkeypatch.setattr("p2pnode.node.steps.reserved_steps.reserved_steps_max", lambda steps: 64)  # as in a long run
     uvloop.run(run_homes(homes))
     for watch in watches.values():
         assert watch.left["proposal"] >= 12

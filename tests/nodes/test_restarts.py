@@ -13,8 +13,8 @@ from safetensors.numpy import load_file
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.recipe import RETAINED_STEPS_MIN
 from p2pnode.errors import ConfigError
-from p2pnode.node import build, worker
 from p2pnode.node.events import CommitModel
+from p2pnode.node.runtime import build, worker
 from p2pnode.protocols.effects import Certificate, Proposal
 from p2pnode.protocols.header import Slot
 from p2pnode.storage.checkpoint import load_checkpoint, save_checkpoint

@@ -10,10 +10,10 @@ import uvloop
 from p2pnode.config.changes import ChangeDocument
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
-from p2pnode.node.decisions import enter
-from p2pnode.node.joining import join
-from p2pnode.node.network_creation import create_home
-from p2pnode.node.process import run_node
+from p2pnode.node.membership.decisions import enter
+from p2pnode.node.membership.joining import join
+from p2pnode.node.membership.network_creation import create_home
+from p2pnode.node.runtime.process import run_node
 from p2pnode.storage.proposals import approve
 from p2pnode.testbed.testnet.testnet import failed_runs, free_ports
 from tests.loopback import SETTINGS, found_network

@@ -10,7 +10,7 @@ import pytest
 import uvloop
 
 from p2pnode.config.home import Home
-from p2pnode.node.stop_signals import StopSignals
+from p2pnode.node.runtime.stop_signals import StopSignals
 from p2pnode.storage.checkpoint import load_checkpoint
 from tests.loopback import PATIENCE_S, found_network
 from tests.running_nodes import make, model, run_homes

@@ -15,7 +15,7 @@ from tests.running_nodes import make
 
 def test_nodes_of_two_versions_learn_together_and_refuse_one_without_a_common_version(tmp_path, monkeypatch):
     """Two of the four know how to change the network. That is too few, so the owners' approvals wait."""
-    monkeypatch.setattr("p2pnode.node.shell.changes._SERVE_OWNER_EVERY_S", 0.01)
+    monkeypatch.setattr("p2pnode.node.membership.change_driver._SERVE_OWNER_EVERY_S", 0.01)
     genesis, homes = found_network(tmp_path, 5, 1, steps=100_000)
     nodes = []
     for home, newest in zip(homes, (2, 1, 2, 1, 3), strict=True):

@@ -18,7 +18,7 @@ from p2pnode.cli.doctor import examine
 from p2pnode.config.changes import ChangeDocument
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError, UserCodeError
-from p2pnode.node.trained_model import export_from_home, load_from_home
+from p2pnode.export.trained_model import export_from_home, load_from_home
 from p2pnode.storage.checkpoint import load_checkpoint
 from p2pnode.storage.proposals import approve
 from p2pnode.training.partition import batch

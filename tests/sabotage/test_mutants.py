@@ -10,7 +10,7 @@ import pytest
 
 import p2pnode.aggregation.coordinate
 import p2pnode.aggregation.distance
-import p2pnode.node.step_protocol
+import p2pnode.node.steps.step_protocol
 import p2pnode.protocols.change
 import p2pnode.protocols.committee
 import p2pnode.protocols.direct_echo
@@ -19,7 +19,7 @@ import p2pnode.training.local_step
 from p2pnode.config.recipe import Recipe, build_recipe
 from p2pnode.node.core import NodeCore
 from p2pnode.node.events import Leave, PruneVectors, Received, Stalled, Started, UpdateReady
-from p2pnode.node.step_protocol import StepProtocol
+from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.protocols import effects
 from p2pnode.protocols.averaging import AveragingAgreement
 from p2pnode.protocols.best_effort import BestEffortBroadcast
@@ -580,8 +580,8 @@ def rounds_slices_down(patch):
 
 
 def stays_in_its_circle(patch):
-    patch.setattr(p2pnode.node.step_protocol, "next_step_with_circle", lambda recipe, step, *rest: step)
-    patch.setattr(p2pnode.node.step_protocol, "meeting_step", lambda earliest, steps: 0)
+    patch.setattr(p2pnode.node.steps.step_protocol, "next_step_with_circle", lambda recipe, step, *rest: step)
+    patch.setattr(p2pnode.node.steps.step_protocol, "meeting_step", lambda earliest, steps: 0)
 
 
 def learns_to_the_end(patch):

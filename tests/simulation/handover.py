@@ -19,7 +19,8 @@ from p2pnode.protocols.rounds.effects import PeerMoved, Removed, SendRound, Stat
 from p2pnode.protocols.rounds.handover import Succession
 from p2pnode.protocols.rounds.messages import Vouch
 from p2pnode.protocols.rounds.plan import TRAINING
-from p2pnode.protocols.rounds.sequence import FORGET_EVERY, STUCK_S
+from p2pnode.protocols.rounds.retention import FORGET_EVERY
+from p2pnode.protocols.rounds.sequence import STUCK_S
 from p2pnode.testbed.simulation.invariants import Violation
 from p2pnode.testbed.simulation.network import SimulatedNetwork
 from p2pnode.testbed.simulation.rounds.machine import HashReplica

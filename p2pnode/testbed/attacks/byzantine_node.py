@@ -35,10 +35,10 @@ from p2pnode.node.events import (
     UpdateReady,
 )
 from p2pnode.node.events import StepEvent as Event
-from p2pnode.node.process import Byzantine
-from p2pnode.node.resuming import RESERVED_STEPS_MAX
-from p2pnode.node.rounds.work import RoundWork
-from p2pnode.node.step_protocol import StepProtocol
+from p2pnode.node.rounds.payloads import RoundWork
+from p2pnode.node.runtime.process import Byzantine
+from p2pnode.node.steps.meeting import RESERVED_STEPS_MAX
+from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.protocols.broadcast import Broadcast
 from p2pnode.protocols.effects import (
     BroadcastMessage,

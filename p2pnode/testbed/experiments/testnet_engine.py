@@ -12,7 +12,7 @@ from safetensors.numpy import load_file
 
 from p2pnode.aggregation import find
 from p2pnode.errors import ConfigError
-from p2pnode.node.task_setup import describe_task
+from p2pnode.node.runtime.task_setup import describe_task
 from p2pnode.testbed.experiments.engine import Event, Perform, local
 from p2pnode.testbed.simulation.invariants import diameter
 from p2pnode.testbed.simulation.trial import Outcome, Trial

@@ -27,7 +27,7 @@ from p2pnode.config.home import Home
 from p2pnode.config.keys import NodeKey, SignatureVerifier
 from p2pnode.config.recipe import Recipe
 from p2pnode.network.tls import client_context, server_context
-from p2pnode.node.network_creation import MemberSpec, create_network
+from p2pnode.node.membership.network_creation import MemberSpec, create_network
 from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.planning.cost_model import OUTER_STEP, Aggregation, Calibration
 from p2pnode.testbed.planning.subject import Subject

@@ -6,7 +6,7 @@
 from dataclasses import dataclass
 
 from p2pnode.config.recipe import Recipe
-from p2pnode.protocols.rounds.sequence import FORGET_EVERY, RETAINED_ROUNDS
+from p2pnode.protocols.rounds.retention import FORGET_EVERY, RETAINED_ROUNDS
 from p2pnode.updates.payload import UpdateFormat
 from p2pnode.vectors import wire_bytes
 

@@ -10,7 +10,7 @@ import torch
 
 from p2pnode.config.recipe import BROADCASTS, contraction
 from p2pnode.errors import P2PNodeError
-from p2pnode.node.step_protocol import DEFERRED_MAX
+from p2pnode.node.steps.step_protocol import DEFERRED_MAX
 from p2pnode.protocols.effects import Certificate, Echo, Gathered, HeaderEcho, Message, Proposal, Ready, ReportFault
 from p2pnode.protocols.header import Digest, PeerId, Slot, Verify
 from p2pnode.testbed.simulation.process import Process

@@ -38,8 +38,8 @@ from p2pnode.node.events import (
     VectorIncomplete,
     VectorStored,
 )
-from p2pnode.node.resuming import reserved_steps_max
-from p2pnode.node.transfers import VectorSend
+from p2pnode.node.steps.meeting import reserved_steps_max
+from p2pnode.node.steps.transfers import VectorSend
 from p2pnode.protocols.effects import Evidence, Hello, Message, Proposal, ReportFault, Send, SendAll
 from p2pnode.protocols.header import Digest, PeerId
 from p2pnode.storage.vector_store import Admission

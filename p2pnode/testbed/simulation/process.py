@@ -13,8 +13,8 @@ from p2pnode.config.recipe import BROADCASTS, Recipe
 from p2pnode.network.peer_scores import PeerScores, bans_max
 from p2pnode.node.core import NodeCore
 from p2pnode.node.events import Event
-from p2pnode.node.progress.resync import ModelAge
-from p2pnode.node.step_protocol import StepProtocol
+from p2pnode.node.steps.stale_model import ModelAge
+from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.protocols.effects import Deliver, Effect, Message, WitnessReport
 from p2pnode.protocols.errors import UsageError
 from p2pnode.protocols.faults import Equivocation, Fault

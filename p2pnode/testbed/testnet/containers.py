@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Self
 
 from p2pnode.errors import ConfigError
-from p2pnode.node.network_creation import MemberSpec
+from p2pnode.node.membership.network_creation import MemberSpec
 from p2pnode.testbed.testnet.perturbations import Kind
 from p2pnode.testbed.testnet.provider import NodeView, Provider, TestnetFailed, free_ports, is_abandoned, run_tool
 

@@ -213,7 +213,7 @@ def _signal(pid: int, number: int) -> None:
 
 def _run_node(order: dict[str, Any]) -> int:
     from p2pnode.config.home import Home
-    from p2pnode.node.process import run_node
+    from p2pnode.node.runtime.process import run_node
     from p2pnode.testbed.attacks.byzantine_node import byzantine
     from p2pnode.testbed.testnet import netns
 

@@ -15,7 +15,7 @@ from torch import nn
 from p2pnode.config.home import load_genesis
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import NonFinite
-from p2pnode.node.task_setup import site_task
+from p2pnode.node.runtime.task_setup import site_task
 from p2pnode.sitedata.baseline import train_alone
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.testbed.testnet.provider import NodeView

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, ClassVar
 
-from p2pnode.node.network_creation import MemberSpec
+from p2pnode.node.membership.network_creation import MemberSpec
 from p2pnode.testbed.testnet.perturbations import Kind
 from p2pnode.testbed.testnet.provider import NodeView, Provider, TestnetFailed, free_ports
 

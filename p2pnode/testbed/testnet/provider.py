@@ -17,7 +17,7 @@ from typing import Any, ClassVar, Self
 
 from p2pnode.config.home import Home
 from p2pnode.errors import P2PNodeError
-from p2pnode.node.network_creation import MemberSpec
+from p2pnode.node.membership.network_creation import MemberSpec
 from p2pnode.testbed.testnet.perturbations import Kind
 
 PORTS = range(20000, 32000)

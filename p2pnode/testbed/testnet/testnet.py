@@ -27,7 +27,7 @@ from p2pnode.config.home import Home, NetworkFolder
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.json_text import dump_json
-from p2pnode.node.network_creation import MemberSpec, build_genesis, create_network
+from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, create_network
 from p2pnode.testbed.attacks.registry import PoisonTarget, has_backdoor, poison_attack
 from p2pnode.testbed.testnet.processes import ProcessProvider
 from p2pnode.testbed.testnet.provider import NodeView, Provider, TestnetFailed, free_ports

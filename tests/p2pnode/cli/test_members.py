@@ -6,7 +6,7 @@ import pytest
 
 from p2pnode.config.changes import next_genesis
 from p2pnode.config.home import Home
-from p2pnode.node.network_creation import MemberSpec, create_home, create_network
+from p2pnode.node.membership.network_creation import MemberSpec, create_home, create_network
 from p2pnode.storage import proposals as files
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
 from p2pnode.storage.proposals import Proposal, Proposals

@@ -6,7 +6,7 @@ import pytest
 from p2pnode.cli import node
 from p2pnode.config import keys
 from p2pnode.config.home import Home
-from p2pnode.node import process
+from p2pnode.node.runtime import process
 from p2pnode.testbed.attacks import byzantine_node
 
 ADDRESSES = [part for i in range(5) for part in ("--address", f"n{i}=127.0.0.1:{7000 + i}")]

@@ -11,7 +11,7 @@ import pytest
 
 from p2pnode.config.passphrase import VARIABLE, passphrase_prompt
 from p2pnode.errors import ConfigError
-from p2pnode.node.stop_signals import StopSignals
+from p2pnode.node.runtime.stop_signals import StopSignals
 
 ASK = "from p2pnode.config.passphrase import passphrase_prompt as ask; print(ask(new=True)() == 'päss word'.encode())"
 

@@ -25,9 +25,9 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.errors import ConfigError, DiskError, P2PNodeError, RunFailed
 from p2pnode.loop import environment, node_thread
-from p2pnode.node.joining import join
-from p2pnode.node.network_creation import create_home
-from p2pnode.protocols.rounds.sequence import UNSAVED_ROUNDS_MAX
+from p2pnode.node.membership.joining import join
+from p2pnode.node.membership.network_creation import create_home
+from p2pnode.protocols.rounds.retention import UNSAVED_ROUNDS_MAX
 from p2pnode.storage.proposals import approve
 from p2pnode.testbed.testnet.provider import free_ports
 from tests.loopback import PATIENCE_S, SETTINGS, until
@@ -202,7 +202,7 @@ def test_failure_of_the_node_is_raised_in_the_loop_and_cannot_be_swallowed(tmp_p
         raise DiskError("no space")
 
     [home] = homes_for(model, tmp_path)
-    monkeypatch.setattr("p2pnode.node.worker.save_checkpoint", full)
+    monkeypatch.setattr("p2pnode.node.runtime.worker.save_checkpoint", full)
     loop = Loop(model)
     with pytest.raises(P2PNodeError, match="does not run"), loop.attach(home), pytest.raises(DiskError):
         loop.train(12)

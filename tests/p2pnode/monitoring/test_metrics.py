@@ -12,7 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from p2pnode import compat
 from p2pnode.aggregation.limits import measured_limit
 from p2pnode.monitoring.metrics import render_metrics
-from p2pnode.node.build import build_node
+from p2pnode.node.runtime.build import build_node
 from p2pnode.protocols.effects import ReportFault
 from p2pnode.protocols.faults import Fault
 from p2pnode.testbed.attacks.byzantine_node import byzantine

@@ -9,8 +9,8 @@ import pytest
 from p2pnode.config.home import Home
 from p2pnode.monitoring.client import query_node
 from p2pnode.network.listener import listen
-from p2pnode.node.build import build_node
-from p2pnode.node.network_creation import MemberSpec, create_network
+from p2pnode.node.membership.network_creation import MemberSpec, create_network
+from p2pnode.node.runtime.build import build_node
 from p2pnode.testbed.testnet.provider import free_ports
 from tests.loopback import SETTINGS, LogBook, until
 

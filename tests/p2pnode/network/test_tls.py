@@ -12,7 +12,7 @@ from p2pnode.config.home import Home
 from p2pnode.config.keys import NodeKey, certificate_der
 from p2pnode.errors import ConfigError
 from p2pnode.network.tls import client_context, server_context
-from p2pnode.node.network_creation import MemberSpec, create_network
+from p2pnode.node.membership.network_creation import MemberSpec, create_network
 
 VALUES = {"f": 0, "training": {"steps": 3, "local_batch": 5, "momentum": 0.9, "lr": 0.1}}
 

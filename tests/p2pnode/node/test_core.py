@@ -33,11 +33,11 @@ from p2pnode.node.events import (
     VectorIncomplete,
     VectorStored,
 )
-from p2pnode.node.progress.resync import ModelAge
-from p2pnode.node.progress.skipping import DOUBT_S
-from p2pnode.node.step_protocol import DEFERRED_MAX, StepProtocol
-from p2pnode.node.stragglers import FIRST_S
-from p2pnode.node.transfers import VectorSend
+from p2pnode.node.steps.skipping import DOUBT_S
+from p2pnode.node.steps.stale_model import ModelAge
+from p2pnode.node.steps.step_protocol import DEFERRED_MAX, StepProtocol
+from p2pnode.node.steps.stragglers import FIRST_S
+from p2pnode.node.steps.transfers import VectorSend
 from p2pnode.protocols.change import Change, Decision
 from p2pnode.protocols.effects import Echo, Evidence, Hello, Proposal, ReportFault, Send, SendAll
 from p2pnode.protocols.faults import Fault

@@ -123,7 +123,7 @@ def test_private_node_describes_nothing_that_depends_on_samples(init):
 
 
 def test_without_a_schema_peers_with_another_column_order_take_no_step(init, monkeypatch):
-    monkeypatch.setattr("p2pnode.node.runtime._STAY_AFTER_REFUSAL_S", 0.5)
+    monkeypatch.setattr("p2pnode.node.runtime.event_loop._STAY_AFTER_REFUSAL_S", 0.5)
     sites, steps = zip(init(), ("abc", "acb"), strict=True), []
     ends = together(
         *(fit_async(net(), frame(of), cross_entropy, home.path, on_step=steps.append) for home, of in sites)

@@ -1,6 +1,6 @@
 import pytest
 
-from p2pnode.node.build import build_node
+from p2pnode.node.runtime.build import build_node
 from tests.loopback import LogBook, found_network
 
 

@@ -7,8 +7,8 @@ from random import Random
 
 import numpy as np
 
+from p2pnode.node.rounds.payloads import PEER_UPDATE, RoundWork, own_update
 from p2pnode.node.rounds.replica import Payload
-from p2pnode.node.rounds.work import PEER_UPDATE, RoundWork, own_update
 from p2pnode.protocols.effects import Certificate, Echo, Proposal, ReportFault, SendAll, UncertifiedHeader
 from p2pnode.protocols.header import DIGEST_BYTES, Digest, PeerId, Slot
 from p2pnode.protocols.rounds.effects import (
@@ -22,7 +22,8 @@ from p2pnode.protocols.rounds.effects import (
     UpdateKept,
 )
 from p2pnode.protocols.rounds.messages import Body, Fetch, Listing, RoundMessage, UnionOffer, Vouch, round_name
-from p2pnode.protocols.rounds.sequence import RETAINED_ROUNDS, Rounds
+from p2pnode.protocols.rounds.retention import RETAINED_ROUNDS
+from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.protocols.signed_echo import SignedEchoBroadcast
 from p2pnode.protocols.votes import Commit, Decision, Prepare, Renewal, Wish
 from p2pnode.testbed.attacks.forged_messages import Sign, UnrestrictedSigner, echo_of

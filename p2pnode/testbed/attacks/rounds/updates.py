@@ -6,8 +6,8 @@ import numpy as np
 import torch
 
 from p2pnode.config.recipe import Recipe
+from p2pnode.node.rounds.payloads import RoundWork
 from p2pnode.node.rounds.replica import Payload
-from p2pnode.node.rounds.work import RoundWork
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.messages import PREFIX_BYTES
 from p2pnode.protocols.rounds.plan import TRAINING

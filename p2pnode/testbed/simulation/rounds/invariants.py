@@ -3,12 +3,13 @@
 from collections import Counter, defaultdict
 from collections.abc import Collection
 
-from p2pnode.node.rounds.work import RoundWork
+from p2pnode.node.rounds.payloads import RoundWork
 from p2pnode.protocols.effects import Certificate, Echo, Proposal
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.effects import StateReady
 from p2pnode.protocols.rounds.messages import PREFIX_BYTES, Choice, Listing, ModelCertificate, RoundMessage, Seal
-from p2pnode.protocols.rounds.sequence import FORGET_EVERY, RETAINED_ROUNDS, UNSAVED_ROUNDS_MAX, Rounds
+from p2pnode.protocols.rounds.retention import FORGET_EVERY, RETAINED_ROUNDS, UNSAVED_ROUNDS_MAX
+from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.protocols.votes import Commit, Prepare
 from p2pnode.testbed.simulation.invariants import Violation
 from p2pnode.testbed.simulation.rounds.machine import SimulatedLog

@@ -13,10 +13,10 @@ from p2pnode.network.peer_scores import PeerScores, bans_max
 from p2pnode.node.core import NodeCore
 from p2pnode.node.events import Action
 from p2pnode.node.rounds.learning import LearningReplica
+from p2pnode.node.rounds.payloads import Outcome, RoundWork, recover
 from p2pnode.node.rounds.replica import Replica
-from p2pnode.node.rounds.steps import StepsInRounds
-from p2pnode.node.rounds.work import Outcome, RoundWork, recover
-from p2pnode.node.transfers import VectorSend
+from p2pnode.node.rounds.round_engine import StepsInRounds
+from p2pnode.node.steps.transfers import VectorSend
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.protocol import Context
 from p2pnode.protocols.rounds.effects import (

@@ -8,7 +8,6 @@ import torch
 import uvloop
 
 from p2pnode.config.recipe import Exchange, Recipe
-from p2pnode.node.build import build_node
 from p2pnode.node.events import (
     Aggregated,
     ComputeUpdate,
@@ -20,8 +19,9 @@ from p2pnode.node.events import (
     UpdateReady,
     VectorReceived,
 )
-from p2pnode.node.resuming import RESERVED_STEPS_MAX
-from p2pnode.node.step_protocol import StepProtocol
+from p2pnode.node.runtime.build import build_node
+from p2pnode.node.steps.meeting import RESERVED_STEPS_MAX
+from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.effects import (
     AcceptVector,

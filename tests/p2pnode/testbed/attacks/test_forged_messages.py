@@ -8,7 +8,7 @@ import pytest
 from p2pnode.config.recipe import BROADCASTS, Exchange, Recipe
 from p2pnode.network.codec import decode, encode
 from p2pnode.node.events import CommitModel, Received, Started, UpdateReady, VectorReceived
-from p2pnode.node.step_protocol import StepProtocol
+from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.protocols.effects import (
     AcceptVector,
     Aggregate,

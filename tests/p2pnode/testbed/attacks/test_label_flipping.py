@@ -3,8 +3,8 @@ import json
 import pytest
 import torch
 
-from p2pnode.node.build import build_node
-from p2pnode.node.process import run_node
+from p2pnode.node.runtime.build import build_node
+from p2pnode.node.runtime.process import run_node
 from p2pnode.testbed.attacks.byzantine_node import byzantine
 from p2pnode.testbed.attacks.label_flipping import flipped, poisoned
 from p2pnode.training.task import build

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from p2pnode.errors import ConfigError
-from p2pnode.node.task_setup import describe_task
+from p2pnode.node.runtime.task_setup import describe_task
 from p2pnode.testbed.experiments.engine import TrialFinished, TrialProgress, TrialStarted
 from p2pnode.testbed.experiments.testnet_engine import _plan, on_testnet, on_testnets
 from p2pnode.testbed.simulation.trial import Trial, perform

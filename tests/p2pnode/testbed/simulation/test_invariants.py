@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from p2pnode.node.step_protocol import DEFERRED_MAX
+from p2pnode.node.steps.step_protocol import DEFERRED_MAX
 from p2pnode.protocols.effects import Certificate, Gathered, HeaderEcho, Proposal, Ready, ReportFault
 from p2pnode.protocols.faults import Equivocation, Fault
 from p2pnode.protocols.header import PeerId, Slot

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from p2pnode.node.events import Compute, ComputeUpdate, Finish, Received, TransferMessage
-from p2pnode.node.transfers import VectorSend
+from p2pnode.node.steps.transfers import VectorSend
 from p2pnode.protocols.effects import Hello, Proposal, Send, SendAll
 from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.attacks.byzantine_node import ByzantineNode

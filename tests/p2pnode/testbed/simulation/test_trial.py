@@ -11,7 +11,7 @@ import torch
 from safetensors.numpy import load_file
 
 from p2pnode.errors import ConfigError
-from p2pnode.node.build import build_node
+from p2pnode.node.runtime.build import build_node
 from p2pnode.testbed.simulation import learners
 from p2pnode.testbed.simulation import trial as trying
 from p2pnode.testbed.simulation.learners import ComputeConfig

@@ -1,0 +1,1 @@
+"""Writes trained models as files and folders for others to load."""

@@ -1,0 +1,137 @@
+"""Writes a model as the folder that `from_pretrained` of transformers or peft loads.
+
+A `Description` holds all that the folder needs besides the weights. A home keeps it, so that an export needs neither
+the user's code nor the base model of an adapter.
+"""
+
+import json
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from importlib import import_module
+from pathlib import Path
+from typing import Any, Literal
+
+from pydantic import BaseModel
+from torch import Tensor, nn
+
+from p2pnode.errors import ConfigError, disk_errors
+from p2pnode.export.records import load_record
+from p2pnode.files import replace_file, write_all
+from p2pnode.formats import Format
+from p2pnode.training import weights
+
+_FORMAT = Format("model description", 1)
+
+
+class Description(BaseModel, frozen=True):
+    """How to save a Hugging Face model.
+
+    Attributes:
+        configs: the content of the folder's JSON files.
+        names: for each weight in the folder, its name in the trained module.
+        prefix: begins the names of the model's weights in the trained module, which may wrap it.
+        origin: the name or path from which the model was loaded.
+    """
+
+    version: int = _FORMAT.version
+    configs: dict[Literal["config", "generation_config", "adapter_config"], dict[str, Any]]
+    names: dict[str, str]
+    prefix: str
+    origin: str = ""
+
+    def save(self, path: Path) -> None:
+        _write_json(path, self.model_dump())
+
+    @classmethod
+    def load(cls, path: Path) -> "Description":
+        """Read what `save` wrote. Raises as `load_record`."""
+        return load_record(cls, _FORMAT, path, "run your script again, or add --task")
+
+
+def describe(module: nn.Module) -> Description | None:
+    """The outermost model of transformers or peft that holds all trainable parameters; None if there is none."""
+    trainable = {parameter for parameter in module.parameters() if parameter.requires_grad}
+    for name, layer in module.named_modules():
+        classes = {each.__name__ for each in type(layer).__mro__}
+        if classes & {"PeftModel", "PreTrainedModel"} and trainable <= set(layer.parameters()):
+            prefix = f"{name}." if name else ""
+            with suppress(AttributeError, KeyError, TypeError, ValueError):  # the weights must be saved all the same
+                return _of_adapter(layer, prefix) if getattr(layer, "peft_config", None) else _of_model(layer, prefix)
+            break
+    return None
+
+
+def write_folder(folder: Path, description: Description, tensors: Mapping[str, Tensor]) -> None:
+    """Write configuration and weights into a folder, and make it if it is missing.
+
+    Args:
+        tensors: of the trained module. If they lack frozen weights that the folder needs, transformers loads these.
+
+    Raises:
+        ConfigError: if the frozen weights cannot be loaded, or are others than in training.
+    """
+    names = {weights.plain_name(name): weights.plain_name(own) for name, own in description.names.items()}
+    tensors = weights.plain_names(tensors)
+    if not set(names.values()) <= tensors.keys():
+        tensors = _with_base(description, tensors)
+    with disk_errors(folder):
+        folder.mkdir(parents=True, exist_ok=True)
+    file = "adapter_model.safetensors" if "adapter_config" in description.configs else "model.safetensors"
+    renamed = {name: tensors[own] for name, own in names.items()}
+    weights.write_tensors(folder / file, renamed, {"format": "pt"})
+    for name, config in description.configs.items():
+        _write_json(folder / f"{name}.json", config)
+
+
+def _of_model(model: Any, prefix: str) -> Description:  # noqa: ANN401  of transformers
+    config = json.loads(model.config.to_json_string())
+    config |= {"architectures": [type(model).__name__], "dtype": str(model.dtype).removeprefix("torch.")}
+    configs: dict[Any, Any] = {"config": config}
+    if model.can_generate():
+        configs["generation_config"] = json.loads(model.generation_config.to_json_string())
+    names = {name: prefix + name for name in weights.untied(model)}
+    return Description(configs=configs, names=names, prefix=prefix, origin=model.name_or_path)
+
+
+def _of_adapter(model: Any, prefix: str) -> Description | None:  # noqa: ANN401  of peft
+    """None if the adapter is not all that was trained, or if peft computes what it saves, as for prompt tuning."""
+    if len(model.peft_config) != 1:
+        return None
+    ((adapter, config),) = model.peft_config.items()
+    peft, state = sys.modules["peft"], model.state_dict(keep_vars=True)
+    saved = peft.get_peft_model_state_dict(model, state, adapter, save_embedding_layers=False)
+    own = {id(tensor): prefix + name for name, tensor in weights.untied(model).items()}
+    trainable = {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
+    if not trainable <= set(map(id, saved.values())) <= own.keys():
+        return None
+    wrapper = "" if isinstance(model, peft.PeftModel) else "base_model.model."  # after transformers' add_adapter
+    settings = json.loads(json.dumps(config.to_dict(), default=_as_json)) | {"inference_mode": True}
+    names = {wrapper + name: own[id(tensor)] for name, tensor in saved.items()}
+    return Description(configs={"adapter_config": settings}, names=names, prefix=prefix)
+
+
+def _with_base(description: Description, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """All weights of a model of which only a part was trained."""
+    try:
+        config = description.configs["config"]
+        kind = getattr(import_module("transformers"), config["architectures"][0])
+        options = {"config": kind.config_class.from_dict(config), "dtype": config["dtype"]}
+        model = kind.from_pretrained(description.origin, ignore_mismatched_sizes=True, **options)
+    except (ImportError, AttributeError, KeyError, OSError, ValueError) as error:
+        raise ConfigError(
+            f"export: the folder needs the frozen weights of {description.origin or 'the model'}, which do not load "
+            f"({error}). Remedy: add --task FILE.py:NAME, or call save_pretrained in your script"
+        ) from error
+    prefix = weights.plain_name(description.prefix)
+    own = {name.removeprefix(prefix): tensor for name, tensor in tensors.items()}
+    weights.load_weights(model, own, description.origin)
+    return {prefix + name: tensor for name, tensor in weights.untied(model).items()}
+
+
+def _as_json(value: object) -> object:
+    return sorted(value) if isinstance(value, set) else str(value)
+
+
+def _write_json(path: Path, content: object) -> None:
+    replace_file(path, lambda fd: write_all(fd, f"{json.dumps(content, indent=2, sort_keys=True)}\n".encode()))

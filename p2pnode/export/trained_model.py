@@ -1,0 +1,305 @@
+"""Loads, exports and evaluates a trained model, from a home or a file."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+from p2pnode.config.data_schema import TABLE_TASK
+from p2pnode.config.genesis import Genesis, Training
+from p2pnode.config.home import Home, load_genesis, member_index
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.errors import ConfigError, P2PNodeError, disk_errors
+from p2pnode.export import base_files, pretrained
+from p2pnode.json_text import finite
+from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified, beside, verify_model
+from p2pnode.node.runtime.task_setup import build_trainer
+from p2pnode.sitedata.own_data import as_exported
+from p2pnode.sitedata.site import export_metadata
+from p2pnode.storage.checkpoint import Checkpoint, load_checkpoint
+from p2pnode.training import registry, weights
+from p2pnode.training.scoring import Evaluation
+from p2pnode.training.task import Task, build
+from p2pnode.training.trainer import Trainer
+from p2pnode.training.user_task import load_task
+from p2pnode.user_code import user_code_errors
+
+_CALIBRATION_BATCH = 64
+"""Samples in a batch for running statistics that a file lacks."""
+
+
+@dataclass(frozen=True)
+class TrainedModel:
+    """A trained model.
+
+    Args:
+        where: the home or the file.
+        task: the task's name.
+        step: completed steps; None if unknown.
+        network: the network's id in hexadecimal; None if unknown.
+        trainer: holds the model, with its running statistics if it has any.
+        data: metadata with the schema and the statistics of its inputs.
+        plain: whether exports have `weights.plain_names`, so that it does not matter which sites compile.
+    """
+
+    where: Path
+    task: str
+    step: int | None
+    network: str | None
+    trainer: Trainer
+    data: Mapping[str, str] = field(default_factory=dict)
+    plain: bool = False
+
+    def export(self, out: Path, *, folder: bool = False, compact: bool = False) -> dict[str, Any]:
+        """Write the weights by name; see `export_from_home`."""
+        module = self.trainer.module
+        metadata = {"task": self.task, "step": self.step, "network": self.network}
+        if folder:
+            pretrained.write_folder(out, _required(pretrained.describe(module), out), weights.untied(module))
+        else:
+            start = Home(self.where).start if self.where.is_dir() else self.where
+            about = {**metadata, **self.data, "seed": self.trainer.seed}
+            weights.write_tensors(out, *_content(module, about, start if compact else None, plain=self.plain))
+        return _exported(out, metadata)
+
+    @user_code_errors()
+    def measured(self) -> dict[str, Any]:
+        """Loss and accuracy on the whole test set.
+
+        Raises:
+            ConfigError: if the metric fails, or is missing.
+        """
+        evaluation: Evaluation = self.trainer.measure()
+        if evaluation.failure:
+            raise ConfigError(evaluation.failure)
+        return {
+            "model": str(self.where),
+            "task": self.task,
+            "step": self.step,
+            "parameters": len(self.trainer.state(copied=False)["model"]),
+            "accuracy": finite(evaluation.accuracy),
+            "loss": finite(evaluation.loss),
+            "metrics": {name: finite(value) for name, value in evaluation.metrics.items()},
+            "averaged": evaluation.averaged,
+            "samples": evaluation.samples,
+        }
+
+
+@user_code_errors()
+def load_from_home(home: Home, source: str | None = None) -> TrainedModel:
+    """Load the model from a home's checkpoint. The node may be running.
+
+    Args:
+        home: the node's files.
+        source: the task's code; None uses the entry in `node.toml`.
+
+    Raises:
+        ConfigError: if the home has an error, or the task's code is not configured.
+        P2PNodeError: if there is no usable checkpoint.
+    """
+    config = NodeConfig.load(home.config)
+    genesis = load_genesis(home, config)
+    data_dir = Path(config.data_dir) if config.data_dir else None
+    given = None if source is None else load_task(source, data_dir)
+    trainer = build_trainer(home, genesis, config, member_index(home, genesis, config.name), given)
+    checkpoint = _checkpoint(home, genesis)
+    trainer.restore({name: torch.from_numpy(array) for name, array in checkpoint.tensors.items()})
+    if _certificate(home, genesis) is not None and home.model.exists():
+        weights.load_weights(trainer.module, weights.read(home.model)[0], home.model)  # with the common statistics
+    else:
+        trainer.calibrate()
+    data = export_metadata(home, genesis)
+    return TrainedModel(
+        home.path, genesis.training.task, checkpoint.step, genesis.network.hex(), trainer, data, genesis.ends_certified
+    )
+
+
+def save_final(home: Home, genesis: Genesis, module: nn.Module, step: int, *, compact: bool = True) -> None:
+    """Keep the model that a run finished with, so that `export_from_home` needs none of its code.
+
+    Args:
+        compact: whether exports may lack a frozen base. If not, the home names the pretrained files that hold it. Only
+            a base that neither these nor the code in `node.toml` can supply is copied.
+    """
+    if (description := pretrained.describe(module)) is None:
+        home.description.unlink(missing_ok=True)
+    else:
+        description.save(home.description)
+    kept, base = final_content(home, genesis, module, step), None
+    if not compact:
+        whole = final_content(home, genesis, module, step, whole=True)
+        base = base_files.locate(module, whole[0], kept[0]) if weights.BASE in kept[1] else None
+        if base is None and not _code_has_base(home, kept[1]):
+            kept = whole
+    if base is None:
+        home.base.unlink(missing_ok=True)
+    else:
+        base.save(home.base)
+    weights.write_tensors(home.model, *kept)
+
+
+def _code_has_base(home: Home, metadata: Mapping[str, str]) -> bool:
+    return weights.BASE in metadata and NodeConfig.load(home.config).task is not None
+
+
+def final_content(
+    home: Home, genesis: Genesis, module: nn.Module, step: int, *, whole: bool = False
+) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
+    """The tensors and the metadata that an export of this module has."""
+    about = {**_about(genesis, step), **export_metadata(home, genesis), "seed": genesis.seed}
+    return _content(module, about, None if whole else home.start, plain=genesis.ends_certified)
+
+
+def export_from_home(
+    home: Home, out: Path, source: str | None = None, *, folder: bool = False, compact: bool = False
+) -> dict[str, Any]:
+    """Write a home's model to a safetensors file, and return its metadata. Needs no code after `save_final`.
+
+    The certificate of a final model is written beside the file, or into the folder. `uncertified` says why not.
+
+    Args:
+        folder: write a folder for `from_pretrained` instead.
+        compact: leave out a frozen base and copies of tied weights, as the file of initial weights does. Without
+            `source`, a final model that was saved compact stays so.
+
+    Raises:
+        ConfigError, P2PNodeError: as in `load_from_home`; or if no folder can hold the model.
+    """
+    genesis = load_genesis(home, NodeConfig.load(home.config))
+    result = _export_weights(home, genesis, out, source, folder=folder, compact=compact)
+    if not genesis.ends_certified:
+        return result
+    return result | _export_certificate(home, genesis, out)
+
+
+def _certificate(home: Home, genesis: Genesis) -> Certificate | None:
+    """That of the home's present network. After a change, it may still have an earlier one's."""
+    found = Certificate.load(home.model_certificate) if home.model_certificate.exists() else None
+    return found if found is not None and found.network == genesis.network.hex() else None
+
+
+def _export_certificate(home: Home, genesis: Genesis, out: Path) -> dict[str, Any]:
+    if (certificate := _certificate(home, genesis)) is None:
+        with disk_errors(beside(out)):
+            beside(out).unlink(missing_ok=True)  # of the model that the file held before
+        return {"uncertified": "members sign only the final model. Remedy: run the node until it has finished"}
+    try:
+        verified = verify_model(out, genesis, home.model_certificate)
+    except (NotCertified, ConfigError) as error:  # a folder may hold other weights, too
+        return {"uncertified": str(error)}
+    certificate.save(beside(out))
+    return {"certificate": str(beside(out)), "uncovered": verified.uncovered}
+
+
+def _export_weights(
+    home: Home, genesis: Genesis, out: Path, source: str | None, *, folder: bool, compact: bool
+) -> dict[str, Any]:
+    if source is None and home.model.exists():
+        now = _about(genesis, _checkpoint(home, genesis).step)
+        tensors, metadata = weights.read(home.model)
+        if {name: str(value) for name, value in now.items()}.items() <= metadata.items():
+            if folder:
+                description = pretrained.Description.load(home.description) if home.description.exists() else None
+                pretrained.write_folder(out, _required(description, out), tensors)
+                return _exported(out, now)
+            if not compact and weights.BASE in metadata and home.base.exists():
+                tensors, metadata = base_files.BaseFiles.load(home.base).complete(tensors), weights.as_whole(metadata)
+            too_much = compact and weights.is_whole(metadata) and _is_compact(home.start)
+            if not too_much and (compact or not _code_has_base(home, metadata)):
+                tensors.pop(weights.BASE, None)
+                weights.write_tensors(out, tensors, metadata)
+                return _exported(out, now)
+    return load_from_home(home, source).export(out, folder=folder, compact=compact)
+
+
+def _about(genesis: Genesis, step: int) -> dict[str, Any]:
+    return {"task": genesis.training.task, "step": step, "network": genesis.network.hex()}
+
+
+def _is_compact(file: Path) -> bool:
+    return file.exists() and not weights.is_whole(weights.read(file)[1])
+
+
+def _content(
+    module: nn.Module, about: dict[str, Any], start: Path | None, *, plain: bool
+) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
+    """Leave out what the file of initial weights leaves out. Without that file, take the whole `state_dict`."""
+    base = weights.left_out(module, weights.read(start)[0]) if start is not None and _is_compact(start) else None
+    known = {name: str(value) for name, value in about.items() if value is not None}
+    tensors, metadata = weights.content(module, known, base)
+    return weights.plain_names(tensors) if plain else tensors, metadata
+
+
+def _exported(out: Path, about: dict[str, Any]) -> dict[str, Any]:
+    metadata = {} if out.is_dir() else weights.read(out)[1]
+    without = "the frozen base" if weights.BASE in metadata else "copies of tied weights"
+    return {"weights": str(out), **about} | ({} if weights.is_whole(metadata) else {"without": without})
+
+
+def _required(description: pretrained.Description | None, out: Path) -> pretrained.Description:
+    if description is None:
+        raise ConfigError(
+            f"{out}: a folder needs one model of transformers, or one peft adapter, that holds all trained weights. "
+            "Remedy: name a file, such as model.safetensors"
+        )
+    return description
+
+
+def _checkpoint(home: Home, genesis: Genesis) -> Checkpoint:
+    reasons: list[str] = []
+    checkpoint = load_checkpoint(home.checkpoint, genesis.first_network, lambda path, why: reasons.append(why))
+    if checkpoint is None:
+        why = ", ".join(reasons) or "it is not there"
+        raise P2PNodeError(f"{home.checkpoint}: {why}. Remedy: run the node until it has saved one")
+    return checkpoint
+
+
+@user_code_errors()
+def load_from_file(file: Path, text: str | None, data_dir: Path | None, device: str) -> TrainedModel:
+    """Load a model from a safetensors file of named weights.
+
+    Args:
+        file: written by `TrainedModel.export` or another program.
+        text: the task; None uses the task named in the file.
+        data_dir: the task's files, if it needs any.
+        device: see `resolve_devices`.
+
+    Raises:
+        ConfigError: if the file, the task or the device is missing or wrong, or the weights do not fit the model.
+    """
+    tensors, metadata = weights.read(file)
+    name = text or metadata.get("task")
+    if name is None:
+        raise ConfigError(f"{file}: does not say of what task it is. Remedy: add --task")
+    if name == TABLE_TASK:
+        raise ConfigError(
+            f"{file}: a model of tables has no test data of its own. Remedy: p2pnode predict {file} TABLE"
+        )
+    task = _task_of(file, name, data_dir) if text is None else load_task(name, data_dir)
+    task = as_exported(task, metadata, file)
+    rows = torch.arange(len(task.train))
+    schedule = Training(steps=1, local_batch=min(_CALIBRATION_BATCH, len(rows)), momentum=0.0, lr=1.0)
+    seed = metadata.get("seed", "")  # draws the constants that the file lacks
+    trainer = Trainer(
+        task.starting(tensors, file), rows, int(seed) if seed.isdecimal() else 0, 0, schedule, device=device
+    )
+    if weights.lacks_running_statistics(trainer.module, tensors):
+        trainer.calibrate()
+    step = metadata.get("step", "")
+    return TrainedModel(file, task.name, int(step) if step.isdecimal() else None, metadata.get("network"), trainer)
+
+
+def _task_of(file: Path, name: str, data_dir: Path | None) -> Task:
+    """Load the task that a file names. Files are not trusted, so this runs installed code only."""
+    if name not in registry.known():
+        raise ConfigError(
+            f"{file}: no such task as {name!r} is installed: the model is of your own code. Remedy: name its task by "
+            "--task FILE.py:NAME, or load the file in your script with safetensors"
+        )
+    try:
+        return build(name, data_dir)
+    except ConfigError as error:
+        raise ConfigError(f"{file}: {error}; or name your own code by --task FILE.py:NAME") from error

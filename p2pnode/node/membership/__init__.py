@@ -1,0 +1,1 @@
+"""Creates a network, and changes its members and settings."""

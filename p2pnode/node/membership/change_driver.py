@@ -1,0 +1,139 @@
+"""Performs a node's part in changing its network, and ends its run when it can go on in the next one."""
+
+import asyncio
+from collections.abc import Collection, Sequence
+from functools import partial
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home
+from p2pnode.errors import ConfigError, WireError
+from p2pnode.node.events import Action, ChangeReceived, OwnerApproves
+from p2pnode.node.membership.decisions import decision_of, save_memory, save_vouch, successor, vouch_of
+from p2pnode.node.membership.owner import Owner
+from p2pnode.node.runtime.driver import Driver, Shell
+from p2pnode.protocols.change import Approval, Decision, document_digest
+from p2pnode.protocols.header import PeerId
+from p2pnode.protocols.reconfiguration import Decided, Memory, Remember, SendChange
+from p2pnode.protocols.rounds.effects import PeerMoved, Removed
+
+_SERVE_OWNER_EVERY_S = 1.0
+
+
+class ChangeDriver(Driver):
+    """Connects the core's votes with the disk, the owner and members that have left. It sets `stopped` to follow."""
+
+    def __init__(self, home: Home, genesis: Genesis, stopped: asyncio.Event, shell: Shell) -> None:
+        self.decision: Decision | None = None
+        """Set where the run ends because the network goes on as another one, of which this node is a member."""
+        self._home = home
+        self._genesis = genesis
+        self._stopped = stopped
+        self._shell = shell
+        self._core = core = shell.core
+        self._rounds = None if core.protocol.recipe.consensus is None else core.rounds
+        """Those whose last state the node must bring along."""
+        self._owner = Owner(home, genesis, shell.log)
+        self._began_finished = core.protocol.position.step >= genesis.training.steps
+        self._unsaved: Memory | None = None
+        self._asked: set[PeerId] = set()
+        """Members in another network that are being asked how this one ended."""
+
+    def keep(self, actions: Sequence[Action]) -> None:
+        for action in actions:
+            if isinstance(action, Remember):
+                self._unsaved = action.memory
+
+    @property
+    def dirty(self) -> bool:
+        return self._unsaved is not None
+
+    def flush(self) -> None:
+        if self._unsaved is not None:
+            save_memory(self._home, self._genesis.network, self._unsaved)
+            self._unsaved = None
+
+    def perform(self, action: Action) -> bool:
+        match action:
+            case SendChange(message, to):
+                self._shell.mesh.broadcast(message, None if to is None else (to,))
+            case Remember():
+                pass  # it is durable
+            case Decided(decision):
+                self._decided(decision)
+            case _:
+                return False
+        return True
+
+    def save_last_state(self, *, finished: bool) -> None:
+        if self.decision is not None and self._rounds is not None and (held := self._rounds.held) is not None:
+            save_vouch(self._home, self._genesis.network, *held)
+
+    def go_on(self) -> bool:
+        """The node has taken its last step here. Returns whether it goes on in another network."""
+        return self._core.changes is not None and self._follow(self._core.changes.decision)
+
+    async def wait_for_more_steps(self) -> None:
+        """See `Owner.wait_for_more_steps`."""
+        if self._began_finished and self._core.changes is not None:
+            await self._owner.wait_for_more_steps(self._core.changes)
+
+    async def serve_owner(self, proven: Collection[PeerId]) -> None:
+        """Take up the changes that the owner approves, and tell the owner what the members approve.
+
+        An approval waits until n−f members know how to change the network: fewer could stop for a change, and never
+        decide it. The caller adds to `proven` the members that equivocate.
+        """
+        shell, owner = self._shell, self._owner
+        while (changes := self._core.changes) is not None:
+            able = 1 + shell.mesh.reach(Approval) >= self._genesis.committee.gather_quorum
+            for document in owner.new_approvals(proven) if able else ():
+                shell.post(OwnerApproves(document))
+            await shell.threads.in_journal(partial(owner.tell, changes.approvals, self._core.protocol.position.step))
+            await asyncio.sleep(_SERVE_OWNER_EVERY_S)
+
+    def in_other_network(self, peer: PeerId) -> None:
+        if peer not in self._asked:
+            self._asked.add(peer)
+            self._shell.threads.spawn(self._ask(peer))
+
+    async def _ask(self, peer: PeerId) -> None:
+        """Go on with a member that has left this network, if a decision proves that it may."""
+        shell = self._shell
+        data = await shell.mesh.ask_for_decision(peer)
+        vouch = None if data is None or self._rounds is None else await shell.mesh.ask_for_vouch(peer)
+        self._asked.discard(peer)
+        if data is None or self.decision is not None:
+            return
+        try:
+            decision = decision_of(data)
+            if self._rounds is None or self._rounds.finished:
+                self._follow(decision)
+                return
+            successor(self._genesis, decision)
+            shell.post(ChangeReceived(peer, decision))
+            shell.post(PeerMoved(peer, vouch_of(vouch)))  # one member's word must not make the node leave
+        except (WireError, ConfigError) as error:
+            shell.log.warning("no proof of a change", peer=shell.names[peer], reason=str(error))
+
+    def _decided(self, decision: Decision) -> None:
+        change = decision.change
+        self._shell.log.info("network changes", at_step=change.step, change=document_digest(change.document).hex())
+        if self._core.protocol.finished:  # perhaps long ago: it has stayed for its peers
+            self._follow(decision)
+        elif self._rounds is not None and not self._stays(decision):
+            self._shell.post(Removed())
+
+    def _follow(self, decision: Decision | None) -> bool:
+        """End this run if the decision leads to another network of which this node is a member: whether it does."""
+        if decision is None or self._stopped.is_set():
+            return self.decision is not None
+        if not self._stays(decision):
+            return False
+        self.decision = decision
+        self._stopped.set()
+        return True
+
+    def _stays(self, decision: Decision) -> bool:
+        """Whether this node is a member of the next network. Raises ConfigError if the decision does not hold."""
+        me = self._genesis.members[self._shell.mesh.me]
+        return me.public_key in {member.public_key for member in successor(self._genesis, decision).members}

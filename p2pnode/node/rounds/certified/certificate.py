@@ -1,0 +1,170 @@
+"""The file that proves to anyone with the genesis that a quorum signed a model.
+
+It lies beside the model, not in it: sites may hold the signatures of different quorums, and their models' files must be
+equal. Any site's certificate fits every site's file.
+"""
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Self
+
+from pydantic import Field
+
+from p2pnode.config.genesis import Digest, Genesis, Name
+from p2pnode.config.home import Home
+from p2pnode.config.keys import SignatureVerifier
+from p2pnode.config.settings import Settings, check
+from p2pnode.errors import ConfigError, P2PNodeError, WireError, disk_errors
+from p2pnode.files import replace_file, write_all
+from p2pnode.formats import Format
+from p2pnode.json_text import dump_json
+from p2pnode.node.membership.decisions import decision_of, successor
+from p2pnode.node.rounds.certified import folders
+from p2pnode.node.rounds.certified.manifest import Manifest
+from p2pnode.protocols.header import PeerId
+from p2pnode.protocols.rounds.messages import ModelCertificate
+from p2pnode.training import weights
+from p2pnode.user_files import read_json
+
+FORMAT = Format("certificate")
+
+_BYTES_MAX = 2**24
+"""Enough for 100,000 named weights."""
+
+_AGAIN = "get the model and its certificate again from a member"
+
+Hex = Annotated[str, Field(pattern=r"^([0-9a-f]{2})+$", description=_AGAIN)]
+
+
+class NotCertified(P2PNodeError):
+    """A certificate does not prove that this network made this model."""
+
+
+class Certificate(Settings):
+    """A quorum's signatures on a manifest.
+
+    Args:
+        network: the hash of the network that finished.
+        signatures: by member.
+        changes: the encoded decisions that led to this network, by the hash of the network that each ended.
+    """
+
+    network: Digest
+    manifest: Manifest
+    signatures: dict[Name, Hex]
+    changes: dict[Digest, Hex]
+
+    @classmethod
+    def of(cls, home: Home, genesis: Genesis, manifest: Manifest, signed: ModelCertificate) -> Self:
+        with disk_errors(home.changes):
+            changes = {path.name: path.read_bytes().hex() for path in sorted(home.changes.glob("[0-9a-f]" * 64))}
+        return cls(
+            network=genesis.network.hex(),
+            manifest=manifest,
+            signatures={genesis.members[member].name: signature.hex() for member, signature in signed.signatures},
+            changes={network: decision for network, decision in changes.items() if decision},
+        )
+
+    @classmethod
+    def load(cls, path: Path) -> Self:
+        """Raises `ConfigError` if the file is missing, damaged, or of a later release."""
+        missing = "copy it with the model: `p2pnode export` writes it once the network has certified its final model"
+        return check(cls, FORMAT.content(read_json(path, _BYTES_MAX, missing, _AGAIN), path), path)
+
+    def save(self, path: Path) -> None:
+        text = dump_json({"version": FORMAT.version, **self.model_dump()}, indent=2) + "\n"
+        replace_file(path, lambda fd: write_all(fd, text.encode()))
+
+    def signed_in(self, genesis: Genesis) -> Genesis:
+        """The network whose quorum signed the manifest: this one, or one that its members changed it into.
+
+        Raises:
+            NotCertified: if there is none.
+        """
+        while (network := genesis.network.hex()) != self.network:
+            if network not in self.changes:
+                raise NotCertified(
+                    f"the certificate is of network {self.network[:8]}, and shows no way there from {network[:8]}. "
+                    "Remedy: name the genesis with which the model's network finished"
+                )
+            try:
+                genesis = successor(genesis, decision_of(bytes.fromhex(self.changes[network])))
+            except (WireError, ConfigError) as error:
+                raise NotCertified(f"network {network[:8]} did not decide its change. Remedy: {_AGAIN}") from error
+        index = {member.name: place for place, member in enumerate(genesis.members)}
+        signatures = sorted(
+            (PeerId(index.get(name, -1)), bytes.fromhex(signed)) for name, signed in self.signatures.items()
+        )
+        keys = SignatureVerifier([bytes.fromhex(member.public_key) for member in genesis.members])
+        claim = ModelCertificate(self.manifest.digest, tuple(signatures))
+        if not claim.holds(genesis.network, genesis.training.steps, genesis.committee, keys):
+            raise NotCertified(
+                f"the certificate has a false signature, or fewer than {genesis.committee.echo_quorum}. "
+                f"Remedy: {_AGAIN}"
+            )
+        return genesis
+
+
+@dataclass(frozen=True, slots=True)
+class Verified:
+    """What a certificate proves of a file or a folder.
+
+    Args:
+        uncovered: the weights of which every site has its own.
+        part: the submodule that a folder holds, if the signed model wraps it.
+        adapter: whether a folder holds only an adapter. Its base model is then not checked.
+        unsigned_files: all else in a folder.
+        absent: signed weights that a folder leaves to its loader: copies of others, or biases of an adapter's base.
+    """
+
+    model: str
+    digest: str
+    network: str
+    task: str
+    step: int
+    members: int
+    signers: list[str]
+    uncovered: list[str]
+    part: str
+    adapter: bool
+    unsigned_files: list[str]
+    absent: list[str]
+
+
+def beside(model: Path) -> Path:
+    """Where the certificate of a model's file is. A folder has it inside."""
+    return model / "model.certificate" if model.is_dir() else model.parent / f"{model.name}.certificate"
+
+
+def verify_model(model: Path, genesis: Genesis, certificate: Path | None = None) -> Verified:
+    """Check that a quorum signed a file, or the weights in a folder. It needs no network, and no code of the model.
+
+    Raises:
+        ConfigError: if a file is missing or unreadable.
+        NotCertified: if the certificate does not prove it.
+    """
+    file = folders.weights_file(model) if model.is_dir() else model
+    tensors, metadata = weights.read(file, as_stored=True)
+    proof = Certificate.load(certificate or beside(model))
+    last, manifest = proof.signed_in(genesis), proof.manifest
+    if file == model:
+        part, difference, absent = folders.Verdict("", manifest.difference(tensors, metadata), [])
+    else:
+        trained = 0 if last.training.model is None else last.training.model.parameters
+        part, difference, absent = folders.compare(manifest, file, tensors, trained)
+    if difference:
+        raise NotCertified(f"{model}: {difference}. Remedy: {_AGAIN}")
+    return Verified(
+        model=str(model),
+        digest=manifest.digest.hex(),
+        network=proof.network,
+        task=last.training.task,
+        step=last.training.steps,
+        members=len(last.members),
+        signers=sorted(proof.signatures),
+        uncovered=sorted(name for name, digest in manifest.weights.items() if digest is None),
+        part=part,
+        adapter=file != model and folders.is_adapter(file),
+        unsigned_files=sorted(path.name for path in model.glob("*") if path not in (file, beside(model))),
+        absent=absent,
+    )

@@ -1,0 +1,96 @@
+"""The one round with which an asynchronous recipe ends, if the genesis says `certify`."""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pnode.config.consensus import GROWN_PATIENCE_S, PATIENCE_S
+from p2pnode.config.genesis import Genesis
+from p2pnode.node.rounds.certified.final_model import FinalModel
+from p2pnode.node.rounds.certified.rules import trimmed_mean
+from p2pnode.node.rounds.replica import Payload
+from p2pnode.node.steps.step_worker import ComputeWorker
+from p2pnode.protocols.header import DIGEST_BYTES, Digest, PeerId, Slot
+from p2pnode.protocols.rounds.plan import CLOSING, Plan
+from p2pnode.storage.checkpoint import Checkpoint
+
+_CLOSED = "closed"
+"""Name in a checkpoint of the network's hash, followed by the result of `FinalModel`."""
+
+
+class ClosingReplica:
+    """A `Replica` whose only round replaces the members' models by their trimmed mean.
+
+    The state is zeros before that round, and then θ, the result of `final`, and the byte 1. An update is the same
+    of one member, with the byte 0 if it did not take the last step, as after joining at the very end. Of 2f trained
+    models or fewer, half may be false. Then the state stays zeros, and members keep their models and sign none.
+
+    But f members must have no veto. A node that skips steps still takes the last one, so in a network with steps only
+    a faulty member sends the byte 0. Up to f such updates stay in the rule, which trims them. In a network without
+    steps an honest joiner sends it, and a liar could pull the result to that untrained model. There they never count.
+    """
+
+    def __init__(self, worker: ComputeWorker, final: FinalModel, genesis: Genesis) -> None:
+        self._worker, self._final, self._genesis = worker, final, genesis
+        self._split = 4 * worker.trainer.length
+        self._state = np.zeros(self._split + final.length + 1, np.uint8)
+        self._model, self._result = self._state[: self._split].view(np.float32), self._state[self._split :]
+        nbytes, patience_s = len(self._state), genesis.recipe.patience or PATIENCE_S
+        most_s = patience_s if genesis.recipe.patience else GROWN_PATIENCE_S
+        self.plan = Plan(genesis.first_step, genesis.training.steps, {CLOSING: nbytes}, nbytes, patience_s, most_s)
+        self.position = self.saved = self.plan.first
+
+    def is_valid(self, slot: Slot, update: Payload) -> bool:
+        return True  # the rules take any bits
+
+    def propose(self, slot: Slot, hurry: Callable[[], bool]) -> Payload:
+        rest = self._final.propose() + bytes([self._worker.model_step == slot.step])
+        return np.concatenate([self._worker.exchanged_model.view(np.uint8), np.frombuffer(rest, np.uint8)])
+
+    def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
+        f, rows = self._genesis.f, [update for update in updates.values() if update[-1]]
+        if self.plan.first_step < self.plan.steps and len(updates) - f <= len(rows) <= 2 * f:
+            rows = list(updates.values())
+        if len(rows) > 2 * f:
+            self._model[:] = trimmed_mean([row[: self._split].view(np.float32) for row in rows], f)
+            result = self._final.combine([row[self._split : -1].tobytes() for row in rows], f)
+            self._result[:] = np.frombuffer(result + b"\1", np.uint8)
+        self._close()
+
+    def state(self) -> Sequence[NDArray[Any]]:
+        return [self._state]
+
+    def adopt(self, slot: Slot, state: Payload) -> None:
+        if slot == self.plan.final:
+            self._state[:] = state
+            self._close()
+
+    def save(self) -> None:
+        if self.saved != self.position:
+            closed = np.frombuffer(self._genesis.network + self._result.tobytes(), np.uint8)
+            self._worker.save_with({_CLOSED: closed})
+            self.saved = self.position
+
+    def restore(self, checkpoint: Checkpoint) -> None:
+        """Go on after the round, if the checkpoint is from after this network's."""
+        network, closed = self._genesis.network, checkpoint.tensors.get(_CLOSED)
+        if closed is not None and closed.tobytes().startswith(network):
+            self._model[:], self._result[:] = checkpoint.tensors["model"] if closed[-1] else 0, closed[len(network) :]
+            self._close()
+            self.saved = self.position
+
+    def model_digest(self) -> Digest:
+        return self._final.digest() if self._result[-1] else bytes(DIGEST_BYTES)
+
+    def _close(self) -> None:
+        if self._result[-1]:
+            self._worker.end_with(self._model)
+            self._final.apply(self._result[:-1].tobytes())
+        else:
+            self._final.fail(
+                f"fewer than {2 * self._genesis.f + 1} members took the last step, so each keeps its own model. "
+                "Remedy: let all take some more, by `p2pnode members propose HOME --steps +20`"
+            )
+        self.position = self.plan.final

@@ -1,0 +1,188 @@
+"""Handles the bytes of rounds, which the protocol knows by their digests. Real and simulated nodes both run this."""
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from threading import Event
+from typing import Protocol, TypeAlias, runtime_checkable
+from weakref import WeakValueDictionary
+
+import blake3
+import numpy as np
+
+from p2pnode.errors import WireError
+from p2pnode.network.codec import decode_kept, encode_kept
+from p2pnode.node.rounds.replica import Payload, Replica
+from p2pnode.node.rounds.round_engine import RoundHandler
+from p2pnode.node.steps.transfers import VectorSend
+from p2pnode.protocols.header import Digest, Slot
+from p2pnode.protocols.rounds.downloads import Incoming
+from p2pnode.protocols.rounds.effects import (
+    AdoptState,
+    ApplyChoice,
+    Keep,
+    Kept,
+    MakeUpdate,
+    RoundEvent,
+    RoundJob,
+    SendState,
+    SendUpdate,
+    StateArrived,
+    StateReady,
+    UpdateKept,
+)
+from p2pnode.protocols.rounds.messages import PREFIX_BYTES, ModelCertificate, round_name
+from p2pnode.protocols.rounds.sequence import Rounds
+from p2pnode.storage import scratch
+from p2pnode.storage.round_log import Record
+from p2pnode.vectors import digest_of
+
+PEER_UPDATE, OWN_UPDATE, VOTES = 1, 2, 3
+"""Kinds of records."""
+
+Outcome: TypeAlias = StateReady | Record | VectorSend
+
+
+class Records(Protocol):
+    """A `p2pnode.storage.round_log.RoundLog`, or a simulated one."""
+
+    @property
+    def dirty(self) -> bool: ...
+
+    def recover(self) -> Iterator[Record]: ...
+
+    def add(self, record: Record) -> None: ...
+
+    def flush(self) -> None: ...
+
+    def read(self, slot: Slot, digest: Digest) -> Payload: ...
+
+    def release(self, before: Slot) -> None: ...
+
+    def forget(self, step: int) -> None: ...
+
+
+class RoundWork:
+    """Stores what arrives, and turns the protocol's jobs into calls of the replica.
+
+    Only the functions that `job` returns run in the worker's thread. States wait for their receivers in `folder`.
+    """
+
+    def __init__(self, replica: Replica, log: Records, network: bytes, folder: Path | None = None) -> None:
+        self.replica = replica
+        self.log = log
+        self._network = network
+        self._folder = folder
+        self._hurry = Event()
+        self._copies: WeakValueDictionary[Digest, Payload] = WeakValueDictionary()
+        """States that are being sent. All peers get the same copy."""
+
+    @property
+    def folders(self) -> dict[int, Path]:
+        """For `PartialTransfers`: a peer's state arrives in a file."""
+        return {} if self._folder is None else {PREFIX_BYTES + self.replica.plan.state_bytes: self._folder}
+
+    def arrived(self, incoming: Incoming, payload: Payload) -> RoundEvent:
+        """Take the bytes that the core admitted."""
+        slot, digest, is_state = incoming
+        if is_state:
+            return StateArrived(slot, digest, payload)
+        if not self.replica.is_valid(slot, payload[PREFIX_BYTES:]):
+            return UpdateKept(slot, digest, None)
+        return self.store(Record(PEER_UPDATE, slot, digest, payload))
+
+    def store(self, update: Record) -> UpdateKept:
+        self.log.add(update)
+        return UpdateKept(update.slot, update.digest, update.data[:PREFIX_BYTES].tobytes(), update.kind == OWN_UPDATE)
+
+    def keep(self, action: Keep) -> None:
+        data = np.frombuffer(encode_kept(action.record), np.uint8)
+        self.log.add(Record(VOTES, action.slot, digest_of(data), data))
+
+    def sending(self, action: SendUpdate) -> VectorSend:
+        return _sending(action, self.log.read(action.slot, action.digest))
+
+    def hurry(self) -> None:
+        self._hurry.set()
+
+    def job(self, job: RoundJob) -> Callable[[], Outcome]:
+        """The work of a job. Pass its outcome to `finished`."""
+        if isinstance(job, MakeUpdate):
+            self._hurry = Event()
+            return partial(self._make_update, job, self._hurry.is_set)
+        return partial(self._perform, job)
+
+    def finished(self, outcome: Outcome) -> RoundEvent | VectorSend:
+        """An event for the core, or bytes for a peer."""
+        if isinstance(outcome, StateReady):
+            self.log.release(outcome.slot)
+        return self.store(outcome) if isinstance(outcome, Record) else outcome
+
+    def _make_update(self, job: MakeUpdate, hurry: Callable[[], bool]) -> Record:
+        update = self.replica.propose(job.slot, hurry)
+        assert len(update) == self.replica.plan.update_bytes[job.slot.exchange]
+        return own_update(job.slot, job.base, update)
+
+    def _perform(self, job: RoundJob) -> Outcome:
+        replica = self.replica
+        match job:
+            case ApplyChoice(slot, choice, save):
+                replica.apply(slot, {one: self.log.read(slot, digest)[PREFIX_BYTES:] for one, digest in choice.updates})
+                if save:
+                    replica.save()
+            case AdoptState(slot, _, payload):
+                replica.adopt(slot, payload[PREFIX_BYTES:])
+                replica.save()
+            case SendState(digest=digest):
+                if (copy := self._copies.get(digest)) is None:
+                    copy = self._copies[digest] = scratch.joined(self._state(), self._folder)
+                return _sending(job, copy)
+        hasher = blake3.blake3()
+        for part in self._state():
+            hasher.update(part.data)
+        model = replica.model_digest() if replica.position == replica.plan.final else None
+        return StateReady(replica.position, hasher.digest(), replica.saved, model)
+
+    def _state(self) -> list[Payload]:
+        """The parts of the state as it is sent. With its round's name, no two rounds have equal states or updates."""
+        name = np.frombuffer(round_name(self._network, self.replica.position), np.uint8)
+        return [name, *(part.reshape(-1).view(np.uint8) for part in self.replica.state())]
+
+
+@runtime_checkable
+class CorruptsRounds(Protocol):
+    """The handler of a Byzantine node that attacks rounds, too."""
+
+    def corrupt(self, rounds: Rounds, work: RoundWork) -> RoundHandler: ...
+
+
+def recover(log: Records) -> Kept:
+    """Read the log. It knows nothing of `Kept.unsigned`."""
+    updates: dict[Slot, dict[Digest, Digest]] = {}
+    own, votes, certificate = {}, {}, None
+    for kind, slot, digest, data in log.recover():
+        if kind != VOTES:
+            updates.setdefault(slot, {})[digest] = data[:PREFIX_BYTES].tobytes()
+            if kind == OWN_UPDATE:
+                own[slot] = digest
+            continue
+        try:
+            kept = decode_kept(data.tobytes())
+        except WireError:  # as if the disk had lost it
+            continue
+        if isinstance(kept, ModelCertificate):
+            certificate = kept
+        else:
+            votes[slot] = kept
+    return Kept(updates, own, votes, certificate)
+
+
+def own_update(slot: Slot, base: Digest, update: Payload) -> Record:
+    """The node's update as it is stored and sent."""
+    data = np.concatenate([np.frombuffer(base, np.uint8), update])
+    return Record(OWN_UPDATE, slot, digest_of(data), data)
+
+
+def _sending(action: SendUpdate | SendState, data: Payload) -> VectorSend:
+    # An offset beyond the end continues other bytes, which a liar began under this digest.
+    return VectorSend(action.to, action.slot, action.digest, data, action.offset if action.offset < len(data) else 0)

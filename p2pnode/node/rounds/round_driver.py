@@ -1,0 +1,83 @@
+"""Performs the actions of rounds. They reserve no steps: a node must go on in the round in which its power was cut."""
+
+from collections.abc import Sequence
+from functools import partial
+
+from p2pnode.node.events import Action
+from p2pnode.node.rounds.payloads import Outcome, RoundWork
+from p2pnode.node.runtime.driver import Driver, Shell
+from p2pnode.node.steps.transfers import VectorSend
+from p2pnode.protocols.header import Digest, PeerId
+from p2pnode.protocols.rounds.effects import ApplyChoice, Forget, Hurry, Keep, RoundJob, SendRound, SendUpdate
+from p2pnode.protocols.rounds.plan import TRAINING
+from p2pnode.vectors import WireVector
+
+
+class RoundDriver(Driver):
+    """Enough for the closing round of an asynchronous recipe, whose steps own the journal and the checkpoint."""
+
+    def __init__(self, work: RoundWork, shell: Shell) -> None:
+        assert shell.core.rounds is not None
+        self._work = work
+        self._shell = shell
+        self._downloads = shell.core.rounds.downloads
+
+    def keep(self, actions: Sequence[Action]) -> None:
+        for action in actions:
+            if isinstance(action, Keep):
+                self._work.keep(action)
+
+    @property
+    def dirty(self) -> bool:
+        return self._work.log.dirty
+
+    def flush(self) -> None:
+        self._work.log.flush()
+
+    def perform(self, action: Action) -> bool:
+        match action:
+            case SendRound(message, to):
+                self._shell.mesh.broadcast(message, to)
+            case SendUpdate():
+                self._shell.stream(self._work.sending(action))
+            case Hurry():
+                self._work.hurry()
+            case Forget(step):
+                self._shell.threads.spawn(self._shell.threads.write(partial(self._forget, step)))
+            case Keep():
+                pass  # it is durable
+            case _ if isinstance(action, RoundJob):
+                self._shell.threads.in_worker(self._work.job(action), partial(self._computed, action))
+            case _:
+                return False
+        return True
+
+    def take_vector(self, peer: PeerId, digest: Digest, vector: WireVector) -> bool:
+        if (incoming := self._downloads.incoming.get(peer)) is not None:
+            self._shell.post(self._work.arrived(incoming, vector))
+        return incoming is not None
+
+    def _computed(self, job: RoundJob, outcome: Outcome) -> None:
+        shell = self._shell
+        if isinstance(job, ApplyChoice) and job.slot.exchange == TRAINING:
+            shell.status.record_aggregate(job.choice.origins)
+            shell.record_step(job.slot.step)
+        if isinstance(result := self._work.finished(outcome), VectorSend):
+            shell.stream(result)
+        else:
+            shell.post(result)
+        shell.job_done()
+
+    def _forget(self, step: int) -> None:
+        """A single round has none before it."""
+
+
+class ConsensusDriver(RoundDriver):
+    """For a node whose steps are all rounds."""
+
+    def save_last_state(self, *, finished: bool) -> None:
+        self._shell.worker.save_checkpoint()
+
+    def _forget(self, step: int) -> None:
+        self._shell.signer.forget(step)
+        self._work.log.forget(step)

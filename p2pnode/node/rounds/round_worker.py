@@ -1,0 +1,138 @@
+"""The worker of a real node in `consensus`: its replica, with checkpoints, evaluations, records and warnings."""
+
+from collections.abc import Callable, Mapping
+
+import torch
+
+from p2pnode.config.consensus import collusion_risk
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.monitoring.history import History
+from p2pnode.monitoring.log import Log
+from p2pnode.monitoring.phase_timer import PhaseTimer
+from p2pnode.node.rounds.certified.final_model import FinalModel
+from p2pnode.node.rounds.learning import LearningReplica
+from p2pnode.node.rounds.replica import Payload
+from p2pnode.node.runtime.worker import OnStep, Worker
+from p2pnode.protocols.header import Digest, PeerId, Slot
+from p2pnode.protocols.rounds.plan import TRAINING
+from p2pnode.storage.checkpoint import Checkpoint
+from p2pnode.training.learner import Learner
+from p2pnode.training.opening import Opening
+from p2pnode.training.weights import tensor_digest
+from p2pnode.vectors import Vector
+
+_HURRIED_ROUNDS = 5
+"""Rounds in a row with fewer local steps after which the node warns. Single ones happen on any busy machine."""
+
+
+class RoundWorker(Worker, LearningReplica):
+    """The arguments are those of `Worker` and `LearningReplica`."""
+
+    def __init__(
+        self,
+        home: Home,
+        genesis: Genesis,
+        config: NodeConfig,
+        learner: Learner,
+        phases: PhaseTimer,
+        history: History,
+        log: Log,
+        on_step: OnStep | None,
+        stopped: Callable[[], bool],
+        *,
+        opening: Opening | None = None,
+    ) -> None:
+        Worker.__init__(self, home, genesis, config, learner, phases, history, log, on_step, stopped)
+        self.final: FinalModel = FinalModel(home, genesis, learner, log)
+        LearningReplica.__init__(
+            self,
+            learner,
+            self._recipe,
+            genesis.training,
+            genesis.f,
+            genesis.network,
+            genesis.first_step,
+            opening=opening,
+            closing=self.final if self.final.needs_round else None,
+            local_steps=config.local_steps,
+            store=self._write_checkpoint,
+            discarded=lambda step, why: self._report_discarded("update", step, why),
+        )
+        self.replica = self
+        self._hurried = 0
+        self._warned: set[str] = set()
+        if risk := collusion_risk(self._recipe.exchanges[0].rule, genesis.f):
+            self._warn_once("weak rule", risk)
+
+    @property
+    def exchanged_model(self) -> Vector:
+        return self.model.vector
+
+    def save_checkpoint(self) -> None:
+        self.save()
+
+    def propose(self, slot: Slot, hurry: Callable[[], bool]) -> Payload:
+        with self._phases.during("gradient"):
+            update = super().propose(slot, lambda: hurry() or self._stopped())
+        if slot.exchange == TRAINING:
+            self.final.trained |= self.steps_taken > 0
+            self._hurried = self._hurried + 1 if 0 < self.steps_taken < self._local_steps else 0
+        if self._hurried == _HURRIED_ROUNDS:
+            self._warn_once(
+                "fewer local steps",
+                f"this site is slower than its peers, and took {self.steps_taken} of {self._local_steps} local steps. "
+                "It still counts, but less. Remedy: set a smaller local_batch in node.toml, or use a faster device",
+            )
+        return update
+
+    def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
+        with self._phases.during("aggregation"):
+            super().apply(slot, updates)
+        if slot.exchange != TRAINING:
+            return
+        self.model_step = self.position.step
+        if self.contributions:
+            self.kept.update(member for member, used in self.contributions.items() if used.share != 0)
+            with self._phases.during("monitoring"):
+                self._history.record_round(slot.step, self.contributions, self.learner.batch_loss)
+        elif self.steps_taken:  # else the node's loop has ended, or its update was discarded already
+            self.work.discard(slot.step)
+            self._warn_once(
+                "model unchanged",
+                f"fewer than {2 * self._f + 1} members had an update: the others' training has ended or diverged. "
+                "Remedy: let every site train for all steps of the network, or lower the learning rate",
+            )
+        self._end_step(self.model_step)
+        if self._on_step is not None and self.model_step == self._steps:
+            self._undo_changes()
+
+    def _undo_changes(self) -> None:
+        """Members that signed different models would wait for each other. Earlier changes were part of an update."""
+        before = [tensor_digest(parameter) for parameter in self.learner.exchanged]
+        self.learner.adopt(torch.from_numpy(self.model.vector))
+        if before != [tensor_digest(parameter) for parameter in self.learner.exchanged]:
+            self._warn_once(
+                "changes undone",
+                "on_step changed the weights after the last round, and the members' final model replaces them. "
+                "Remedy: repeat the change after fit",
+            )
+
+    def adopt(self, slot: Slot, state: Payload) -> None:
+        with self._phases.during("aggregation"):
+            super().adopt(slot, state)
+        self.model_step = slot.step
+        self.work.begin(slot.step)
+
+    def restore(self, checkpoint: Checkpoint) -> None:
+        super().restore(checkpoint)
+        self.model_step = self.saved_step = checkpoint.step
+
+    def model_digest(self) -> Digest:
+        return self.final.digest()
+
+    def _warn_once(self, event: str, reason: str) -> None:
+        if event not in self._warned:
+            self._warned.add(event)
+            self._log.warning(event, step=self.position.step, reason=reason)

@@ -1,0 +1,319 @@
+"""Builds a node from its home, and resumes where it stopped."""
+
+import asyncio
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import torch
+
+from p2pnode.config import batch_signatures
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home, load_genesis, load_member
+from p2pnode.config.keys import PassphrasePrompt, SignatureVerifier, VerificationCache, no_passphrase
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.recipe import RETAINED_STEPS_MAX, require_own_local_steps
+from p2pnode.monitoring.activity import reminding
+from p2pnode.monitoring.history import History
+from p2pnode.monitoring.log import Log
+from p2pnode.monitoring.phase_timer import PhaseTimer, TimedSigner, timed
+from p2pnode.node.core import CoreStart, EventHandler, create_core
+from p2pnode.node.membership.decisions import latest_genesis, load_memory
+from p2pnode.node.rounds.payloads import CorruptsRounds, recover
+from p2pnode.node.rounds.round_engine import RoundsStart
+from p2pnode.node.rounds.round_worker import RoundWorker
+from p2pnode.node.runtime.event_loop import PHASES, NodeRuntime
+from p2pnode.node.runtime.fault_log import FaultLog
+from p2pnode.node.runtime.private_run import private_sums
+from p2pnode.node.runtime.recording import record
+from p2pnode.node.runtime.resume import Resumed, resume_rounds, resume_steps
+from p2pnode.node.runtime.signature_checks import ParallelVerifier
+from p2pnode.node.runtime.task_setup import build_trainer, site_task
+from p2pnode.node.steps.own_proposals import ProposalStore
+from p2pnode.node.steps.step_protocol import StepProtocol
+from p2pnode.node.steps.step_worker import ComputeWorker, OnStep
+from p2pnode.protocols.header import PeerId, SigningRequest
+from p2pnode.protocols.reconfiguration import Memory
+from p2pnode.protocols.rounds.effects import Kept
+from p2pnode.sitedata.site import Site
+from p2pnode.sitedata.site_task import SiteTask
+from p2pnode.storage.checkpoint import Outbox, load_checkpoint
+from p2pnode.storage.partial_transfers import PartialTransfers
+from p2pnode.storage.round_log import RoundLog
+from p2pnode.storage.signer import DurableSigner
+from p2pnode.storage.spill_file import SpillFile
+from p2pnode.storage.vector_store import VectorStore
+from p2pnode.training.learner import Learner
+from p2pnode.training.opening import Opening
+from p2pnode.training.privacy import PrivateSums
+from p2pnode.training.rehearsal import rehearse
+from p2pnode.training.task import Task
+from p2pnode.user_code import user_code_errors
+from p2pnode.vectors import ARRAYS, wire_bytes
+
+_CACHED_SIGNATURES_MAX = 4096
+"""Valid signatures kept in the cache: about 3 MiB. A step of 32 members has 682."""
+
+_RETAINED_BYTES = 64 * 2**20
+"""Memory for vectors of past steps, which a node sends again to peers that connect late. Of a total broadcast these are
+everyone's. If the node's own of `Recipe.retained_steps` do not fit, it reads them from disk."""
+
+_SPARE_BYTES = 32 * 2**20
+"""Memory for peers' vectors of finished slots. Above this limit each new vector evicts the oldest one; of a total
+broadcast, where a slow peer may need anyone's, to disk."""
+
+ByzantineWrapper: TypeAlias = Callable[[StepProtocol, VectorStore, Genesis], EventHandler]
+"""Makes a Byzantine node of an honest one."""
+
+TaskTransform: TypeAlias = Callable[[Task], Task]
+"""Changes the task that the genesis names."""
+
+
+def build_node(
+    home: Home,
+    log: Log,
+    tamper: ByzantineWrapper | None = None,
+    prepare: TaskTransform | None = None,
+    ask: PassphrasePrompt = no_passphrase,
+    task: Task | Callable[[], Task] | None = None,
+    on_step: OnStep | None = None,
+    learner: Learner | None = None,
+    check_data: Callable[[Home, Genesis, NodeConfig], Site] | None = None,
+) -> NodeRuntime:
+    """The node of a home, ready to run.
+
+    Args:
+        home: the node's files.
+        log: receives the node's events.
+        tamper: makes a Byzantine node of it; None leaves it honest.
+        prepare: changes what it trains on; None leaves it the task of the genesis.
+        ask: gives the passphrase, if the key is sealed.
+        task: the owner's own task, or what builds it; None leaves it to the home and the registry.
+        on_step: called after every step.
+        learner: trains in place of the built-in trainer, from the network's initial weights. It needs no task.
+        check_data: checks the data of that learner, if they are known.
+
+    Raises:
+        ConfigError: if anything in the home is wrong or missing.
+        JournalError: if the record of what was signed is damaged or missing.
+        DiskError: if the disk refuses what must be written.
+    """
+    config = NodeConfig.load(home.config)
+    genesis = latest_genesis(home, load_genesis(home, config))
+    me, key = load_member(home, genesis, config.name, ask)
+    recipe = genesis.resolved_recipe
+    require_own_local_steps(config.local_steps, recipe)
+    if config.threads:
+        torch.set_num_threads(config.threads)
+
+    report = _UnusableFiles(home, log)
+    # The vectors that a killed process left are durable before the signer gives up the reservation of their steps.
+    outbox = Outbox(home.outbox, genesis.network, report, 1 + recipe.retained_steps)
+    round_log = RoundLog(home.rounds, genesis.network, report)
+    kept = recover(round_log)
+    signer = DurableSigner(key, home.journal, genesis.network)
+    private = partial(private_sums, home, genesis, key, _used_steps(signer, outbox, kept, genesis.network))
+
+    stopped = asyncio.Event()
+    stages = ["loads its task"]
+
+    @user_code_errors()
+    def build_and_rehearse() -> tuple[Learner, Site | None, Opening | None]:
+        if learner is not None:
+            checked = None if check_data is None else check_data(home, genesis, config)
+            return learner, checked, None if checked is None else checked.opening
+        return _built_in_learner(home, genesis, config, me, task, prepare, private, stopped.is_set, stages.append, log)
+
+    worker_thread = ThreadPoolExecutor(1, thread_name_prefix="worker")
+    try:
+        with reminding(lambda seconds: log.info("starting", doing=stages[-1], seconds=seconds)):
+            trainer, site, opening = worker_thread.submit(build_and_rehearse).result()
+        if site is not None:
+            site.begin(log)
+        length = recipe.vector_length(trainer.length)
+    except BaseException:
+        signer.close()
+        raise
+    vectors = _vector_store(home, genesis, length, outbox, log)
+    phases = PhaseTimer(PHASES, rest="idle")
+    names = [member.name for member in genesis.members]
+    history = History(names, me, recipe, genesis.f, length, time_share=config.monitoring_time_share)
+    checkpoint = load_checkpoint(home.checkpoint, genesis.first_network, report)
+    watchers = phases, history, log, on_step, stopped.is_set
+    if recipe.consensus is None:
+        proposals = ProposalStore(outbox, vectors, signer.is_reserved, recipe.dtype, phases, log)
+        of_steps = ComputeWorker(home, genesis, config, me, trainer, proposals, *watchers)
+        resumed = resume_steps(of_steps, checkpoint, home, genesis, round_log, signer.min_step, log)
+    else:
+        of_rounds = RoundWorker(home, genesis, config, trainer, *watchers, opening=opening)
+        resumed = resume_rounds(of_rounds, checkpoint, home, genesis, round_log)
+    worker, rounds = resumed.worker, resumed.rounds
+    reached = max(genesis.first_step, worker.model_step, outbox.next_step - 1)
+    worker.work.resume(reached, trained=worker.model_step > 0)
+    ring = SignatureVerifier([bytes.fromhex(member.public_key) for member in genesis.members])
+    keys = VerificationCache(ring, _CACHED_SIGNATURES_MAX)
+    verify, timed_signer = timed(keys, phases), TimedSigner(signer, phases)
+    faults = FaultLog(home, genesis, config, verify, log)
+    changes = load_memory(home, genesis.network, signer)
+    kept = replace(kept, unsigned=signer.unsigned_steps.get(genesis.network, 0))
+    start = _core_start(genesis, config, me, vectors, resumed, kept, faults, changes)
+    sign_batch = _batch_signing(signer, phases) if batch_signatures.enabled_for(genesis.committee.n) else None
+    partials: PartialTransfers[Any] = PartialTransfers(None if rounds is None else rounds.folders)
+    core = create_core(genesis, start, timed_signer, verify, vectors, partials, faults.scores, sign_batch, tamper)
+    if rounds is not None and core.rounds is not None and isinstance(core.handler, CorruptsRounds):
+        core.round_handler = core.handler.corrupt(core.rounds, rounds)
+    if worker.final is not None and core.rounds is not None:
+        sealing = core.rounds.sealing
+        worker.final.signed = lambda: sealing.certificate
+    if config.record and tamper is None:
+        record(core, timed_signer, start, genesis, home.new_recording())
+    verifier = ParallelVerifier(keys, phases)
+    node = NodeRuntime(
+        home,
+        genesis,
+        config,
+        key,
+        core,
+        worker,
+        signer,
+        verifier,
+        faults,
+        phases,
+        history,
+        log,
+        stopped,
+        worker_thread,
+        resumed.drivers,
+    )
+    node.site = site
+    return node
+
+
+def _built_in_learner(
+    home: Home,
+    genesis: Genesis,
+    config: NodeConfig,
+    me: PeerId,
+    task: Task | Callable[[], Task] | None,
+    prepare: TaskTransform | None,
+    private: Callable[[int, int], PrivateSums | None],
+    stopped: Callable[[], bool],
+    begins: Callable[[str], None],
+    log: Log,
+) -> tuple[Learner, Site, Opening | None]:
+    """The trainer of a task, after a rehearsal. `begins` is told of each stage, as they may take minutes."""
+    own = task() if callable(task) else task
+    begins("builds its model and data")
+    own = site_task(home, genesis, config, own, me).comparing(config.compare)
+    if prepare is not None:
+        changed = prepare(own)
+        own = changed if isinstance(changed, SiteTask) else SiteTask.of(changed, own.site, own.rows, own.classes)
+    trainer = build_trainer(home, genesis, config, me, own, private=private)
+    if own.untrained is not None:
+        own.site.compare = partial(own.compare, trainer.module, config, stopped)
+    trainer.notices.send_to(lambda text: log.warning("not as set up", reason=text))
+    of_the_loader, of_this_node = trainer.batch_sizes
+    if of_the_loader not in (None, of_this_node):
+        log.warning("batch size", of_the_loader=of_the_loader, of_this_node=of_this_node)
+    trainer.start_workers()
+    begins("rehearses a step")
+    rehearse(trainer)
+    return trainer, own.site, own.opening
+
+
+def _used_steps(signer: DurableSigner, outbox: Outbox, kept: Kept, network: bytes) -> dict[bytes, int]:
+    """For each network, the first step of which the node has sent nothing, and saved nothing to send."""
+    steps = signer.unsigned_steps
+    saved = max([outbox.next_step, *(slot.step + 1 for slot in kept.own)])
+    return steps | {network: max(steps.get(network, 0), saved)} if saved else steps
+
+
+def _core_start(
+    genesis: Genesis,
+    config: NodeConfig,
+    me: PeerId,
+    vectors: VectorStore,
+    resumed: Resumed,
+    kept: Kept,
+    faults: FaultLog,
+    changes: Memory,
+) -> CoreStart:
+    replica = resumed.worker.replica
+    return CoreStart(
+        member=me,
+        length=vectors.length,
+        retained=_retained_steps(genesis, vectors.nbytes),
+        first_step=resumed.first_step,
+        proposed=resumed.proposed,
+        proofs=dict(faults.proofs),
+        grace_s=config.shutdown_grace_s,
+        spare_vectors=_SPARE_BYTES // vectors.nbytes,
+        own_in_memory=_own_fit_in_memory(genesis, vectors.nbytes),
+        ban_s=config.ban_s,
+        score_half_life_s=config.score_half_life_s,
+        scores=faults.scores.dump(genesis.network, now := time.monotonic(), 0.0),
+        now=now,
+        changes=changes,
+        model_step=resumed.worker.model_step,
+        rounds=None if replica is None else RoundsStart(replica.plan, replica.position, kept),
+    )
+
+
+def _batch_signing(signer: DurableSigner, phases: PhaseTimer) -> Callable[[list[SigningRequest]], None]:
+    def sign(requests: list[SigningRequest]) -> None:
+        with phases.during("signatures"):
+            signer.sign_batch(requests)
+
+    return sign
+
+
+def _vector_store(home: Home, genesis: Genesis, length: int, outbox: Outbox, log: Log) -> VectorStore:
+    recipe = genesis.resolved_recipe
+    array, nbytes = ARRAYS[recipe.dtype], wire_bytes(length, recipe.dtype)
+
+    def report_refused(why: str) -> None:
+        log.warning("disk refuses", reason=why, instead="keep others' vectors of past steps in memory")
+
+    in_memory = _own_fit_in_memory(genesis, nbytes)
+    spill = SpillFile(home.path, array, nbytes // array.itemsize, report_refused) if recipe.total else None
+    return VectorStore(length, recipe.dtype, _SPARE_BYTES // nbytes, None if in_memory else outbox.get, spill)
+
+
+def _own_fit_in_memory(genesis: Genesis, nbytes: int) -> bool:
+    recipe = genesis.resolved_recipe
+    return recipe.retained_steps * recipe.slots(genesis.training.steps) * nbytes <= _RETAINED_BYTES
+
+
+def _retained_steps(genesis: Genesis, nbytes: int) -> int:
+    """Past steps whose vectors fit into the memory that is set aside for late peers."""
+    recipe = genesis.resolved_recipe
+    step_bytes = nbytes * recipe.slots(genesis.training.steps) * (genesis.committee.n if recipe.total else 1)
+    return max(recipe.retained_steps, min(RETAINED_STEPS_MAX, _RETAINED_BYTES // step_bytes))
+
+
+class _UnusableFiles:
+    """Logs once of each damaged file what the node does without it, and what is lost."""
+
+    def __init__(self, home: Home, log: Log) -> None:
+        self._checkpoint = home.checkpoint
+        self._rounds = home.rounds
+        self._log = log
+        self._reported: set[Path] = set()
+
+    def __call__(self, path: Path, why: str) -> None:
+        if path in self._reported:
+            return
+        self._reported.add(path)
+        if path == self._checkpoint:
+            instead = "go on with the first model, until an exchange brings that of the peers"
+            lost = "what this node learned since"
+        elif path.parent == self._rounds:
+            instead, lost = "fetch it from the peers", "an update or a decision"
+        else:
+            instead = "compute this vector again, and say nothing in its slot if it comes out otherwise"
+            lost = "one vector of this node"
+        self._log.warning("file unusable", file=str(path), reason=why, instead=instead, lost=f"{lost}; nothing signed")

@@ -1,0 +1,74 @@
+"""The seam between the runtime, which is the same for all recipes, and what only some of them need."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from p2pnode.monitoring.history import History
+from p2pnode.monitoring.log import Log
+from p2pnode.monitoring.phase_timer import PhaseTimer
+from p2pnode.network.mesh import Mesh
+from p2pnode.node.core import NodeCore
+from p2pnode.node.events import Action, Event, ResultReady
+from p2pnode.node.runtime.status import NodeStatus
+from p2pnode.node.runtime.threads import Threads
+from p2pnode.node.runtime.worker import Worker
+from p2pnode.node.steps.transfers import VectorSend
+from p2pnode.protocols.header import Digest, PeerId
+from p2pnode.storage.signer import DurableSigner
+from p2pnode.vectors import WireVector
+
+
+@dataclass(frozen=True, slots=True)
+class Shell:
+    """What a driver may use of its runtime. `post` queues an event for the core, and `stream` sends a vector."""
+
+    core: NodeCore
+    worker: Worker
+    mesh: Mesh
+    signer: DurableSigner
+    threads: Threads
+    status: NodeStatus
+    history: History
+    phases: PhaseTimer
+    log: Log
+    names: Sequence[str]
+    post: Callable[[Event], None]
+    stream: Callable[[VectorSend], None]
+
+    def record_step(self, step: int) -> None:
+        self.status.record_step()
+        self.history.record_step(step, self.phases.seconds(), self.core.protocol.received_from)
+
+    def job_done(self) -> None:
+        """The user's callback may have asked to stop."""
+        if self.worker.enough and not self.core.done:
+            self.post(ResultReady())
+
+
+class Driver:
+    """Performs one family of actions. For each batch, the runtime calls the first five members in their order."""
+
+    def keep(self, actions: Sequence[Action]) -> None:
+        """Note what must be durable before any of these actions."""
+
+    @property
+    def dirty(self) -> bool:
+        """Whether `flush` has anything to write."""
+        return False
+
+    def flush(self) -> None:
+        """Make it durable. Runs in the journal's thread, before the signatures about it are written."""
+
+    def perform(self, action: Action) -> bool:
+        """Returns whether the action is one of this driver's."""
+        raise NotImplementedError
+
+    def batch_ended(self) -> None:
+        """All actions are performed."""
+
+    def take_vector(self, peer: PeerId, digest: Digest, vector: WireVector) -> bool:
+        """Returns whether the bytes that arrived are for this driver."""
+        return False
+
+    def save_last_state(self, *, finished: bool) -> None:
+        """The node stops, and its threads have ended."""

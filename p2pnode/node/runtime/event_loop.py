@@ -1,0 +1,476 @@
+"""Performs with asyncio what `NodeCore` decides: links, disk, timers, and a thread that computes.
+
+One loop: take all events that are here, ask the core, make durable what it signed, perform its actions. The
+drivers perform those of steps, rounds and changes.
+"""
+
+import asyncio
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home
+from p2pnode.config.keys import NodeKey
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.errors import ConfigError, Interrupted, LinkError, WireError
+from p2pnode.json_text import dump_json
+from p2pnode.monitoring.activity import Activity, ProgressLog, reminding
+from p2pnode.monitoring.history import History
+from p2pnode.monitoring.home_server import HomeServer
+from p2pnode.monitoring.log import Log
+from p2pnode.monitoring.phase_timer import PhaseTimer
+from p2pnode.monitoring.usage import Usage
+from p2pnode.monitoring.usage_reports import UsageReporter
+from p2pnode.network.codec import Described, Done, Have, Heartbeat, Want, WireMessage
+from p2pnode.network.mesh import Mesh
+from p2pnode.node.core import NodeCore
+from p2pnode.node.events import (
+    Action,
+    ChangeReceived,
+    Compute,
+    Connected,
+    Disconnect,
+    Disconnected,
+    Event,
+    Finish,
+    Leave,
+    PauseReading,
+    Received,
+    ResultReady,
+    SendTransfer,
+    SetTimer,
+    Started,
+    TimerExpired,
+    TransferMessage,
+    VectorIncomplete,
+)
+from p2pnode.node.events import Log as LogAction
+from p2pnode.node.membership.change_driver import ChangeDriver
+from p2pnode.node.membership.decisions import enter, load_decision, load_vouch
+from p2pnode.node.runtime.driver import Driver, Shell
+from p2pnode.node.runtime.fault_log import FaultLog
+from p2pnode.node.runtime.signature_checks import ParallelVerifier
+from p2pnode.node.runtime.status import NodeStatus, Result
+from p2pnode.node.runtime.threads import Threads
+from p2pnode.node.runtime.worker import Worker
+from p2pnode.node.steps.transfers import VectorSend
+from p2pnode.protocols.change import Decision
+from p2pnode.protocols.effects import Evidence, Hello, Message, ReportFault, Send, SendAll
+from p2pnode.protocols.header import Digest, PeerId, Slot
+from p2pnode.protocols.rounds.effects import (
+    RoundReceived,
+)
+from p2pnode.protocols.rounds.messages import RoundMessage
+from p2pnode.sitedata.site import Site
+from p2pnode.storage.signer import DurableSigner
+from p2pnode.storage.vector_store import Admission
+from p2pnode.user_code import describe_error, user_code_errors
+from p2pnode.vectors import WireVector, digest_of
+
+_LOG_PROGRESS_EVERY_S = 5.0
+
+_STAY_AFTER_REFUSAL_S = 3.0
+"""A node that refuses its peers' data keeps its links so long, so that they all learn the cause."""
+
+_UNREAD_MAX = 256
+"""Messages of one peer that may wait for the core, while the disk is slow or other peers send much. At this number the
+peer is not read any more."""
+
+PHASES = ("gradient", "aggregation", "hash", "evaluation", "monitoring", "journal", "signatures", "messages")
+"""What a node spends its time on. Of phases that overlap, the first in this order counts: the worker's come first.
+`monitoring` is `p2pnode.monitoring.history`, `journal` writes that a step waits for, `messages` handling and sending.
+At rest a node is `waiting` for its peers, or `idle`."""
+
+
+class NodeRuntime:
+    """Runs one node, as `p2pnode.node.runtime.build.build_node` put it together.
+
+    Args:
+        home, genesis, config: the node's files and settings.
+        key: signs as this node on its links.
+        core: decides.
+        worker: computes.
+        signer: signs, and remembers on disk what it signed.
+        verifier: checks many signatures at once.
+        faults: records the peers' faults.
+        phases: a stopwatch of what the node does.
+        history: what the owner may look at.
+        log: receives the node's events.
+        stopped: set to end the run.
+        worker_thread: runs the worker, and has built its task: some databases serve one thread only.
+        drivers: make those that the recipe needs.
+    """
+
+    def __init__(
+        self,
+        home: Home,
+        genesis: Genesis,
+        config: NodeConfig,
+        key: NodeKey,
+        core: NodeCore,
+        worker: Worker,
+        signer: DurableSigner,
+        verifier: ParallelVerifier,
+        faults: FaultLog,
+        phases: PhaseTimer,
+        history: History,
+        log: Log,
+        stopped: asyncio.Event,
+        worker_thread: ThreadPoolExecutor,
+        drivers: Sequence[Callable[[Shell], Driver]],
+    ) -> None:
+        self.home = home
+        self.config = config
+        self.core = core
+        self.worker = worker
+        self.mesh = Mesh(core.protocol.party.me, home, genesis, config, self, log, key, core.partials)
+        self.faults = faults
+        self.site: Site | None = None
+        """The node's data; None if only the user's own loop knows them."""
+        self._first_model_step = worker.model_step
+        self._refusing = False
+        self._names = [member.name for member in genesis.members]
+        self._signer = signer
+        self._verifier = verifier
+        self._phases = phases
+        self._history = history
+        self._log = log
+        self._activity = Activity()
+        self._usage = UsageReporter(history.usage, self._names, self._send_usage, log)
+        self._status = NodeStatus(home, config.name, genesis, core, self.mesh, faults, worker, phases)
+        self._admin = HomeServer(home, config, self.status, self._status.not_ready_reason, self.history)
+        self._threads = Threads(worker_thread, self._activity, phases, self.stop)
+        shell = Shell(
+            core,
+            worker,
+            self.mesh,
+            signer,
+            self._threads,
+            self._status,
+            history,
+            phases,
+            log,
+            self._names,
+            self._post,
+            self._stream,
+        )
+        self._changes = ChangeDriver(home, genesis, stopped, shell)
+        self._drivers = [*(make(shell) for make in drivers), self._changes]
+        self._inbox: list[Event] = []
+        self._unread: defaultdict[PeerId, int] = defaultdict(int)
+        self._paused: set[PeerId] = set()
+        self._new_links: Counter[PeerId] = Counter()
+        """Links to a peer that the core does not know yet. What it sends of vectors until then is for an earlier link:
+        the new one repeats it, without what arrived meanwhile."""
+        self._offered = -1
+        """The store's revision when the vectors that wait on the wire were last offered to it."""
+        self._wake = asyncio.Event()
+        self._stop = stopped
+        self._batch = asyncio.Lock()
+        self._result: Result | None = None
+
+    @property
+    def decision(self) -> Decision | None:
+        """Set where the run ends because the network goes on as another one, of which this node is a member."""
+        return self._changes.decision
+
+    def move_on(self) -> bool:
+        """After `run`, let the home enter the network that follows. Returns whether there is one, to build a node for.
+
+        Raises:
+            DiskError: if the disk fails.
+        """
+        if (decision := self.decision) is not None:
+            enter(self.home, Genesis.load(self.home.genesis), decision)  # the owner may have corrected an address
+        return decision is not None
+
+    async def run(self) -> Result | None:
+        """Take part until the last step is taken and no peer needs this node, or `stop`; None if stopped before.
+
+        Raises:
+            LinkError: if the node cannot listen.
+            DiskError: if the disk refuses what must be written: the node halts, and signs no more.
+            UserCodeError: if user code raised StopIteration, SystemExit or their like. Its other exceptions are passed
+                on.
+        """
+        self._log.info(
+            "node starts",
+            step=self.core.protocol.position.step,
+            model_step=self.worker.model_step,
+            model=digest_of(self.worker.exchanged_model).hex(),
+            network=self.core.protocol.party.network.hex(),
+        )
+        self._status.begin()
+        self._watch_gradients(self._before_gradient)
+        try:
+            await self._admin.start()
+            await self.mesh.start()
+            self._post(Started())
+            self._threads.spawn(self._run_event_loop())
+            self._threads.spawn(self._log_progress())
+            self._threads.spawn(self._changes.serve_owner(self.faults.proofs))
+            await self._stop.wait()
+        finally:
+            await self._shut_down()
+        if self._threads.failure is not None:  # perhaps of a job that ended during the shutdown
+            raise self._threads.failure
+        return self._result
+
+    def stop(self) -> None:
+        """End the run in good order, whatever network follows. A signal handler of the loop may call it."""
+        self._changes.decision = None
+        self._stop.set()
+
+    def status(self) -> dict[str, Any]:
+        """What the node does right now, as `/status` answers."""
+        return {**self._status.snapshot(), **self._activity.snapshot(), **self._history.insight()}
+
+    def history(self, since: int = 0) -> dict[str, Any]:
+        """What the node saw from step `since` on, with its proofs, as `/history` answers; in any thread."""
+        return {**self._history.snapshot(since), **self._history.insight(), "evidence": self.faults.evidence()}
+
+    def log_context(self) -> dict[str, Any]:
+        """Step and slot, for each line of the log. Thread-safe."""
+        return self._status.log_context()
+
+    # The loop.
+
+    async def _run_event_loop(self) -> None:
+        while True:
+            await self._wake.wait()
+            self._wake.clear()
+            async with self._batch:
+                await self._process_batch()
+            self._phases.rest("waiting" if self._status.note_phase() == "waiting" else "idle")
+
+    async def _process_batch(self) -> None:
+        events, self._inbox = self._inbox, []
+        full = [peer for peer, count in self._unread.items() if count >= _UNREAD_MAX]
+        self._unread.clear()
+        await self._verifier.verify_ahead(events, self.core.protocol)
+        with self._phases.during("messages"), user_code_errors():  # a Byzantine node may run the user's attack
+            actions = self.core.handle(events, time.monotonic())
+        for driver in self._drivers:
+            driver.keep(actions)
+        if self._signer.dirty or any(driver.dirty for driver in self._drivers):
+            await self._threads.write(self._flush)  # before any signature is sent
+        with self._phases.during("messages"):
+            for action in actions:
+                self._perform(action)
+            for peer in full:
+                self.mesh.pause(peer, peer in self._paused)
+            if self.core.vectors.revision != self._offered:
+                self._offered = self.core.vectors.revision
+                self.mesh.retry()
+        for driver in self._drivers:
+            driver.batch_ended()
+        self._usage.update(time.monotonic())
+
+    def _send_usage(self, peer: PeerId, report: Usage) -> None:
+        if not self._new_links[peer]:
+            self.mesh.send(peer, report)
+
+    def _flush(self) -> None:
+        for driver in self._drivers:  # first what the signatures are about
+            driver.flush()
+        self._signer.flush()
+
+    def _post(self, event: Event) -> None:
+        self._inbox.append(event)
+        self._wake.set()
+
+    def _perform(self, action: Action) -> None:
+        match action:
+            case Send(to, message):
+                self.mesh.send(to, message)
+            case SendAll(message, to):
+                self.mesh.broadcast(message, to)
+            case SendTransfer(to, message) if to is not None:
+                if isinstance(message, Have):
+                    self._new_links[to] -= 1
+                    asyncio.get_running_loop().call_soon(self._usage.report_to, to)
+                if not self._new_links[to]:
+                    self.mesh.send(to, message)
+            case SendTransfer(_, message):
+                self.mesh.broadcast(message)
+            case VectorSend():
+                self._stream(action)
+            case Compute(Finish()):
+                if not self._changes.go_on():
+                    self._threads.in_worker(self.worker.finish, lambda _: self._threads.spawn(self._conclude()))
+            case SetTimer(timer, seconds):
+                asyncio.get_running_loop().call_later(seconds, self._post, TimerExpired(timer))
+            case PauseReading(peer, paused):
+                (self._paused.add if paused else self._paused.discard)(peer)
+                self.mesh.pause(peer, paused)
+            case ReportFault():
+                if (save := self.faults.record(action)) is not None:
+                    self._threads.in_worker(save)
+            case Disconnect(peer, seconds):
+                self._log.warning("banned", peer=self._names[peer], seconds=seconds)
+                self.mesh.disconnect_banned(peer, LinkError(f"banned for {seconds:g} s"))
+                self._threads.spawn(self._threads.write(self.faults.save_scores_job()))
+            case LogAction(event, fields, about, warning):
+                named = fields if about is None else {"peer": self._names[about], **fields}
+                (self._log.warning if warning else self._log.info)(event, **named)
+            case Leave():
+                self._stop.set()
+            case _:
+                performed = any(driver.perform(action) for driver in self._drivers)
+                assert performed, action
+
+    def _stream(self, sent: VectorSend) -> None:
+        if not self._new_links[sent.to]:
+            self.mesh.stream(sent.to, sent.slot, sent.digest, sent.vector, sent.offset)
+
+    async def _conclude(self) -> None:
+        """Save the result, and tell the peers that this node is done."""
+        of_the_data: dict[str, Any] = {}
+        if self.site is not None:
+            of_the_data = await self._threads.compute(partial(self.site.conclude, self._log))
+        if self._stop.is_set():  # the evaluation may be incomplete; the next run repeats it
+            return
+        self._usage.update(time.monotonic(), final=True)
+        result = replace(self._status.result(), used_by_peers=self._history.usage.summary(), **of_the_data)
+        await self._threads.write(partial(result.save, self.home))
+        self._result = result
+        self._log.info("finished", accuracy=result.accuracy, loss=result.loss, result=str(self.home.result))
+        await self._changes.wait_for_more_steps()
+        self._post(ResultReady())
+
+    async def _log_progress(self) -> None:
+        """Log the node's position at intervals, and the missing peers if it makes no progress."""
+        progress = ProgressLog(self._log)
+        while True:
+            await asyncio.sleep(_LOG_PROGRESS_EVERY_S)
+            progress.note(self._status.snapshot() | self._activity.snapshot())
+            if not self.faults.scores_saved:
+                await self._threads.write(self.faults.save_scores_job())
+
+    # What the links bring: `p2pnode.network.mesh.Delegate`.
+
+    def received(self, peer: PeerId, message: WireMessage) -> None:
+        if isinstance(message, Described):
+            self._compare_data(peer, message.document)
+            return
+        if self._refusing:
+            return
+        if isinstance(message, Usage):
+            self._history.usage.receive(peer, message)
+            return
+        self._status.record_message(peer, message)
+        if isinstance(message, Want | Have | Done):
+            self._post(TransferMessage(peer, message))
+        elif isinstance(message, RoundMessage):
+            self._post(RoundReceived(peer, message))
+        elif isinstance(message, Message | Hello | Evidence):
+            self._post(Received(peer, message))
+        elif not isinstance(message, Heartbeat):
+            self._post(ChangeReceived(peer, message))
+        self._unread[peer] += 1
+        if self._unread[peer] == _UNREAD_MAX:
+            self.mesh.pause(peer, True)
+
+    def _compare_data(self, peer: PeerId, document: bytes) -> None:
+        async def refuse(error: ConfigError) -> None:
+            self._log.error("refused", reason=str(error))
+            await asyncio.sleep(_STAY_AFTER_REFUSAL_S)
+            raise error
+
+        if self.site is None or self._refusing:
+            return
+        training = self.worker.model_step > self._first_model_step
+        try:
+            if warning := self.site.peers.hear(self._names[peer], document, training=training):
+                self.site.warn(self._log, warning)
+        except ConfigError as error:
+            self._refusing = True
+            self._threads.spawn(refuse(error))
+
+    def admit_vector(self, peer: PeerId, slot: Slot, digest: Digest, nbytes: int) -> Admission:
+        return self.core.admit(peer, slot, digest, nbytes)
+
+    def vector(self, peer: PeerId, digest: Digest, vector: WireVector) -> None:
+        self._status.record_vector(peer)
+        for driver in self._drivers:
+            if driver.take_vector(peer, digest, vector):
+                break
+
+    def retransmission_needed(self, peer: PeerId, digest: Digest) -> None:
+        self._post(VectorIncomplete(peer, digest))
+
+    def is_allowed(self, peer: PeerId) -> bool:
+        return self.core.is_allowed(peer, time.monotonic())
+
+    def connected(self, peer: PeerId) -> None:
+        self._log.info("connected", peer=self._names[peer])
+        if self.site is not None and (document := self.site.peers.own.document):
+            self.mesh.send(peer, Described(document))  # before all that a step needs
+        self._paused.discard(peer)
+        self._new_links[peer] += 1
+        self._post(Connected(peer))
+
+    def disconnected(self, peer: PeerId, reason: BaseException | None) -> None:
+        self._log.info("disconnected", peer=self._names[peer], reason=str(reason) if reason else "closed by the peer")
+        self._post(Disconnected(peer, isinstance(reason, WireError)))
+
+    def in_other_network(self, peer: PeerId) -> None:
+        self._changes.in_other_network(peer)
+
+    def decision_after(self, network: bytes) -> bytes | None:
+        return load_decision(self.home, network)
+
+    def last_vouch(self, network: bytes) -> bytes | None:
+        return load_vouch(self.home, network)
+
+    # The end.
+
+    def _watch_gradients(self, before: Callable[[], None]) -> None:
+        self.worker.trainer.before_gradient = before
+
+    def _before_gradient(self) -> None:
+        """A step may take minutes, and supervisors kill a node that does not stop within seconds."""
+        if self._stop.is_set():
+            raise Interrupted("the node stops")
+        self._activity.begin_gradient()
+
+    async def _shut_down(self) -> None:
+        """Stop all work, save the model of the last step, and close everything."""
+        self._stop.set()  # a cancelled run has not set it
+        async with self._batch:  # the actions of a batch that the core has handled are performed, not lost
+            await self._threads.cancel()
+        await self.mesh.stop()
+        await self._admin.stop()
+        with suppress(OSError):  # only `p2pnode report` reads it
+            self.home.history.write_text(dump_json(self.history()))
+        with reminding(self._log_slow_stop):
+            self._threads.close()
+        self._watch_gradients(lambda: None)
+        self._verifier.shut_down()
+        try:
+            self._save_last_state()
+        except Exception as error:
+            if self._threads.failure is None:
+                raise
+            self._log.warning("last model not saved", reason=describe_error(error))
+        finally:
+            self._signer.close()
+            self._log.info("node stops", step=self.core.protocol.position.step)
+
+    def _log_slow_stop(self, seconds: int) -> None:
+        completed, saved = self.worker.model_step, max(0, self.worker.saved_step)
+        risk = f"a kill now loses {completed - saved} steps" if completed > saved else "a kill now loses no step"
+        self._log.warning("still stopping", seconds=seconds, saved_steps=saved, reason=f"a computation runs; {risk}")
+
+    def _save_last_state(self) -> None:
+        """Save the model of the last step, also after a failure: the user's code may have failed long after it."""
+        for driver in self._drivers:
+            driver.save_last_state(finished=self._result is not None)
+        if not self.faults.scores_saved:
+            self.faults.save_scores_job()()

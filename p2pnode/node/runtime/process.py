@@ -1,0 +1,168 @@
+"""Runs one node as a process: locks its home, opens its log, handles signals and returns the exit code.
+
+SIGTERM and SIGINT stop the node at any time. It finishes its current work, saves the model of its last step, and exits
+with 0. Further SIGTERMs are ignored, because supervisors repeat them. A second SIGINT (Ctrl-C) ends the process at
+once, like a crash. No signature is lost by it.
+"""
+
+import asyncio
+import gc
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from functools import cache, partial
+from pathlib import Path
+from typing import Any
+
+import uvloop
+
+from p2pnode.config.home import Home
+from p2pnode.config.keys import PassphrasePrompt, no_passphrase
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.errors import EXIT_FAILED, EXIT_GOOD, ConfigError, P2PNodeError
+from p2pnode.monitoring.home_server import HomeServer
+from p2pnode.monitoring.levels import Console, Level
+from p2pnode.monitoring.log import Log, open_log
+from p2pnode.monitoring.tensorboard import Scalars
+from p2pnode.node.runtime.build import ByzantineWrapper, TaskTransform, build_node
+from p2pnode.node.runtime.event_loop import NodeRuntime
+from p2pnode.node.runtime.stop_signals import StopSignals
+from p2pnode.training.user_task import built_own
+from p2pnode.user_code import describe_error, user_code_errors
+
+_WRITE_EVERY_S = 1.0
+"""Interval between TensorBoard points; a point needs a new step."""
+
+
+@dataclass(frozen=True, slots=True)
+class Byzantine:
+    """Turns an honest node into a Byzantine one, or one with poisoned data, for tests.
+
+    Args:
+        attacks: names of the attacks, for the log.
+        tamper: changes the messages that the node sends; None: the node keeps to the protocol.
+        prepare: changes the training data.
+    """
+
+    attacks: str
+    tamper: ByzantineWrapper | None
+    prepare: TaskTransform
+
+
+def run_node(
+    home: Home,
+    byzantine: Byzantine | None = None,
+    console: Console = "none",
+    ask: PassphrasePrompt = no_passphrase,
+    source: str | None = None,
+    shown: Level = "info",
+    tensorboard: Path | None = None,
+    ends_process: bool = False,
+    stay: bool = False,
+) -> int:
+    """Run the node of a home until it finishes or a signal stops it. Returns the exit code.
+
+    Args:
+        home: the node's files.
+        byzantine: makes the node Byzantine, for tests.
+        console: format of the events on the terminal.
+        ask: returns the passphrase of an encrypted key.
+        source: the task's code; None uses the entry in `node.toml`.
+        shown: the lowest level to show.
+        tensorboard: folder for TensorBoard files; None writes none.
+        ends_process: as in `StopSignals`.
+        stay: whether a finished node answers probes until a signal stops it.
+
+    Raises:
+        ConfigError: if the home has an error; nothing was started.
+        DiskError: if the disk is full at the start.
+    """
+    config = NodeConfig.load(home.config)
+    ask = cache(ask)  # for each network that it takes part in
+    with home.lock(), StopSignals(ends_process) as signals:
+        run = partial(_run_in_network, home, config, byzantine, console, ask, source, shown, tensorboard, signals, stay)
+        while (code := run()) is None:
+            gc.unfreeze()
+        return code
+
+
+def _run_in_network(
+    home: Home,
+    config: NodeConfig,
+    byzantine: Byzantine | None,
+    console: Console,
+    ask: PassphrasePrompt,
+    source: str | None,
+    shown: Level,
+    tensorboard: Path | None,
+    signals: StopSignals,
+    stay: bool,
+) -> int | None:
+    """Run the node until its network ends. Returns the exit code, or None if another network follows."""
+    node: NodeRuntime | None = None
+
+    def where() -> dict[str, Any]:
+        return node.log_context() if node is not None else {}
+
+    log = open_log(home.log, config.name, console, shown, where, config.log_bytes_max)
+    tamper, prepare = None, None
+    if byzantine is not None:
+        tamper, prepare = byzantine.tamper, byzantine.prepare
+        what = "this node is Byzantine" if tamper is not None else "this node's data are poisoned"
+        log.warning(what, attacks=byzantine.attacks)
+    try:
+        with user_code_errors():
+            data_dir = Path(config.data_dir) if config.data_dir else None
+            task = None if source is None else partial(built_own, source, data_dir)
+            node = build_node(home, log, tamper, prepare, ask, task)
+    except ConfigError as error:
+        log.error("refused", reason=str(error))  # noqa: TRY400  users need no traceback
+        raise
+    except P2PNodeError as error:
+        log.error("halted", reason=str(error))  # noqa: TRY400
+        return EXIT_FAILED
+    except Exception as error:  # of the user's code
+        log.exception("failed", reason=describe_error(error), exc_info=True)
+        return EXIT_FAILED
+    gc.freeze()  # keeps torch's many objects out of garbage collection, which slows steps
+    code = uvloop.run(_run(node, log, signals, tensorboard, stay))
+    return None if code == EXIT_GOOD and node.move_on() else code
+
+
+async def _run(node: NodeRuntime, log: Log, signals: StopSignals, tensorboard: Path | None, stay: bool) -> int:
+    signals.call(node.stop)
+    metrics = asyncio.create_task(write_metrics(node, log, tensorboard)) if tensorboard is not None else None
+    try:
+        result = await node.run()
+        if metrics is not None:
+            metrics.cancel()
+            await metrics
+        if stay and result is not None and node.decision is None:
+            stopped = asyncio.Event()
+            signals.call(stopped.set)
+            if result.failure is not None:  # a restart would fail again, for ever
+                log.error("failed", reason=result.failure)
+            log.info("node stays")
+            last = HomeServer(node.home, node.config, node.status().copy, lambda: result.failure, node.history)
+            await last.serve_until(stopped)
+        if result is not None and node.decision is None:
+            result.require_success()
+    except P2PNodeError as error:
+        log.error("failed", reason=str(error))  # noqa: TRY400
+        return EXIT_FAILED
+    except Exception as error:
+        log.exception("failed", reason=describe_error(error), exc_info=True)
+        return EXIT_FAILED
+    return EXIT_GOOD
+
+
+async def write_metrics(node: NodeRuntime, log: Log, folder: Path) -> None:
+    """Write metrics at intervals, and once more on cancellation. A full disk stops the writing, but not the node."""
+    try:
+        with closing(Scalars(folder, node.config.name)) as scalars:
+            with suppress(asyncio.CancelledError):
+                while True:
+                    scalars.note(node.status())
+                    await asyncio.sleep(_WRITE_EVERY_S)
+            scalars.note(node.status())
+    except P2PNodeError as error:
+        log.warning("nothing more for TensorBoard", reason=str(error))

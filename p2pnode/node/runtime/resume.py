@@ -1,0 +1,80 @@
+"""Resumes the worker of a recipe from the home, and names the drivers that it needs."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+import torch
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home
+from p2pnode.monitoring.log import Log
+from p2pnode.node.rounds.certified.closing import ClosingReplica
+from p2pnode.node.rounds.certified.final_model import FinalModel
+from p2pnode.node.rounds.payloads import RoundWork
+from p2pnode.node.rounds.round_driver import ConsensusDriver, RoundDriver
+from p2pnode.node.rounds.round_worker import RoundWorker
+from p2pnode.node.runtime.driver import Driver, Shell
+from p2pnode.node.runtime.worker import Worker
+from p2pnode.node.steps.step_driver import StepDriver
+from p2pnode.node.steps.step_worker import ComputeWorker
+from p2pnode.protocols.header import Digest, Slot
+from p2pnode.storage.checkpoint import Checkpoint
+from p2pnode.storage.round_log import RoundLog
+
+
+@dataclass(frozen=True, slots=True)
+class Resumed:
+    """All in which nodes of different recipes differ.
+
+    Args:
+        first_step, proposed: as in `CoreStart`.
+        rounds: handles the bytes of rounds, if the recipe has any.
+    """
+
+    worker: Worker
+    drivers: Sequence[Callable[[Shell], Driver]]
+    first_step: int
+    rounds: RoundWork | None
+    proposed: dict[Slot, Digest] = field(default_factory=dict)
+
+
+def resume_rounds(
+    worker: RoundWorker, checkpoint: Checkpoint | None, home: Home, genesis: Genesis, round_log: RoundLog
+) -> Resumed:
+    """Of `consensus`. The checkpoint is of this network, or of one that it continues."""
+    if checkpoint is not None:
+        worker.restore(checkpoint)
+    rounds = RoundWork(worker, round_log, genesis.network, home.path)
+    return Resumed(worker, [partial(ConsensusDriver, rounds)], max(genesis.first_step, worker.model_step), rounds)
+
+
+def resume_steps(
+    worker: ComputeWorker,
+    checkpoint: Checkpoint | None,
+    home: Home,
+    genesis: Genesis,
+    round_log: RoundLog,
+    min_step: int,
+    log: Log,
+) -> Resumed:
+    """Of an asynchronous recipe.
+
+    It resumes in the last step in which the node proposed, the checkpoint's, or `min_step`, the first in which the
+    signer may sign: whichever is latest. An older checkpoint gives a stale model, which the step's exchanges replace.
+    """
+    # Peers must not wait for a proposal that the signer refuses to sign again.
+    proposed = {slot: digest for slot, digest in worker.proposals.recover().items() if slot.step >= min_step}
+    last_proposed = max((slot.step for slot in proposed if slot == Slot(slot.step)), default=genesis.first_step)
+    if checkpoint is not None:
+        worker.stepper.restore({name: torch.from_numpy(array) for name, array in checkpoint.tensors.items()})
+        worker.model_step = worker.saved_step = checkpoint.step
+    first_step, steps = max(last_proposed, min_step, worker.model_step), partial(StepDriver, worker)
+    if not genesis.certify:
+        return Resumed(worker, [steps], first_step, None, proposed)
+    worker.final = FinalModel(home, genesis, worker.trainer, log)
+    worker.replica = closing = ClosingReplica(worker, worker.final, genesis)
+    if checkpoint is not None:
+        closing.restore(checkpoint)
+    rounds = RoundWork(closing, round_log, genesis.network, home.path)
+    return Resumed(worker, [partial(RoundDriver, rounds), steps], first_step, rounds, proposed)

@@ -1,0 +1,65 @@
+"""Checks the signatures of certificates in parallel threads, before the protocol needs them."""
+
+import asyncio
+import os
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+
+from p2pnode.config.keys import VerificationCache
+from p2pnode.monitoring.phase_timer import PhaseTimer
+from p2pnode.node.events import Received
+from p2pnode.node.steps.step_protocol import StepProtocol
+from p2pnode.protocols.effects import Certificate
+
+_AHEAD_MIN = 64
+"""Fewer signatures than this are checked on the event loop, within 4 ms: waking the threads would not pay."""
+
+_CHECKERS = min(4, os.cpu_count() or 1)
+"""Threads that check signatures. libsodium runs in all of them at once."""
+
+
+class ParallelVerifier:
+    """A pool of threads that check signatures.
+
+    Args:
+        keys: checks signatures, and remembers the valid ones.
+        phases: measures the phase `signatures`.
+    """
+
+    def __init__(self, keys: VerificationCache, phases: PhaseTimer) -> None:
+        self._keys = keys
+        self._phases = phases
+        self._threads = ThreadPoolExecutor(_CHECKERS, thread_name_prefix="signatures")
+
+    async def verify_ahead(self, events: Iterable[object], node: StepProtocol) -> None:
+        """Check the certificates among these events, so that the protocol finds the results in the cache.
+
+        Skips certificates that the protocol would ignore: a Byzantine node must not cause work with them.
+        """
+        certificates = [
+            event.message
+            for event in events
+            if isinstance(event, Received) and isinstance(event.message, Certificate) and _awaits(node, event.message)
+        ]
+        if _CHECKERS == 1 or sum(1 + len(certificate.echoes) for certificate in certificates) < _AHEAD_MIN:
+            return
+        loop, batches = asyncio.get_running_loop(), [certificate.signed_by() for certificate in certificates]
+        with self._phases.during("signatures"):
+            results = await asyncio.gather(
+                *(loop.run_in_executor(self._threads, self._keys.check, signed) for signed in batches)
+            )
+        for signed, valid in zip(batches, results, strict=True):
+            if valid:
+                self._keys.remember(signed)
+
+    def shut_down(self) -> None:
+        """Wait for running checks, and cancel the others."""
+        self._threads.shutdown(cancel_futures=True)
+
+
+def _awaits(node: StepProtocol, certificate: Certificate) -> bool:
+    return (
+        node.oldest_retained_step <= certificate.slot.step
+        and certificate.slot <= node.lookahead_slot
+        and len(certificate.echoes) <= node.party.committee.n
+    )

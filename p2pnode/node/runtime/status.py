@@ -1,0 +1,355 @@
+"""A node's status, its result, and the reason why it waits."""
+
+import math
+import shutil
+import time
+from collections import Counter
+from collections.abc import Collection
+from dataclasses import asdict, dataclass, field
+from typing import Any
+
+from p2pnode import compat
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home
+from p2pnode.errors import RunFailed
+from p2pnode.files import replace_file, write_all
+from p2pnode.json_text import dump_json, finite
+from p2pnode.monitoring.memory import peak_bytes
+from p2pnode.monitoring.phase_timer import PhaseTimer
+from p2pnode.network.codec import KINDS, WireMessage
+from p2pnode.network.mesh import Mesh
+from p2pnode.node.core import NodeCore
+from p2pnode.node.runtime.fault_log import FaultLog
+from p2pnode.node.runtime.worker import Worker
+from p2pnode.protocols.change import document_digest
+from p2pnode.protocols.header import PeerId, Slot
+from p2pnode.sitedata.comparison import Comparison
+from p2pnode.sitedata.site import Counts
+from p2pnode.training.scoring import Evaluation
+
+VECTOR = "vector"
+"""Stands for a peer's last message where that was a vector."""
+
+_DISK_SPARE_BYTES = 50 * 2**20
+"""For logs, evidence and the journal of a node that runs. It is half of what `doctor` wants before the start."""
+
+
+@compat.former_fields
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The result of a node's run.
+
+    Args:
+        accuracy, loss: of the final model, on the whole test set; None where it is no finite number.
+        metrics: the same by name; see `Evaluation`.
+        privacy: what the node's vectors reveal about any of its samples, by `epsilon` and `delta`; None without limit.
+        steps: how many the node took part in. Steps that it skipped to catch up are not among them.
+        first_step_at, last_step_at: when the first and the last step were taken, seconds since the epoch.
+        aggregated: how often each member's vector was among those that were aggregated.
+        included: how often the rule let it have a part in the aggregate.
+        bytes_sent, bytes_received: over all links, TLS not counted.
+        peak_rss_mib: the most memory that the process held.
+        seconds: from the start of the run until its result.
+        phases: the same, by what the node did or waited for; see `p2pnode.node.runtime.event_loop.PHASES`.
+        skipped, discarded: steps that the node missed, and steps whose update or aggregate was not finite.
+        failure: cause and remedy, if these are most of its steps or the certificate fails; None for a successful run.
+        certified: whether a quorum signed this site's final model; None if the network signs none.
+        samples, data_notes: how many samples the node has, trains on and tests on; and its warnings about them.
+        comparison: of the final model with one that the site trained alone; None unless `compare` is on.
+        used_by_peers: how often and how much the peers used this site: `counted`, `weight`, and perhaps a `warning`.
+    """
+
+    name: str
+    accuracy: float | None
+    loss: float | None
+    privacy: dict[str, float] | None
+    steps: int
+    first_step_at: float
+    last_step_at: float
+    aggregated: dict[str, int]
+    included: dict[str, int]
+    bytes_sent: int
+    bytes_received: int
+    peak_rss_mib: float
+    seconds: float
+    phases: dict[str, float]
+    skipped: int = field(default=0, kw_only=True)
+    discarded: int = field(default=0, kw_only=True)
+    failure: str | None = field(default=None, kw_only=True)
+    certified: bool | None = field(default=None, kw_only=True)
+    used_by_peers: dict[str, Any] = field(default_factory=dict, kw_only=True)
+    metrics: dict[str, float | None] = field(default_factory=dict, kw_only=True)
+    samples: Counts | None = field(default=None, kw_only=True)
+    data_notes: tuple[str, ...] = field(default=(), kw_only=True)
+    comparison: Comparison | None = field(default=None, kw_only=True)
+
+    def save(self, home: Home) -> None:
+        """Write `result.json` durably, with the keys of earlier releases."""
+        text = dump_json(compat.with_former_keys(asdict(self)), indent=2) + "\n"
+        replace_file(home.result, lambda fd: write_all(fd, text.encode()))
+
+    def require_success(self) -> None:
+        """Raise `RunFailed` if the run is a failure."""
+        if self.failure is not None:
+            raise RunFailed(self.failure)
+
+
+class NodeStatus:
+    """Keeps what the status needs beyond the node's own state: counters, and one message of each peer.
+
+    Args:
+        home: the node's files, for the room on their disk.
+        name: the node's name.
+        genesis: lists the members.
+        core, mesh, faults, worker, phases: the parts of the node that the status is of.
+    """
+
+    def __init__(
+        self,
+        home: Home,
+        name: str,
+        genesis: Genesis,
+        core: NodeCore,
+        mesh: Mesh,
+        faults: FaultLog,
+        worker: Worker,
+        phases: PhaseTimer,
+    ) -> None:
+        self._home = home
+        self._name = name
+        self._genesis = genesis
+        self._network = genesis.network.hex()
+        self._names = [member.name for member in genesis.members]
+        self._core = core
+        self._mesh = mesh
+        self._faults = faults
+        self._worker = worker
+        self._phases = phases
+        self._last_messages: dict[PeerId, tuple[WireMessage | None, float]] = {}
+        self.phase = "starting"
+        """The latest snapshot. Thread-safe."""
+        self._slot = core.protocol.position
+        self._since = self._began = 0.0
+        self._steps_taken = worker.work.taken
+        self._first_step_at = self._last_step_at = 0.0
+        self._vectors: Counter[PeerId] = Counter()
+        self._aggregated: Counter[PeerId] = Counter()
+
+    # What the runtime notes.
+
+    def begin(self) -> None:
+        """The run begins now."""
+        self._began = self._phases.begin()
+
+    def record_message(self, peer: PeerId, message: WireMessage) -> None:
+        """Record a peer's last message."""
+        self._last_messages[peer] = message, time.monotonic()
+
+    def record_vector(self, peer: PeerId) -> None:
+        """Record a complete vector of a peer."""
+        self._vectors[peer] += 1
+        self._last_messages[peer] = None, time.monotonic()
+
+    def record_aggregate(self, members: Collection[PeerId]) -> None:
+        """Count the members whose vectors are aggregated."""
+        self._aggregated.update(members)
+
+    def record_step(self) -> None:
+        """Count a completed step."""
+        self._steps_taken += 1
+        self._last_step_at = time.time()
+        self._first_step_at = self._first_step_at or self._last_step_at
+
+    def note_phase(self) -> str:
+        """Record the current phase and its start."""
+        phase, slot = self._core.phase, self._core.protocol.position
+        if (phase, slot) != (self.phase, self._slot):
+            self.phase, self._slot, self._since = phase, slot, time.monotonic()
+        return phase
+
+    # What the node reports.
+
+    def snapshot(self) -> dict[str, Any]:
+        """The response of `/status`."""
+        now = time.monotonic()
+        banned = self._core.scores.all_banned(now)
+        self.note_phase()
+        evaluation = self._worker.evaluation
+        return {
+            "name": self._name,
+            "network": self._network,
+            "recipe": self._core.protocol.recipe.name,
+            "f": self._genesis.f,
+            "first_step": self._genesis.first_step,
+            "proposals": self._proposals(),
+            "steps": self._core.protocol.steps,
+            "steps_taken": self._steps_taken,
+            **self._position(banned, now),
+            "connected": self._named(self._mesh.connected),
+            "accuracy": evaluation.accuracy if evaluation else None,
+            "loss": evaluation.loss if evaluation else None,
+            "privacy": self._worker.privacy,
+            "faults": self._faults.snapshot(),
+            "evidence": self._named(sorted(self._faults.proofs)),
+            "links": self._links(),
+            "aggregated": self._counted(self._aggregated),
+            "included": self._counted(self._worker.kept),
+            "bytes_sent": self._mesh.bytes_sent,
+            "bytes_received": self._mesh.bytes_received,
+            "peak_rss_mib": _peak_rss_mib(),
+            "disk": self._disk(),
+            "banned": self._named(banned),
+            "seconds": now - self._began,
+            "phases": self._phases.seconds(),
+            "finished": self._core.done,
+        }
+
+    def result(self) -> Result:
+        """The result of the run, after the final evaluation."""
+        evaluation = self._worker.evaluation or Evaluation(math.nan, math.nan, 1)  # a loop evaluates by itself
+        final = self._worker.final
+        return Result(
+            self._name,
+            finite(evaluation.accuracy),
+            finite(evaluation.loss),
+            self._worker.privacy,
+            self._steps_taken,
+            self._first_step_at,
+            self._last_step_at,
+            self._counted(self._aggregated),
+            self._counted(self._worker.kept),
+            self._mesh.bytes_sent,
+            self._mesh.bytes_received,
+            _peak_rss_mib(),
+            time.monotonic() - self._began,
+            self._phases.seconds(),
+            metrics={name: finite(value) for name, value in evaluation.metrics.items()},
+            skipped=self._worker.work.skipped,
+            discarded=self._worker.work.discarded,
+            failure=self._worker.work.failure or (None if final is None else final.failure),
+            certified=None if final is None else final.certified,
+        )
+
+    def not_ready_reason(self) -> str | None:
+        """Why the node does not keep up with a quorum of the members; None where it does, or is done."""
+        protocol = self._core.protocol
+        if protocol.finished:
+            return None
+        here, needed = 1 + len(self._mesh.connected), self._genesis.committee.gather_quorum
+        if here < needed:
+            return f"{here} of {needed} members that are waited for are here"
+        return f"{protocol.lag} steps behind" if protocol.lag > 1 else None
+
+    def log_context(self) -> dict[str, Any]:
+        """Where the node is, for each line of its log. Thread-safe."""
+        return {"step": self._core.protocol.position.step, "phase": self.phase}
+
+    def _position(self, banned: Collection[PeerId], now: float) -> dict[str, Any]:
+        """Where the node is, since when, and which peers keep it waiting."""
+        protocol = self._core.protocol
+        late = self._core.stragglers.late(banned, now)
+        return {
+            **place(protocol.position),
+            "phase": self.phase,
+            "phase_seconds": round(now - self._since, 3),
+            "waiting_for": self._named(protocol.missing_peers),
+            "waiting": self._waiting({one.peer for one in late}, now),
+            "late": [
+                {
+                    "peer": self._names[one.peer],
+                    **place(one.slot),
+                    "seconds": round(one.seconds, 3),
+                    "deadline": round(one.deadline, 3),
+                    "last_message": self._last_message(one.peer, now),
+                }
+                for one in late
+            ],
+        }
+
+    def _waiting(self, late: Collection[PeerId], now: float) -> dict[str, Any] | None:
+        """Counts of received and needed vectors, and details of each missing one; None if the node does not wait."""
+        protocol = self._core.protocol
+        if not protocol.missing_peers:
+            return None
+        slot = protocol.position
+        return {
+            "received": len(protocol.received_from(slot)),
+            "needed": protocol.recipe.exchanges[slot.exchange].quorum(protocol.exchanging(slot.step)),
+            "deadline": round(self._core.stragglers.deadline(slot), 3),
+            "missing": [
+                {
+                    "peer": self._names[peer],
+                    "connected": peer in self._core.connected,
+                    "missing_part": self._missing_part(peer, slot),
+                    "late": peer in late,
+                    "last_message": self._last_message(peer, now),
+                }
+                for peer in protocol.missing_peers
+            ],
+        }
+
+    def _missing_part(self, peer: PeerId, slot: Slot) -> str:
+        """The missing part of a peer's vector: its header, its bytes, or the certificate."""
+        if self._core.vectors.awaited(peer, slot) is not None:
+            return "bytes"
+        return "confirmation" if self._core.vectors.announced(peer, slot) else "announcement"
+
+    def _last_message(self, peer: PeerId, now: float) -> dict[str, Any] | None:
+        """The kind, slot and age of a peer's last message; None where there was none."""
+        if peer not in self._last_messages:
+            return None
+        message, at = self._last_messages[peer]
+        kind = VECTOR if message is None else KINDS[type(message)]
+        return {"what": kind, **_subject(message), "seconds": round(now - at, 3)}
+
+    def _proposals(self) -> list[dict[str, Any]]:
+        """The open changes of the network, and the members that approve each."""
+        changes = self._core.changes
+        return [
+            {"proposal": document_digest(document).hex(), "approved": self._named(peers)}
+            for document, peers in (() if changes is None else changes.approvals.items())
+        ]
+
+    def _disk(self) -> dict[str, int]:
+        """Free bytes on the home's disk, and how many the node needs: it writes each checkpoint beside the last one."""
+        try:
+            free = shutil.disk_usage(self._home.path).free
+            checkpoint = self._home.checkpoint.stat().st_size if self._home.checkpoint.exists() else 0
+        except OSError:  # a disk that fails has no room
+            free = checkpoint = 0
+        return {"free": free, "needed": checkpoint + _DISK_SPARE_BYTES}
+
+    def _links(self) -> list[dict[str, Any]]:
+        """The link to each other member: its wire version, or why there is none; its bytes and whole vectors."""
+        return [
+            {
+                "peer": self._names[peer],
+                "wire_version": self._mesh.wire_version(peer),
+                "obstacle": self._mesh.obstacle(peer),
+                "receiving": self._mesh.receiving(peer),
+                **self._mesh.traffic(peer),
+                "vectors": self._vectors[peer],
+            }
+            for peer in self._genesis.committee.members
+            if peer != self._mesh.me
+        ]
+
+    def _named(self, peers: Collection[PeerId]) -> list[str]:
+        return [self._names[peer] for peer in peers]
+
+    def _counted(self, counts: Counter[PeerId]) -> dict[str, int]:
+        return {self._names[peer]: count for peer, count in sorted(counts.items())}
+
+
+def _subject(message: WireMessage | None) -> dict[str, int]:
+    slot = getattr(message, "slot", None)
+    return {} if slot is None else place(slot)
+
+
+def place(slot: Slot) -> dict[str, int]:
+    """A slot as JSON."""
+    return {"step": slot.step, "exchange": slot.exchange, "sub_round": slot.sub_round}
+
+
+def _peak_rss_mib() -> float:
+    return round(peak_bytes() / 2**20, 1)

@@ -1,0 +1,185 @@
+"""What the worker of every recipe does after a step: checkpoints, evaluations and the user's callback."""
+
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import TypeAlias
+
+import numpy as np
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.monitoring.history import History
+from p2pnode.monitoring.log import Log
+from p2pnode.monitoring.phase_timer import PhaseTimer
+from p2pnode.node.rounds.certified.final_model import FinalModel
+from p2pnode.node.rounds.replica import Replica
+from p2pnode.node.runtime.lost_steps import WorkRecord
+from p2pnode.protocols.header import PeerId
+from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
+from p2pnode.storage.checkpoint_timer import CheckpointTimer
+from p2pnode.training.learner import Learner
+from p2pnode.training.rehearsal import require_no_memory
+from p2pnode.training.scoring import Evaluation
+from p2pnode.training.trainer import Trainer
+from p2pnode.vectors import Vector
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """A completed step.
+
+    Args:
+        step: how many were taken, this one included.
+        of: how many there are.
+        loss: of the batch of this node's last gradient; None before its first, and with privacy.
+        accuracy, test_loss: of the last evaluation on the way; None before the first.
+        metrics: all results of that evaluation by name, such as `perplexity`.
+        evaluated: whether that was after this step.
+        stop: ends this node's run early, but not the network's. The node takes part until its peers stop as well, for
+            `shutdown_grace_s` at most, and then leaves as after Ctrl-C.
+    """
+
+    step: int
+    of: int
+    loss: float | None
+    accuracy: float | None
+    test_loss: float | None
+    evaluated: bool = False
+    stop: Callable[[], None] = lambda: None
+    metrics: Mapping[str, float] = field(default_factory=dict, hash=False)
+
+
+OnStep: TypeAlias = Callable[[Step], object]
+"""Called after every step, in the worker's thread. An exception that it raises ends the run."""
+
+
+class Worker(ABC):
+    """Runs a node's computations on its learner, in the worker's thread.
+
+    Args:
+        home, genesis, config: the node's files and settings.
+        phases, history, log: record the worker's phases, aggregates and discarded updates.
+        on_step: called after every step.
+        stopped: whether the run is to end; an evaluation then stops in the middle.
+    """
+
+    replica: Replica | None = None
+    """The node's copy of the common state, if its network has rounds."""
+
+    final: FinalModel | None = None
+    """Its part in certifying the last model, if its network has rounds."""
+
+    def __init__(
+        self,
+        home: Home,
+        genesis: Genesis,
+        config: NodeConfig,
+        trainer: Learner,
+        phases: PhaseTimer,
+        history: History,
+        log: Log,
+        on_step: OnStep | None,
+        stopped: Callable[[], bool],
+    ) -> None:
+        self.trainer = trainer
+        self.evaluation: Evaluation | None = None
+        self.enough = False
+        """Whether the user's callback asked to stop. It is not called again."""
+        self.kept: Counter[PeerId] = Counter()
+        """How often the rule used each member's vector."""
+        self.model_step = 0
+        """Completed steps of the trainer's model."""
+        self.saved_step = -1
+        """Completed steps of the last checkpoint."""
+        self.work = WorkRecord(home.work, genesis.first_network, genesis.first_step)
+        self._checkpoint = home.checkpoint
+        self._first_network = genesis.first_network
+        self._steps = genesis.training.steps
+        self._config = config
+        self._recipe = genesis.resolved_recipe
+        own_state = isinstance(trainer, Trainer) or bool(trainer.local_state())
+        self._timer = CheckpointTimer(config, replayed=self._recipe.consensus is not None and not own_state)
+        self._phases = phases
+        self._history = history
+        self._log = log
+        self._on_step = on_step
+        self._stopped = stopped
+
+    @property
+    @abstractmethod
+    def exchanged_model(self) -> Vector:
+        """θ after `model_step` steps. It is no copy."""
+
+    @abstractmethod
+    def save_checkpoint(self) -> None:
+        """Keep the state on disk, unless it is there already."""
+
+    @property
+    def privacy(self) -> dict[str, float] | None:
+        """ε and δ of all that the node has sent, and the ε that it may reach; None without privacy."""
+        private = self.trainer.private
+        if private is None:
+            return None
+        return {"epsilon": private.spent, "delta": private.budget.delta, "budget": private.budget.epsilon}
+
+    def _write_checkpoint(self, checkpoint: Checkpoint) -> None:
+        if (private := self.trainer.private) is not None:
+            checkpoint.tensors["epsilon"] = np.array([private.spent], np.float32)
+        with self._phases.during("journal"), self._timer.saving():
+            save_checkpoint(self._checkpoint, self._first_network, checkpoint)
+        self.saved_step = checkpoint.step
+
+    def _end_step(self, steps: int) -> None:
+        self.work.complete(steps - 1)
+        if self._timer.step_ended() or self._recipe.needs_checkpoint(steps, self._steps, self._config.checkpoint_every):
+            self.save_checkpoint()  # before the evaluation, which may be long
+        every = self._config.evaluate_every if isinstance(self.trainer, Trainer) else 1  # a loop only reports
+        due = bool(every) and steps % every == 0 and steps < self._steps
+        seen = self._evaluate(steps, self._config.evaluate_samples) if due else None
+        if seen is not None:
+            named = {"metrics": dict(seen.metrics)} if seen.metrics.keys() - {"accuracy"} else {}
+            self._log.info("evaluated", step=steps, accuracy=seen.accuracy, loss=seen.loss, **named)
+        if isinstance(self.trainer, Trainer) and not self.trainer.built_in and str(steps).strip("0") == "1":
+            # After 1, 10, 100, … steps, on the batches that a loader's workers have ready.
+            require_no_memory(self.trainer, steps * self._recipe.local_steps)
+        if self._on_step is not None and not self.enough:
+            last = self.evaluation
+            accuracy, loss = (None, None) if last is None else (last.accuracy, last.loss)
+            batch_loss = self.trainer.batch_loss
+            metrics = {} if last is None else last.metrics
+            self._on_step(
+                Step(steps, self._steps, batch_loss, accuracy, loss, seen is not None, self._leave_early, metrics)
+            )
+
+    def _leave_early(self) -> None:
+        self.enough = True
+        self._log.info("stops early", step=self.model_step)
+
+    def finish(self) -> None:
+        """Keep the final model, and then evaluate it on the whole test set, which runs the user's code."""
+        self.save_checkpoint()
+        if self.final is not None:
+            self.final.keep()
+        self._evaluate(self._steps, None)
+
+    def _evaluate(self, steps: int, samples: int | None) -> Evaluation | None:
+        with self._phases.during("evaluation"):
+            seen = self.trainer.evaluate(samples, abort=self._stopped)
+        if seen is None and samples is not None:  # the status keeps a loop's last report
+            return None
+        self.evaluation = seen
+        if self.evaluation is None:
+            return None
+        if not self._stopped():  # a stopped evaluation covers only part of the data
+            self._history.record_evaluation(steps, self.evaluation.loss, self.evaluation.accuracy)
+        if self.evaluation.failure:
+            self._log.warning("not measured", step=steps, reason=self.evaluation.failure)
+        return self.evaluation
+
+    def _report_discarded(self, what: str, step: int, why: str) -> None:
+        if what in ("update", "aggregate"):
+            self.work.discard(step)
+        self._log.warning(f"{what} discarded", step=step, reason=why)

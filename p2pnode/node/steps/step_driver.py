@@ -1,0 +1,72 @@
+"""Performs the steps of the asynchronous recipes."""
+
+import time
+from functools import partial
+
+from p2pnode.node.events import Action, CommitModel, Compute, VectorStored
+from p2pnode.node.runtime.driver import Driver, Shell
+from p2pnode.node.steps.reserved_steps import ReservedSteps
+from p2pnode.node.steps.step_worker import Computed, ComputeWorker
+from p2pnode.protocols.effects import Aggregate
+from p2pnode.protocols.header import Digest, PeerId
+from p2pnode.vectors import Vector, WireVector
+
+
+class StepDriver(Driver):
+    """Hands jobs to the worker and vectors to the store, and reserves steps with the signer."""
+
+    def __init__(self, worker: ComputeWorker, shell: Shell) -> None:
+        self._worker = worker
+        self._shell = shell
+        protocol = shell.core.protocol
+        last_pass = protocol.recipe.last_pass(protocol.steps)
+        self._reserved = ReservedSteps(protocol.position.step, last_pass, time.monotonic())
+        self._reserving = False
+        self._latest_model: tuple[int, Vector] | None = None
+
+    def perform(self, action: Action) -> bool:
+        if not isinstance(action, Compute):
+            return False
+        match action.job:
+            case Aggregate(gathered):
+                self._shell.status.record_aggregate([peer for peer, _ in gathered.values])
+            case CommitModel(step):
+                self._shell.record_step(step)
+                self._latest_model = step + 1, action.vectors[0]
+        self._shell.threads.in_worker(partial(self._worker.perform, action), self._computed)
+        return True
+
+    def batch_ended(self) -> None:
+        """Reserve further steps in time, so that no signature waits for the disk."""
+        shell, protocol = self._shell, self._shell.core.protocol
+        if self._reserving or (until := self._reserved.next(protocol.position.step, time.monotonic())) is None:
+            return
+        oldest, self._reserving = protocol.oldest_retained_step, True
+
+        async def reserve() -> None:
+            await shell.threads.in_journal(lambda: shell.signer.reserve_steps(until, oldest))
+            self._reserving = False
+
+        shell.threads.spawn(reserve())
+
+    def take_vector(self, peer: PeerId, digest: Digest, vector: WireVector) -> bool:
+        shell, vectors = self._shell, self._shell.core.vectors
+        finite = vectors.take(digest, vector.view(vectors.array))
+        if not finite:
+            shell.log.info("vector not finite", peer=shell.names[peer])
+        shell.post(VectorStored(digest, finite))
+        return True
+
+    def save_last_state(self, *, finished: bool) -> None:
+        if finished:
+            return
+        if self._latest_model is not None and self._latest_model[0] > self._worker.model_step:
+            self._worker.load_model(*self._latest_model)
+        self._worker.save_checkpoint()
+        self._worker.proposals.flush()
+
+    def _computed(self, computed: Computed | None) -> None:
+        if computed is not None:
+            self._shell.core.vectors.keep_computed(computed.into, computed.digest, computed.vector)
+            self._shell.post(computed.event)
+        self._shell.job_done()

@@ -1,0 +1,190 @@
+"""Everything that a node computes: gradients, aggregates, evaluations and checkpoints, one job after another.
+
+A worker thread calls `ComputeWorker.perform`, so that the links are served meanwhile.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import torch
+from numpy.typing import NDArray
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.monitoring.history import History
+from p2pnode.monitoring.log import Log
+from p2pnode.monitoring.phase_timer import PhaseTimer
+from p2pnode.node.events import (
+    Aggregated,
+    ApplyGradient,
+    CommitModel,
+    Compute,
+    ComputeEvent,
+    ComputeGradient,
+    ComputeUpdate,
+    Finish,
+    GradientReady,
+    ModelReady,
+    PrefetchGradient,
+    UpdateReady,
+)
+from p2pnode.node.runtime.worker import OnStep, Step, Worker
+from p2pnode.node.steps.own_proposals import ProposalStore
+from p2pnode.protocols.effects import Aggregate, Gathered
+from p2pnode.protocols.header import Digest, PeerId, Slot
+from p2pnode.storage.checkpoint import Checkpoint
+from p2pnode.training.learner import Learner
+from p2pnode.training.local_step import LocalStep, aggregate_received
+from p2pnode.training.stepped_learner import SteppedLearner
+from p2pnode.training.trainer import Trainer
+from p2pnode.training.weighting import weighting_harm
+from p2pnode.vectors import Vector, WireVector
+
+__all__ = ["ComputeWorker", "Computed", "OnStep", "Step"]
+
+
+@dataclass(frozen=True, slots=True)
+class Computed:
+    """The result of a job.
+
+    Args:
+        event: the event for the core.
+        into: the slot in which the vector will be proposed; None if it is proposed nowhere.
+        vector: (d,), as it will be proposed.
+    """
+
+    event: ComputeEvent
+    into: Slot | None
+    digest: Digest
+    vector: WireVector | Vector
+
+
+class ComputeWorker(Worker):
+    """Runs the computations of an asynchronous recipe on the node's trainer.
+
+    Args:
+        home, genesis, config: the node's files and settings.
+        me: the node's member index.
+        trainer: trains the model.
+        proposals: rounds what is proposed, and makes it durable.
+        phases, history, log: record the worker's phases, aggregates and discarded updates.
+        on_step: called after every step.
+        stopped: whether the run is to end; an evaluation then stops in the middle.
+    """
+
+    def __init__(
+        self,
+        home: Home,
+        genesis: Genesis,
+        config: NodeConfig,
+        me: PeerId,
+        trainer: Learner,
+        proposals: ProposalStore,
+        phases: PhaseTimer,
+        history: History,
+        log: Log,
+        on_step: OnStep | None,
+        stopped: Callable[[], bool],
+    ) -> None:
+        super().__init__(home, genesis, config, trainer, phases, history, log, on_step, stopped)
+        self._me = me
+        recipe = self._recipe
+        f = recipe.exchanging(genesis.committee).f
+        average = genesis.training.average_samples
+        self.stepper = trainer if isinstance(trainer, Trainer) else SteppedLearner(trainer, average)
+        self._local = LocalStep(self.stepper, recipe, f, self._steps, self._report_discarded, aggregate_received)
+        self._circle = partial(recipe.circle_of, me, genesis.committee, genesis.network)
+        self.proposals = proposals
+        if harm := weighting_harm(trainer.samples, genesis.training.average_samples, f):
+            log.warning("weights slow learning", reason=harm)
+
+    def perform(self, action: Compute) -> Computed | None:
+        """Do one job; None if it has no result for the core."""
+        match action.job:
+            case ComputeUpdate(step):
+                self._begin(step)
+                with self._phases.during("gradient"):
+                    vector = self._local.train(step)
+                if self.final is not None:
+                    self.final.trained = True
+                return self._propose(Slot(step), vector, lambda digest: UpdateReady(step, digest))
+            case PrefetchGradient(step):
+                with self._phases.during("gradient"):
+                    self._local.prefetch_gradient(step, action.vectors[0])
+            case Aggregate(gathered, into) as job if job.resynchronises:
+                vector = self._resynchronise(gathered.slot, list(action.vectors))
+                return self._propose(into, vector, lambda digest: Aggregated(gathered.slot, digest))
+            case Aggregate(gathered, into):
+                vector = self._aggregate(gathered, list(action.vectors))
+                return self._propose(into, vector, lambda digest: Aggregated(gathered.slot, digest))
+            case ApplyGradient(slot, _, into):
+                with self._phases.during("gradient"):
+                    vector = self._local.descend(slot.step, action.vectors[0])
+                return self._propose(into, vector, lambda digest: ModelReady(slot, digest))
+            case ComputeGradient(slot, _, into):
+                with self._phases.during("gradient"):
+                    vector = self._local.differentiate(slot.step, action.vectors[0])
+                return self._propose(into, vector, lambda digest: GradientReady(slot, digest))
+            case CommitModel(step):
+                self._commit(step + 1, action.vectors[0])
+            case Finish():
+                self.finish()
+        return None
+
+    @property
+    def exchanged_model(self) -> Vector:
+        return self.stepper.state(copied=False)["model"].numpy()
+
+    def load_model(self, steps: int, vector: Vector) -> None:
+        """Make the outcome of the last of so many steps the trainer's model, or its slice of it."""
+        with self._phases.during("aggregation"):
+            self._local.adopt(steps - 1, vector)
+        self.model_step = steps
+
+    def save_checkpoint(self) -> None:
+        """Keep the trainer's state on disk, unless this step's is there already: a large one takes seconds."""
+        if self.model_step != self.saved_step:
+            self.save_with({})
+
+    def save_with(self, more: dict[str, NDArray[Any]]) -> None:
+        """Write a checkpoint that holds these arrays, too."""
+        tensors = {name: tensor.numpy() for name, tensor in self.stepper.state(copied=False).items()}
+        self._write_checkpoint(Checkpoint(self.model_step, tensors | more))
+
+    def end_with(self, model: Vector) -> None:
+        """Take the members' common model as the outcome of the last step."""
+        self.stepper.restore(self.stepper.state() | {"model": torch.from_numpy(model)})
+        self.model_step = self._steps
+
+    def _begin(self, step: int) -> None:
+        self.work.begin(step)
+        if step > self.model_step and not self._recipe.exchanges_models:
+            self.work.diverge()
+            self._log.warning("model is stale", model_step=self.model_step, reason=self.work.failure)
+
+    def _resynchronise(self, slot: Slot, rows: list[WireVector]) -> Vector:
+        self._begin(slot.step)
+        self._log.info("resynchronises", step=slot.step, model_step=self.model_step, peers=len(rows))
+        with self._phases.during("aggregation"):
+            return self._local.resynchronise(slot.step, slot.exchange, rows)
+
+    def _aggregate(self, gathered: Gathered, rows: list[WireVector]) -> Vector:
+        own = [index for index, (peer, _) in enumerate(gathered.values) if peer == self._me]
+        with self._phases.during("aggregation"):
+            vector, kept = self._local.mix(gathered.slot.step, gathered.slot.exchange, rows, own[0] if own else None)
+        with self._phases.during("monitoring"):
+            eligible = self._circle(gathered.slot.step).members
+            self._history.record_aggregate(gathered, rows, vector, kept, self.trainer.batch_loss, eligible)
+        self.kept.update(gathered.values[row][0] for row in kept)
+        return vector
+
+    def _propose(self, into: Slot | None, vector: Vector, event: Callable[[Digest], ComputeEvent]) -> Computed:
+        digest, announced = self.proposals.prepare(into, vector)
+        return Computed(event(digest), into, digest, announced)
+
+    def _commit(self, steps: int, vector: Vector) -> None:
+        self.load_model(steps, vector)
+        self._end_step(steps)

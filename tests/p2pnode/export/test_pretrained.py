@@ -1,0 +1,172 @@
+import peft
+import pytest
+import torch
+import transformers
+from safetensors.torch import load_file, load_model
+from torch import nn
+
+from p2pnode import fit
+from p2pnode.config.genesis import Genesis
+from p2pnode.errors import ConfigError
+from p2pnode.export.trained_model import export_from_home, save_final
+from p2pnode.node.runtime.task_setup import describe_task, load_start
+from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
+from p2pnode.training import weights
+from p2pnode.user_code import import_object
+from tests.own_code import found_own, modules_as_before  # noqa: F401
+
+pytestmark = pytest.mark.usefixtures("modules_as_before")
+
+TOKENS = torch.arange(8)[None]
+CODE = """
+from pathlib import Path
+import p2pnode, peft, torch, transformers
+from torch import nn
+
+BASE = Path(__file__).with_name("base")
+
+def full():
+    return transformers.GPT2LMHeadModel.from_pretrained(BASE)
+
+def classifier():
+    model = transformers.GPT2ForSequenceClassification.from_pretrained(BASE, num_labels=3)
+    model.transformer.requires_grad_(False)
+    return model
+
+def lora():
+    return peft.get_peft_model(classifier(), peft.LoraConfig(task_type="SEQ_CLS", r=2, fan_in_fan_out=True))
+
+def tied_half():
+    return peft.get_peft_model(full().bfloat16(), peft.LoraConfig(r=2, fan_in_fan_out=True))
+
+def wrapped():
+    return nn.Sequential(lora())
+
+def random_features():
+    return nn.Sequential(nn.Linear(600, 600).requires_grad_(False), nn.Linear(600, 2))
+
+def backbone():
+    model = random_features()
+    for frozen in model[0].parameters():
+        frozen.fill_(0.001)
+    return model
+
+data = torch.utils.data.TensorDataset(torch.eye(600), torch.arange(600) % 2)
+task = p2pnode.task(backbone, data, nn.CrossEntropyLoss())
+"""
+
+
+@pytest.fixture
+def code(tmp_path):
+    """A user's file beside a pretrained model of 1.3 MB, nearly all in its tied embedding."""
+    torch.manual_seed(0)
+    sizes = {"vocab_size": 20_000, "n_embd": 16, "n_layer": 1, "n_head": 1, "n_positions": 8}
+    transformers.GPT2LMHeadModel(transformers.GPT2Config(**sizes)).save_pretrained(tmp_path / "base")
+    (tmp_path / "tuned.py").write_text(CODE)
+    return tmp_path / "tuned.py"
+
+
+def finished(code, name, compact=True):
+    """A home without the task's code, and the model that its script finished with."""
+    genesis, (home,) = found_own(code.parent / "net", 1, f"{code}:{name}")
+    module = load_start(home, genesis, import_object(f"{code}:{name}")()).eval()
+    for parameter in module.parameters():
+        parameter.data += 0.1 * parameter.requires_grad * torch.randn_like(parameter)
+    save_checkpoint(home.checkpoint, genesis.first_network, Checkpoint(12, {"model": torch.zeros(1).numpy()}))
+    save_final(home, genesis, module, 12, compact=compact)
+    return home, module
+
+
+@pytest.mark.parametrize(
+    ("name", "most"), [("lora", 5_000), ("wrapped", 5_000), ("classifier", 5_000), ("full", 1_400_000)]
+)
+def test_files_follow_the_trainable_parameters_and_from_pretrained_loads_the_folder(code, tmp_path, name, most):
+    home, module = finished(code, name)
+    file, folder = tmp_path / "out.safetensors", tmp_path / "out"
+    assert export_from_home(home, file)["without"]
+    assert max(path.stat().st_size for path in (home.start, home.model, file)) < most
+    from_file = weights.load_weights(import_object(f"{code}:{name}")(), weights.read(file)[0], file)
+    export_from_home(home, folder, folder=True)
+    if name in ("lora", "wrapped"):
+        from_folder = peft.PeftModel.from_pretrained(import_object(f"{code}:classifier")(), folder)
+    else:
+        from_folder = type(module).from_pretrained(folder)
+    for loaded in (from_file, from_folder):
+        torch.testing.assert_close(loaded.eval()(TOKENS).logits, module(TOKENS).logits)
+
+
+def test_export_after_fit_loads_strictly_unless_it_is_compact(code, tmp_path):
+    _, (home,) = found_own(tmp_path / "net", 1, task := f"{code}:task")
+    make, file = import_object(f"{code}:backbone"), tmp_path / "out.safetensors"
+    fit(model := make(), import_object(f"{code}:data"), nn.CrossEntropyLoss(), home.path)
+    assert home.model.stat().st_size < 10_000
+    for source in (None, task):
+        export_from_home(home, file, source)
+        (loaded := make()).load_state_dict(load_file(file))
+        assert weights.fingerprint(loaded) == weights.fingerprint(model)
+        assert export_from_home(home, file, source, compact=True)["without"] == "the frozen base"
+        assert load_file(file).keys() == {"1.weight", "1.bias"}
+
+
+@pytest.mark.parametrize("name", ["lora", "wrapped", "classifier", "tied_half"])
+def test_small_home_exports_the_whole_model_from_the_pretrained_files(code, tmp_path, name, monkeypatch):
+    monkeypatch.setattr(weights, "_SAVING_MIN", 2**18)
+    home, module = finished(code, name, compact=False)
+    assert sum(path.stat().st_size for path in home.path.rglob("*")) < 50_000
+    file = tmp_path / "out.safetensors"
+    assert "without" not in export_from_home(home, file)
+    torch.testing.assert_close(load_file(file), dict(module.state_dict()), rtol=0, atol=0)
+    assert export_from_home(home, file, compact=True)["without"] == "the frozen base"
+
+
+def test_export_refuses_pretrained_files_that_changed_and_the_next_run_keeps_a_copy(code, tmp_path):
+    home, module = finished(code, "lora", compact=False)
+    stored, file = tmp_path / "base/model.safetensors", tmp_path / "out.safetensors"
+    tensors = load_file(stored)
+    tensors["transformer.wte.weight"][-1, -1] += 1e-3
+    weights.write_tensors(stored, tensors, {})
+    with pytest.raises(ConfigError, match=r"wte.weight has changed since the training.* --compact"):
+        export_from_home(home, file)
+    for content, cause in (('{"version": 1}', "damaged"), ("[", "damaged"), ('{"version": 2}', "later release")):
+        home.base.write_text(content)
+        with pytest.raises(ConfigError, match=cause):
+            export_from_home(home, file)
+    save_final(home, Genesis.load(home.genesis), module, 12, compact=False)
+    stored.unlink()
+    export_from_home(home, file)
+    torch.testing.assert_close(load_file(file), dict(module.state_dict()), rtol=0, atol=0)
+
+
+def test_folder_of_an_adapter_stays_small_if_the_home_has_the_whole_model(code, tmp_path, monkeypatch):
+    monkeypatch.setattr("p2pnode.export.base_files.locate", lambda *_: None)
+    export_from_home(finished(code, "lora", compact=False)[0], tmp_path / "out", folder=True)
+    assert (tmp_path / "out/adapter_model.safetensors").stat().st_size < 5_000
+
+
+def test_tied_weights_written_once_load_without_p2pnode(code):
+    home, module = finished(code, "full")
+    load_model(other := import_object(f"{code}:full")(), home.model)
+    assert weights.fingerprint(other) == weights.fingerprint(module)
+
+
+def test_another_frozen_base_is_refused(code):
+    home, module = finished(code, "lora")
+    module.get_input_embeddings().weight.data[77, 3] += 1e-3
+    for file in (home.start, home.model):
+        with pytest.raises(ConfigError, match=r"other frozen weights.* Remedy: load the same revision"):
+            weights.load_weights(module, weights.read(file)[0], file)
+
+
+def test_frozen_weights_that_the_code_does_not_load_stay_in_the_files(code, tmp_path):
+    home, module = finished(code, "random_features")
+    assert load_file(home.model).keys() == module.state_dict().keys()
+    with pytest.raises(ConfigError, match="a folder needs one model of transformers"):
+        export_from_home(home, tmp_path / "out", folder=True)
+    weights.write(tmp_path / "given", import_object(f"{code}:classifier")(), {})
+    assert len(describe_task(f"{code}:classifier", None, 0, tmp_path / "given").start) > 1_280_000
+
+
+def test_weights_of_a_newer_release_are_refused(tmp_path):
+    weights.write(tmp_path / "w", nn.Linear(1, 1), {"weights_version": "3"})
+    with pytest.raises(ConfigError, match="weights format 3 is from a later release"):
+        weights.read(tmp_path / "w")

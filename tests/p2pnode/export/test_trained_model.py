@@ -1,0 +1,133 @@
+"""Models are loaded from a home or a file, exported and evaluated."""
+
+import json
+
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+from torch.nn import functional
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.errors import ConfigError, P2PNodeError
+from p2pnode.export.trained_model import TrainedModel, load_from_file, load_from_home
+from p2pnode.node.runtime.process import run_node
+from p2pnode.node.runtime.task_setup import build_trainer
+from p2pnode.training.task import build
+from p2pnode.training.user_task import built_own
+from tests.loopback import found_network
+from tests.own_code import found_own, written
+
+
+@pytest.fixture(scope="module")
+def code(tmp_path_factory):
+    return f"{written(tmp_path_factory.mktemp('code'), 'code_of_a_product')}:task"
+
+
+@pytest.fixture(scope="module")
+def home(code, tmp_path_factory):
+    """The home of a finished single-node network."""
+    _, (home,) = found_own(tmp_path_factory.mktemp("net") / "net", 1, code, shutdown_grace_s=0.1)
+    assert run_node(home) == 0
+    return home
+
+
+def test_model_of_a_home_scores_as_its_node_reported(home):
+    told, result = load_from_home(home).measured(), json.loads(home.result.read_text())
+    assert told == {
+        "model": str(home.path),
+        "task": "net",
+        "step": 12,
+        "parameters": 74,
+        "accuracy": result["accuracy"],
+        "loss": pytest.approx(result["loss"]),
+        "samples": 400,
+        "metrics": {"accuracy": result["accuracy"]},
+        "averaged": False,
+    }
+    assert result["accuracy"] > 0.8
+
+
+def test_personal_part_is_loaded_from_the_home(tmp_path):
+    file = written(tmp_path, "code_with_a_head")
+    file.write_text(f"{file.read_text()}\ntask = p2pnode.task(Net, data, nn.CrossEntropyLoss(), personal='layers.3')\n")
+    _, (home,) = found_own(tmp_path / "net", 1, f"{file}:task", shutdown_grace_s=0.1)
+    assert run_node(home) == 0
+    told, result = load_from_home(home).measured(), json.loads(home.result.read_text())
+    assert (told["parameters"], told["accuracy"]) == (56, result["accuracy"])
+    assert told["loss"] == pytest.approx(result["loss"])
+
+
+def test_parameters_of_a_model_do_not_count_its_preconditioner(tmp_path):
+    training = {"task": "regression", "local_batch": 1}
+    _, (home, *_) = found_network(tmp_path, 6, steps=1, recipe={"name": "ipg"}, training=training)
+    trainer = build_trainer(home, Genesis.load(home.genesis), NodeConfig.load(home.config), 0)
+    assert TrainedModel(home.path, "regression", 0, None, trainer).measured()["parameters"] == 2
+
+
+def test_exported_model_scores_the_same_in_plain_torch(home, code, tmp_path):
+    product, out = load_from_home(home), tmp_path / "w.safetensors"
+    genesis = Genesis.load(home.genesis)
+    assert product.export(out) == {
+        "weights": str(out),
+        "task": "net",
+        "step": 12,
+        "network": genesis.network.hex(),
+    }
+    task = built_own(code, None)
+    module = task.factory()
+    module.load_state_dict(load_file(out), strict=True)
+    module.eval()
+    features, labels = task.test.take(torch.arange(400))
+    loss = functional.cross_entropy(module(features), labels).item()
+    of_it = load_from_file(out, code, None, "cpu")
+    assert of_it.measured() == product.measured() | {"model": str(out), "loss": pytest.approx(loss)}
+    assert (of_it.step, of_it.network) == (12, genesis.network.hex())
+
+
+def test_file_without_running_statistics_is_evaluated_with_those_of_the_data(home, code, tmp_path):
+    product = load_from_home(home)
+    save_file({name: one.data.clone() for name, one in product.trainer.module.named_parameters()}, tmp_path / "w")
+    evaluated = load_from_file(tmp_path / "w", code, None, "cpu").measured()
+    assert evaluated["loss"] == pytest.approx(product.measured()["loss"], rel=0.05)
+
+
+def test_built_in_task_is_found_by_the_name_in_the_file(tmp_path):
+    _, (home,) = found_network(tmp_path, 1, steps=2, shutdown_grace_s=0.1)
+    assert run_node(home) == 0
+    load_from_home(home).export(tmp_path / "w")
+    told = load_from_file(tmp_path / "w", None, None, "cpu").measured()
+    assert (told["task"], told["samples"]) == ("digits", 360)
+
+
+def test_weights_file_cannot_run_code(home, tmp_path, code):
+    load_from_home(home).export(tmp_path / "w")
+    with pytest.raises(ConfigError, match=r"w: no such task as 'net'.*name its task by --task"):
+        load_from_file(tmp_path / "w", None, None, "cpu")
+    from p2pnode.training import weights
+
+    weights.write(tmp_path / "trap", built_own(code, None).factory(), {"task": f"{tmp_path}/trap.py:task"})
+    (tmp_path / "trap.py").write_text("raise SystemExit('it ran')\n")
+    with pytest.raises(ConfigError, match="no such task"):
+        load_from_file(tmp_path / "trap", None, None, "cpu")
+    weights.write(tmp_path / "mute", build("digits", None).model(0), {})
+    with pytest.raises(ConfigError, match=r"mute: does not say of what task it is. Remedy: add --task"):
+        load_from_file(tmp_path / "mute", None, None, "cpu")
+    assert load_from_file(tmp_path / "mute", "digits", None, "cpu").step is None
+
+
+def test_home_without_a_usable_checkpoint_is_rejected(code, tmp_path):
+    _, (home,) = found_own(tmp_path / "net", 1, code)
+    with pytest.raises(P2PNodeError, match=r"checkpoint.safetensors: it is not there. Remedy: run the node"):
+        load_from_home(home)
+    home.checkpoint.write_bytes(b"damaged")
+    with pytest.raises(P2PNodeError, match=r"checkpoint.safetensors: it is damaged.* Remedy: "):
+        load_from_home(home)
+
+
+def test_task_code_can_be_given_for_a_home_without_it(home, code, monkeypatch):
+    config = NodeConfig.load(home.config).model_copy(update={"task": None})
+    monkeypatch.setattr(NodeConfig, "load", lambda _: config)
+    with pytest.raises(ConfigError, match="names a task of somebody's own"):
+        load_from_home(home)
+    assert torch.equal(load_from_home(home, code).trainer.vector, load_from_home(home, code).trainer.vector)

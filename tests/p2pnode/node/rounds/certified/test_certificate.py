@@ -1,0 +1,96 @@
+"""A certificate proves one content of a file, to whoever has the genesis."""
+
+import json
+
+import pytest
+import torch
+from typer.testing import CliRunner
+
+from p2pnode.cli import app
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.keys import NodeKey
+from p2pnode.errors import ConfigError
+from p2pnode.formats import NewerFormat
+from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified, beside, verify_model
+from p2pnode.node.rounds.certified.manifest import Manifest, outline
+from p2pnode.protocols.rounds.messages import seal
+from p2pnode.training import weights
+
+KEYS = {name: NodeKey.of_seed(name.encode() * 32) for name in "abcd"}
+GENESIS = Genesis.checked(
+    {
+        "f": 1,
+        "recipe": {"name": "consensus"},
+        "training": {"steps": 3, "local_batch": 1, "momentum": 0.0, "lr": 0.1},
+        "members": [
+            {"name": n, "public_key": key.public_key.hex(), "certificate": key.certificate(n), "address": f"{n}:1"}
+            for n, key in KEYS.items()
+        ],
+    },
+    "test",
+)
+TENSORS, METADATA = {"w": torch.ones(2), "head": torch.ones(1)}, {"data": '{"centre": [1.0]}'}
+MANIFEST = Manifest(
+    outlines=[outline(TENSORS, METADATA)], weights={"w": weights.tensor_digest(TENSORS["w"]), "head": None}
+)
+SIGNED = {name: KEYS[name].sign(seal(GENESIS.network, 3, MANIFEST.digest).statement).hex() for name in "abd"}
+CERTIFICATE = Certificate(network=GENESIS.network.hex(), manifest=MANIFEST, signatures=SIGNED, changes={})
+TWO = {name: SIGNED[name] for name in "ab"}
+
+
+@pytest.fixture
+def file(tmp_path):
+    weights.write_tensors(path := tmp_path / "model.safetensors", TENSORS, METADATA)
+    CERTIFICATE.save(beside(path))
+    return path
+
+
+def test_command_names_the_signers_and_what_they_did_not_sign(file):
+    GENESIS.save(genesis := file.with_name("genesis.json"))
+    command = ["verify-model", str(file), "--genesis", str(genesis)]
+    assert "by 3 of 4 members: a, b, d\nunsigned head" in CliRunner().invoke(app, command).stdout
+    assert json.loads(CliRunner().invoke(app, [*command, "--json"]).stdout)["uncovered"] == ["head"]
+
+
+@pytest.mark.parametrize(
+    ("tensors", "metadata"),
+    [
+        (TENSORS | {"w": torch.tensor([1, 1 + 2**-23])}, METADATA),
+        (TENSORS | {"head": torch.ones(2)}, METADATA),
+        (TENSORS | {"more": torch.ones(1)}, METADATA),
+        ({"head": TENSORS["head"]}, METADATA),
+        ({"head": TENSORS["head"], "_orig_mod.w": TENSORS["w"]}, METADATA),
+        (TENSORS, {"data": '{"centre": [2.0]}'}),
+    ],
+    ids=["one bit", "shape", "added", "removed", "renamed", "statistics of a table"],
+)
+def test_any_change_of_the_file_fails(file, tensors, metadata):
+    weights.write_tensors(file, tensors, metadata)
+    with pytest.raises(NotCertified, match="the members signed"):
+        verify_model(file, GENESIS)
+
+
+@pytest.mark.parametrize(
+    "changed",
+    [
+        {"signatures": TWO},
+        {"signatures": TWO | {"c": SIGNED["a"]}},
+        {"signatures": TWO | {"stranger": SIGNED["d"]}},
+        {"signatures": TWO | {"d": "00"}},
+        {"manifest": MANIFEST.model_copy(update={"weights": dict.fromkeys(TENSORS)})},
+        {"network": "0" * 64},
+        {"network": "0" * 64, "changes": {GENESIS.network.hex(): "9100"}},
+    ],
+)
+def test_false_certificate_fails(file, changed):
+    CERTIFICATE.model_copy(update=changed).save(beside(file))
+    with pytest.raises(NotCertified, match="Remedy"):
+        verify_model(file, GENESIS)
+
+
+def test_missing_and_newer_certificates_are_refused(file):
+    with pytest.raises(ConfigError, match="copy it with the model"):
+        verify_model(file, GENESIS, file.with_name("none"))
+    beside(file).write_text('{"version": 2}')
+    with pytest.raises(NewerFormat):
+        verify_model(file, GENESIS)

@@ -1,0 +1,63 @@
+"""A recording replays to the same decisions, without the vectors, the key or the machine."""
+
+import asyncio
+import json
+import signal
+import sys
+
+import pytest
+import uvloop
+
+from p2pnode.errors import ConfigError
+from p2pnode.node.runtime.build import build_node
+from p2pnode.node.runtime.recording import replay
+from p2pnode.testbed.attacks.byzantine_node import byzantine
+from tests.loopback import LogBook, found_network, until
+
+
+def test_recording_of_a_killed_node_under_attack_replays_to_the_same_actions(tmp_path):
+    _, homes = found_network(tmp_path, 5, 1, steps=8, record=True, shutdown_grace_s=5.0)
+
+    async def work():
+        honest = [build_node(home, LogBook()) for home in homes[1:4]]
+        attacker = build_node(homes[4], LogBook(), byzantine(homes[4], ["equivocate"], ["node4"]).tamper)
+        runs = [asyncio.create_task(node.run()) for node in (*honest, attacker)]
+        process = await asyncio.create_subprocess_exec(sys.executable, "-m", "p2pnode", "run", str(homes[0].path))
+        try:
+            await until(lambda: homes[0].outbox.exists() and len(list(homes[0].outbox.iterdir())) > 2, "steps")
+        finally:
+            process.kill()
+        assert await process.wait() == -signal.SIGKILL
+        await asyncio.wait_for(asyncio.gather(build_node(homes[0], LogBook()).run(), *runs[:3]), 60)
+        attacker.stop()
+        await runs[3]
+
+    uvloop.run(work())
+    recordings = [file for home in homes for file in sorted(home.recordings.glob("*"))]
+    assert len(recordings) == 2 + 3, "of each run of each honest node"
+    for file in recordings:
+        done = replay(file)
+        assert done.difference is None
+        assert done.calls > 20
+        assert done.actions > 20
+
+
+def test_changed_decision_is_reported_with_its_line(tmp_path):
+    _, (home,) = found_network(tmp_path, 1, steps=3, record=True, shutdown_grace_s=0.1)
+    uvloop.run(build_node(home, LogBook()).run())
+    [file] = home.recordings.iterdir()
+    assert replay(file).difference is None
+    lines = file.read_text().splitlines()
+    number = next(number for number, line in enumerate(lines) if '"CommitModel"' in line)
+    lines[number] = lines[number].replace('"CommitModel","fields":[0', '"CommitModel","fields":[7')
+    file.write_text("\n".join(lines) + "\n")
+    line, recorded, found = replay(file).difference
+    assert line == number + 1
+    assert json.loads(recorded) != json.loads(found)
+
+
+@pytest.mark.parametrize("text", ["", "{}\n", '["p2pnode recording 1"]\n', "nonsense\n"])
+def test_file_that_is_no_recording_is_rejected(tmp_path, text):
+    (tmp_path / "file").write_text(text)
+    with pytest.raises(ConfigError, match="no recording of a node"):
+        replay(tmp_path / "file")
