@@ -90,7 +90,7 @@ def _load(order: dict[str, Any]) -> None:
 
     torch.set_num_threads(1)  # a thread pool does not survive a fork
     from p2pnode.config.data_schema import TABLE_TASK
-    from p2pnode.node import process  # noqa: F401
+    from p2pnode.node.runtime import process  # noqa: F401
     from p2pnode.testbed.attacks import byzantine_node  # noqa: F401
     from p2pnode.testbed.testnet import netns  # noqa: F401
     from p2pnode.training.registry import TASKS
