@@ -62,6 +62,8 @@ class Downloads:
     def __init__(self, committee: Committee, offset: Callable[[Digest, PeerId], int]) -> None:
         self.incoming: dict[PeerId, Incoming] = {}
         """What each peer began to send last, if it was admitted."""
+        self.filled: dict[PeerId, int] = {}
+        """The bytes of it that have arrived."""
         self._parallel = committee.ready_amplification_quorum
         self._offset = offset
         self._searches: dict[bytes, _Search] = {}
@@ -84,12 +86,17 @@ class Downloads:
     def admits(self, source: Source) -> bool:
         """A peer begins to send. Returns whether it was asked for exactly this."""
         self.incoming.pop(source.peer, None)
+        self.filled.pop(source.peer, None)
         for name in (STATE, source.digest):
             if (search := self._searches.get(name)) is not None and search.asked.get(source.peer) == source:
                 search.begun |= search.last == source.peer
                 self.incoming[source.peer] = Incoming(source.slot, source.digest, name == STATE)
                 return True
         return False
+
+    def progressed(self, peer: PeerId, digest: Digest, filled: int) -> None:
+        if peer in self.incoming and self.incoming[peer].digest == digest:
+            self.filled[peer] = filled
 
     def refused(self, peer: PeerId, digest: Digest) -> None:
         for search in self._searches.values():

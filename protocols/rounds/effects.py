@@ -99,6 +99,15 @@ class StateArrived:
 
 
 @dataclass(frozen=True, slots=True)
+class Receiving:
+    """So many bytes of an admitted update or state have arrived. Post it about ten times a second while more do."""
+
+    peer: PeerId
+    digest: Digest
+    filled: int
+
+
+@dataclass(frozen=True, slots=True)
 class PeerMoved:
     """This peer has gone on to the next network. `held` is the round and the state that it took along, if known."""
 
@@ -111,7 +120,9 @@ class Removed:
     """This member is not in the next network, whose members will not talk to it."""
 
 
-RoundEvent: TypeAlias = RoundTimer | RoundReceived | StateReady | UpdateKept | StateArrived | PeerMoved | Removed
+RoundEvent: TypeAlias = (
+    RoundTimer | RoundReceived | Receiving | StateReady | UpdateKept | StateArrived | PeerMoved | Removed
+)
 
 # Jobs of the worker, to be done in their order.
 

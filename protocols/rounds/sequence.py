@@ -38,6 +38,7 @@ from p2pnode.protocols.rounds.effects import (
     MakeUpdate,
     Notice,
     PeerMoved,
+    Receiving,
     Removed,
     RoundEffect,
     RoundEvent,
@@ -189,6 +190,8 @@ class Rounds:
         match event:
             case RoundReceived(sender, RoundMessage(slot, body)):
                 self._receive(sender, slot, body)
+            case Receiving(peer, digest, filled):
+                self.downloads.progressed(peer, digest, filled)
             case UpdateKept(slot, digest, base, own) if slot.step >= self._forgotten:
                 self._bases.setdefault(slot, {})[digest] = base
                 if own:
