@@ -1,13 +1,19 @@
 """What each release wrote and accepted. Add a pair of files for a new release, and never make an old one again.
 
-`COMMIT.tar.gz` has five homes with throwaway keys, stopped halfway through 100 steps of digits. `e` equivocated.
+`COMMIT.tar.gz` has homes with throwaway keys, stopped halfway through a run on digits. Those of ed30eb0 and 8267d2e
+are five under `trimmed`, where `e` equivocated. Those of 8ecb17f are four under `consensus`; its `finished` folder has
+a certified model of the penguins (Horst, Hill and Gorman's palmerpenguins, CC0).
 `COMMIT.txt` lists the commands, flags, names, settings, signatures and imports, with their defaults.
 """
 
+import re
 import shutil
 from pathlib import Path
 
 import pytest
+
+from p2pnode.config.home import Home
+from p2pnode.testbed.testnet.testnet import free_ports
 
 HERE = Path(__file__).parent
 
@@ -22,6 +28,17 @@ def frozen(release, tmp_path):
     """A fresh copy of the release's network."""
     shutil.unpack_archive(HERE / f"{release}.tar.gz", tmp_path)
     return tmp_path / release
+
+
+@pytest.fixture
+def homes(frozen):
+    """The four honest homes, on free ports."""
+    found, ports = [Home(frozen / name) for name in "abcd"], free_ports(5)
+    for home in found:
+        for file in (home.genesis, home.config):
+            file.write_text(re.sub(r":231\d(\d)", lambda port: f":{ports[int(port[1])]}", file.read_text()))
+        home.config.write_text(home.config.read_text() + "linger_s = 1.0\n")
+    return found
 
 
 @pytest.fixture

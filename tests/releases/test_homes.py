@@ -1,7 +1,6 @@
 """The homes of each release open whole and resume. Files of a later release are refused, and left alone."""
 
 import json
-import re
 from contextlib import closing
 from zipfile import ZipFile
 
@@ -21,22 +20,17 @@ from p2pnode.storage.checkpoint import load_checkpoint
 from p2pnode.storage.journal import frame
 from p2pnode.storage.proposals import approved
 from p2pnode.storage.signer import DurableSigner
-from p2pnode.testbed.testnet.testnet import free_ports
 from tests.running_nodes import make, run_all
 
 LOSS = 0.104
 """Of the frozen network of 8267d2e, when that release resumes it."""
 
+of_trimmed = pytest.mark.parametrize("release", ["ed30eb0", "8267d2e"])
 of_one_release = pytest.mark.parametrize("release", ["8267d2e"])
 
 
-def test_network_resumes_to_its_end_at_its_own_learning_rate(frozen):
-    homes, ports = [Home(frozen / name) for name in "abcd"], free_ports(5)
-    for home in homes:
-        for file in (home.genesis, home.config):
-            file.write_text(re.sub(r":231\d(\d)", lambda port: f":{ports[int(port[1])]}", file.read_text()))
-        home.config.write_text(home.config.read_text() + "linger_s = 1.0\n")
-
+@of_trimmed
+def test_network_resumes_to_its_end_at_its_own_learning_rate(homes):
     async def work():
         nodes = [make(home) for home in homes]
         assert all(node.worker.model_step >= 49 and set(node.faults.proofs) == {4} for node in nodes)
@@ -67,11 +61,12 @@ def test_change_means_the_same_for_every_genesis(frozen, call, flag, value, step
     home = Home(frozen / "a")
     assert call("members", "propose", home.path, flag, value)[0] == 0
     (change,) = approved(home, None).values()
-    next_genesis(Genesis.load(home.genesis), change, 60).save(home.genesis)
+    next_genesis(Genesis.load(home.genesis), change, 30).save(home.genesis)
     assert Genesis.load(home.genesis).training.step_size == pytest.approx(step_size)
 
 
 @pytest.mark.parametrize("detour", [[], [b"o" * 32]], ids=["at once", "after another network"])
+@of_trimmed
 def test_journal_still_forbids_a_second_signature(frozen, detour):
     home = Home(frozen / "a")
     key, network = NodeKey.load(home.key), Genesis.load(home.genesis).network
@@ -83,6 +78,7 @@ def test_journal_still_forbids_a_second_signature(frozen, detour):
         assert [step for step, claim in claims.items() if signer.sign(claim)] == [60]
 
 
+@of_trimmed
 def test_model_evidence_and_history_open(frozen, call):
     home = Home(frozen / "a")
     assert call("export", home.path, frozen / "m.safetensors")[0] == 0

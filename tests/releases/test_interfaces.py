@@ -88,23 +88,28 @@ def test_genesis_keeps_its_keys_and_defaults(facts):
         field = reduce(lambda table, name: _inner(table.model_fields[name].annotation), tables, Genesis).model_fields[
             key
         ]
-        assert not default or repr(field.default) == default, fact
+        now = field.get_default(call_default_factory=True)
+        assert not default or repr([*now] if isinstance(now, tuple) else now) == default, fact
 
 
 def test_functions_and_classes_take_the_same_calls(facts, release):
     for fact in facts("python", "import"):
         path, _, listed = fact.removesuffix(")").partition("(")
         found = pkgutil.resolve_name(path)
+        if "(" not in fact:  # a property, or a class that users do not construct
+            continue
         signature, renamed = inspect.signature(found), compat.FIELDS.get(found.__name__, {})
-        then = {
-            renamed.get(name, name): default for name, _, default in (one.partition("=") for one in listed.split(", "))
-        }
+        listed = [*{"self"} & {*signature.parameters}, *filter(None, listed.split(", "))]
+        then = {renamed.get(name, name): default for name, _, default in (one.partition("=") for one in listed)}
+        for name in [name for name in then if name.startswith("*") and name != "*"]:  # *args and **keywords
+            assert name in (str(one).partition(":")[0] for one in signature.parameters.values()), fact
+            del then[name]
         positional = [*then][: [*then, "*"].index("*")]
         keywords = {name: name for name in then if name not in (*positional, "*")}
         assert all(name == value for name, value in signature.bind(*positional, **keywords).arguments.items()), fact
         for name, default in then.items():
             if default and (release, f"{path} {name}") not in OTHER_DEFAULT:
-                assert repr(signature.parameters[name].default) == default, fact
+                assert re.sub(r"<function .*", "<function>", repr(signature.parameters[name].default)) == default, fact
 
 
 def test_former_fields_are_keywords_and_attributes():
