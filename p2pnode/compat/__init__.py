@@ -49,14 +49,9 @@ def present_settings(values: object) -> object:
     """The table of a `node.toml`, by its present names.
 
     Raises:
-        ValueError: if it has both names of a setting, or asks for multicast DNS.
+        ValueError: if it has both names of a setting.
     """
-    if not isinstance(values, dict):
-        return values
-    present = _renamed(values, SETTINGS)
-    if present.pop("discovery", "none") != "none":
-        raise ValueError("discovery is gone; remove that line, and give the members DNS names as their addresses")
-    return present
+    return _renamed(values, SETTINGS) if isinstance(values, dict) else values
 
 
 def former_fields(cls: _Class) -> _Class:

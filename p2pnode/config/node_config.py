@@ -20,6 +20,8 @@ class NodeConfig(Settings):
         listen: address for its peers.
         admin: address for its owner: dashboard, `/status`, `/metrics`. Anyone who can connect to it can read them.
         allowed_hosts: host names for the admin address, besides the node's own, `localhost` and IP addresses.
+        discovery: mdns finds members that moved within the local network, by multicast DNS. It needs the extra
+            `discovery`.
         data_dir: the folder of the task's data files.
         table: this site's table, if the genesis is of tables. A relative path begins at the home.
         test_table: a table of test rows; by default a share of `table` is kept for testing.
@@ -58,6 +60,7 @@ class NodeConfig(Settings):
     allowed_hosts: list[Annotated[str, Field(pattern=r"^[^\s:/]+$")]] = Field(
         [], description='write host names, without ports, of the admin address: ["node.example.org"]'
     )
+    discovery: Literal["none", "mdns"] = "none"
     data_dir: str | None = None
     table: str | None = None
     test_table: str | None = None

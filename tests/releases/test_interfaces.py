@@ -76,9 +76,8 @@ def test_settings_keep_their_defaults(facts):
 
 def test_former_setting_takes_effect_and_contradictions_are_refused():
     assert NodeConfig(**NODE, pieces=3, linger_s=2.0) == NodeConfig(**NODE, micro_batches=3, shutdown_grace_s=2.0)
-    for values, cause in ({"pieces": 2, "micro_batches": 3}, "keep only one"), ({"discovery": "mdns"}, "DNS names"):
-        with pytest.raises(ConfigError, match=cause):
-            check(NodeConfig, NODE | values, "test")
+    with pytest.raises(ConfigError, match="keep only one"):
+        check(NodeConfig, NODE | {"pieces": 2, "micro_batches": 3}, "test")
 
 
 def test_genesis_keeps_its_keys_and_defaults(facts):
