@@ -143,7 +143,7 @@ class Reconfiguration(Ballots[Change, Offer]):
         super().__init__(party, party.network, Votes(memory.ballot, memory.lock, memory.decision), BALLOT_S)
         self._carried = memory.carried
         self._own_stop: Stop | None = None
-        self._steps = steps
+        self.steps = steps
         self._present_step = present_step
         self._judge = acceptable
         self._judged: dict[Digest, bool] = {}
@@ -164,7 +164,7 @@ class Reconfiguration(Ballots[Change, Offer]):
         if self.decision is not None:
             return self.decision.change.step
         promised = self.party.signer.reserved(STOP_KEY)
-        return self._steps if promised is None else step_of_stop(promised)
+        return self.steps if promised is None else step_of_stop(promised)
 
     @property
     def waits(self) -> bool:
@@ -247,7 +247,7 @@ class Reconfiguration(Ballots[Change, Offer]):
     def _take_stop(self, sender: PeerId, step: int, signature: Signature) -> bool:
         if sender in self._stops:
             return True
-        if step > self._steps or not self.party.verify(sender, stop(self.party.network, step).statement, signature):
+        if step > self.steps or not self.party.verify(sender, stop(self.party.network, step).statement, signature):
             return False
         self._stops[sender] = step, signature
         return True
@@ -282,7 +282,7 @@ class Reconfiguration(Ballots[Change, Offer]):
         if carried is None or me in self._stops:
             return []
         promised = self.party.signer.reserved(STOP_KEY)
-        later = min(self._present_step() + STOP_MARGIN, self._steps)
+        later = min(self._present_step() + STOP_MARGIN, self.steps)
         step = later if promised is None else step_of_stop(promised)
         signature = self.party.signer.sign(stop(self.party.network, step))
         if signature is None:
@@ -299,7 +299,7 @@ class Reconfiguration(Ballots[Change, Offer]):
         return Offer(self.ballot, self._carried, stops)
 
     def _holds(self, offer: Offer | Renewal) -> bool:
-        return offer.holds(*self._checks) and offer.change.step <= self._steps
+        return offer.holds(*self._checks) and offer.change.step <= self.steps
 
     def _supports(self, offer: Offer | Renewal) -> bool:
         return self._acceptable(offer.change.document)

@@ -4,8 +4,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
 from p2pnode.network.codec import Done, Have, Want
-from p2pnode.node.steps.transfers import VectorSend
-from p2pnode.protocols.change import ChangeMessage
+from p2pnode.protocols.change import Change, ChangeMessage
 from p2pnode.protocols.effects import Aggregate, Effect, Evidence, Hello, Message, ReportFault, Send, SendAll
 from p2pnode.protocols.header import Digest, Header, PeerId, Slot
 from p2pnode.protocols.reconfiguration import BallotTimer, Decided, Remember, SendChange
@@ -145,6 +144,13 @@ class OwnerApproves:
 
 
 @dataclass(frozen=True, slots=True)
+class ChangeDecided:
+    """The members have decided this change. The core derives the event for its engine, as it does `Ends`."""
+
+    change: Change
+
+
+@dataclass(frozen=True, slots=True)
 class VectorStored:
     """A complete vector is in the store; `finite` is whether all its values are."""
 
@@ -220,6 +226,7 @@ Event: TypeAlias = (
     | TransferMessage
     | ChangeReceived
     | OwnerApproves
+    | ChangeDecided
     | VectorStored
     | VectorIncomplete
     | ResultReady
@@ -335,6 +342,17 @@ class SendTransfer:
 
     to: PeerId | None
     message: Want | Have | Done
+
+
+@dataclass(frozen=True, slots=True)
+class VectorSend:
+    """A vector to send to one peer, starting at byte `offset`."""
+
+    to: PeerId
+    slot: Slot
+    digest: Digest
+    vector: WireVector = field(compare=False, repr=False)
+    offset: int = 0
 
 
 @dataclass(frozen=True, slots=True)

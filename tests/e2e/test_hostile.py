@@ -32,8 +32,8 @@ def test_flooding_member_uses_bounded_memory_and_stops_no_honest_node(tmp_path):
         runs = [asyncio.create_task(node.run()) for node in honest]
 
         async def step(event):
-            goal = STEPS + max(node.core.protocol.position.step for node in honest)
-            await until(lambda: min(node.core.protocol.position.step for node in honest) >= goal, event, RUN_S)
+            goal = STEPS + max(node.core.engine.position.step for node in honest)
+            await until(lambda: min(node.core.engine.position.step for node in honest) >= goal, event, RUN_S)
 
         await step("a running network")
         before = forget_peak()

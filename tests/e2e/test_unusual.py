@@ -47,7 +47,7 @@ def test_moved_node_that_dials_its_peers_needs_no_announcement(tmp_path):
 
     async def work():
         (first, *others), runs = start(*homes)
-        await until(lambda: first.core.protocol.position.step >= 5, "a few steps")
+        await until(lambda: first.core.engine.position.step >= 5, "a few steps")
         first.stop()
         await runs[0]
         move(homes[0])
@@ -77,10 +77,10 @@ def test_node_started_after_the_end_finishes_with_the_model_of_the_others(tmp_pa
 
     async def work():
         others, runs = start(*homes[:4])
-        await until(lambda: all(node.core.protocol.finished for node in others), "the end")
+        await until(lambda: all(node.core.engine.finished for node in others), "the end")
         (late,), (run,) = start(homes[4])
         *finished, result = await results([*runs, run])
-        assert late.core.protocol.finished
+        assert late.core.engine.finished
         assert [each.steps for each in finished] == [20] * 4
         assert result.accuracy >= min(each.accuracy for each in finished) - 0.05
         assert faults(late, *others) == []

@@ -28,7 +28,7 @@ def test_non_finite_vectors_are_a_fault_of_their_sender_and_never_aggregated(tmp
 
     async def work():
         drivers = [make(home) for home in homes]
-        drivers[4].worker.trainer.step = lambda t: torch.full((drivers[4].core.vectors.length,), torch.nan)
+        drivers[4].worker.trainer.step = lambda t: torch.full((drivers[4].core.engine.vectors.length,), torch.nan)
         runs = [asyncio.create_task(driver.run()) for driver in drivers]
         await until(lambda: all(driver._result is not None for driver in drivers[:4]), "four results", RUN_S)
         for driver in drivers:
@@ -75,8 +75,8 @@ def test_lost_links_cause_no_byte_to_be_sent_twice(tmp_path, monkeypatch):
         assert [result.steps for result in results] == [steps] * 3
         for driver in drivers:
             assert driver._log.of("fault") == []
-            vectors = 2 * steps * driver.core.protocol.recipe.slots(steps)
-            assert bodies[driver] == vectors * driver.core.vectors.nbytes
+            vectors = 2 * steps * driver.core.engine.protocol.recipe.slots(steps)
+            assert bodies[driver] == vectors * driver.core.engine.vectors.nbytes
             assert len(driver.mesh.partials) == 0
             assert sum(count for (where, _), count in cut.items() if where is driver) > middles[driver] > 0
 
@@ -193,7 +193,7 @@ def test_member_that_sends_garbage_is_banned_within_ten_links_and_after_a_restar
         honest = [make(home) for home in homes[1:]]
         runs = [asyncio.create_task(driver.run()) for driver in honest]
         liar = FloodConnection(homes[0], genesis, victim=1)
-        await until(lambda: honest[0].core.protocol.position.step >= 1, "a running network")
+        await until(lambda: honest[0].core.engine.position.step >= 1, "a running network")
         links = 0
         while await liar.open():
             links += 1

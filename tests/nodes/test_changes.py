@@ -27,7 +27,7 @@ def take(homes, end=None):
         for driver in drivers:
             if end is not None:
                 driver.core.handle([Ends(end, decided=True)], 0.0)
-        began = [driver.core.protocol.position.step for driver in drivers]
+        began = [driver.core.engine.position.step for driver in drivers]
         results = await run_all(*drivers)
         assert [driver._log.of("fault") + driver._log.of("left behind") for driver in drivers] == [[]] * len(drivers)
         return began, results
@@ -73,7 +73,7 @@ def test_members_join_and_leave_a_network_that_learns(tmp_path):
 
     async def work():
         drivers = [make(home) for home in homes]
-        *protocols, last = [driver.core.protocol for driver in drivers]
+        *protocols, last = [driver.core.engine.protocol for driver in drivers]
         for driver in drivers[:4]:
             driver.core.handle([end], 0.0)
         runs = [asyncio.create_task(driver.run()) for driver in drivers]
@@ -109,7 +109,7 @@ def test_signatures_of_a_removed_member_count_until_its_last_step(tmp_path):
 
     def believed(slot):
         """The members that could have signed what this key does."""
-        party, found = make(homes[0]).core.protocol.party, set()
+        party, found = make(homes[0]).core.party, set()
         for origin, network in product(party.committee.members, {genesis.network, party.network}):
             header = replace(party.header(origin, slot, digest("x")), network=network)
             statement = header.proposal().statement

@@ -264,7 +264,7 @@ def test_full_disk_stops_the_node_and_it_resumes_when_there_is_room(tmp_path, mo
         assert driver._log.of("node stops")
         again = make(home)
         assert [event for event, _ in again._log.events] == ["samples"]
-        assert again.core.protocol.position.step <= signed[-1] + 1
+        assert again.core.engine.position.step <= signed[-1] + 1
         assert await asyncio.wait_for(again.run(), RUN_S)
 
     uvloop.run(work())

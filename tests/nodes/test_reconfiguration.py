@@ -51,8 +51,8 @@ class Member:
         return Genesis.load(self.home.genesis)
 
     def learns_in(self, genesis):
-        protocol = self.node.core.protocol
-        return protocol.party.network == genesis.network and protocol.position.step > genesis.first_step + 2
+        core = self.node.core
+        return core.party.network == genesis.network and core.engine.position.step > genesis.first_step + 2
 
 
 async def change(members, **values):

@@ -30,7 +30,7 @@ def test_rounded_proposals_are_identical_after_a_restart(tmp_path):
     async def work():
         drivers = [make(home) for home in homes]
         runs = [asyncio.create_task(driver.run()) for driver in drivers]
-        await until(lambda: drivers[0].core.protocol.position.step >= 3, "a few steps")
+        await until(lambda: drivers[0].core.engine.position.step >= 3, "a few steps")
         drivers[0].stop()
         await runs[0]
         kept = drivers[0].worker.proposals._outbox.kept()
@@ -51,7 +51,7 @@ def test_restarted_node_without_its_stale_gradient_computes_a_new_one(tmp_path):
         others, first = [make(home) for home in homes[:4]], make(homes[4])
         runs = [asyncio.create_task(driver.run()) for driver in others]
         stopped = asyncio.create_task(first.run())
-        await until(lambda: first.core.protocol.position.step >= 5, "a few steps")
+        await until(lambda: first.core.engine.position.step >= 5, "a few steps")
         first.stop()
         await stopped
         second = make(homes[4])
@@ -74,9 +74,9 @@ def test_interrupted_run_gives_the_same_model_as_an_uninterrupted_one(tmp_path):
         steps = [0]
         while not other.result.exists():
             driver = make(other)
-            assert driver.core.protocol.position.step == steps[-1], "it begins where the last one ended"
+            assert driver.core.engine.position.step == steps[-1], "it begins where the last one ended"
             stop_at = steps[-1] + 3
-            handle = driver.core.protocol.handle
+            handle = driver.core.engine.protocol.handle
 
             def stopping(event, driver=driver, handle=handle, stop_at=stop_at):
                 effects = handle(event)
@@ -84,9 +84,9 @@ def test_interrupted_run_gives_the_same_model_as_an_uninterrupted_one(tmp_path):
                     driver.stop()
                 return effects
 
-            driver.core.protocol.handle = stopping
+            driver.core.engine.protocol.handle = stopping
             result = await asyncio.wait_for(driver.run(), RUN_S)
-            steps.append(load_checkpoint(other.checkpoint, driver.core.protocol.party.network).step)
+            steps.append(load_checkpoint(other.checkpoint, driver.core.party.network).step)
             assert result is None or steps[-1] == 40, "told to stop at the last step, it may or may not have measured"
         assert steps == sorted(steps)
         assert len(steps) > 10
@@ -102,12 +102,12 @@ def test_private_run_spends_nothing_twice_and_its_home_has_one_budget(tmp_path):
     async def work():
         driver = make(home)
         run = asyncio.create_task(driver.run())
-        await until(lambda: driver.core.protocol.position.step >= 5, "a few steps")
+        await until(lambda: driver.core.engine.position.step >= 5, "a few steps")
         driver.stop()
         assert await run is None
         began = home.privacy.read_bytes()
         again = make(home)
-        step = again.core.protocol.position.step
+        step = again.core.engine.position.step
         budget = again.worker.trainer.private.budget
         assert budget.spent(step) <= again.status()["privacy"]["epsilon"] <= budget.spent(step + 1) < 4.0
         result = await asyncio.wait_for(again.run(), RUN_S)
@@ -127,19 +127,19 @@ def test_stop_before_the_final_evaluation_loses_no_step(tmp_path):
 
     async def work():
         driver = make(home)
-        handle = driver.core.protocol.handle
+        handle = driver.core.engine.protocol.handle
 
         def stopping(event):
             effects = handle(event)
-            if driver.core.protocol.finished:
+            if driver.core.engine.finished:
                 driver._finish = lambda: None  # what is cancelled in the worker's queue
                 driver.stop()
             return effects
 
-        driver.core.protocol.handle = stopping
+        driver.core.engine.protocol.handle = stopping
         assert await asyncio.wait_for(driver.run(), RUN_S) is None
         assert not home.result.exists()
-        assert load_checkpoint(home.checkpoint, driver.core.protocol.party.network).step >= 4
+        assert load_checkpoint(home.checkpoint, driver.core.party.network).step >= 4
         assert (await asyncio.wait_for(make(home).run(), RUN_S)).steps == 5
 
     uvloop.run(work())
@@ -167,11 +167,11 @@ def test_stop_saves_the_last_model_even_if_its_job_was_cancelled(tmp_path):
         steps.perform, threads._worker.shutdown = computing, shutting_down
         assert await asyncio.wait_for(driver.run(), RUN_S) is None
         assert driver._log.of("node stops") == [{"step": 4}]
-        kept = load_checkpoint(home.checkpoint, driver.core.protocol.party.network)
+        kept = load_checkpoint(home.checkpoint, driver.core.party.network)
         assert kept.step == 4
         assert kept.tensors["model"].tobytes() == steps._latest_model[1].tobytes()
         again = make(home)
-        assert again.core.protocol.position == Slot(4)
+        assert again.core.engine.position == Slot(4)
         assert again.worker.trainer.vector.numpy().tobytes() == kept.tensors["model"].tobytes()
 
     uvloop.run(work())
@@ -192,7 +192,7 @@ def test_stop_during_a_slow_disk_write_loses_no_step(tmp_path, monkeypatch):
         dirty = True
 
         def flush(self):
-            if driver.core.protocol.position.step == 4:
+            if driver.core.engine.position.step == 4:
                 loop.call_soon_threadsafe(driver.stop)
                 time.sleep(0.2)  # a shutdown that does not wait would finish first
             super().flush()
@@ -205,7 +205,7 @@ def test_stop_during_a_slow_disk_write_loses_no_step(tmp_path, monkeypatch):
         driver, loop = make(home), asyncio.get_running_loop()
         assert await asyncio.wait_for(driver.run(), RUN_S) is None
         assert driver._log.of("node stops") == [{"step": 4}]
-        assert load_checkpoint(home.checkpoint, driver.core.protocol.party.network).step == 4
+        assert load_checkpoint(home.checkpoint, driver.core.party.network).step == 4
 
     driver = loop = None
     uvloop.run(work())
@@ -230,7 +230,7 @@ def test_stopped_final_evaluation_is_repeated_on_the_next_run(tmp_path):
         driver.stop()
         assert await asyncio.wait_for(run, RUN_S) is None
         assert not home.result.exists()
-        assert load_checkpoint(home.checkpoint, driver.core.protocol.party.network).step == 3
+        assert load_checkpoint(home.checkpoint, driver.core.party.network).step == 3
         result = await asyncio.wait_for(make(home).run(), RUN_S)
         assert (result.steps, json.loads(home.result.read_text())["accuracy"]) == (3, result.accuracy)
 
@@ -289,7 +289,7 @@ def test_node_restarted_several_times_does_not_block_its_peers(tmp_path):
             driver = make(homes[2])
             run = asyncio.create_task(driver.run())
             await until(
-                lambda step=step: all(other.core.protocol.position.step >= step for other in others), "a few steps"
+                lambda step=step: all(other.core.engine.position.step >= step for other in others), "a few steps"
             )
             driver.stop()
             assert await run is None
@@ -336,9 +336,9 @@ def test_late_node_receives_retained_vectors_in_order(tmp_path, monkeypatch, ret
         for driver in early:
             driver.worker.trainer.step = waits(driver.worker.trainer.step)
         runs = [asyncio.create_task(driver.run()) for driver in early]
-        await until(lambda: early[0].core.protocol.position.step >= 6, "a few steps")
+        await until(lambda: early[0].core.engine.position.step >= 6, "a few steps")
         last = asyncio.create_task(run_all(late))
-        await until(lambda: late.core.protocol.position.step >= 7, "the late node has caught up")
+        await until(lambda: late.core.engine.position.step >= 7, "the late node has caught up")
         caught_up.set()
         results = await last
         if retained == "in memory":
@@ -416,13 +416,13 @@ def test_crashed_node_resumes_in_its_last_step_with_the_same_proposals(tmp_path)
         first.worker.save_checkpoint = lambda: None
         runs = [asyncio.create_task(driver.run()) for driver in others]
         stopped = asyncio.create_task(first.run())
-        await until(lambda: first.core.protocol.position.step >= 5, "a few steps")
+        await until(lambda: first.core.engine.position.step >= 5, "a few steps")
         first.stop()
         assert await stopped is None
         assert not homes[4].checkpoint.exists()
         kept = {slot: digest_of(vector) for slot, vector in first.worker.proposals._outbox.kept().items()}
         second = make(homes[4])
-        assert second.core.protocol.position == max(kept) >= Slot(4)
+        assert second.core.engine.position == max(kept) >= Slot(4)
         overhear(second, said[1])
         healthy = second.worker.trainer.step
         second.worker.trainer.step = lambda t: healthy(t) * 1.5

@@ -21,7 +21,7 @@ def test_node_that_missed_the_whole_run_ends_near_the_others_in_every_slice(tmp_
         *early, late = [make(home) for home in homes]
         first = late.worker.trainer.vector.numpy()
         runs = [asyncio.create_task(driver.run()) for driver in early]
-        await until(lambda: all(driver.core.protocol.finished for driver in early), "the others have finished")
+        await until(lambda: all(driver.core.engine.finished for driver in early), "the others have finished")
         [result] = await run_all(late)
         assert result.steps == SLICES
         assert [(await run).steps for run in runs] == [16] * 4
@@ -43,7 +43,7 @@ def test_crash_in_the_last_pass_loses_no_slice(tmp_path):
 
     async def work():
         driver = make(other)
-        handle = driver.core.protocol.handle
+        handle = driver.core.engine.protocol.handle
 
         def crashing(event):
             effects = handle(event)
@@ -52,10 +52,10 @@ def test_crash_in_the_last_pass_loses_no_slice(tmp_path):
                 driver.stop()
             return effects
 
-        driver.core.protocol.handle = crashing
+        driver.core.engine.protocol.handle = crashing
         assert await asyncio.wait_for(driver.run(), RUN_S) is None
         again = make(other)
-        assert 9 <= again.core.protocol.position.step < 12
+        assert 9 <= again.core.engine.position.step < 12
         await run_all(again)
 
     uvloop.run(work())

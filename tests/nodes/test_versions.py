@@ -30,7 +30,7 @@ def test_nodes_of_two_versions_learn_together_and_refuse_one_without_a_common_ve
         runs = [asyncio.create_task(node.run()) for node in nodes]
         await until(lambda: all(apart.mesh.obstacle(peer) for peer in range(4)), "the refusals")
         before = cores[0].protocol.position.step
-        await until(lambda: min(core.protocol.position.step for core in cores) > before + 3, "they learn")
+        await until(lambda: min(core.engine.position.step for core in cores) > before + 3, "they learn")
         links = [{link["peer"]: link for link in node.status()["links"]} for node in nodes]
         for node in nodes:
             node.stop()
@@ -39,7 +39,7 @@ def test_nodes_of_two_versions_learn_together_and_refuse_one_without_a_common_ve
 
     links = uvloop.run(work())
     assert [core.changes.approvals for core in cores] == [{}] * 4
-    assert apart.core.protocol.position.step == 0
+    assert apart.core.engine.position.step == 0
     assert [node._log.of("fault") for node in nodes] == [[]] * 5
     assert [links[0][f"node{peer}"]["wire_version"] for peer in range(1, 5)] == [1, 2, 1, None]
     assert "this node 1 to 2, none in common. Remedy: upgrade p2pnode on this node" in links[0]["node4"]["obstacle"]

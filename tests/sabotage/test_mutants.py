@@ -19,6 +19,7 @@ import p2pnode.training.local_step
 from p2pnode.config.recipe import Recipe, build_recipe
 from p2pnode.node.core import NodeCore
 from p2pnode.node.events import Leave, PruneVectors, Received, Stalled, Started, UpdateReady
+from p2pnode.node.steps.step_engine import StepEngine
 from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.protocols import effects
 from p2pnode.protocols.averaging import AveragingAgreement
@@ -568,7 +569,7 @@ def signs_again_after_a_power_cut(patch):
 
 
 def takes_no_requested_bytes_past_early_ones(patch):
-    patch.setattr(NodeCore, "admit", lambda self, *offered: self.vectors.admit(*offered))
+    patch.setattr(StepEngine, "admit", lambda self, *offered: self.vectors.admit(*offered))
 
 
 def leaves_before_its_peers_are_done(patch):
@@ -648,7 +649,7 @@ def offers_something_new(patch):
 
 def breaks_its_promise_to_stop(patch):
     end = Reconfiguration.end.fget
-    patch.setattr(Reconfiguration, "end", property(lambda self: end(self) if self.done else self._steps))
+    patch.setattr(Reconfiguration, "end", property(lambda self: end(self) if self.done else self.steps))
 
 
 def accepts_any_end(patch):

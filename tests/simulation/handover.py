@@ -91,9 +91,9 @@ class OldNetwork(RoundNetwork):
     def _core(self, member, disk, length):
         core = super()._core(member, disk, length)
         core.changes = Reconfiguration(
-            core.rounds.party, STEPS, lambda: core.protocol.present_step, bool, self._memories.get(member)
+            core.engine.rounds.party, STEPS, lambda: core.engine.present_step, bool, self._memories.get(member)
         )
-        core.succession = lambda _: self.next
+        core.engine._succession = lambda _: self.next
         return core
 
     def _enqueue(self, process, event):
@@ -143,20 +143,20 @@ class OldNetwork(RoundNetwork):
 
     def _reach_end(self, process):
         me = process.member
-        if me in self._honest and process.core.rounds.position.step > self.decision.change.step:
+        if me in self._honest and process.core.engine.rounds.position.step > self.decision.change.step:
             raise Violation("one history", f"{me} takes a step of the next network")
         if me not in self._honest and all(liar != me for liar, _ in self._deaf):
             hearing = self._aim.sample(sorted(self._honest - {self._away}), self._aim.choice((0, 1, 1, 2)))
             self._deaf |= {(me, peer) for peer in self._members if peer not in hearing}
             for peer in sorted(self._honest) if self._aim.random() < 0.5 else ():
                 if self._aim.random() < 0.5:
-                    self._tell(me, self._of[peer][0], (process.core.rounds.position, bytes(32)))
+                    self._tell(me, self._of[peer][0], (process.core.engine.rounds.position, bytes(32)))
 
     def _send(self, process, to, message, event):
         super()._send(process, tuple(peer for peer in to if (process.member, peer) not in self._deaf), message, event)
 
     def _leave(self, process):
-        me, rounds, replica = process.member, process.core.rounds, self._work[process.disk].replica
+        me, rounds, replica = process.member, process.core.engine.rounds, self._work[process.disk].replica
         replica.save()
         process.left = True
         self._stop(process)

@@ -30,10 +30,9 @@ class ChangeDriver(Driver):
         self._stopped = stopped
         self._shell = shell
         self._core = core = shell.core
-        self._rounds = None if core.protocol.recipe.consensus is None else core.rounds
-        """Those whose last state the node must bring along."""
+        self._engine = core.engine
         self._owner = Owner(home, genesis, shell.log)
-        self._began_finished = core.protocol.position.step >= genesis.training.steps
+        self._began_finished = core.engine.position.step >= genesis.training.steps
         self._unsaved: Memory | None = None
         self._asked: set[PeerId] = set()
         """Members in another network that are being asked how this one ended."""
@@ -65,7 +64,7 @@ class ChangeDriver(Driver):
         return True
 
     def save_last_state(self, *, finished: bool) -> None:
-        if self.decision is not None and self._rounds is not None and (held := self._rounds.held) is not None:
+        if self.decision is not None and (held := self._engine.held) is not None:
             save_vouch(self._home, self._genesis.network, *held)
 
     def go_on(self) -> bool:
@@ -88,7 +87,7 @@ class ChangeDriver(Driver):
             able = 1 + shell.mesh.reach(Approval) >= self._genesis.committee.gather_quorum
             for document in owner.new_approvals(proven) if able else ():
                 shell.post(OwnerApproves(document))
-            await shell.threads.in_journal(partial(owner.tell, changes.approvals, self._core.protocol.position.step))
+            await shell.threads.in_journal(partial(owner.tell, changes.approvals, self._engine.position.step))
             await asyncio.sleep(_SERVE_OWNER_EVERY_S)
 
     def in_other_network(self, peer: PeerId) -> None:
@@ -100,13 +99,13 @@ class ChangeDriver(Driver):
         """Go on with a member that has left this network, if a decision proves that it may."""
         shell = self._shell
         data = await shell.mesh.ask_for_decision(peer)
-        vouch = None if data is None or self._rounds is None else await shell.mesh.ask_for_vouch(peer)
+        vouch = None if data is None or self._engine.may_leave else await shell.mesh.ask_for_vouch(peer)
         self._asked.discard(peer)
         if data is None or self.decision is not None:
             return
         try:
             decision = decision_of(data)
-            if self._rounds is None or self._rounds.finished:
+            if self._engine.may_leave:
                 self._follow(decision)
                 return
             successor(self._genesis, decision)
@@ -118,9 +117,9 @@ class ChangeDriver(Driver):
     def _decided(self, decision: Decision) -> None:
         change = decision.change
         self._shell.log.info("network changes", at_step=change.step, change=document_digest(change.document).hex())
-        if self._core.protocol.finished:  # perhaps long ago: it has stayed for its peers
+        if self._engine.finished:  # perhaps long ago: it has stayed for its peers
             self._follow(decision)
-        elif self._rounds is not None and not self._stays(decision):
+        elif not self._engine.may_leave and not self._stays(decision):
             self._shell.post(Removed())
 
     def _follow(self, decision: Decision | None) -> bool:

@@ -10,11 +10,12 @@ from weakref import WeakValueDictionary
 import blake3
 import numpy as np
 
+from p2pnode.config.genesis import Genesis
 from p2pnode.errors import WireError
 from p2pnode.network.codec import decode_kept, encode_kept
+from p2pnode.node.events import VectorSend
 from p2pnode.node.rounds.replica import Payload, Replica
 from p2pnode.node.rounds.round_engine import RoundHandler
-from p2pnode.node.steps.transfers import VectorSend
 from p2pnode.protocols.header import Digest, Slot
 from p2pnode.protocols.rounds.downloads import Incoming
 from p2pnode.protocols.rounds.effects import (
@@ -151,9 +152,9 @@ class RoundWork:
 
 @runtime_checkable
 class CorruptsRounds(Protocol):
-    """The handler of a Byzantine node that attacks rounds, too."""
+    """Makes a Byzantine node that attacks rounds, too."""
 
-    def corrupt(self, rounds: Rounds, work: RoundWork) -> RoundHandler: ...
+    def corrupt(self, rounds: Rounds, work: RoundWork, genesis: Genesis) -> RoundHandler: ...
 
 
 def recover(log: Records) -> Kept:

@@ -3,10 +3,10 @@
 from collections.abc import Sequence
 from functools import partial
 
-from p2pnode.node.events import Action
+from p2pnode.node.events import Action, VectorSend
 from p2pnode.node.rounds.payloads import Outcome, RoundWork
+from p2pnode.node.rounds.round_engine import RoundEngine
 from p2pnode.node.runtime.driver import Driver, Shell
-from p2pnode.node.steps.transfers import VectorSend
 from p2pnode.protocols.header import Digest, PeerId
 from p2pnode.protocols.rounds.effects import ApplyChoice, Forget, Hurry, Keep, RoundJob, SendRound, SendUpdate
 from p2pnode.protocols.rounds.plan import TRAINING
@@ -16,11 +16,10 @@ from p2pnode.vectors import WireVector
 class RoundDriver(Driver):
     """Enough for the closing round of an asynchronous recipe, whose steps own the journal and the checkpoint."""
 
-    def __init__(self, work: RoundWork, shell: Shell) -> None:
-        assert shell.core.rounds is not None
+    def __init__(self, work: RoundWork, engine: RoundEngine, shell: Shell) -> None:
         self._work = work
         self._shell = shell
-        self._downloads = shell.core.rounds.downloads
+        self._downloads = engine.rounds.downloads
 
     def keep(self, actions: Sequence[Action]) -> None:
         for action in actions:

@@ -1,27 +1,41 @@
-"""What a node's core needs of rounds. Pure."""
+"""The `Engine` of `consensus`: it joins the rounds with the node's links, proofs and status. Pure."""
 
-from collections.abc import Collection, Mapping
-from dataclasses import dataclass
-from typing import Protocol
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import replace
+from typing import Any, Protocol
 
-from p2pnode.config.recipe import Recipe
-from p2pnode.node.events import Connected, Ends, Finish, NodeEffect, Received, Started, StepEvent
-from p2pnode.node.steps.step_protocol import StepProtocol
-from p2pnode.protocols.effects import Evidence
-from p2pnode.protocols.faults import Equivocation, Fault
-from p2pnode.protocols.header import PeerId, Slot
-from p2pnode.protocols.rounds.effects import Kept, RoundEffect, RoundEvent
-from p2pnode.protocols.rounds.plan import Plan
+from p2pnode.network.codec import Have
+from p2pnode.node.delays import DelayEstimator, Straggler
+from p2pnode.node.engine import Phase, Waiting
+from p2pnode.node.events import (
+    Action,
+    ChangeDecided,
+    Compute,
+    Connected,
+    Disconnected,
+    Ends,
+    Event,
+    Finish,
+    Log,
+    Received,
+    SendTransfer,
+    SetTimer,
+    Started,
+    TimerExpired,
+    VectorIncomplete,
+)
+from p2pnode.node.rounds.missing_parts import arrived, missing_parts
+from p2pnode.protocols.change import Change
+from p2pnode.protocols.effects import Effect, Evidence, ReportFault, Send, SendAll
+from p2pnode.protocols.evidence import EvidencePool
+from p2pnode.protocols.faults import Fault
+from p2pnode.protocols.header import Digest, PeerId, Slot
+from p2pnode.protocols.rounds.downloads import Source
+from p2pnode.protocols.rounds.effects import After, Notice, RoundEffect, RoundEvent, RoundsOver, RoundTimer
+from p2pnode.protocols.rounds.handover import Succession
 from p2pnode.protocols.rounds.sequence import Rounds
-
-
-@dataclass(frozen=True, slots=True)
-class RoundsStart:
-    """Where a node's rounds start or resume: the arguments of `Rounds`."""
-
-    plan: Plan
-    position: Slot
-    kept: Kept
+from p2pnode.storage.partial_transfers import PartialTransfers
+from p2pnode.storage.vector_store import Admission
 
 
 class RoundHandler(Protocol):
@@ -32,52 +46,161 @@ class RoundHandler(Protocol):
     def proceed(self, now: float) -> list[RoundEffect]: ...
 
 
-class StepsInRounds(StepProtocol):
-    """The step protocol of a recipe whose steps are all rounds.
+class RoundEngine:
+    """One node's rounds.
 
-    It has no exchange of its own, so it hands over to the rounds at the start. It spreads proofs, and reports the
-    progress of the rounds as steps.
+    Args:
+        partials: the updates and states of which only the beginning is here. None if another engine prunes them.
+        proofs: of equivocation. None in a Byzantine node, which spreads none and convicts no colluder.
+        succession: tells what a decided change leads to; None if the network cannot change.
+
+    Attributes:
+        handler: takes the events of the rounds. A Byzantine node replaces it.
     """
 
-    def __init__(self, rounds: Rounds, recipe: Recipe, convicted: Mapping[PeerId, Equivocation]) -> None:
-        super().__init__(rounds.party, recipe, rounds.plan.steps, first_step=rounds.position.step, convicted=convicted)
+    def __init__(
+        self,
+        rounds: Rounds,
+        partials: PartialTransfers[Any] | None,
+        proofs: EvidencePool | None,
+        succession: Callable[[Change], Succession] | None = None,
+    ) -> None:
         self.rounds = rounds
+        self.handler: RoundHandler = rounds
+        self._partials = partials
+        self._proofs = proofs
+        self._succession = succession
+        self._delays = DelayEstimator(rounds.party.me, rounds.party.committee)
+        self._timed: Slot | None = None
+        """The round whose delays are being measured."""
+        self._reported: set[PeerId] = set()
+        """The peers that were late when the last round ended."""
+        self._out_of_turn: set[PeerId] = set()
 
-    def follow(self) -> None:
-        """Take over the position of the rounds."""
-        self.position, self.training = Slot(self.rounds.position.step), self.rounds.training
+    def arrange(self, events: Sequence[Event]) -> Iterable[Event]:
+        return events
+
+    def take(self, event: Event, now: float) -> list[Action]:
+        rounds = self.rounds
+        match event:
+            case _ if isinstance(event, RoundEvent):
+                self.handler.take(event, now)
+            case TimerExpired(RoundTimer() as timer):
+                self.handler.take(timer, now)
+            case Started():
+                rounds.start()
+            case Connected(peer):
+                rounds.connected(peer)
+                proofs = [] if self._proofs is None else self._proofs.retransmit(peer)
+                return [SendTransfer(peer, Have()), *_of_proofs(proofs)]  # every link opens with `Have`
+            case Disconnected(peer):
+                rounds.disconnected(peer)
+            case VectorIncomplete(sender, digest):
+                rounds.downloads.interrupted(sender, digest)
+            case Ends(step, decided):
+                rounds.ends(step, decided=decided)
+            case ChangeDecided(change) if self._succession is not None:
+                rounds.handover.next = self._succession(change)
+            case Received(sender, Evidence() as evidence):
+                return [] if self._proofs is None else _of_proofs(self._proofs.handle(sender, evidence))
+            case Received(sender) if sender not in self._out_of_turn:  # a message of the asynchronous recipes
+                self._out_of_turn.add(sender)
+                return [ReportFault(sender, Fault.OUT_OF_TURN)]
+        return []
+
+    def proceed(self, now: float) -> list[Action]:
+        if self._proofs is not None:
+            self.rounds.attendance.convicted.update(self._proofs.held)
+        actions = [action for effect in self.handler.proceed(now) for action in self._translate(effect)]
+        if self._partials is not None:
+            self._partials.forget(self.rounds.downloads.wants)
+        return actions + self._time_peers(now)
+
+    def admit(self, peer: PeerId, slot: Slot, digest: Digest, nbytes: int) -> Admission:
+        """The node takes only what it asked this peer for."""
+        asked = self.rounds.downloads.admits(Source(peer, slot, digest, nbytes))
+        return Admission.TAKE if asked else Admission.DISCARD
 
     @property
-    def finished(self) -> bool:
-        return self.rounds.finished
+    def revision(self) -> int:
+        return 0  # no vector waits
+
+    @property
+    def position(self) -> Slot:
+        return Slot(self.rounds.position.step)
 
     @property
     def present_step(self) -> int:
         return self.rounds.latest_step
 
     @property
-    def missing_peers(self) -> tuple[PeerId, ...]:
-        return self.rounds.missing
+    def lag(self) -> int:
+        return max(0, self.rounds.vouches.frontier.step - self.rounds.position.step)
 
     @property
-    def lag(self) -> int:
-        return max(0, self.rounds.vouches.frontier.step - self.position.step)
+    def phase(self) -> Phase:
+        if self.rounds.finished:
+            return "evaluating"
+        if self.rounds.busy:
+            return "aggregating"
+        return "training" if self.rounds.training else "waiting"
+
+    @property
+    def finished(self) -> bool:
+        return self.rounds.finished
+
+    @property
+    def waiting(self) -> Waiting | None:
+        if self.phase != "waiting":
+            return None
+        received, needed, missing = missing_parts(self.rounds)
+        return Waiting(received, needed, self._delays.deadline(self.rounds.position), missing) if missing else None
+
+    def late(self, now: float) -> Sequence[Straggler]:
+        """A peer is late from the first round that lacked its update, until a round has one again."""
+        if self.rounds.finished:
+            return ()
+        return [replace(one, slot=Slot(one.slot.step)) for one in self._delays.late(now)]
 
     def received_from(self, slot: Slot) -> Collection[PeerId]:
-        current = self.rounds.round
-        return tuple(current.certificates) if current is not None and current.slot.step == slot.step else ()
+        return arrived(self.rounds) if self.rounds.position.step == slot.step else ()
 
-    def handle(self, event: StepEvent) -> list[NodeEffect]:
-        match event:
-            case Started():
-                return [Finish()]
-            case Ends(step, decided):
-                self.end = event
-                self.rounds.ends(step, decided=decided)
-            case Connected(peer):
-                return [*self._convictions.retransmit(peer)]
-            case Received(_, Evidence()):
-                return super().handle(event)
-            case Received(sender):
-                return self._report_fault(sender, Fault.OUT_OF_TURN)
-        return []
+    @property
+    def may_leave(self) -> bool:
+        return self.rounds.finished
+
+    @property
+    def held(self) -> tuple[Slot, Digest] | None:
+        return self.rounds.held
+
+    def _translate(self, effect: RoundEffect) -> list[Action]:
+        match effect:
+            case After(timer, seconds):
+                return [SetTimer(timer, seconds)]
+            case ReportFault(evidence=proof) if proof is not None and self._proofs is not None:
+                return [effect, *_of_proofs(self._proofs.add(proof))]
+            case Notice(event, reason):
+                return [Log(event, {"reason": reason}, warning=True)]
+            case RoundsOver():
+                return [Compute(Finish())]
+            case _:
+                return [effect]
+
+    def _time_peers(self, now: float) -> list[Action]:
+        """Measure the peers' delays from the node's own update on. Once a round is decided, report the newly late."""
+        current = self.rounds.round
+        if current is None or not (current.proposed or current.choice is not None):
+            return []
+        if current.slot != self._timed:
+            self._timed = current.slot
+            self._delays.enter(current.slot, now)
+        self._delays.record_arrivals(current.slot, arrived(self.rounds), now)
+        if current.choice is None:
+            return []
+        late = self.late(now)
+        before, self._reported = self._reported, {one.peer for one in late}
+        return [one.report for one in late if one.peer not in before]
+
+
+def _of_proofs(effects: Iterable[Effect]) -> list[Action]:
+    return [effect for effect in effects if isinstance(effect, Send | SendAll | ReportFault)]

@@ -21,19 +21,18 @@ from p2pnode.monitoring.activity import reminding
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer, TimedSigner, timed
-from p2pnode.node.core import CoreStart, EventHandler, create_core
+from p2pnode.node.assembly import CoreStart, RoundsStart, assemble
 from p2pnode.node.membership.decisions import latest_genesis, load_memory
 from p2pnode.node.rounds.payloads import CorruptsRounds, recover
-from p2pnode.node.rounds.round_engine import RoundsStart
 from p2pnode.node.rounds.round_worker import RoundWorker
 from p2pnode.node.runtime.event_loop import PHASES, NodeRuntime
 from p2pnode.node.runtime.fault_log import FaultLog
 from p2pnode.node.runtime.private_run import private_sums
 from p2pnode.node.runtime.recording import record
 from p2pnode.node.runtime.resume import Resumed, resume_rounds, resume_steps
-from p2pnode.node.runtime.signature_checks import ParallelVerifier
 from p2pnode.node.runtime.task_setup import build_trainer, site_task
 from p2pnode.node.steps.own_proposals import ProposalStore
+from p2pnode.node.steps.step_engine import EventHandler
 from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.node.steps.step_worker import ComputeWorker, OnStep
 from p2pnode.protocols.header import PeerId, SigningRequest
@@ -163,31 +162,29 @@ def build_node(
     start = _core_start(genesis, config, me, vectors, resumed, kept, faults, changes)
     sign_batch = _batch_signing(signer, phases) if batch_signatures.enabled_for(genesis.committee.n) else None
     partials: PartialTransfers[Any] = PartialTransfers(None if rounds is None else rounds.folders)
-    core = create_core(genesis, start, timed_signer, verify, vectors, partials, faults.scores, sign_batch, tamper)
-    if rounds is not None and core.rounds is not None and isinstance(core.handler, CorruptsRounds):
-        core.round_handler = core.handler.corrupt(core.rounds, rounds)
-    if worker.final is not None and core.rounds is not None:
-        sealing = core.rounds.sealing
+    engines = assemble(genesis, start, timed_signer, verify, vectors, partials, faults.scores, sign_batch, tamper)
+    if rounds is not None and engines.rounds is not None and isinstance(tamper, CorruptsRounds):
+        engines.rounds.handler = tamper.corrupt(engines.rounds.rounds, rounds, genesis)
+    if worker.final is not None and engines.rounds is not None:
+        sealing = engines.rounds.rounds.sealing
         worker.final.signed = lambda: sealing.certificate
     if config.record and tamper is None:
-        record(core, timed_signer, start, genesis, home.new_recording())
-    verifier = ParallelVerifier(keys, phases)
+        record(engines.core, vectors, timed_signer, start, genesis, home.new_recording())
     node = NodeRuntime(
         home,
         genesis,
         config,
         key,
-        core,
+        engines.core,
         worker,
         signer,
-        verifier,
         faults,
         phases,
         history,
         log,
         stopped,
         worker_thread,
-        resumed.drivers,
+        resumed.drivers(engines, keys),
     )
     node.site = site
     return node

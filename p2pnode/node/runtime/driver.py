@@ -8,11 +8,10 @@ from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.network.mesh import Mesh
 from p2pnode.node.core import NodeCore
-from p2pnode.node.events import Action, Event, ResultReady
+from p2pnode.node.events import Action, Event, ResultReady, VectorSend
 from p2pnode.node.runtime.status import NodeStatus
 from p2pnode.node.runtime.threads import Threads
 from p2pnode.node.runtime.worker import Worker
-from p2pnode.node.steps.transfers import VectorSend
 from p2pnode.protocols.header import Digest, PeerId
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.vectors import WireVector
@@ -37,7 +36,7 @@ class Shell:
 
     def record_step(self, step: int) -> None:
         self.status.record_step()
-        self.history.record_step(step, self.phases.seconds(), self.core.protocol.received_from)
+        self.history.record_step(step, self.phases.seconds(), self.core.engine.received_from)
 
     def job_done(self) -> None:
         """The user's callback may have asked to stop."""
@@ -46,7 +45,10 @@ class Shell:
 
 
 class Driver:
-    """Performs one family of actions. For each batch, the runtime calls the first five members in their order."""
+    """Performs one family of actions. For each batch, the runtime calls the first six members in their order."""
+
+    async def prepare(self, events: Sequence[Event]) -> None:
+        """Do in other threads what the core will need for these events."""
 
     def keep(self, actions: Sequence[Action]) -> None:
         """Note what must be durable before any of these actions."""
@@ -69,6 +71,9 @@ class Driver:
     def take_vector(self, peer: PeerId, digest: Digest, vector: WireVector) -> bool:
         """Returns whether the bytes that arrived are for this driver."""
         return False
+
+    def close(self) -> None:
+        """End the driver's own threads."""
 
     def save_last_state(self, *, finished: bool) -> None:
         """The node stops, and its threads have ended."""

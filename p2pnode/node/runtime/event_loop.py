@@ -49,17 +49,16 @@ from p2pnode.node.events import (
     TimerExpired,
     TransferMessage,
     VectorIncomplete,
+    VectorSend,
 )
 from p2pnode.node.events import Log as LogAction
 from p2pnode.node.membership.change_driver import ChangeDriver
 from p2pnode.node.membership.decisions import enter, load_decision, load_vouch
 from p2pnode.node.runtime.driver import Driver, Shell
 from p2pnode.node.runtime.fault_log import FaultLog
-from p2pnode.node.runtime.signature_checks import ParallelVerifier
 from p2pnode.node.runtime.status import NodeStatus, Result
 from p2pnode.node.runtime.threads import Threads
 from p2pnode.node.runtime.worker import Worker
-from p2pnode.node.steps.transfers import VectorSend
 from p2pnode.protocols.change import Decision
 from p2pnode.protocols.effects import Evidence, Hello, Message, ReportFault, Send, SendAll
 from p2pnode.protocols.header import Digest, PeerId, Slot
@@ -97,7 +96,6 @@ class NodeRuntime:
         core: decides.
         worker: computes.
         signer: signs, and remembers on disk what it signed.
-        verifier: checks many signatures at once.
         faults: records the peers' faults.
         phases: a stopwatch of what the node does.
         history: what the owner may look at.
@@ -116,7 +114,6 @@ class NodeRuntime:
         core: NodeCore,
         worker: Worker,
         signer: DurableSigner,
-        verifier: ParallelVerifier,
         faults: FaultLog,
         phases: PhaseTimer,
         history: History,
@@ -129,7 +126,7 @@ class NodeRuntime:
         self.config = config
         self.core = core
         self.worker = worker
-        self.mesh = Mesh(core.protocol.party.me, home, genesis, config, self, log, key, core.partials)
+        self.mesh = Mesh(core.party.me, home, genesis, config, self, log, key, core.partials)
         self.faults = faults
         self.site: Site | None = None
         """The node's data; None if only the user's own loop knows them."""
@@ -137,7 +134,6 @@ class NodeRuntime:
         self._refusing = False
         self._names = [member.name for member in genesis.members]
         self._signer = signer
-        self._verifier = verifier
         self._phases = phases
         self._history = history
         self._log = log
@@ -169,7 +165,7 @@ class NodeRuntime:
         """Links to a peer that the core does not know yet. What it sends of vectors until then is for an earlier link:
         the new one repeats it, without what arrived meanwhile."""
         self._offered = -1
-        """The store's revision when the vectors that wait on the wire were last offered to it."""
+        """The engine's revision when the vectors that wait on the wire were last offered to it."""
         self._wake = asyncio.Event()
         self._stop = stopped
         self._batch = asyncio.Lock()
@@ -201,10 +197,10 @@ class NodeRuntime:
         """
         self._log.info(
             "node starts",
-            step=self.core.protocol.position.step,
+            step=self.core.engine.position.step,
             model_step=self.worker.model_step,
             model=digest_of(self.worker.exchanged_model).hex(),
-            network=self.core.protocol.party.network.hex(),
+            network=self.core.party.network.hex(),
         )
         self._status.begin()
         self._watch_gradients(self._before_gradient)
@@ -253,7 +249,8 @@ class NodeRuntime:
         events, self._inbox = self._inbox, []
         full = [peer for peer, count in self._unread.items() if count >= _UNREAD_MAX]
         self._unread.clear()
-        await self._verifier.verify_ahead(events, self.core.protocol)
+        for driver in self._drivers:
+            await driver.prepare(events)
         with self._phases.during("messages"), user_code_errors():  # a Byzantine node may run the user's attack
             actions = self.core.handle(events, time.monotonic())
         for driver in self._drivers:
@@ -265,8 +262,8 @@ class NodeRuntime:
                 self._perform(action)
             for peer in full:
                 self.mesh.pause(peer, peer in self._paused)
-            if self.core.vectors.revision != self._offered:
-                self._offered = self.core.vectors.revision
+            if self.core.engine.revision != self._offered:
+                self._offered = self.core.engine.revision
                 self.mesh.retry()
         for driver in self._drivers:
             driver.batch_ended()
@@ -452,7 +449,8 @@ class NodeRuntime:
         with reminding(self._log_slow_stop):
             self._threads.close()
         self._watch_gradients(lambda: None)
-        self._verifier.shut_down()
+        for driver in self._drivers:
+            driver.close()
         try:
             self._save_last_state()
         except Exception as error:
@@ -461,7 +459,7 @@ class NodeRuntime:
             self._log.warning("last model not saved", reason=describe_error(error))
         finally:
             self._signer.close()
-            self._log.info("node stops", step=self.core.protocol.position.step)
+            self._log.info("node stops", step=self.core.engine.position.step)
 
     def _log_slow_stop(self, seconds: int) -> None:
         completed, saved = self.worker.model_step, max(0, self.worker.saved_step)

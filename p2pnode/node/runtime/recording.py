@@ -25,12 +25,12 @@ from p2pnode.formats import RECORDING
 from p2pnode.network import codec
 from p2pnode.network.peer_scores import PeerScores, bans_max
 from p2pnode.node import events
-from p2pnode.node.core import CoreStart, NodeCore, create_core
-from p2pnode.node.rounds import round_engine
-from p2pnode.node.steps import transfers
+from p2pnode.node.assembly import CoreStart, RoundsStart, assemble
+from p2pnode.node.core import NodeCore
 from p2pnode.protocols import effects, faults, header
 from p2pnode.protocols.header import Digest, Slot
 from p2pnode.protocols.rounds import effects as round_effects
+from p2pnode.protocols.rounds.plan import Plan
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.spill_file import SpillFile
 from p2pnode.storage.vector_store import Admission, VectorStore
@@ -53,10 +53,10 @@ _ORACLE = ("sign", "reserve", "reserved")
 
 _TYPES: dict[str, type] = {
     name: value
-    for module in (codec, effects, events, faults, header, round_effects, round_engine, transfers)
+    for module in (codec, effects, events, faults, header, round_effects)
     for name, value in vars(module).items()
     if isinstance(value, type) and (is_dataclass(value) or issubclass(value, Enum | tuple))
-} | {"Admission": Admission, "CoreStart": CoreStart}
+} | {"Admission": Admission, "CoreStart": CoreStart, "Plan": Plan, "RoundsStart": RoundsStart}
 
 
 def to_json(value: Any) -> Any:  # noqa: ANN401
@@ -102,7 +102,14 @@ def from_json(value: Any) -> Any:  # noqa: ANN401
             return value
 
 
-def record(core: NodeCore, signer: Any, start: CoreStart, genesis: Genesis, path: Path) -> None:  # noqa: ANN401
+def record(
+    core: NodeCore,
+    vectors: VectorStore,
+    signer: Any,  # noqa: ANN401
+    start: CoreStart,
+    genesis: Genesis,
+    path: Path,
+) -> None:
     """Write all inputs of a core that is about to run to a file."""
     file = path.open("w", buffering=1)  # a line at a time, so that a crash loses nothing but the last one
     _write(file, FORMAT, json.loads(genesis.model_dump_json()), to_json(start))
@@ -118,9 +125,10 @@ def record(core: NodeCore, signer: Any, start: CoreStart, genesis: Genesis, path
 
         setattr(owner, method, watched)
 
+    owners = {"core": core, "vectors": vectors, "partials": core.partials}
     for name, methods in _INPUTS.items():
         for method in methods:
-            watch(core if name == "core" else getattr(core, name), name, method)
+            watch(owners[name], name, method)
     for method in _ORACLE:
         watch(signer, "signer", method)
 
@@ -209,7 +217,7 @@ class _Replayed:
         for slot, digest in start.proposed.items():
             self.vectors.put(slot, digest, self.vectors.announced_vector)
         sign_batch = list if batch_signatures.enabled_for(committee.n) else None
-        self.core = create_core(
+        self.core = assemble(
             genesis,
             start,
             self.signer,
@@ -218,7 +226,7 @@ class _Replayed:
             self.partials,
             scores,
             sign_batch,  # type: ignore[arg-type]
-        )
+        ).core
 
     def call(self, name: str, method: str, arguments: Any, result: Any) -> Any:  # noqa: ANN401
         match method:

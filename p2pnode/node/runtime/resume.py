@@ -1,6 +1,6 @@
 """Resumes the worker of a recipe from the home, and names the drivers that it needs."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -8,7 +8,9 @@ import torch
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
+from p2pnode.config.keys import VerificationCache
 from p2pnode.monitoring.log import Log
+from p2pnode.node.assembly import Assembly
 from p2pnode.node.rounds.certified.closing import ClosingReplica
 from p2pnode.node.rounds.certified.final_model import FinalModel
 from p2pnode.node.rounds.payloads import RoundWork
@@ -33,10 +35,20 @@ class Resumed:
     """
 
     worker: Worker
-    drivers: Sequence[Callable[[Shell], Driver]]
     first_step: int
     rounds: RoundWork | None
     proposed: dict[Slot, Digest] = field(default_factory=dict)
+
+    def drivers(self, engines: Assembly, keys: VerificationCache) -> list[Callable[[Shell], Driver]]:
+        """One for each engine of the node."""
+        drivers: list[Callable[[Shell], Driver]] = []
+        if engines.rounds is not None:
+            assert self.rounds is not None
+            drivers.append(partial(RoundDriver if engines.steps else ConsensusDriver, self.rounds, engines.rounds))
+        if engines.steps is not None:
+            assert isinstance(self.worker, ComputeWorker)
+            drivers.append(partial(StepDriver, self.worker, engines.steps, keys))
+        return drivers
 
 
 def resume_rounds(
@@ -46,7 +58,7 @@ def resume_rounds(
     if checkpoint is not None:
         worker.restore(checkpoint)
     rounds = RoundWork(worker, round_log, genesis.network, home.path)
-    return Resumed(worker, [partial(ConsensusDriver, rounds)], max(genesis.first_step, worker.model_step), rounds)
+    return Resumed(worker, max(genesis.first_step, worker.model_step), rounds)
 
 
 def resume_steps(
@@ -69,12 +81,12 @@ def resume_steps(
     if checkpoint is not None:
         worker.stepper.restore({name: torch.from_numpy(array) for name, array in checkpoint.tensors.items()})
         worker.model_step = worker.saved_step = checkpoint.step
-    first_step, steps = max(last_proposed, min_step, worker.model_step), partial(StepDriver, worker)
+    first_step = max(last_proposed, min_step, worker.model_step)
     if not genesis.certify:
-        return Resumed(worker, [steps], first_step, None, proposed)
+        return Resumed(worker, first_step, None, proposed)
     worker.final = FinalModel(home, genesis, worker.trainer, log)
     worker.replica = closing = ClosingReplica(worker, worker.final, genesis)
     if checkpoint is not None:
         closing.restore(checkpoint)
     rounds = RoundWork(closing, round_log, genesis.network, home.path)
-    return Resumed(worker, [partial(RoundDriver, rounds), steps], first_step, rounds, proposed)
+    return Resumed(worker, first_step, rounds, proposed)

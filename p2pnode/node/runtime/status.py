@@ -19,6 +19,7 @@ from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.network.codec import KINDS, WireMessage
 from p2pnode.network.mesh import Mesh
 from p2pnode.node.core import NodeCore
+from p2pnode.node.engine import Waiting
 from p2pnode.node.runtime.fault_log import FaultLog
 from p2pnode.node.runtime.worker import Worker
 from p2pnode.protocols.change import document_digest
@@ -128,7 +129,7 @@ class NodeStatus:
         self._last_messages: dict[PeerId, tuple[WireMessage | None, float]] = {}
         self.phase = "starting"
         """The latest snapshot. Thread-safe."""
-        self._slot = core.protocol.position
+        self._slot = core.engine.position
         self._since = self._began = 0.0
         self._steps_taken = worker.work.taken
         self._first_step_at = self._last_step_at = 0.0
@@ -162,7 +163,7 @@ class NodeStatus:
 
     def note_phase(self) -> str:
         """Record the current phase and its start."""
-        phase, slot = self._core.phase, self._core.protocol.position
+        phase, slot = self._core.phase, self._core.engine.position
         if (phase, slot) != (self.phase, self._slot):
             self.phase, self._slot, self._since = phase, slot, time.monotonic()
         return phase
@@ -178,11 +179,11 @@ class NodeStatus:
         return {
             "name": self._name,
             "network": self._network,
-            "recipe": self._core.protocol.recipe.name,
+            "recipe": self._genesis.resolved_recipe.name,
             "f": self._genesis.f,
             "first_step": self._genesis.first_step,
             "proposals": self._proposals(),
-            "steps": self._core.protocol.steps,
+            "steps": self._genesis.training.steps,
             "steps_taken": self._steps_taken,
             **self._position(banned, now),
             "connected": self._named(self._mesh.connected),
@@ -232,28 +233,28 @@ class NodeStatus:
 
     def not_ready_reason(self) -> str | None:
         """Why the node does not keep up with a quorum of the members; None where it does, or is done."""
-        protocol = self._core.protocol
-        if protocol.finished:
+        engine = self._core.engine
+        if engine.finished:
             return None
         here, needed = 1 + len(self._mesh.connected), self._genesis.committee.gather_quorum
         if here < needed:
             return f"{here} of {needed} members that are waited for are here"
-        return f"{protocol.lag} steps behind" if protocol.lag > 1 else None
+        return f"{engine.lag} steps behind" if engine.lag > 1 else None
 
     def log_context(self) -> dict[str, Any]:
         """Where the node is, for each line of its log. Thread-safe."""
-        return {"step": self._core.protocol.position.step, "phase": self.phase}
+        return {"step": self._core.engine.position.step, "phase": self.phase}
 
     def _position(self, banned: Collection[PeerId], now: float) -> dict[str, Any]:
         """Where the node is, since when, and which peers keep it waiting."""
-        protocol = self._core.protocol
-        late = self._core.stragglers.late(banned, now)
+        engine = self._core.engine
+        waiting, late = engine.waiting, [one for one in engine.late(now) if one.peer not in banned]
         return {
-            **place(protocol.position),
+            **place(engine.position),
             "phase": self.phase,
             "phase_seconds": round(now - self._since, 3),
-            "waiting_for": self._named(protocol.missing_peers),
-            "waiting": self._waiting({one.peer for one in late}, now),
+            "waiting_for": self._named(() if waiting is None else waiting.missing),
+            "waiting": None if waiting is None else self._waiting(waiting, {one.peer for one in late}, now),
             "late": [
                 {
                     "peer": self._names[one.peer],
@@ -266,33 +267,23 @@ class NodeStatus:
             ],
         }
 
-    def _waiting(self, late: Collection[PeerId], now: float) -> dict[str, Any] | None:
-        """Counts of received and needed vectors, and details of each missing one; None if the node does not wait."""
-        protocol = self._core.protocol
-        if not protocol.missing_peers:
-            return None
-        slot = protocol.position
+    def _waiting(self, waiting: Waiting, late: Collection[PeerId], now: float) -> dict[str, Any]:
+        """Counts of received and needed vectors, and details of each missing one."""
         return {
-            "received": len(protocol.received_from(slot)),
-            "needed": protocol.recipe.exchanges[slot.exchange].quorum(protocol.exchanging(slot.step)),
-            "deadline": round(self._core.stragglers.deadline(slot), 3),
+            "received": waiting.received,
+            "needed": waiting.needed,
+            "deadline": round(waiting.deadline, 3),
             "missing": [
                 {
                     "peer": self._names[peer],
                     "connected": peer in self._core.connected,
-                    "missing_part": self._missing_part(peer, slot),
+                    "missing_part": part,
                     "late": peer in late,
                     "last_message": self._last_message(peer, now),
                 }
-                for peer in protocol.missing_peers
+                for peer, part in waiting.missing.items()
             ],
         }
-
-    def _missing_part(self, peer: PeerId, slot: Slot) -> str:
-        """The missing part of a peer's vector: its header, its bytes, or the certificate."""
-        if self._core.vectors.awaited(peer, slot) is not None:
-            return "bytes"
-        return "confirmation" if self._core.vectors.announced(peer, slot) else "announcement"
 
     def _last_message(self, peer: PeerId, now: float) -> dict[str, Any] | None:
         """The kind, slot and age of a peer's last message; None where there was none."""

@@ -1,11 +1,15 @@
 """Performs the steps of the asynchronous recipes."""
 
 import time
+from collections.abc import Sequence
 from functools import partial
 
-from p2pnode.node.events import Action, CommitModel, Compute, VectorStored
+from p2pnode.config.keys import VerificationCache
+from p2pnode.node.events import Action, CommitModel, Compute, Event, VectorStored
 from p2pnode.node.runtime.driver import Driver, Shell
 from p2pnode.node.steps.reserved_steps import ReservedSteps
+from p2pnode.node.steps.signature_checks import ParallelVerifier
+from p2pnode.node.steps.step_engine import StepEngine
 from p2pnode.node.steps.step_worker import Computed, ComputeWorker
 from p2pnode.protocols.effects import Aggregate
 from p2pnode.protocols.header import Digest, PeerId
@@ -15,14 +19,19 @@ from p2pnode.vectors import Vector, WireVector
 class StepDriver(Driver):
     """Hands jobs to the worker and vectors to the store, and reserves steps with the signer."""
 
-    def __init__(self, worker: ComputeWorker, shell: Shell) -> None:
+    def __init__(self, worker: ComputeWorker, engine: StepEngine, keys: VerificationCache, shell: Shell) -> None:
+        self._engine = engine
+        self._verifier = ParallelVerifier(keys, shell.phases)
         self._worker = worker
         self._shell = shell
-        protocol = shell.core.protocol
+        protocol = engine.protocol
         last_pass = protocol.recipe.last_pass(protocol.steps)
         self._reserved = ReservedSteps(protocol.position.step, last_pass, time.monotonic())
         self._reserving = False
         self._latest_model: tuple[int, Vector] | None = None
+
+    async def prepare(self, events: Sequence[Event]) -> None:
+        await self._verifier.verify_ahead(events, self._engine.protocol)
 
     def perform(self, action: Action) -> bool:
         if not isinstance(action, Compute):
@@ -38,7 +47,7 @@ class StepDriver(Driver):
 
     def batch_ended(self) -> None:
         """Reserve further steps in time, so that no signature waits for the disk."""
-        shell, protocol = self._shell, self._shell.core.protocol
+        shell, protocol = self._shell, self._engine.protocol
         if self._reserving or (until := self._reserved.next(protocol.position.step, time.monotonic())) is None:
             return
         oldest, self._reserving = protocol.oldest_retained_step, True
@@ -50,12 +59,15 @@ class StepDriver(Driver):
         shell.threads.spawn(reserve())
 
     def take_vector(self, peer: PeerId, digest: Digest, vector: WireVector) -> bool:
-        shell, vectors = self._shell, self._shell.core.vectors
+        shell, vectors = self._shell, self._engine.vectors
         finite = vectors.take(digest, vector.view(vectors.array))
         if not finite:
             shell.log.info("vector not finite", peer=shell.names[peer])
         shell.post(VectorStored(digest, finite))
         return True
+
+    def close(self) -> None:
+        self._verifier.shut_down()
 
     def save_last_state(self, *, finished: bool) -> None:
         if finished:
@@ -67,6 +79,6 @@ class StepDriver(Driver):
 
     def _computed(self, computed: Computed | None) -> None:
         if computed is not None:
-            self._shell.core.vectors.keep_computed(computed.into, computed.digest, computed.vector)
+            self._engine.vectors.keep_computed(computed.into, computed.digest, computed.vector)
             self._shell.post(computed.event)
         self._shell.job_done()

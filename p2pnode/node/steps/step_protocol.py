@@ -138,7 +138,7 @@ class StepProtocol:
         self._awaited: dict[Digest, set[tuple[int, int]]] = {}
         self._deferred: dict[PeerId, list[Message]] = {}
         self._reported: set[tuple[PeerId, Fault]] = set()
-        self._convictions = EvidencePool(party, convicted)
+        self.proofs = EvidencePool(party, convicted)
 
     def exchanging(self, step: int) -> Committee:
         """The members that exchange vectors with this node in a step, itself included: all, or its circle."""
@@ -170,7 +170,7 @@ class StepProtocol:
     def expected_peers(self) -> list[PeerId]:
         """Peers that may propose in this step: they are not convicted, and do not say that they skip it."""
         step, peers = self.position.step, self._receivers(self.position)
-        return [peer for peer in peers if self._retained_since[peer] <= step and peer not in self._convictions.held]
+        return [peer for peer in peers if self._retained_since[peer] <= step and peer not in self.proofs.held]
 
     @property
     def active_peers(self) -> list[PeerId]:
@@ -262,7 +262,7 @@ class StepProtocol:
         match event:
             case Received(sender, message):
                 if isinstance(message, Evidence):
-                    return [*self._convictions.handle(sender, message)]
+                    return [*self.proofs.handle(sender, message)]
                 if isinstance(message, Hello):
                     return self._greeted(sender, min(message.since, self.steps - 1))
                 return self._received(sender, message) + self._catch_up()
@@ -296,16 +296,12 @@ class StepProtocol:
             case ModelReady(slot, digest) | GradientReady(slot, digest):
                 return self._settled(digest) if slot == self.position and self.working else []
 
-    def spread(self, report: ReportFault) -> list[NodeEffect]:
-        """A fault that another protocol of this node found, and the messages that spread its proof."""
-        return self._translate([report])
-
     def _resume(self, peer: PeerId) -> list[NodeEffect]:
         """Repeat what a peer may have missed, on a new link. A convicted one, which may return often, gets less."""
-        since = self.position.step if peer in self._convictions.held else self.oldest_retained_step
+        since = self.position.step if peer in self.proofs.held else self.oldest_retained_step
         shared = [self._agreements[key] for key in sorted(self._agreements) if key[0] >= since]
         repeated = [e for one in shared if peer in one.party.committee.members for e in one.retransmit(peer)]
-        return [Send(peer, Hello(since)), *self._convictions.retransmit(peer), *self._translate(repeated)]
+        return [Send(peer, Hello(since)), *self.proofs.retransmit(peer), *self._translate(repeated)]
 
     def _received(self, sender: PeerId, message: Message) -> list[NodeEffect]:
         slot = message.slot
@@ -546,7 +542,7 @@ class StepProtocol:
                     if gathered.slot == self.position:  # else the node jumped past it, and its vectors are pruned
                         out.append(replace(effect, into=into or self._next_value(gathered.slot)))
                 case ReportFault(evidence=evidence):
-                    out += [effect, *(self._convictions.add(evidence) if evidence is not None else ())]
+                    out += [effect, *(self.proofs.add(evidence) if evidence is not None else ())]
                 case _:
                     out.append(effect)
         return out

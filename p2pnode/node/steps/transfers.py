@@ -14,24 +14,13 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from p2pnode.network.codec import HELD_MAX, Have, Want
+from p2pnode.node.events import VectorSend
 from p2pnode.protocols.header import Digest, Header, PeerId, Slot
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import VectorStore
-from p2pnode.vectors import WireVector
 
 SKIPPED_MAX = 256
 """Skipped vectors remembered per peer, the latest, to be requested again."""
-
-
-@dataclass(frozen=True, slots=True)
-class VectorSend:
-    """A vector to send to one peer, starting at byte `offset`."""
-
-    to: PeerId
-    slot: Slot
-    digest: Digest
-    vector: WireVector = field(compare=False, repr=False)
-    offset: int = 0
 
 
 @dataclass(slots=True)

@@ -13,7 +13,7 @@ Without a forecast, it waits for a few honest vectors. It trains only if the att
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 from math import inf
 from random import Random
 
@@ -23,7 +23,7 @@ import torch
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.config.keys import NodeKey, PassphrasePrompt, no_passphrase
-from p2pnode.config.recipe import BROADCASTS
+from p2pnode.config.recipe import BROADCASTS, Recipe
 from p2pnode.node.events import (
     CatchUp,
     CommitModel,
@@ -124,16 +124,13 @@ class ByzantineNode:
         self._party = replace(node.party, signer=UnrestrictedSigner(sign))
         self._me = node.party.me
         self._peers = [peer for peer in node.party.committee.members if peer != self._me]
-        parsed = [parse(attack) for attack in attacks]
-        self._attacks = frozenset(attack.name for attack in parsed)
-        self._equivocates_from = next((float(one.parameter or 0) for one in parsed if one.name == "equivocate"), inf)
+        self._attacks = frozenset(parse(attack).name for attack in attacks)
+        self._equivocates_from = _equivocates_from(attacks)
         self._slices = node.recipe.slices
         # They take turns by step, and remember each slice apart. None stands for an attack on the training data.
-        on_vectors = [attack for attack in parsed if attack.name not in ON_THE_PROTOCOL]
-        self._strategies = [[strategy_of(attack) for attack in on_vectors] for _ in range(self._slices)]
+        self._strategies = [_strategies(attacks) for _ in range(self._slices)]
         self._colluders = frozenset(colluders) | {self._me}
-        self._random = Random(f"{seed} {self._me}")
-        self._generator = torch.Generator().manual_seed(seed * 1024 + self._me)
+        self._random, self._generator = _randomness(seed, self._me)
         self._earlier = Forecast(self._slices)
         self._seen: dict[Slot, dict[PeerId, Digest]] = {}
         self._proposed: dict[Slot, list[FalseProposal]] = {}
@@ -143,12 +140,6 @@ class ByzantineNode:
         self._own_header: Header | None = None
         self._delayed: dict[tuple[Slot, PeerId, Digest], Header] = {}
         self._recorded: deque[Message] = deque(maxlen=RECORDED_MAX)
-
-    def corrupt(self, rounds: Rounds, work: RoundWork) -> RoundAttacker:
-        """The same attacks in the node's rounds."""
-        colluders, since = self._colluders, self._equivocates_from
-        updates = FalseUpdates(rounds, work, self._node.recipe, self._strategies[0], colluders, self._generator)
-        return RoundAttacker(rounds, work, updates, self._sign, self._attacks, since, colluders, self._random)
 
     def handle(self, event: Event) -> list[NodeEffect]:
         """The effects of the honest core, changed by the attacks."""
@@ -459,6 +450,59 @@ class ByzantineNode:
         return [Send(peer, certificate) for peer in self._peers for certificate in certificates]
 
 
+def round_attacker(
+    rounds: Rounds,
+    work: RoundWork,
+    recipe: Recipe,
+    sign: Sign,
+    attacks: Sequence[str],
+    colluders: Collection[PeerId],
+    seed: int,
+) -> RoundAttacker:
+    """The attacks of a `ByzantineNode` in a node's rounds."""
+    require_rounds(attacks, recipe.name)
+    me, names = rounds.party.me, [parse(attack).name for attack in attacks]
+    colluders, (random, generator) = frozenset(colluders) | {me}, _randomness(seed, me)
+    updates = FalseUpdates(rounds, work, recipe, _strategies(attacks), colluders, generator)
+    return RoundAttacker(rounds, work, updates, sign, names, _equivocates_from(attacks), colluders, random)
+
+
+def _strategies(attacks: Sequence[str]) -> list[AttackStrategy | None]:
+    return [strategy_of(attack) for attack in map(parse, attacks) if attack.name not in ON_THE_PROTOCOL]
+
+
+def _equivocates_from(attacks: Sequence[str]) -> float:
+    return next((float(one.parameter or 0) for one in map(parse, attacks) if one.name == "equivocate"), inf)
+
+
+def _randomness(seed: int, me: PeerId) -> tuple[Random, torch.Generator]:
+    return Random(f"{seed} {me}"), torch.Generator().manual_seed(seed * 1024 + me)
+
+
+@dataclass
+class _Tamper:
+    """Corrupts the steps and the rounds of a real node."""
+
+    home: Home
+    attacks: Sequence[str]
+    names: Collection[str]
+    ask: PassphrasePrompt
+
+    def __call__(self, node: StepProtocol, vectors: VectorStore, genesis: Genesis) -> ByzantineNode:
+        return ByzantineNode(node, vectors, self._sign, self.attacks, self._colluders(genesis), genesis.seed)
+
+    def corrupt(self, rounds: Rounds, work: RoundWork, genesis: Genesis) -> RoundAttacker:
+        recipe, colluders = genesis.resolved_recipe, self._colluders(genesis)
+        return round_attacker(rounds, work, recipe, self._sign, self.attacks, colluders, genesis.seed)
+
+    @cached_property
+    def _sign(self) -> Sign:
+        return NodeKey.load(self.home.key, self.ask).sign
+
+    def _colluders(self, genesis: Genesis) -> list[PeerId]:
+        return [PeerId(index) for index, member in enumerate(genesis.members) if member.name in self.names]
+
+
 def byzantine(
     home: Home, attacks: Sequence[str], names: Collection[str], ask: PassphrasePrompt = no_passphrase
 ) -> Byzantine:
@@ -471,11 +515,7 @@ def byzantine(
         ConfigError: if an attack is unknown.
     """
     check_attacks(attacks)
-
-    def tamper(node: StepProtocol, vectors: VectorStore, genesis: Genesis) -> ByzantineNode:
-        colluders = [PeerId(index) for index, member in enumerate(genesis.members) if member.name in names]
-        return ByzantineNode(node, vectors, NodeKey.load(home.key, ask).sign, attacks, colluders, genesis.seed)
-
+    tamper = _Tamper(home, attacks, names, ask)
     honest = all(parse(attack).name in ON_THE_DATA for attack in attacks)
     return Byzantine(",".join(attacks), None if honest else tamper, partial(poisoned, attacks=attacks))
 

@@ -137,7 +137,7 @@ class NodeComputers:
         """Compute a job, and return the event for the node, if any."""
         learner, vectors = process.learner, action.vectors
         match action.job:
-            case ComputeUpdate(step) if process.core.protocol.position.step == step:  # else it skipped ahead
+            case ComputeUpdate(step) if process.core.engine.position.step == step:  # else it skipped ahead
                 return self._keep(process, Slot(step), learner.train(step), partial(UpdateReady, step))
             case PrefetchGradient(step):
                 learner.prefetch_gradient(step, vectors[0])
@@ -193,5 +193,5 @@ class NodeComputers:
             announced = to_wire(vector, self._scenario.recipe.dtype, into)
             digest, kept = process.disk.propose(into, digest_of(announced), announced)
             self._checks.has(process.member, digest)
-        process.core.vectors.keep_computed(into, digest, kept)
+        process.steps.vectors.keep_computed(into, digest, kept)
         return event(digest)

@@ -3,8 +3,7 @@
 from collections.abc import Iterable
 
 from p2pnode.network.codec import Want
-from p2pnode.node.events import Event, Received, TransferMessage
-from p2pnode.node.steps.transfers import VectorSend
+from p2pnode.node.events import Event, Received, TransferMessage, VectorSend
 from p2pnode.protocols.effects import Evidence, Hello, WitnessReport
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.rounds.effects import RoundReceived

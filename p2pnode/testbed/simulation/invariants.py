@@ -274,7 +274,7 @@ class InvariantChecker:
 
     def bounded(self, process: Process) -> None:
         """Check that a node's memory use is within the bounds that its recipe, n and f allow."""
-        me, (agreements, deferred), held = process.member, process.core.protocol.memory_use, len(process.core.vectors)
+        me, (agreements, deferred), held = process.member, process.steps.protocol.memory_use, len(process.steps.vectors)
         if agreements > self._agreements_max:
             raise Violation("memory", f"{me} keeps {agreements} agreements")
         if deferred > DEFERRED_MAX:

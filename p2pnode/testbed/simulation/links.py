@@ -6,8 +6,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 
-from p2pnode.node.events import Event
-from p2pnode.node.steps.transfers import VectorSend
+from p2pnode.node.events import Event, VectorSend
 from p2pnode.protocols.header import PeerId
 from p2pnode.vectors import WireVector
 

@@ -17,7 +17,7 @@ from weakref import WeakValueDictionary
 
 from p2pnode.network.codec import encode
 from p2pnode.network.liveness import HEARTBEAT_S, SILENCE_S
-from p2pnode.node.core import STRAGGLERS_EVERY_S, NodeCore
+from p2pnode.node.core import NodeCore
 from p2pnode.node.events import (
     Action,
     CheckStragglers,
@@ -36,10 +36,11 @@ from p2pnode.node.events import (
     TimerExpired,
     TransferMessage,
     VectorIncomplete,
+    VectorSend,
     VectorStored,
 )
 from p2pnode.node.steps.meeting import reserved_steps_max
-from p2pnode.node.steps.transfers import VectorSend
+from p2pnode.node.steps.step_engine import STRAGGLERS_EVERY_S, StepEngine
 from p2pnode.protocols.effects import Evidence, Hello, Message, Proposal, ReportFault, Send, SendAll
 from p2pnode.protocols.header import Digest, PeerId
 from p2pnode.storage.vector_store import Admission
@@ -319,7 +320,7 @@ class SimulatedNetwork:
             self.connect(process.member, peer)
 
     def _restore(self, process: Process) -> None:
-        self.checks.restarted(process.core.protocol.position.step, process.disk.first_step)
+        self.checks.restarted(process.core.engine.position.step, process.disk.first_step)
         if process.disk.checkpoint is not None:
             process.learner.restore(process.disk.checkpoint[1])
 
@@ -374,7 +375,7 @@ class SimulatedNetwork:
         if until is not None:
             self._stop(process)
             return
-        if process.core.vectors.revision != process.offered:
+        if process.core.engine.revision != process.offered:
             self._admit_waiting(process)
 
     # Actions.
@@ -395,7 +396,8 @@ class SimulatedNetwork:
                 self._send_vector(process, action)
             case Compute(job):
                 if process.member in self._honest:
-                    self.checks.bounded(process)
+                    if isinstance(process.core.engine, StepEngine):
+                        self.checks.bounded(process)
                     if isinstance(job, Finish):
                         self.finished.add(process.member)
                 done_at = self.computers.begin(process, action, self.now, self.speeds)
@@ -465,7 +467,7 @@ class SimulatedNetwork:
     def _check_sent(self, process: Process, message: Message) -> None:
         self.checks.said(process.member, message)
         if isinstance(message, Proposal) and message.origin == process.member:
-            vector = process.core.vectors.get(message.signed.header.digest)
+            vector = process.steps.vectors.get(message.signed.header.digest)
             if vector is not None:
                 self.checks.proposed(process.member, message.slot, from_wire(vector))
 
@@ -519,7 +521,7 @@ class SimulatedNetwork:
 
     def _admit_waiting(self, process: Process) -> None:
         """Offer waiting vectors to the receiver again."""
-        process.offered = process.core.vectors.revision
+        process.offered = process.core.engine.revision
         for peer, link in list(process.incoming.items()):
             if link.waiting and (peer, process.member) not in self.blocked:
                 self._vector_arrives(process, peer, link, link.epoch)
@@ -535,7 +537,7 @@ class SimulatedNetwork:
     def _store_vector(self, process: Process, source: PeerId, sent: VectorSend, vector: WireVector) -> None:
         if sent.digest not in self._finite:
             self._finite[sent.digest] = is_finite(vector)
-        finite = process.core.vectors.take(sent.digest, vector, self._finite[sent.digest])
+        finite = process.steps.vectors.take(sent.digest, vector, self._finite[sent.digest])
         if finite:
             self.checks.has(process.member, sent.digest)
         self._enqueue(process, VectorStored(sent.digest, finite))
@@ -550,7 +552,7 @@ class SimulatedNetwork:
             process.core.partials.keep(source, sent.digest, Beginning(vector.nbytes - 1, {source}))
 
     def _wants(self, process: Process, source: PeerId, sent: VectorSend) -> bool:
-        return process.core.vectors.wants(sent.digest, source)
+        return process.steps.vectors.wants(sent.digest, source)
 
     def _reject_sender(self, process: Process, source: PeerId) -> None:
         """Close the link to a peer that sent an invalid vector, as a real node does."""

@@ -13,7 +13,9 @@ from p2pnode.config.recipe import BROADCASTS, Recipe
 from p2pnode.network.peer_scores import PeerScores, bans_max
 from p2pnode.node.core import NodeCore
 from p2pnode.node.events import Event
+from p2pnode.node.rounds.round_engine import RoundEngine
 from p2pnode.node.steps.stale_model import ModelAge
+from p2pnode.node.steps.step_engine import StepEngine
 from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.protocols.effects import Deliver, Effect, Message, WitnessReport
 from p2pnode.protocols.errors import UsageError
@@ -21,6 +23,7 @@ from p2pnode.protocols.faults import Equivocation, Fault
 from p2pnode.protocols.header import Digest, Header, PeerId, Signature, SigningRequest, Slot, Verify
 from p2pnode.protocols.protocol import Context
 from p2pnode.protocols.protocol import Protocol as AnyProtocol
+from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.storage.checkpoint import OUTBOX_STEPS
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import VectorStore
@@ -168,6 +171,18 @@ class Process:
     active_at: float = 0.0
     looks_at: float | None = None
 
+    @property
+    def steps(self) -> StepEngine:
+        """The engine of an asynchronous recipe."""
+        assert isinstance(self.core.engine, StepEngine)
+        return self.core.engine
+
+    @property
+    def rounds(self) -> Rounds:
+        """Those of `consensus`."""
+        assert isinstance(self.core.engine, RoundEngine)
+        return self.core.engine.rounds
+
     def stop(self) -> None:
         """Crash, and lose everything that is only in memory."""
         self.alive, self.crash_after, self.busy_until = False, None, 0.0
@@ -207,17 +222,13 @@ def build_core(
     for slot, (digest, vector) in disk.outbox.items():
         vectors.put(slot, digest, vector)
     attacks = [attack for attack in scenario.attacks if attack != "twins" and member in scenario.byzantine_members]
-    return NodeCore(
-        protocol,
-        vectors,
-        PartialTransfers(),
-        PeerScores(committee.n, bans_max(committee, recipe), ban_s, SCORE_HALF_LIFE_S),
-        grace_s=inf,
-        sign_batch=_sign_nothing if hold_echoes else None,
-        handler=ByzantineNode(protocol, vectors, disk.sign_anything, attacks, scenario.byzantine_members, seed)
-        if attacks
-        else None,
-    )
+    handler = None
+    if attacks:
+        handler = ByzantineNode(protocol, vectors, disk.sign_anything, attacks, scenario.byzantine_members, seed)
+    partials: PartialTransfers[Any] = PartialTransfers()
+    scores = PeerScores(committee.n, bans_max(committee, recipe), ban_s, SCORE_HALF_LIFE_S)
+    engine = StepEngine(protocol, vectors, partials, scores.all_banned, _sign_nothing if hold_echoes else None, handler)
+    return NodeCore(context, engine, partials, scores, grace_s=inf)
 
 
 def _sign_nothing(requests: list[SigningRequest]) -> None:

@@ -6,7 +6,8 @@ import pytest
 from p2pnode.config.recipe import Exchange, Recipe
 from p2pnode.network.codec import Done, Have, Want
 from p2pnode.network.peer_scores import PeerScores
-from p2pnode.node.core import STALLED_LOOKS, STRAGGLERS_EVERY_S, NodeCore
+from p2pnode.node.core import NodeCore
+from p2pnode.node.delays import FIRST_S
 from p2pnode.node.events import (
     Aggregated,
     CheckStragglers,
@@ -31,13 +32,13 @@ from p2pnode.node.events import (
     TransferMessage,
     UpdateReady,
     VectorIncomplete,
+    VectorSend,
     VectorStored,
 )
 from p2pnode.node.steps.skipping import DOUBT_S
 from p2pnode.node.steps.stale_model import ModelAge
+from p2pnode.node.steps.step_engine import STALLED_LOOKS, STRAGGLERS_EVERY_S, StepEngine
 from p2pnode.node.steps.step_protocol import DEFERRED_MAX, StepProtocol
-from p2pnode.node.steps.stragglers import FIRST_S
-from p2pnode.node.steps.transfers import VectorSend
 from p2pnode.protocols.change import Change, Decision
 from p2pnode.protocols.effects import Echo, Evidence, Hello, Proposal, ReportFault, Send, SendAll
 from p2pnode.protocols.faults import Fault
@@ -63,14 +64,14 @@ def of(member, slot=FIRST, number=None):
 class Node:
     """Member 0 of a small network with signed echoes, and a manual clock."""
 
-    def __init__(self, n=5, f=1, steps=8, first_step=0, staleness=0, sign_batch=list, **options):
+    def __init__(self, n=5, f=1, steps=8, first_step=0, staleness=0, sign_batch=list, changes=None, **options):
         recipe = Recipe("test", (Exchange("model", "signed-echo", "median", (1,)),), staleness=staleness)
         self.protocol = StepProtocol(party(n=n, f=f), recipe, steps, first_step=first_step)
         self.vectors = VectorStore(1)
         self.scores = PeerScores(n, f, BAN_S, 3600.0)
-        self.core = NodeCore(
-            self.protocol, self.vectors, PartialTransfers(), self.scores, GRACE_S, sign_batch, **options
-        )
+        partials = PartialTransfers()
+        engine = StepEngine(self.protocol, self.vectors, partials, self.scores.all_banned, sign_batch, **options)
+        self.core = NodeCore(self.protocol.party, engine, partials, self.scores, GRACE_S, changes)
         self.now = 0.0
         self.peers = range(1, n)
 

@@ -11,12 +11,12 @@ from typing import Any
 
 from p2pnode.network.peer_scores import PeerScores, bans_max
 from p2pnode.node.core import NodeCore
-from p2pnode.node.events import Action
+from p2pnode.node.events import Action, VectorSend
 from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.node.rounds.payloads import Outcome, RoundWork, recover
 from p2pnode.node.rounds.replica import Replica
-from p2pnode.node.rounds.round_engine import StepsInRounds
-from p2pnode.node.steps.transfers import VectorSend
+from p2pnode.node.rounds.round_engine import RoundEngine
+from p2pnode.protocols.evidence import EvidencePool
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.protocol import Context
 from p2pnode.protocols.rounds.effects import (
@@ -37,8 +37,7 @@ from p2pnode.protocols.rounds.plan import CLOSING, OPENING, TRAINING, Plan
 from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.storage.partial_transfers import PartialTransfers
-from p2pnode.storage.vector_store import VectorStore
-from p2pnode.testbed.attacks.byzantine_node import ByzantineNode
+from p2pnode.testbed.attacks.byzantine_node import round_attacker
 from p2pnode.testbed.simulation.computers import COMPUTE_S, CommittedModel
 from p2pnode.testbed.simulation.learners import LENGTH, ComputeConfig, SimulatedTrainer
 from p2pnode.testbed.simulation.links import Delivery
@@ -130,15 +129,13 @@ class RoundNetwork(SimulatedNetwork):
         partials: PartialTransfers[Any] = PartialTransfers()
         kept = replace(recover(disk.log), unsigned=disk.unsigned)
         rounds = Rounds(party, replica.plan, replica.position, kept, partials.offset)
-        protocol, vectors = StepsInRounds(rounds, recipe, disk.evidence), VectorStore(length, recipe.dtype)
         scores = PeerScores(committee.n, bans_max(committee, recipe), self._ban_s, SCORE_HALF_LIFE_S)
         attacks = [attack for attack in scenario.attacks if attack != "twins" and member not in self._honest]
-        if not attacks:
-            return NodeCore(protocol, vectors, partials, scores, inf, rounds=rounds)
-        node = ByzantineNode(protocol, vectors, disk.sign_anything, attacks, scenario.byzantine_members, self.seed)
-        core = NodeCore(protocol, vectors, partials, scores, inf, handler=node, rounds=rounds)
-        core.round_handler = node.corrupt(rounds, work)
-        return core
+        engine = RoundEngine(rounds, partials, None if attacks else EvidencePool(party, disk.evidence))
+        if attacks:
+            colluders = scenario.byzantine_members
+            engine.handler = round_attacker(rounds, work, recipe, disk.sign_anything, attacks, colluders, self.seed)
+        return NodeCore(party, engine, partials, scores, inf)
 
     def _replica(self, member: PeerId, disk: Disk) -> Replica:
         scenario, learner, is_victim = self.scenario, self._learners[disk], member == self._victim
@@ -223,18 +220,16 @@ class RoundNetwork(SimulatedNetwork):
                 self._committed(me, ready.slot.step, work.replica.model.vector.copy())
         erred = me == self._victim and self._errs_in is not None and ready.slot == self._plan.after(self._errs_in)
         checks.holds(me, ready, erred=erred)
-        assert process.core.rounds is not None
-        checks.bounded(me, process.core.rounds)
+        checks.bounded(me, process.rounds)
 
     # Vectors.
 
     def _store_vector(self, process: Process, source: PeerId, sent: VectorSend, vector: WireVector) -> None:
-        assert process.core.rounds is not None
-        incoming = process.core.rounds.downloads.incoming[source]
+        incoming = process.rounds.downloads.incoming[source]
         self._enqueue(process, self._work[process.disk].arrived(incoming, vector))
 
     def _wants(self, process: Process, source: PeerId, sent: VectorSend) -> bool:
-        return process.core.rounds is not None and process.core.rounds.downloads.wants(sent.digest)
+        return process.rounds.downloads.wants(sent.digest)
 
 
 def network_class(scenario: Scenario) -> type[SimulatedNetwork]:

@@ -16,28 +16,28 @@ from tests.running_nodes import make
 
 def test_node_resumes_at_its_last_proposal_in_this_network(tmp_path):
     genesis, (home,) = found_network(tmp_path, 1)
-    vector = np.ones(make(home).core.vectors.length, np.float32)
+    vector = np.ones(make(home).core.engine.vectors.length, np.float32)
     Outbox(home.outbox, b"x" * 32).put(Slot(3), vector, digest_of(vector))
     other = make(home)
-    assert (other.core.protocol.position, other.worker.proposals.recover()) == (Slot(0), {})
+    assert (other.core.engine.position, other.worker.proposals.recover()) == (Slot(0), {})
     Outbox(home.outbox, genesis.network).put(Slot(3), vector, digest_of(vector))
     mine = make(home)
-    assert (mine.core.protocol.position, mine.worker.proposals.recover()) == (Slot(3), {Slot(3): digest_of(vector)})
-    assert mine.core.vectors.get(digest_of(vector)) is not None
+    assert (mine.core.engine.position, mine.worker.proposals.recover()) == (Slot(3), {Slot(3): digest_of(vector)})
+    assert mine.core.engine.vectors.get(digest_of(vector)) is not None
     state = {name: tensor.numpy() for name, tensor in mine.worker.trainer.state().items()}
     for checkpoint, first in ((1, 3), (5, 5)):
         save_checkpoint(home.checkpoint, genesis.network, Checkpoint(checkpoint, state))
-        assert make(home).core.protocol.position == Slot(first)
+        assert make(home).core.engine.position == Slot(first)
     home.checkpoint.unlink()
     Outbox(home.outbox, genesis.network).put(Slot(3), vector[1:], digest_of(vector[1:]))
-    assert make(home).core.protocol.position == Slot(0), "a vector of another length is none of this task"
+    assert make(home).core.engine.position == Slot(0), "a vector of another length is none of this task"
 
 
 def test_saved_vector_spends_privacy_before_it_is_signed(tmp_path):
     """The node will still send it. A second gradient of its step, at the checkpoint's model, would reveal more."""
     training = {"task": "digits", "privacy": 4.0, "local_batch": 400}
     genesis, (home,) = found_network(tmp_path, 1, training=training)
-    vector = np.ones(make(home).core.vectors.length, np.float32)
+    vector = np.ones(make(home).core.engine.vectors.length, np.float32)
     Outbox(home.outbox, genesis.network).put(Slot(3), vector, digest_of(vector))
     private = make(home).worker.trainer.private
     assert [len(private.sample(number, 700)) > 0 for number in range(6)] == [False] * 4 + [True] * 2
@@ -46,7 +46,7 @@ def test_saved_vector_spends_privacy_before_it_is_signed(tmp_path):
 
 def test_node_announces_no_proposal_that_it_cannot_sign_again(tmp_path, monkeypatch):
     genesis, (home,) = found_network(tmp_path, 1)
-    vector = np.ones(make(home).core.vectors.length, np.float32)
+    vector = np.ones(make(home).core.engine.vectors.length, np.float32)
     start = DurableSigner.__init__
 
     def refuse_earlier_steps(self, *arguments):
@@ -56,7 +56,7 @@ def test_node_announces_no_proposal_that_it_cannot_sign_again(tmp_path, monkeypa
     monkeypatch.setattr(DurableSigner, "__init__", refuse_earlier_steps)
     for step in (2, 3, 4):
         Outbox(home.outbox, genesis.network, steps=4).put(Slot(step), vector, digest_of(vector))
-    resumed = make(home).core.protocol
+    resumed = make(home).core.engine.protocol
     assert (resumed.position, resumed.oldest_retained_step) == (Slot(4), 3)
 
 
@@ -121,6 +121,6 @@ def test_node_starts_after_its_reserved_steps_when_the_power_was_cut(tmp_path, m
     first = make(home)
     first._signer.reserve_steps(7)
     monkeypatch.setattr(recent_signatures, "boot_id", lambda: b"the next run")
-    after = make(home).core.protocol
+    after = make(home).core.engine.protocol
     assert after.position == Slot(7)
     assert after.oldest_retained_step == 7, "its peers are told"

@@ -107,7 +107,7 @@ def test_values_beyond_the_wire_type_are_clipped_and_logged(tmp_path):
 
     async def work():
         drivers = [make(home) for home in homes]
-        drivers[1].worker.trainer.step = lambda t: torch.full((drivers[1].core.vectors.length,), 1e6)
+        drivers[1].worker.trainer.step = lambda t: torch.full((drivers[1].core.engine.vectors.length,), 1e6)
         results = await run_all(*drivers)
         assert [result.aggregated["node1"] for result in results] == [3, 3, 3]
         assert [said["step"] for said in drivers[1]._log.of("vector saturated")] == [0, 1, 2]
@@ -127,7 +127,7 @@ def test_stale_gradient_is_computed_while_the_node_waits_for_peers(tmp_path):
         first.worker.trainer.prefetch_gradient = lambda t, at: (foreseen.append((t, at.numpy().copy())), foresee(t, at))
         run = asyncio.create_task(first.run())
         await until(lambda: foreseen, "the gradient of step 1")
-        assert first.core.protocol.position == Slot(0), "nobody is here to agree with"
+        assert first.core.engine.position == Slot(0), "nobody is here to agree with"
         assert (foreseen[0][0], digest_of(foreseen[0][1])) == (
             1,
             digest_of(first.worker.proposals._outbox.get(Slot(0))),
@@ -155,7 +155,7 @@ def echoed(monkeypatch):
 
 
 def test_echoes_of_a_quorum_share_one_signature(tmp_path, echoed, monkeypatch):
-    monkeypatch.setattr("p2pnode.node.steps.stragglers.FLOOR_S", 30.0)
+    monkeypatch.setattr("p2pnode.node.delays.FLOOR_S", 30.0)
     monkeypatch.setattr(
         "p2pnode.node.runtime.build._RETAINED_BYTES", 1
     )  # peers answer for no more steps than they must
@@ -168,10 +168,10 @@ def test_echoes_of_a_quorum_share_one_signature(tmp_path, echoed, monkeypatch):
             assert len(set(signatures)) == 1, (step, member)
             assert len(signatures[0]) == 64 + 32 * len(signatures)
     for driver in drivers:
-        assert {slot.step for slot in driver.core._batcher.known} <= set(
-            range(driver.core.protocol.oldest_retained_step - 1, 12)
+        assert {slot.step for slot in driver.core.engine._batcher.known} <= set(
+            range(driver.core.engine.protocol.oldest_retained_step - 1, 12)
         )
-        assert driver.core.protocol.oldest_retained_step > 1
+        assert driver.core.engine.protocol.oldest_retained_step > 1
 
 
 def test_non_finite_gradient_only_discards_its_update(tmp_path):

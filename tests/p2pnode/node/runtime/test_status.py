@@ -11,11 +11,12 @@ from p2pnode.config.recipe import Exchange, Recipe
 from p2pnode.network.codec import Done, Have, Want
 from p2pnode.network.peer_scores import PeerScores
 from p2pnode.node.core import NodeCore
+from p2pnode.node.delays import FIRST_S
 from p2pnode.node.events import Connected, Received, Started, UpdateReady, VectorStored
 from p2pnode.node.runtime import status
 from p2pnode.node.runtime.status import NodeStatus
+from p2pnode.node.steps.step_engine import StepEngine
 from p2pnode.node.steps.step_protocol import StepProtocol
-from p2pnode.node.steps.stragglers import FIRST_S
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.effects import HeaderEcho, Hello, Proposal
 from p2pnode.protocols.header import Slot
@@ -36,10 +37,12 @@ class Setting:
         self.now = 90.0
         monkeypatch.setattr(status, "time", SimpleNamespace(monotonic=lambda: self.now, time=lambda: self.now))
         protocol = StepProtocol(party(), RECIPE, 2)
-        self.core = NodeCore(protocol, VectorStore(1), PartialTransfers(), PeerScores(4, 1, 60.0, 60.0), 0.0)
+        partials, scores = PartialTransfers(), PeerScores(4, 1, 60.0, 60.0)
+        engine = StepEngine(protocol, VectorStore(1), partials, scores.all_banned)
+        self.core = NodeCore(protocol.party, engine, partials, scores, 0.0)
         members = [SimpleNamespace(name=f"node{member}") for member in range(4)]
         network = {"network": b"", "first_step": 0, "f": 1, "resolved_recipe": RECIPE, "committee": Committee(4, 1)}
-        genesis = SimpleNamespace(members=members, **network)
+        genesis = SimpleNamespace(members=members, training=SimpleNamespace(steps=2), **network)
         links = {name: lambda peer: None for name in ("wire_version", "obstacle", "receiving")}
         mesh = SimpleNamespace(me=0, connected=(), traffic=lambda peer: {}, bytes_sent=0, bytes_received=0, **links)
         faults = SimpleNamespace(snapshot=list, proofs={})
@@ -49,7 +52,7 @@ class Setting:
         self.handle(Started(), *map(Connected, (1, 2)))
         self.now = 100.0
         own = digest(0)
-        self.core.vectors.keep_computed(Slot(0), own, VECTORS[0])
+        self.core.engine.vectors.keep_computed(Slot(0), own, VECTORS[0])
         self.handle(UpdateReady(0, own))
 
     def handle(self, *events):
@@ -65,7 +68,7 @@ class Setting:
 
     def bring(self, member):
         self.status.record_vector(member)
-        self.core.vectors.take(digest_of(VECTORS[member]), VECTORS[member])
+        self.core.engine.vectors.take(digest_of(VECTORS[member]), VECTORS[member])
         self.handle(VectorStored(digest_of(VECTORS[member])))
 
     def certify(self, member):
@@ -89,7 +92,7 @@ def test_age_of_a_phase_restarts_in_the_next_slot(setting):
     assert {key: report[key] for key in SLOT} == SLOT
     assert (report["phase"], report["phase_seconds"]) == ("waiting", 3.5)
     assert setting.at(105.0)["phase_seconds"] == 5.0
-    setting.core.protocol.position = Slot(0, 0, 1)
+    setting.core.engine.protocol.position = Slot(0, 0, 1)
     assert setting.at(110.0)["phase_seconds"] == 0.0
     assert setting.at(111.0)["phase_seconds"] == 1.0
 

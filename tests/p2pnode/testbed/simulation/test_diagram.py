@@ -3,8 +3,7 @@
 import numpy as np
 
 from p2pnode.network.codec import Have, Want
-from p2pnode.node.events import Received, TransferMessage
-from p2pnode.node.steps.transfers import VectorSend
+from p2pnode.node.events import Received, TransferMessage, VectorSend
 from p2pnode.protocols.effects import Echo, HeaderEcho, Hello, Proposal, Ready, WitnessReport
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.testbed.simulation.diagram import diagram

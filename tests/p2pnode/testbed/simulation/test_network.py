@@ -8,8 +8,7 @@ from itertools import pairwise, product
 import pytest
 import torch
 
-from p2pnode.node.events import Compute, ComputeUpdate, Finish, Received, TransferMessage
-from p2pnode.node.steps.transfers import VectorSend
+from p2pnode.node.events import Compute, ComputeUpdate, Finish, Received, TransferMessage, VectorSend
 from p2pnode.protocols.effects import Hello, Proposal, Send, SendAll
 from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.attacks.byzantine_node import ByzantineNode
@@ -318,14 +317,14 @@ class Mute:
 def test_endless_run_breaks_liveness():
     one = network("plain", nodes=2, f=0)
     for process in one._processes:
-        process.core._handler = Chatty()
+        process.core.engine.handler = Chatty()
     with pytest.raises(Violation, match=r"liveness: no end after \d+ deliveries"):
         one.run()
 
 
 def test_stuck_node_breaks_liveness():
     one = network("plain")
-    one._processes[ONE].core._handler = Mute()
+    one._processes[ONE].core.engine.handler = Mute()
     with pytest.raises(Violation, match=r"liveness: \[1\] did not finish"):
         one.run()
 
@@ -358,9 +357,9 @@ def test_peer_is_connected_to_one_twin_or_both():
 
 def test_only_byzantine_nodes_attack():
     one = network("jungle-rb", ("equivocate",))
-    assert [isinstance(process.core._handler, ByzantineNode) for process in one._processes] == [False] * 3 + [True]
+    assert [isinstance(each.core.engine.handler, ByzantineNode) for each in one._processes] == [False] * 3 + [True]
     twins = network("plain", ("twins", "equivocate"))._processes[3:]
-    assert [isinstance(process.core._handler, ByzantineNode) for process in twins] == [True, True]
+    assert [isinstance(process.core.engine.handler, ByzantineNode) for process in twins] == [True, True]
 
 
 def test_single_node_finishes():

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pnode.node.steps.stragglers import ENTERED_MAX, FIRST_S, FLOOR_S, WINDOW, DelayEstimator, K, Straggler
+from p2pnode.node.delays import ENTERED_MAX, FIRST_S, FLOOR_S, WINDOW, DelayEstimator, K, Straggler
 from p2pnode.protocols.circle import Circle, Deal
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import Slot

@@ -9,7 +9,7 @@ import uvloop
 from p2pnode.config.keys import NodeKey, SignatureVerifier
 from p2pnode.node.events import Received
 from p2pnode.node.runtime import build
-from p2pnode.node.runtime import signature_checks as certificate_checks
+from p2pnode.node.steps import signature_checks as certificate_checks
 from p2pnode.protocols.effects import Certificate
 from p2pnode.protocols.header import SignedHeader, Slot
 from tests.loopback import found_network
@@ -50,7 +50,7 @@ def test_only_valid_signatures_enter_the_cache(tmp_path, monkeypatch):
     driver, keys = make(homes[0]), [NodeKey.load(home.key) for home in homes]
 
     def certificate(origin, wrong=None):
-        header = driver.core.protocol.party.header(origin, Slot(0), bytes(32))
+        header = driver.core.party.header(origin, Slot(0), bytes(32))
         signatures = [keys[origin].sign(header.proposal().statement)]
         signatures += [keys[member].sign(header.echo().statement) for member in range(1, 4)]
         if wrong is not None:
@@ -58,8 +58,10 @@ def test_only_valid_signatures_enter_the_cache(tmp_path, monkeypatch):
         return Certificate(SignedHeader(header, signatures[0]), tuple(enumerate(signatures[1:], start=1)))
 
     async def ahead(*certificates):
-        await driver._verifier.verify_ahead([Received(1, each) for each in certificates], driver.core.protocol)
-        return [[driver._verifier._keys.known(signed) for signed in each.signed_by()] for each in certificates]
+        await driver._drivers[0].prepare([Received(1, each) for each in certificates])
+        return [
+            [driver._drivers[0]._verifier._keys.known(signed) for signed in each.signed_by()] for each in certificates
+        ]
 
     bad = [certificate(2, wrong) for wrong in range(4)]
     assert uvloop.run(ahead(certificate(1), *bad)) == [[True] * 4] + [[False] * 4] * 4
@@ -72,8 +74,8 @@ def test_certificates_outside_the_current_slots_are_not_checked(tmp_path, monkey
     echoes = tuple((member, bytes(64)) for member in range(3))
 
     def ahead(step, echoes=echoes):
-        signed = SignedHeader(driver.core.protocol.party.header(1, Slot(step), bytes(32)), bytes(64))
-        return certificate_checks._awaits(driver.core.protocol, Certificate(signed, echoes))
+        signed = SignedHeader(driver.core.party.header(1, Slot(step), bytes(32)), bytes(64))
+        return certificate_checks._awaits(driver.core.engine.protocol, Certificate(signed, echoes))
 
     assert ahead(0)
     assert ahead(1)
