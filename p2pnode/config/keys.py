@@ -299,6 +299,15 @@ def certified_key(pem: str, name: str) -> bytes:
     return key.public_bytes(Encoding.Raw, PublicFormat.Raw)
 
 
+def presented_key(der: bytes) -> bytes | None:
+    """The Ed25519 public key of a certificate from a TLS handshake; None for any other certificate."""
+    try:
+        key = x509.load_der_x509_certificate(der).public_key()
+    except (ValueError, *_FOREIGN):
+        return None
+    return key.public_bytes_raw() if isinstance(key, Ed25519PublicKey) else None
+
+
 def _common_name(name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
 

@@ -7,7 +7,7 @@ import inspect
 import re
 from collections.abc import Collection, Mapping
 from difflib import get_close_matches
-from ipaddress import IPv6Address
+from ipaddress import IPv6Address, ip_address
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
 
@@ -164,3 +164,12 @@ def split_address(address: str) -> tuple[str, int]:
     """(host, port) of a checked address; an IPv6 address loses its brackets."""
     host, _, port = address.rpartition(":")
     return host.strip("[]"), int(port)
+
+
+def is_loopback(address: str) -> bool:
+    """Whether a checked address can only be reached from its own machine."""
+    host = split_address(address)[0].lower().removesuffix(".")
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost" or host.endswith(".localhost")

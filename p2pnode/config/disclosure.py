@@ -1,0 +1,82 @@
+"""All that leaves a site, in the words that its owner agrees to.
+
+`disclosures` is the only such list. A setting that makes a node send anything new adds its entry here.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.settings import is_loopback
+
+
+@dataclass(frozen=True, slots=True)
+class Disclosure:
+    """One kind of information that leaves a site. The other members receive it, unless the text names someone else."""
+
+    topic: str
+    text: str
+
+
+def disclosures(genesis: Genesis, config: NodeConfig | None = None) -> list[Disclosure]:
+    """What a member of this network sends. With `config`, also what its own settings expose."""
+    found = (*_of_training(genesis), *_of_data(genesis), *_of_the_protocol(genesis), *_to_others(genesis, config))
+    return [Disclosure(topic, text) for topic, text in found]
+
+
+def _of_training(genesis: Genesis) -> Iterator[tuple[str, str]]:
+    recipe, training = genesis.resolved_recipe, genesis.training
+    if recipe.consensus is not None:
+        sent = f"In each round, the change of the model after up to {recipe.local_steps} steps on this site's data."
+    else:
+        kinds = {"gradient" if exchange.what == "gradient" else "model" for exchange in recipe.exchanges}
+        sent = f"In each step, this site's {' and '.join(sorted(kinds))}."
+        sent += " Also an estimate of the inverse Hessian of its loss." * recipe.preconditioned
+    if training.privacy is None:
+        yield "updates", f"{sent} No noise is added, so a member may reconstruct samples from them."
+    else:
+        limit = f"ε = {training.privacy:g}, δ = {training.delta:g}"
+        yield "updates", f"{sent} Noise limits what they reveal about any one sample: {limit}."
+    if recipe.consensus is not None:
+        weighted = training.average_samples is not None
+        yield "counts", f"The number of local steps in each update{', and of training samples' * weighted}."
+    elif training.average_samples is not None:
+        yield "counts", "Roughly the number of training samples, since it scales this site's steps."
+    if genesis.ends_certified:
+        schema = training.data
+        rest = "the running statistics of any BatchNorm layers, digests of frozen weights and buffers, and "
+        yield "final model", f"At the end, {rest * (schema is None or schema.target is None)}a signature on the model."
+
+
+def _of_data(genesis: Genesis) -> Iterator[tuple[str, str]]:
+    training, schema = genesis.training, genesis.training.data
+    if schema is not None and (schema.columns or schema.classes):
+        scales = ", and each column's centre and scale" * (schema.statistics == "schema")
+        yield "schema", f"From the site that made the genesis: the names of columns, categories and classes{scales}."
+    if training.opens:
+        text = "Once, the mean and standard deviation of each column of numbers, and which ones are nearly empty here."
+        yield "statistics", text
+    if training.model is not None and (schema is None or schema.target is None):
+        text = "With your own code, the names of the data's columns"
+        if training.privacy is None:
+            text += " and classes, the features' order of magnitude, and a digest of data that the task marks as shared"
+        yield "description", f"{text}."
+
+
+def _of_the_protocol(genesis: Genesis) -> Iterator[tuple[str, str]]:
+    yield "usage", "To each peer, how often this site used its updates, and with which weight."
+    passed_on = "other members' updates and the common model" if genesis.ends_certified else "other members' updates"
+    yield (
+        "protocol",
+        "This site's name, public key, address, clock and protocol version; its progress, links, votes and "
+        f"signatures; proofs against members that cheat. It also passes on {passed_on}.",
+    )
+
+
+def _to_others(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[str, str]]:
+    if genesis.vectors == "plain":
+        yield "no encryption", "Anyone on the network between two members can read their updates."
+    yield "traffic", "Relays, proxies and the network see who connects to whom, when, and how many bytes they send."
+    if config is not None and not is_loopback(config.admin):
+        yield "dashboard", f"Anyone who reaches {config.admin} can read this node's status, scores and metrics."
