@@ -2,14 +2,19 @@
 
 A record is a head with its own checksum, and bytes whose digest the head names. The log drops what a crash or the disk
 has damaged. That is safe: peers have the updates, and a member notices lost votes by its signer's journal.
+
+A file is named after its first step, and holds all records of its steps. In format 1, that step is a multiple of
+`FILE_STEPS`. Since format 2 a large step has its own file, so that forgetting it frees the disk at once.
 """
 
 import os
 import re
 import struct
+import threading
 import zlib
 from collections import deque
 from collections.abc import Iterator
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
@@ -24,16 +29,24 @@ from p2pnode.storage.checkpoint import Unusable
 from p2pnode.storage.journal import RecordFile
 from p2pnode.vectors import digest_of
 
-FORMAT = Format("rounds")
+FORMAT = Format("rounds", 2)
 
 FILE_STEPS = 8
-"""Steps whose records share a file."""
+"""Steps whose records share a file, at most. A new file costs a second flush."""
+
+SHARED_BYTES_MAX = 2**20
+"""A file of this size takes no further step."""
 
 _FIELDS = struct.Struct(f">BQBQ{DIGEST_BYTES}s")
 """Kind, step, exchange, length, digest."""
 _CHECKSUM_BYTES = 4
 _NAME = re.compile("([0-9]{20})-([0-9a-f]{64})")
-_MARK = b"p2pnode rounds %d\n" % FORMAT.version
+_MARKS = [b"p2pnode rounds %d\n" % version for version in range(1, FORMAT.version + 1)]
+_MARK = _MARKS[-1]
+
+
+class Forgotten(LookupError):
+    """The log does not have a record any more."""
 
 
 class Record(NamedTuple):
@@ -45,10 +58,23 @@ class Record(NamedTuple):
     data: NDArray[np.uint8]
 
 
+@dataclass(slots=True)
+class _File:
+    size: int = 0
+    steps: set[int] = field(default_factory=set)
+
+
+class _Place(NamedTuple):
+    first: int
+    """The step that names the file."""
+    offset: int
+    length: int
+
+
 class RoundLog(RecordFile):
     """The records of one network, in the folder `path`. Call `recover` first.
 
-    One thread may add and release, a second one flush and forget, and any may read.
+    Any thread may call the other methods. `add`, `release` and `read` never wait for a write.
 
     Raises:
         DiskError: if the disk fails.
@@ -59,9 +85,14 @@ class RoundLog(RecordFile):
         self._network = network.hex()
         self._unusable = unusable
         self._unwritten: deque[Record] = deque()
+        self._writing = threading.Lock()
+        """Guards the files and their limit."""
+        self._files: dict[int, _File] = {}
+        self._bytes_max = self._needed = 0
+        self._tables = threading.Lock()
+        """Guards the next two, and is never held during I/O."""
         self._in_memory: dict[tuple[Slot, Digest], NDArray[np.uint8]] = {}
-        self._places: dict[tuple[Slot, Digest], tuple[int, int]] = {}
-        """Offset and length of the bytes in their file."""
+        self._places: dict[tuple[Slot, Digest], _Place] = {}
 
     def recover(self) -> Iterator[Record]:
         """All sound records, one at a time, those of a round in their order. Deletes the files of other networks.
@@ -73,12 +104,14 @@ class RoundLog(RecordFile):
             return
         make_folder(self.path)
         with disk_errors(self.path):
-            for path, step, network in self._files():
-                if network != self._network:
+            for path in sorted(self.path.glob("*")):
+                if (name := _NAME.fullmatch(path.name)) is None:
+                    continue
+                if name[2] != self._network:
                     path.unlink()
                     continue
                 with path.open("r+b") as file:
-                    yield from self._scan(file, path, step)
+                    yield from self._scan(file, path, int(name[1]))
                     flush(file.fileno())  # a killed process may have left records that are not durable
 
     @property
@@ -87,88 +120,134 @@ class RoundLog(RecordFile):
         return bool(self._unwritten)
 
     def add(self, record: Record) -> None:
-        self._in_memory[record.slot, record.digest] = record.data
+        with self._tables:
+            self._in_memory[record.slot, record.digest] = record.data
         self._unwritten.append(record)
 
     def flush(self) -> None:
         """Make the records durable that were added before the call."""
-        files: dict[Path, list[Record]] = {}
-        for _ in range(len(self._unwritten)):
-            record = self._unwritten.popleft()
-            files.setdefault(self._file(record.slot.step), []).append(record)
-        with self._once():
-            for path, records in files.items():
-                self._append(path, records)
+        with self._writing, self._once():
+            records = [self._unwritten.popleft() for _ in range(len(self._unwritten))]
+            self._make_room(sum(len(record.data) for record in records))
+            steps: dict[int, list[Record]] = {}
+            for record in records:
+                steps.setdefault(record.slot.step, []).append(record)
+            for step, of_step in steps.items():
+                self._append(self._file_for(step), of_step)
 
     def read(self, slot: Slot, digest: Digest) -> NDArray[np.uint8]:
-        """The bytes of a record that was added or recovered, and not forgotten."""
-        data = self._in_memory.get((slot, digest))
+        """The bytes of a record that was added or recovered.
+
+        Raises:
+            Forgotten: if `forget` or `limit` has dropped it, perhaps during the call.
+        """
+        with self._tables:
+            data, place = self._in_memory.get((slot, digest)), self._places.get((slot, digest))
         if data is not None:
             return data
-        path, (offset, length) = self._file(slot.step), self._places[slot, digest]
-        with disk_errors(path):
-            data = np.fromfile(path, np.uint8, length, offset=offset)
-        if digest_of(data) != digest:
-            raise DiskError(f"{path}: the disk has changed it. Remedy: check the disk, and start the node again")
-        return data
+        if place is None:
+            raise Forgotten(slot)
+        try:
+            return _read(self._path(place.first), place, digest)
+        except (DiskError, ValueError):  # NumPy's error for an offset beyond the end
+            with self._tables:
+                if self._places.get((slot, digest)) is not place:
+                    raise Forgotten(slot) from None
+            raise
 
     def release(self, before: Slot) -> None:
         """Keep the bytes of earlier rounds on disk only."""
-        held = self._in_memory.items()
-        self._in_memory = {key: data for key, data in held if key[0] >= before or key not in self._places}
+        with self._tables:
+            held = self._in_memory.items()
+            self._in_memory = {key: data for key, data in held if key[0] >= before or key not in self._places}
 
     def forget(self, step: int) -> None:
-        """Delete the files that have only earlier steps."""
-        with disk_errors(self.path):
-            for path, first, _ in self._files():
-                if first + FILE_STEPS <= step:
-                    path.unlink()
-        kept = self._places.items()
-        self._places = {key: place for key, place in kept if key[0].step >= step or key in self._in_memory}
+        """Drop the records of earlier steps, and delete the files that have no others."""
+        with self._writing, disk_errors(self.path):
+            self._forget(step)
 
-    def _append(self, path: Path, records: list[Record]) -> None:
-        if not self._places:
+    def limit(self, nbytes: int, needed: int) -> None:
+        """From now on, forget the oldest steps while the files would exceed `nbytes`, but none from `needed` on."""
+        with self._writing, disk_errors(self.path):
+            self._bytes_max, self._needed = nbytes, needed
+            self._make_room(0)
+
+    def _make_room(self, nbytes: int) -> None:
+        for end in sorted(self._end(first) for first in self._files):
+            if end > self._needed or nbytes + sum(file.size for file in self._files.values()) <= self._bytes_max:
+                return
+            self._forget(end)
+
+    def _forget(self, step: int) -> None:
+        with self._tables:  # before the files go, so that `read` can tell this from damage
+            self._places = {key: place for key, place in self._places.items() if key[0].step >= step}
+            self._in_memory = {key: data for key, data in self._in_memory.items() if key[0].step >= step}
+        for first in [first for first in self._files if self._end(first) <= step]:
+            self._path(first).unlink(missing_ok=True)
+            del self._files[first]
+
+    def _end(self, first: int) -> int:
+        """The step after the last one of a file."""
+        return max(self._files[first].steps, default=first) + 1
+
+    def _file_for(self, step: int) -> int:
+        for first, file in self._files.items():
+            if step in file.steps:
+                return first
+        latest = max((first for first in self._files if step - step % FILE_STEPS <= first <= step), default=None)
+        return latest if latest is not None and self._files[latest].size < SHARED_BYTES_MAX else step
+
+    def _append(self, first: int, records: list[Record]) -> None:
+        if not self._files:
             make_folder(self.path)
-        fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+        file = self._files.setdefault(first, _File())
+        fd = os.open(self._path(first), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
         try:
-            end = size = os.lseek(fd, 0, os.SEEK_END)
+            file.size = before = os.lseek(fd, 0, os.SEEK_END)
             for kind, slot, digest, data in records:
                 fields = _FIELDS.pack(kind, slot.step, slot.exchange, len(data), digest)
-                head = (b"" if end else _MARK) + fields + _checksum(fields)
+                head = (b"" if file.size else _MARK) + fields + _checksum(fields)
                 write_all(fd, head)
                 write_all(fd, data.data)
-                self._places[slot, digest] = end + len(head), len(data)
-                end += len(head) + len(data)
+                with self._tables:
+                    self._places[slot, digest] = _Place(first, file.size + len(head), len(data))
+                file.size += len(head) + len(data)
+                file.steps.add(slot.step)
             flush(fd, metadata=False)
         finally:
             os.close(fd)
-        if not size:
+        if not before:
             sync(self.path)
 
     def _scan(self, file: BinaryIO, path: Path, first: int) -> Iterator[Record]:
         """Read a file, and cut it off before the first record whose end is unknown."""
         size, mark = path.stat().st_size, file.readline(2 * len(_MARK))
         FORMAT.refuse_newer_mark(mark, path)
-        sound = len(mark) if mark == _MARK else 0
-        while sound and len(fields := file.read(_FIELDS.size)) == _FIELDS.size:
+        found = self._files[first] = _File(len(mark) if mark in _MARKS else 0)
+        while found.size and len(fields := file.read(_FIELDS.size)) == _FIELDS.size:
             kind, step, exchange, length, digest = _FIELDS.unpack(fields)
             if file.read(_CHECKSUM_BYTES) != _checksum(fields) or length > size - file.tell():
                 break
             data = np.fromfile(file, np.uint8, length)
-            sound = file.tell()
-            if digest_of(data) == digest and step - step % FILE_STEPS == first:
-                self._places[Slot(step, exchange), digest] = sound - length, length
+            found.size = file.tell()
+            if digest_of(data) == digest and first <= step < first + FILE_STEPS:
+                self._places[Slot(step, exchange), digest] = _Place(first, found.size - length, length)
+                found.steps.add(step)
                 yield Record(kind, Slot(step, exchange), digest, data)
             else:
                 self._unusable(path, f"a record of step {step} is damaged")
-        file.truncate(sound)
+        file.truncate(found.size)
 
-    def _file(self, step: int) -> Path:
-        return self.path / f"{step - step % FILE_STEPS:020}-{self._network}"
+    def _path(self, first: int) -> Path:
+        return self.path / f"{first:020}-{self._network}"
 
-    def _files(self) -> list[tuple[Path, int, str]]:
-        named = ((path, _NAME.fullmatch(path.name)) for path in sorted(self.path.glob("*")))
-        return [(path, int(name[1]), name[2]) for path, name in named if name]
+
+def _read(path: Path, place: _Place, digest: Digest) -> NDArray[np.uint8]:
+    with disk_errors(path):
+        data = np.fromfile(path, np.uint8, place.length, offset=place.offset)
+    if digest_of(data) != digest:
+        raise DiskError(f"{path}: the disk has changed it. Remedy: check the disk, and start the node again")
+    return data
 
 
 def _checksum(fields: bytes) -> bytes:

@@ -1,18 +1,21 @@
 """The log of rounds returns only what was written, however its file is cut or damaged."""
 
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
 import numpy as np
 import pytest
 
 from p2pnode.errors import DiskError, P2PNodeError
 from p2pnode.protocols.header import Slot
-from p2pnode.storage.round_log import Record, RoundLog
+from p2pnode.storage.round_log import SHARED_BYTES_MAX, Forgotten, Record, RoundLog
 from p2pnode.vectors import digest_of
 
 NETWORK = bytes(32)
 
 
-def record(step):
-    data = np.full(10, step, np.uint8)
+def record(step, length=10):
+    data = np.full(length, step, np.uint8)
     return Record(1, Slot(step), digest_of(data), data)
 
 
@@ -57,7 +60,79 @@ def test_damage_after_the_start_is_not_served(file):
 
 
 def test_newer_format_is_refused_and_left_whole(file):
-    file.write_bytes(newer := file.read_bytes().replace(b"rounds 1", b"rounds 2"))
+    file.write_bytes(newer := file.read_bytes().replace(b"rounds 2", b"rounds 3"))
     with pytest.raises(P2PNodeError, match="rounds"):
         reopened(file.parent)
     assert file.read_bytes() == newer
+
+
+def test_file_of_the_first_format_is_read_and_continued(file):
+    file.write_bytes(file.read_bytes().replace(b"rounds 2", b"rounds 1"))
+    reopened(file.parent, 3, 8)
+    assert reopened(file.parent)[1] == [0, 1, 2, 3, 8]
+
+
+def large(folder, *steps):
+    log = RoundLog(folder, NETWORK)
+    for step in steps:
+        log.add(record(step, SHARED_BYTES_MAX))
+        log.flush()
+    return log
+
+
+def on_disk(folder):
+    return [one.slot.step for one in RoundLog(folder, NETWORK).recover()]
+
+
+def test_large_step_leaves_the_disk_when_it_is_forgotten(tmp_path):
+    log = large(tmp_path, 0, 1, 2)
+    log.forget(2)
+    assert on_disk(tmp_path) == [2]
+    with pytest.raises(Forgotten):
+        log.read(Slot(1), record(1, SHARED_BYTES_MAX).digest)
+
+
+def test_limit_drops_the_oldest_steps_but_none_that_a_restart_needs(tmp_path):
+    log = large(tmp_path, 0, 1, 2)
+    log.limit(5 * SHARED_BYTES_MAX // 2, 2)
+    assert on_disk(tmp_path) == [1, 2]
+    for step, kept in ((3, [2, 3]), (4, [2, 3, 4])):
+        log.add(record(step, SHARED_BYTES_MAX))
+        log.flush()
+        assert on_disk(tmp_path) == kept
+
+
+@pytest.mark.parametrize("again", [(), (0,)], ids=["file is gone", "file is another"])
+def test_round_that_is_forgotten_during_a_read_is_not_taken_for_damage(file, monkeypatch, again):
+    log, _ = reopened(file.parent)
+
+    def overtaken(*arguments, read=np.fromfile, **options):
+        log.forget(8)
+        for step in again:
+            log.add(record(step))
+        log.flush()
+        return read(*arguments, **options)
+
+    monkeypatch.setattr(np, "fromfile", overtaken)
+    with pytest.raises(Forgotten):
+        log.read(Slot(2), record(2).digest)
+
+
+def test_reader_gets_the_bytes_or_forgotten_while_other_threads_change_the_log(tmp_path):
+    log, records = RoundLog(tmp_path, NETWORK), [record(step) for step in range(40)]
+
+    def write():
+        for one in records:
+            log.add(one)
+            log.flush()
+            log.forget(one.slot.step - 2)
+
+    with ThreadPoolExecutor(1) as pool:
+        writer = pool.submit(write)
+        while not writer.done():
+            log.release(Slot(len(records)))
+            for one in records:
+                with suppress(Forgotten):
+                    assert np.array_equal(log.read(one.slot, one.digest), one.data)
+    writer.result()
+    assert np.array_equal(log.read(Slot(39), records[39].digest), records[39].data)
