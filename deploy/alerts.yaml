@@ -12,7 +12,8 @@ groups:
           runbook: docs/how-to/monitoring.md#p2pnodedown
       - alert: P2PNodeNoProgress
         expr: >-
-          (changes(p2pnode_step[10m]) == 0 and p2pnode_step < p2pnode_steps
+          (changes(p2pnode_step[10m]) == 0
+          and on (instance) (p2pnode_step < p2pnode_steps or p2pnode_peer_awaited == 1)
           unless (p2pnode_computing_seconds > 0 and p2pnode_computing_seconds < 3600))
           * on (instance) group_left (node) p2pnode_node_info
         for: 20m

@@ -1,19 +1,13 @@
 """Each alert fires for its cause alone. Prometheus' own `promtool` evaluates the rules over what nodes serve."""
 
-import json
 import re
-import shutil
-import subprocess
 from pathlib import Path
-
-import pytest
 
 from p2pnode.monitoring.metrics import families
 from tests.p2pnode.monitoring.test_metrics import LINK, STATUS, names_and_labels
+from tests.prometheus import EVERY, RULES, SERIES, assert_alerts
 
 ROOT = Path(__file__).parents[1]
-RULES = ROOT / "deploy" / "alerts.yaml"
-SERIES = set(re.findall(r"\bp2pnode_\w+", RULES.read_text()))
 PEERS = [f"node{i}" for i in range(1, 5)]
 HEALTHY = STATUS | {
     "f": 2,
@@ -24,8 +18,6 @@ HEALTHY = STATUS | {
 }
 BEGINS, HEALS, ENDS = 30, 110, 180
 """Minutes of each node's trouble. Its step is the minute."""
-EVERY = 5
-"""Minutes between two scrapes, and two evaluations."""
 
 
 def late(*peers):
@@ -36,6 +28,7 @@ CASES = {
     # Each node's trouble, and after how many minutes of it each alert fires.
     "healthy": ({}, {}),
     "finished": ({"step": 10_000, "connected": []}, {}),
+    "stuck-before-the-certificate": ({"step": 10_000, "waiting_for": PEERS[2:]}, {"P2PNodeNoProgress": 30}),
     "down": (None, {"P2PNodeDown": 10}),
     "stands-still": ({"step": BEGINS}, {"P2PNodeNoProgress": 30}),
     "computes": ({"step": BEGINS, "computing_seconds": 200.0}, {}),
@@ -58,32 +51,18 @@ CASES = {
 
 
 def scraped(instance, minute):
-    """What the rules read of a node in a minute, as {series: value}."""
+    """The metrics of a node in a minute; None if it is down."""
     trouble, status = CASES[instance][0], HEALTHY | {"step": minute}
     if BEGINS <= minute < HEALS:
         change = trouble(minute - BEGINS) if callable(trouble) else trouble
         status = None if change is None else status | change
-    served = [] if status is None else [sample for metric in families(status) for sample in metric.samples]
-    found = [("up", {}, float(status is not None))]
-    found += [(sample.name, sample.labels, sample.value) for sample in served if sample.name in SERIES]
-    return {_selector(name, labels | {"instance": instance, "job": "p2pnode"}): value for name, labels, value in found}
-
-
-def _selector(name, labels):
-    return f"{name}{{{','.join(f'{label}={json.dumps(text)}' for label, text in sorted(labels.items()))}}}"
-
-
-def input_series():
-    for instance in CASES:
-        scrapes = [scraped(instance, minute) for minute in range(0, ENDS, EVERY)]
-        for name in dict.fromkeys(name for scrape in scrapes for name in scrape):
-            yield {"series": name, "values": " ".join(str(scrape.get(name, "stale")) for scrape in scrapes)}
+    return None if status is None else list(families(status))
 
 
 def firing(minute):
-    """The alerts that must fire in a minute, as `promtool` wants them."""
+    """The labels of the alerts that must fire in a minute."""
     return [
-        {"labels": _selector("", {"alertname": alert, "instance": instance}), "value": 1}
+        {"alertname": alert, "instance": instance}
         for instance, (_, alerts) in CASES.items()
         for alert, after in alerts.items()
         if BEGINS + after <= minute < HEALS
@@ -91,23 +70,10 @@ def firing(minute):
 
 
 def test_alerts_fire_for_their_cause_alone(tmp_path):
-    tool = shutil.which("promtool")
-    if tool is None:
-        pytest.skip("no promtool here. Remedy: apt-get install prometheus")
     delays = {after for _, alerts in CASES.values() for after in alerts.values()}
     minutes = {BEGINS + after + since for after in delays for since in (-EVERY, 0)} | {HEALS - EVERY, ENDS - EVERY}
-    question = 'group by (alertname, instance) (ALERTS{alertstate="firing"})'
-    tests = {
-        "interval": f"{EVERY}m",
-        "input_series": list(input_series()),
-        "promql_expr_test": [
-            {"expr": question, "eval_time": f"{minute}m", "exp_samples": firing(minute)} for minute in sorted(minutes)
-        ],
-    }
-    file = tmp_path / "tests.json"
-    file.write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": f"{EVERY}m", "tests": [tests]}))
-    done = subprocess.run([tool, "test", "rules", str(file)], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    scrapes = {instance: [scraped(instance, minute) for minute in range(0, ENDS, EVERY)] for instance in CASES}
+    assert_alerts(tmp_path, scrapes, {minute: firing(minute) for minute in minutes})
 
 
 def test_alerts_read_existing_series_and_have_a_severity_and_a_runbook():

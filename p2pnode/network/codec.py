@@ -424,5 +424,8 @@ _TAGS = {kind.make: tag for tag, kind in _KINDS.items()}
 KINDS = {kind.make: kind.name for kind in _KINDS.values()}
 """Names of messages in `/status`."""
 
+BODY_KINDS = {kind.make: kind.name for kind in _BODIES.values()}
+"""The same for what a `RoundMessage` carries."""
+
 ADDED_IN = {kind.make: 1 if tag <= 12 else 2 if tag <= 20 else 3 for tag, kind in _KINDS.items()}
 """The wire version that added each kind of message."""

@@ -127,6 +127,8 @@ const Draw = (() => {
     const steps = stepsOf(from, RECENT);
     const examined = examinedOf(stepsOf(from, 0), exchange).slice(-RECENT);
     const proven = new Set((from.about.evidence ?? []).map((proof) => proof.accused));
+    const counts = status.aggregated && Object.values(status.aggregated);
+    const aggregations = counts ? Math.max(status.steps_taken ?? 0, ...counts) : 0;
     return from.about.members.map((name, i) => {
       const cells = steps.map((step) => cell(step, exchange, i)).filter((one) => one.why !== "no data");
       const aggregated = examined.map((step) => cell(step, exchange, i)).filter((one) => !one.why);
@@ -146,6 +148,7 @@ const Draw = (() => {
       return {
         name, me, state, waited, faults, proven: proven.has(name),
         onTime: cells.length ? onTime / cells.length : null,
+        counted: aggregations ? (status.aggregated[name] ?? 0) / aggregations : null,
         ratio: mean(aggregated.map((one) => one.ratio)),
         excluded: mean(aggregated.map((one) => one.excluded).filter((share) => share !== null)),
       };
@@ -160,9 +163,10 @@ const Draw = (() => {
       const state = element("span", `${peer.me ? "●" : STATES[peer.state][0]} ${stateWords(peer)}`, "state", peer.state);
       const remarks = peer.faults.map((row) => `${row.fault} (${row.count})`);
       if (peer.waited) remarks.push(`late by ${number(peer.waited.seconds - peer.waited.deadline, 2)} s`);
-      return [name, state, percent(peer.onTime), times(peer.ratio), percent(peer.excluded), remarks.join(", ") || "–"];
+      const onTime = percent(peer.onTime) + (peer.counted === null ? "" : ` (${percent(peer.counted)})`);
+      return [name, state, onTime, times(peer.ratio), percent(peer.excluded), remarks.join(", ") || "–"];
     });
-    table(into, ["peer", "state", "on time", "distance", "excluded", "remarks"], rows, [1, 5]);
+    table(into, ["peer", "state", "on time lately (whole run)", "distance", "excluded", "remarks"], rows, [1, 5]);
   }
 
   // Late peers.

@@ -16,7 +16,7 @@ from p2pnode.files import replace_file, write_all
 from p2pnode.json_text import dump_json, finite
 from p2pnode.monitoring.memory import peak_bytes
 from p2pnode.monitoring.phase_timer import PhaseTimer
-from p2pnode.network.codec import KINDS, WireMessage
+from p2pnode.network.codec import BODY_KINDS, KINDS, WireMessage
 from p2pnode.network.mesh import Mesh
 from p2pnode.node.core import NodeCore
 from p2pnode.node.engine import Waiting
@@ -24,6 +24,7 @@ from p2pnode.node.runtime.fault_log import FaultLog
 from p2pnode.node.runtime.worker import Worker
 from p2pnode.protocols.change import document_digest
 from p2pnode.protocols.header import PeerId, Slot
+from p2pnode.protocols.rounds.messages import RoundMessage
 from p2pnode.sitedata.comparison import Comparison
 from p2pnode.sitedata.site import Counts
 from p2pnode.training.scoring import Evaluation
@@ -290,8 +291,7 @@ class NodeStatus:
         if peer not in self._last_messages:
             return None
         message, at = self._last_messages[peer]
-        kind = VECTOR if message is None else KINDS[type(message)]
-        return {"what": kind, **_subject(message), "seconds": round(now - at, 3)}
+        return {**_subject(message), "seconds": round(now - at, 3)}
 
     def _proposals(self) -> list[dict[str, Any]]:
         """The open changes of the network, and the members that approve each."""
@@ -332,9 +332,11 @@ class NodeStatus:
         return {self._names[peer]: count for peer, count in sorted(counts.items())}
 
 
-def _subject(message: WireMessage | None) -> dict[str, int]:
+def _subject(message: WireMessage | None) -> dict[str, Any]:
+    if isinstance(message, RoundMessage):  # a round is the only exchange of its step
+        return {"what": BODY_KINDS[type(message.body)], **place(Slot(message.slot.step))}
     slot = getattr(message, "slot", None)
-    return {} if slot is None else place(slot)
+    return {"what": VECTOR if message is None else KINDS[type(message)], **({} if slot is None else place(slot))}
 
 
 def place(slot: Slot) -> dict[str, int]:
