@@ -13,7 +13,7 @@ from p2pnode.cli.options import names
 from p2pnode.config.recipe import BROADCASTS
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.errors import EXIT_FAILED, ConfigError
-from p2pnode.testbed.simulation.schedules import SCHEDULES
+from p2pnode.testbed.simulation.schedules import SCHEDULES, TIMELY_SCHEDULE
 from p2pnode.user_code import is_code_reference
 
 if TYPE_CHECKING:
@@ -44,8 +44,28 @@ class Runs:
         str, typer.Option(help="Attacks of the Byzantine nodes, as in `testnet`; twins; or all, one per run.")
     ] = "all"
     schedule: Annotated[
-        str, typer.Option(help=f"Behaviour of the network: {', '.join(SCHEDULES)}; or all, one per run.")
+        str,
+        typer.Option(
+            help=f"Behaviour of the network: {', '.join(SCHEDULES)}; {TIMELY_SCHEDULE} for consensus; "
+            "or all, one per run."
+        ),
     ] = "all"
+    colluders: Annotated[
+        str | None,
+        typer.Option(
+            help="Places of the Byzantine nodes among the members: adjacent, spread, random; or all, one per run. "
+            "Default: all for consensus without --train, else adjacent."
+        ),
+    ] = None
+    parameters: Annotated[
+        int | None,
+        typer.Option(
+            min=0,
+            max=10**9,
+            help="For consensus: the model size that transfers and timers assume. It costs no CPU time. "
+            "Default: one of several per run.",
+        ),
+    ] = None
     seeds: Annotated[int, typer.Option(min=1, help="Number of runs.")] = 100
     first_seed: Annotated[int, typer.Option(min=0, help="Seed of the first run.")] = 0
     steps: Annotated[int, typer.Option(min=1, help="Learning steps per run.")] = 2
@@ -109,8 +129,16 @@ def simulate(
 
 
 def _sweep(committee: Committee, exchange: Exchange, runs: Runs, training: Training) -> "Sweep":
-    from p2pnode.testbed.simulation.scenario import training_settings
-    from p2pnode.testbed.simulation.sweep import ALL, ATTACKS_IN_TURN, ROUND_ATTACKS_IN_TURN, Sweep
+    from p2pnode.testbed.simulation.scenario import ADJACENT, training_settings
+    from p2pnode.testbed.simulation.sweep import (
+        ALL,
+        ATTACKS_IN_TURN,
+        PARAMETERS_IN_TURN,
+        PLACEMENTS_IN_TURN,
+        ROUND_ATTACKS_IN_TURN,
+        ROUND_SCHEDULES_IN_TURN,
+        Sweep,
+    )
 
     settings = asdict(training)
     train, task, data_dir, device = (settings.pop(name) for name in ("train", "task", "data_dir", "device"))
@@ -121,14 +149,18 @@ def _sweep(committee: Committee, exchange: Exchange, runs: Runs, training: Train
         data_folder(task, data_dir)
     recipe_options = asdict(exchange)
     rule, broadcast, sub_rounds = (recipe_options.pop(name) for name in ("rule", "broadcast", "sub_rounds"))
-    in_turn = ROUND_ATTACKS_IN_TURN if committee.recipe == "consensus" else ATTACKS_IN_TURN
+    rounds = committee.recipe == "consensus"
+    in_turn = ROUND_ATTACKS_IN_TURN if rounds else ATTACKS_IN_TURN
+    schedules = ROUND_SCHEDULES_IN_TURN if rounds else tuple(SCHEDULES)
+    placement = runs.colluders or (ALL if rounds and not train else ADJACENT)
+    sizes = PARAMETERS_IN_TURN if rounds and not train else (0,)
     return Sweep(
         committee.nodes,
         committee.byzantine,
         committee.byzantine if committee.f is None else committee.f,
         committee.recipe,
         in_turn if runs.attack == ALL else (names(runs.attack),),
-        tuple(SCHEDULES) if runs.schedule == ALL else (runs.schedule,),
+        schedules if runs.schedule == ALL else (runs.schedule,),
         runs.steps,
         broadcast,
         rule,
@@ -140,6 +172,8 @@ def _sweep(committee: Committee, exchange: Exchange, runs: Runs, training: Train
         runs.real_signatures,
         runs.beyond_the_bound,
         tuple((name, value) for name, value in recipe_options.items() if value is not None),
+        PLACEMENTS_IN_TURN if placement == ALL else (placement,),
+        sizes if runs.parameters is None else (runs.parameters,),
     )
 
 

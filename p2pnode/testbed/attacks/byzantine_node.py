@@ -36,6 +36,7 @@ from p2pnode.node.events import (
 )
 from p2pnode.node.events import StepEvent as Event
 from p2pnode.node.rounds.payloads import RoundWork
+from p2pnode.node.runtime.driver import Driver, Shell
 from p2pnode.node.runtime.process import Byzantine
 from p2pnode.node.steps.meeting import RESERVED_STEPS_MAX
 from p2pnode.node.steps.step_protocol import StepProtocol
@@ -74,6 +75,7 @@ from p2pnode.testbed.attacks.forged_messages import (
 from p2pnode.testbed.attacks.label_flipping import poisoned
 from p2pnode.testbed.attacks.registry import ON_THE_DATA, ON_THE_PROTOCOL, check_attacks, parse, require_rounds
 from p2pnode.testbed.attacks.rounds.attacker import RoundAttacker
+from p2pnode.testbed.attacks.rounds.links import LinkDriver
 from p2pnode.testbed.attacks.rounds.updates import FalseUpdates
 from p2pnode.testbed.attacks.strategies import AttackStrategy, strategy_of
 from p2pnode.testbed.attacks.vector_attacks import AttackContext
@@ -125,7 +127,7 @@ class ByzantineNode:
         self._me = node.party.me
         self._peers = [peer for peer in node.party.committee.members if peer != self._me]
         self._attacks = frozenset(parse(attack).name for attack in attacks)
-        self._equivocates_from = _equivocates_from(attacks)
+        self._equivocates_from = _parameters(attacks).get("equivocate", inf)
         self._slices = node.recipe.slices
         # They take turns by step, and remember each slice apart. None stands for an attack on the training data.
         self._strategies = [_strategies(attacks) for _ in range(self._slices)]
@@ -461,18 +463,19 @@ def round_attacker(
 ) -> RoundAttacker:
     """The attacks of a `ByzantineNode` in a node's rounds."""
     require_rounds(attacks, recipe.name)
-    me, names = rounds.party.me, [parse(attack).name for attack in attacks]
+    me = rounds.party.me
     colluders, (random, generator) = frozenset(colluders) | {me}, _randomness(seed, me)
     updates = FalseUpdates(rounds, work, recipe, _strategies(attacks), colluders, generator)
-    return RoundAttacker(rounds, work, updates, sign, names, _equivocates_from(attacks), colluders, random)
+    return RoundAttacker(rounds, work, updates, sign, _parameters(attacks), colluders, random)
 
 
 def _strategies(attacks: Sequence[str]) -> list[AttackStrategy | None]:
     return [strategy_of(attack) for attack in map(parse, attacks) if attack.name not in ON_THE_PROTOCOL]
 
 
-def _equivocates_from(attacks: Sequence[str]) -> float:
-    return next((float(one.parameter or 0) for one in map(parse, attacks) if one.name == "equivocate"), inf)
+def _parameters(attacks: Sequence[str]) -> dict[str, float]:
+    """Each attack on the protocol, with its parameter or 0."""
+    return {one.name: float(one.parameter or 0) for one in map(parse, attacks) if one.name in ON_THE_PROTOCOL}
 
 
 def _randomness(seed: int, me: PeerId) -> tuple[Random, torch.Generator]:
@@ -494,6 +497,9 @@ class _Tamper:
     def corrupt(self, rounds: Rounds, work: RoundWork, genesis: Genesis) -> RoundAttacker:
         recipe, colluders = genesis.resolved_recipe, self._colluders(genesis)
         return round_attacker(rounds, work, recipe, self._sign, self.attacks, colluders, genesis.seed)
+
+    def driver(self, shell: Shell) -> Driver:
+        return LinkDriver(shell)
 
     @cached_property
     def _sign(self) -> Sign:

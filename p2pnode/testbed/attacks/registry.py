@@ -52,10 +52,19 @@ ATTACKS: dict[str, str] = {
     "stall": "consensus: as a leader, offers nothing, and never votes",
     "false-base": "consensus: its update names another state than the common one",
     "false-state": "consensus: vouches for a false state, and sends it to nodes that join or return",
+    "ignore-requests": "consensus: never answers the requests of one honest member",
+    "unfinished": "consensus: begins each transfer to one honest member, and sends no more of it in that round",
+    "trickle": "consensus: sends its bytes to one honest member steadily, but slowly",
+    "just-in-time": "consensus: proposes a valid update shortly before the peers' patience ends",
+    "request-flood": "consensus: asks one honest member for the same bytes again and again, also on new links",
+    "zero-steps": "consensus: its update claims that it took no local step",
 }
 """Name of each attack → what a Byzantine node does."""
 
-ON_ROUNDS = frozenset({"censor", "split", "stall", "false-base", "false-state"})
+ON_ROUNDS = frozenset(
+    {"censor", "split", "stall", "false-base", "false-state", "zero-steps"}
+    | {"ignore-requests", "unfinished", "trickle", "just-in-time", "request-flood"}
+)
 """Attacks on what only the recipe `consensus` has."""
 
 ON_THE_PROTOCOL = ON_ROUNDS | frozenset(
@@ -153,6 +162,8 @@ PARAMETERS: dict[str, Parameter] = {
     "backdoor": Parameter("the factor of its update", 5, most=1e6),
     "false-statistics": Parameter("deviations by which it lies", 1000, most=1e12),
     "equivocate": Parameter("the first step in which it does", 0),
+    "trickle": Parameter("seconds that a transfer takes", 30, whole=True, most=3600),
+    "just-in-time": Parameter("the share of the patience for which it waits", 0.9, most=1),
 }
 """Defaults: `alie`, `ipm` and `random` as in the published code of ByzantineMomentum, ByzFL and MoNNA; `dissensus` as
 in ClippedGossip's."""

@@ -66,6 +66,16 @@ class MessageDelays:
         return delays
 
 
+class SteadyDelays(MessageDelays):
+    """Links that lose nothing and keep the order. A delay differs from one virtual second by at most `jitter`."""
+
+    def __init__(self, random: Random, jitter: float) -> None:
+        self._random = random
+        self._draw = partial(random.uniform, 1.0 - jitter, 1.0 + jitter) if jitter else lambda: 1.0
+        self._vector_share, self._loss, self._duplicates = 1.0, 0.0, 0.0
+        self._last = {} if jitter else None
+
+
 @dataclass(slots=True, eq=False)
 class VectorLink:
     """The vectors in transit from one node to another, in order.

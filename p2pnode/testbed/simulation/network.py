@@ -155,7 +155,7 @@ class SimulatedNetwork:
         Raises:
             Violation: if a guarantee is broken.
         """
-        SCHEDULES[self.scenario.schedule](self)
+        self._plan_faults()
         self._at_time(10 * HEAL_AT if self.newest_first else HEAL_AT, self._heal)
         scale = self.speeds.fault_scale * self.fault_stretch
         self._heap = [(key * scale, posted, time * scale, *rest) for key, posted, time, *rest in self._heap]
@@ -178,6 +178,9 @@ class SimulatedNetwork:
         self.checks.worked()
         if not self._heap:
             self.checks.told()
+
+    def _plan_faults(self) -> None:
+        SCHEDULES[self.scenario.schedule](self)
 
     # The interface for schedules: `p2pnode.testbed.simulation.schedules.Adversary`.
 
@@ -505,15 +508,24 @@ class SimulatedNetwork:
         if (source, process.member) in self.blocked:
             self._held_back.append((self._vector_arrives, (process, source, link, epoch)))
             return
-        sent, vector, sent_at = link.queue[0]
-        admission = process.core.admit(source, sent.slot, sent.digest, vector.nbytes)
+        sent, vector, _ = link.queue[0]
+        admission = process.core.admit(source, sent.slot, sent.digest, self._nbytes(vector))
         link.waiting = admission is Admission.WAIT
         if link.waiting:
             return
-        link.queue.popleft()
         if admission is Admission.REFUSE:
+            link.queue.popleft()
             self._reject_sender(process, source)
-            return
+        else:
+            self._receive(process, source, link, admission)
+
+    def _nbytes(self, vector: WireVector) -> int:
+        """The length that a vector's head states."""
+        return vector.nbytes
+
+    def _receive(self, process: Process, source: PeerId, link: VectorLink, admission: Admission) -> None:
+        """Take or discard the bytes of the link's first vector."""
+        sent, vector, sent_at = link.queue.popleft()
         if admission is Admission.TAKE:
             self._deliver(process, source, sent, sent.digest, sent_at)
             self._take_vector(process, source, sent, vector)
@@ -548,11 +560,8 @@ class SimulatedNetwork:
         if link is None or link.waiting or not link.queue or not process.alive:
             return
         sent, vector, _ = link.queue[0]
-        if sent.offset < vector.nbytes - 1 and self._wants(process, source, sent):
+        if sent.offset < vector.nbytes - 1 and process.steps.vectors.wants(sent.digest, source):
             process.core.partials.keep(source, sent.digest, Beginning(vector.nbytes - 1, {source}))
-
-    def _wants(self, process: Process, source: PeerId, sent: VectorSend) -> bool:
-        return process.steps.vectors.wants(sent.digest, source)
 
     def _reject_sender(self, process: Process, source: PeerId) -> None:
         """Close the link to a peer that sent an invalid vector, as a real node does."""

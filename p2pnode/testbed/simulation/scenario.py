@@ -1,8 +1,10 @@
 """Describes a simulated run: its nodes, the attacks of Byzantine nodes, and the network's schedule."""
 
 import shlex
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from hashlib import blake2b
+from random import Random
 
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Exchange, Recipe
@@ -14,13 +16,22 @@ from p2pnode.protocols.header import PeerId
 ONE_BROADCAST = "one-broadcast"
 """Name of the recipe that consists of a single broadcast."""
 
+ADJACENT = "adjacent"
+
+PLACEMENTS: dict[str, Callable[[int, int, Random], Iterable[int]]] = {
+    ADJACENT: lambda n, byzantine, _: range(n - byzantine, n),
+    "spread": lambda n, byzantine, _: (index * n // byzantine for index in range(byzantine)),
+    "random": lambda n, byzantine, random: random.sample(range(n), byzantine),
+}
+"""Name → the Byzantine members among n. Leaders take turns in the order of the members, so the places matter."""
+
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
     """One run, without its seed.
 
     Args:
-        nodes: n. The last `byzantine` of them are Byzantine.
+        nodes: n, of which `byzantine` are Byzantine.
         f: number of Byzantine nodes that the protocols tolerate.
         asked: the recipe's name and its options, as on the command line.
         attacks: attacks that all Byzantine nodes combine: `p2pnode.testbed.attacks.registry.ATTACKS` and "twins".
@@ -28,6 +39,10 @@ class Scenario:
         train: settings for real models; None for small random vectors.
         real_signatures: use Ed25519 instead of ideal signatures.
         beyond_the_bound: allow runs that no theorem covers, such as `byzantine` > `f`.
+        placement: a key of `PLACEMENTS`.
+        placed: the Byzantine members; None for the last ones.
+        parameters: the nominal size of the model in rounds without `train`; 0 for the size of the small vectors.
+        change: a key of `p2pnode.testbed.simulation.rounds.changes.CHANGES`. `steps` are then those after the change.
     """
 
     nodes: int
@@ -41,6 +56,10 @@ class Scenario:
     train: Training | None = None
     real_signatures: bool = False
     beyond_the_bound: bool = False
+    placement: str = ADJACENT
+    placed: tuple[PeerId, ...] | None = None
+    parameters: int = 0
+    change: str | None = None
 
     @property
     def committee(self) -> Committee:
@@ -53,10 +72,13 @@ class Scenario:
 
     @property
     def honest(self) -> tuple[PeerId, ...]:
-        return tuple(PeerId(i) for i in range(self.nodes - self.byzantine))
+        liars = set(self.byzantine_members)
+        return tuple(PeerId(i) for i in range(self.nodes) if i not in liars)
 
     @property
     def byzantine_members(self) -> tuple[PeerId, ...]:
+        if self.placed is not None:
+            return self.placed
         return tuple(PeerId(i) for i in range(self.nodes - self.byzantine, self.nodes))
 
     @property
@@ -71,13 +93,17 @@ class Scenario:
 
     def origin(self, seed: int) -> PeerId:
         """The origin of a single broadcast. For odd seeds it is a Byzantine node, if there is one."""
-        return self.byzantine_members[0] if self.byzantine_members and seed % 2 else PeerId(0)
+        return self.byzantine_members[0] if self.byzantine_members and seed % 2 else self.honest[0]
 
     def command(self, seed: int) -> str:
         """The command that repeats this run."""
         arguments: list[object] = ["p2pnode", "simulate", "--nodes", self.nodes, "--byzantine", self.byzantine]
         arguments += ["--f", self.f, "--recipe", *self.asked]
         arguments += ["--attack", ",".join(self.attacks)] if self.byzantine_members else []
+        rounds = self.recipe.consensus is not None and self.train is None
+        arguments += ["--colluders", self.placement] if rounds or self.placement != ADJACENT else []
+        arguments += ["--parameters", self.parameters] if rounds else []
+        arguments += ["--change", self.change] if self.change else []
         arguments += ["--schedule", self.schedule, "--steps", self.steps, "--seeds", 1, "--first-seed", seed]
         arguments += ["--beyond-the-bound"] if self.beyond_the_bound else []
         arguments += ["--train", *_options(self.train)] if self.train else []

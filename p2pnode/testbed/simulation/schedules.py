@@ -186,3 +186,6 @@ SCHEDULES: dict[str, Callable[[Adversary], None]] = {
     "any-speed": _any_speed,
 }
 """Name → function that sets up the faults."""
+
+TIMELY_SCHEDULE = "timely"
+"""Only for `consensus`: no faults, steady links, and the speeds of real networks. Rounds must then end in time."""

@@ -8,10 +8,11 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from hashlib import blake2b
 from pathlib import Path
+from random import Random
 from statistics import fmean
 from typing import Any
 
@@ -32,8 +33,8 @@ from p2pnode.testbed.simulation.invariants import Violation
 from p2pnode.testbed.simulation.learners import ComputeConfig
 from p2pnode.testbed.simulation.links import Delivery
 from p2pnode.testbed.simulation.rounds.network import network_class
-from p2pnode.testbed.simulation.scenario import Scenario, one_broadcast
-from p2pnode.testbed.simulation.schedules import SCHEDULES
+from p2pnode.testbed.simulation.scenario import ADJACENT, PLACEMENTS, Scenario, one_broadcast
+from p2pnode.testbed.simulation.schedules import SCHEDULES, TIMELY_SCHEDULE
 from p2pnode.testbed.worker_processes import end_with_parent, worker_context
 from p2pnode.user_code import user_code_errors
 from p2pnode.vectors import Vector
@@ -64,8 +65,27 @@ ROUND_ATTACKS_IN_TURN = (
     ("false-state", "censor"),
     ("false-base", "replay"),
     ("slow-drip", "stall"),
+    ("ignore-requests", "false-state"),
+    ("unfinished",),
+    ("unfinished", "false-state"),
+    ("trickle", "false-state"),
+    ("trickle=4", "zero-steps"),
+    ("just-in-time",),
+    ("just-in-time=0.5", "stall"),
+    ("request-flood",),
 )
 """The same for `consensus`."""
+
+ROUND_SCHEDULES_IN_TURN = tuple(
+    name for index, faulty in enumerate(SCHEDULES) for name in (TIMELY_SCHEDULE, faulty)[bool(index % 3) :]
+)
+"""The schedules that `ALL` selects for `consensus`. Every fourth is timely, because only there can time be judged."""
+
+PLACEMENTS_IN_TURN = (ADJACENT, *PLACEMENTS)
+"""The placements that `ALL` selects. Adjacent colluders do the most harm, and get half of the runs."""
+
+PARAMETERS_IN_TURN = (0, 10**7, 10**7, 10**9)
+"""Nominal sizes of the model in `consensus`. A member keeps fewer rounds of a larger one."""
 
 DIAGRAM_DELIVERIES = 60
 """A diagram shows the last deliveries, up to this many."""
@@ -84,6 +104,7 @@ class Sweep:
     Args:
         recipe: a recipe's name, or a broadcast's name for a single broadcast.
         attacks, schedules: seeds cycle through these.
+        placements, parameters, changes: each seed draws one of these.
         broadcast, rule, sub_rounds, options: as in `p2pnode.config.recipe.build_recipe`.
         source, data_dir, device: as in `ComputeConfig`.
     """
@@ -105,12 +126,24 @@ class Sweep:
     real_signatures: bool = False
     beyond_the_bound: bool = False
     options: tuple[tuple[str, Any], ...] = ()
+    placements: tuple[str, ...] = (ADJACENT,)
+    parameters: tuple[int, ...] = (0,)
+    changes: tuple[str, ...] = ()
 
     def scenario(self, seed: int) -> Scenario:
         in_turn = self.attacks if self.byzantine else ((),)
         attacks = in_turn[seed % len(in_turn)]
         schedule = self.schedules[seed // len(in_turn) % len(self.schedules)]
-        return _scenario(self, attacks, schedule)
+        random = Random(f"{seed} scenario")
+        placement, parameters = random.choice(self.placements), random.choice(self.parameters)
+        placed = PLACEMENTS[placement](self.nodes, self.byzantine, Random(f"{seed} placement"))
+        return replace(
+            _scenario(self, attacks, schedule),
+            placement=placement,
+            placed=tuple(map(PeerId, sorted(placed))),
+            parameters=parameters,
+            change=random.choice(self.changes) if self.changes else None,
+        )
 
     def checked(self) -> "Sweep":
         """Return self, if every choice is valid.
@@ -131,9 +164,11 @@ class Sweep:
         except ConfigError as error:
             raise ConfigError(f"{error}; or twins, or {ALL} of them in turn") from error
         for schedule in self.schedules:
-            if schedule not in SCHEDULES:
-                known = ", ".join([ALL, *SCHEDULES])
+            if schedule not in (*SCHEDULES, TIMELY_SCHEDULE):
+                known = ", ".join([ALL, *SCHEDULES, TIMELY_SCHEDULE])
                 raise ConfigError(f"schedule = {schedule!r}: no such schedule. Remedy: choose one of {known}")
+        for placement in self.placements:
+            require_known("colluders", placement, (ALL, *PLACEMENTS))
         if self.byzantine > self.f and not self.beyond_the_bound:
             raise ConfigError(
                 f"byzantine = {self.byzantine}: more than f={self.f}. Remedy: choose fewer, or raise f, or add "
@@ -152,7 +187,16 @@ class Sweep:
             )
         self.scenario(0).recipe.gradient_steps(self.steps)  # raises if there are none
         require_rounds((name for attacks in self.attacks for name in attacks if name != "twins"), self.recipe)
+        self._check_options_of_rounds()
         return self
+
+    def _check_options_of_rounds(self) -> None:
+        nominal = "--parameters" if any(self.parameters) else "--change" if self.changes else None
+        option = f"--schedule {TIMELY_SCHEDULE}" if TIMELY_SCHEDULE in self.schedules else nominal
+        if option and self.recipe != "consensus":
+            raise ConfigError(f"{option}: {self.recipe} has no rounds. Remedy: add --recipe consensus, or leave it out")
+        if nominal and self.train is not None:
+            raise ConfigError(f"{nominal}: it needs the simulator's own small model. Remedy: leave out --train")
 
     def machine(self, workers: int = 1) -> ComputeConfig:
         return ComputeConfig(self.source, self.data_dir, self.device, workers)

@@ -1,8 +1,9 @@
 """A Byzantine node in rounds: honest `Rounds` whose events and effects pass through attacks."""
 
 from collections import deque
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
+from math import inf
 from random import Random
 
 import numpy as np
@@ -22,12 +23,12 @@ from p2pnode.protocols.rounds.effects import (
     UpdateKept,
 )
 from p2pnode.protocols.rounds.messages import Body, Fetch, Listing, RoundMessage, UnionOffer, Vouch, round_name
-from p2pnode.protocols.rounds.retention import RETAINED_ROUNDS
 from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.protocols.signed_echo import SignedEchoBroadcast
 from p2pnode.protocols.votes import Commit, Decision, Prepare, Renewal, Wish
 from p2pnode.testbed.attacks.forged_messages import Sign, UnrestrictedSigner, echo_of
 from p2pnode.testbed.attacks.rounds.ballots import FalseVotes
+from p2pnode.testbed.attacks.rounds.delays import Delays, LinkAction
 from p2pnode.testbed.attacks.rounds.updates import FalseUpdates
 
 _RECORDED_MAX = 128
@@ -36,7 +37,10 @@ _CHANCE = 0.5
 
 
 class RoundAttacker:
-    """The `RoundHandler` of a node that runs these `attacks`, together with all `colluders`, itself included."""
+    """The `RoundHandler` of a node that attacks together with all `colluders`, itself included.
+
+    `attacks` has the parameter of each attack on the protocol, or 0.
+    """
 
     def __init__(
         self,
@@ -44,8 +48,7 @@ class RoundAttacker:
         work: RoundWork,
         updates: FalseUpdates,
         sign: Sign,
-        attacks: Collection[str],
-        equivocates_from: float,
+        attacks: Mapping[str, float],
         colluders: Collection[PeerId],
         random: Random,
     ) -> None:
@@ -54,7 +57,8 @@ class RoundAttacker:
         self._updates = updates
         self._sign = sign
         self._attacks = frozenset(attacks)
-        self._equivocates_from = equivocates_from
+        self._equivocates_from = attacks.get("equivocate", inf)
+        self._delays = Delays(rounds, attacks, colluders)
         self._colluders = colluders
         self._random = random
         self._me = rounds.party.me
@@ -78,10 +82,12 @@ class RoundAttacker:
         """The honest peers that get the second of two messages."""
 
     def take(self, event: RoundEvent, now: float) -> None:
+        if self._delays.take(event):
+            return
         match event:
             case UpdateKept(slot, digest, bytes(base), True) if self._updates.strategy(slot) is not None:
                 event = self._store(slot, base, self._updates.compute(slot, {self._me: digest}))
-            case UpdateKept(slot, digest, bytes(base), True) if "false-base" in self._attacks:
+            case UpdateKept(slot, digest, bytes(base), True) if self._attacks & {"false-base", "zero-steps"}:
                 event = self._store(slot, base, self._updates.read(slot, digest))
             case RoundReceived(sender, message):
                 self._recorded.append(message)
@@ -89,7 +95,7 @@ class RoundAttacker:
                     self._answer(sender, message.body)
         self._rounds.take(event, now)
 
-    def proceed(self, now: float) -> list[RoundEffect]:
+    def proceed(self, now: float) -> list[RoundEffect | LinkAction]:
         self._now = now
         if self._rounds.position != self._slot:
             self._begin(self._rounds.position)
@@ -99,7 +105,7 @@ class RoundAttacker:
             self._rounds.take(self._store(job.slot, job.base, self._updates.compute(job.slot, honest)), now)
             self._tamper(self._rounds.proceed(now))
         out, self._out = self._out, []
-        return out
+        return self._delays.tamper(out, now)
 
     def _answer(self, sender: PeerId, body: Body) -> None:
         if isinstance(body, Proposal) and sender in self._colluders and self._slot.step >= self._equivocates_from:
@@ -171,10 +177,11 @@ class RoundAttacker:
         slot, plan = self._slot, self._rounds.plan
         if "false-start" in self._attacks and self._toss():
             to, fooled = [one for one in to if one not in self._few], tuple(one for one in to if one in self._few)
-            self._out.append(SendRound(RoundMessage(plan.at(slot.step + RETAINED_ROUNDS), vouch), fooled))
+            self._out.append(SendRound(RoundMessage(plan.at(slot.step + self._rounds.retention.rounds), vouch), fooled))
         if "false-state" in self._attacks:  # zeros, so that all colluders have the same
             name = round_name(self._rounds.party.network, slot)
-            self._false_state = self._false_state or self._hold(name, np.zeros(plan.state_bytes, np.uint8))
+            zeros = np.zeros(self._work.replica.plan.state_bytes, np.uint8)
+            self._false_state = self._false_state or self._hold(name, zeros)
             vouch = replace(vouch, state=self._false_state)
         elif "silent" in self._attacks:
             vouch = replace(vouch, state=self._random.randbytes(DIGEST_BYTES))
@@ -202,6 +209,8 @@ class RoundAttacker:
     def _store(self, slot: Slot, base: Digest, update: Payload) -> UpdateKept:
         """Make this the node's own update. Its core does not learn of a false base."""
         named = base[::-1] if "false-base" in self._attacks else base
+        if "zero-steps" in self._attacks:
+            update = self._updates.without_steps(slot, update)
         return replace(self._work.store(own_update(slot, named, update)), base=base)
 
     def _hold(self, prefix: bytes, data: Payload) -> Digest:

@@ -82,6 +82,12 @@ class FalseUpdates:
         other[0] ^= 1
         return other
 
+    def without_steps(self, slot: Slot, update: Payload) -> Payload:
+        """The same update, with the claim that the node took no local step."""
+        if slot.exchange == TRAINING and (form := self._format).is_valid(update):
+            return form.encode(form.decode(update), form.claim(update)._replace(steps=0))
+        return update
+
     def read(self, slot: Slot, digest: Digest) -> Payload:
         return self._work.log.read(slot, digest)[PREFIX_BYTES:]
 

@@ -8,14 +8,11 @@ from p2pnode.protocols.effects import Certificate, Echo, Proposal
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.effects import StateReady
 from p2pnode.protocols.rounds.messages import PREFIX_BYTES, Choice, Listing, ModelCertificate, RoundMessage, Seal
-from p2pnode.protocols.rounds.retention import FORGET_EVERY, RETAINED_ROUNDS, UNSAVED_ROUNDS_MAX
 from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.protocols.votes import Commit, Prepare
 from p2pnode.testbed.simulation.invariants import Violation
 from p2pnode.testbed.simulation.rounds.machine import SimulatedLog
 from p2pnode.testbed.simulation.scenario import Scenario
-
-_ROUNDS_MAX = max(RETAINED_ROUNDS, UNSAVED_ROUNDS_MAX) + FORGET_EVERY + 3
 
 
 class RoundChecker:
@@ -88,8 +85,9 @@ class RoundChecker:
             raise Violation("quorum", f"{me} takes {len(certificate.signatures)} signatures for a certificate")
 
     def bounded(self, me: PeerId, rounds: Rounds) -> None:
-        updates = len(self.logs[me].durable)
-        if rounds.memory_use > _ROUNDS_MAX or updates > _ROUNDS_MAX * (3 * self._scenario.nodes + 16):
+        updates, retention = len(self.logs[me].durable), rounds.retention
+        most = max(retention.rounds, retention.unsaved) + retention.batch + 3
+        if rounds.memory_use > most or updates > most * (3 * self._scenario.nodes + 16):
             raise Violation("memory", f"{me} keeps {rounds.memory_use} rounds and {updates} records")
 
     def ended(self, timely: Collection[PeerId], since: Slot) -> None:

@@ -1,7 +1,7 @@
 """Performs the actions of rounds in virtual time, on the links and with the faults of `SimulatedNetwork`.
 
 Without real models, the seed also decides whether there are opening and closing rounds, and whether one honest node
-starts without a state or once computes a wrong one.
+starts without a state or once computes a wrong one. The protocol then sees the lengths of a nominal model.
 """
 
 from collections.abc import Callable, Sequence
@@ -29,34 +29,45 @@ from p2pnode.protocols.rounds.effects import (
     RoundJob,
     RoundReceived,
     SendRound,
+    SendState,
     SendUpdate,
     StateReady,
 )
-from p2pnode.protocols.rounds.messages import ModelCertificate
+from p2pnode.protocols.rounds.messages import PREFIX_BYTES, ModelCertificate
 from p2pnode.protocols.rounds.plan import CLOSING, OPENING, TRAINING, Plan
 from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.testbed.attacks.byzantine_node import round_attacker
+from p2pnode.testbed.attacks.rounds.delays import HangUp, Throttle
 from p2pnode.testbed.simulation.computers import COMPUTE_S, CommittedModel
 from p2pnode.testbed.simulation.learners import LENGTH, ComputeConfig, SimulatedTrainer
-from p2pnode.testbed.simulation.links import Delivery
+from p2pnode.testbed.simulation.links import Delivery, SteadyDelays
 from p2pnode.testbed.simulation.network import SimulatedNetwork
 from p2pnode.testbed.simulation.process import SCORE_HALF_LIFE_S, Disk, Learner, Process
 from p2pnode.testbed.simulation.rounds.invariants import RoundChecker
 from p2pnode.testbed.simulation.rounds.machine import STATE_BYTES, HashReplica, RoundDisk
+from p2pnode.testbed.simulation.rounds.timing import CostChecker
+from p2pnode.testbed.simulation.rounds.transfers import PacedNetwork
 from p2pnode.testbed.simulation.scenario import Scenario
-from p2pnode.testbed.simulation.speeds import Speeds
+from p2pnode.testbed.simulation.schedules import TIMELY_SCHEDULE
+from p2pnode.testbed.simulation.speeds import Speeds, draw_timely
 from p2pnode.updates.payload import UpdateFormat
 from p2pnode.vectors import WireVector
 
-TIMELY = Speeds(0.001, 0.001)
+TIMELY = Speeds(0.001, 0.001, timely=True)
 """So fast that no timer of a round runs out, unless a member is at fault. Real models train at this speed."""
 
 SPEEDS = (TIMELY, Speeds(0.1, 0.1), Speeds(0.3, 0.3), Speeds())
 
+STATE_BYTES_PER_PARAMETER = 8
+"""Of a nominal model: its weights and their momentum."""
 
-class RoundNetwork(SimulatedNetwork):
+HANDSHAKE_MESSAGES = 6
+"""Message delays that a new link takes, if a node dials at once."""
+
+
+class RoundNetwork(PacedNetwork):
     """One run of a recipe whose steps are rounds. The arguments are those of `SimulatedNetwork`."""
 
     def __init__(
@@ -85,20 +96,41 @@ class RoundNetwork(SimulatedNetwork):
             0, scenario.steps, lengths, STATE_BYTES, scenario.recipe.patience_s, scenario.recipe.patience_max_s
         )
         self._healed_in = self._plan.final
+        self._throttles: dict[tuple[Process, PeerId], Throttle] = {}
         super().__init__(scenario, seed, watch, machine, committed)
+        real, nominal = self._work[self._processes[0].disk].replica.plan, self._processes[0].rounds.plan
+        self._update_bytes = PREFIX_BYTES + nominal.update_bytes[TRAINING]
+        self._nominal = {
+            PREFIX_BYTES + real.update_bytes[TRAINING]: self._update_bytes,
+            PREFIX_BYTES + real.state_bytes: PREFIX_BYTES + nominal.state_bytes,
+        }
+        self.costs = CostChecker(scenario, nominal)
         self.speeds = TIMELY if scenario.train else random.choice(SPEEDS)
         self.fault_stretch = random.choice((1, 4, 4 * min(scenario.steps, 64)))
+        if scenario.schedule == TIMELY_SCHEDULE:
+            self.speeds = draw_timely(random, self._members, self._update_bytes)
+            self._delays = SteadyDelays(self._stream("links"), random.choice((0.0, 0.5)))
 
     def run(self) -> None:
         super().run()
-        self.round_checks.ended(*self._timely())
+        timely, since = self._timely()
+        self.round_checks.ended(timely, since)
+        if timely:
+            self.costs.ended(self.speeds, since, fetches_state=self._joins or self._errs_in is not None)
+
+    def _plan_faults(self) -> None:
+        if self.scenario.schedule != TIMELY_SCHEDULE:
+            super()._plan_faults()
 
     def _timely(self) -> tuple[set[PeerId], Slot]:
-        """The members that must count, and from which round on: after faults, once all have counted again."""
+        """The members that must count, and from which round on: after faults, once all have counted again.
+
+        From that round on, rounds must also end in time. With no members, nothing is required.
+        """
         timely = set(self._honest) - ({self._victim} if self._joins or self._errs_in else set())
-        if self.speeds is not TIMELY or self._plan.patience_s < 1:
+        if not self.speeds.timely or self._plan.patience_s < 1:
             return set(), self._plan.final
-        if self.scenario.schedule == "random":
+        if self.scenario.schedule in ("random", TIMELY_SCHEDULE):
             return timely, self._plan.first
         whole = [slot for slot, choice in self.round_checks.choices.items() if timely <= set(choice.origins)]
         healed_in = self._plan.final if self.scenario.schedule == "half-open" else self._healed_in
@@ -128,7 +160,7 @@ class RoundNetwork(SimulatedNetwork):
         party = Context(member, committee, self._network, recipe.dtype, length, disk, self._verify)
         partials: PartialTransfers[Any] = PartialTransfers()
         kept = replace(recover(disk.log), unsigned=disk.unsigned)
-        rounds = Rounds(party, replica.plan, replica.position, kept, partials.offset)
+        rounds = Rounds(party, self._nominal_plan(replica.plan), replica.position, kept, partials.offset)
         scores = PeerScores(committee.n, bans_max(committee, recipe), self._ban_s, SCORE_HALF_LIFE_S)
         attacks = [attack for attack in scenario.attacks if attack != "twins" and member not in self._honest]
         engine = RoundEngine(rounds, partials, None if attacks else EvidencePool(party, disk.evidence))
@@ -136,6 +168,13 @@ class RoundNetwork(SimulatedNetwork):
             colluders = scenario.byzantine_members
             engine.handler = round_attacker(rounds, work, recipe, disk.sign_anything, attacks, colluders, self.seed)
         return NodeCore(party, engine, partials, scores, inf)
+
+    def _nominal_plan(self, plan: Plan) -> Plan:
+        parameters, consensus = self.scenario.parameters, self.scenario.recipe.consensus
+        if consensus is None or parameters <= LENGTH:
+            return plan
+        lengths = {**plan.update_bytes, TRAINING: UpdateFormat(consensus.codec, parameters).nbytes}
+        return replace(plan, update_bytes=lengths, state_bytes=STATE_BYTES_PER_PARAMETER * parameters)
 
     def _replica(self, member: PeerId, disk: Disk) -> Replica:
         scenario, learner, is_victim = self.scenario, self._learners[disk], member == self._victim
@@ -173,8 +212,10 @@ class RoundNetwork(SimulatedNetwork):
             return
         if isinstance(kept.record, ModelCertificate):
             self.round_checks.certified(me, kept.record)
+            self.costs.certified(self.now)
         elif kept.record.decision is not None:
             self.round_checks.decided(me, kept.slot, kept.record.decision.change)
+            self.costs.decided(kept.slot, self.now)
 
     def _perform(self, process: Process, action: Action) -> None:
         me, work = process.member, self._work[process.disk]
@@ -184,7 +225,12 @@ class RoundNetwork(SimulatedNetwork):
                     self.round_checks.said(me, message)
                 self._send(process, to or (), message, RoundReceived(me, message))
             case SendUpdate():
-                self._send_vector(process, work.sending(action))
+                self._serve(process, action, work.sending(action))
+            case Throttle(to):
+                self._throttles[process, to] = action
+            case HangUp(peer):
+                self.sever(me, peer)
+                self._at_time(self.now + HANDSHAKE_MESSAGES * self.speeds.message_s, self.connect, me, peer)
             case Hurry():
                 work.hurry()
             case Forget(step) if isinstance(process.disk, RoundDisk):
@@ -203,7 +249,8 @@ class RoundNetwork(SimulatedNetwork):
         work = self._work[process.disk]
         result = work.finished(compute())
         if isinstance(result, VectorSend):
-            self._send_vector(process, result)
+            assert isinstance(job, SendState | SendUpdate)
+            self._serve(process, job, result)
             return
         if isinstance(result, StateReady) and process.member in self._honest:
             self._check_state(process, job, result)
@@ -224,12 +271,14 @@ class RoundNetwork(SimulatedNetwork):
 
     # Vectors.
 
+    def _serve(self, process: Process, answer: SendUpdate | SendState, sent: VectorSend) -> None:
+        if process.member in self._honest:
+            self.costs.served(process.member, process.epoch, sent.to, self._nbytes(sent.vector), self.now)
+        self._transfer(process, replace(sent, offset=answer.offset), self._throttles.pop((process, sent.to), None))
+
     def _store_vector(self, process: Process, source: PeerId, sent: VectorSend, vector: WireVector) -> None:
         incoming = process.rounds.downloads.incoming[source]
         self._enqueue(process, self._work[process.disk].arrived(incoming, vector))
-
-    def _wants(self, process: Process, source: PeerId, sent: VectorSend) -> bool:
-        return process.rounds.downloads.wants(sent.digest)
 
 
 def network_class(scenario: Scenario) -> type[SimulatedNetwork]:

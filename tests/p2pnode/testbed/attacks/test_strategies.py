@@ -187,7 +187,7 @@ def test_plug_in_adds_an_attack_but_replaces_none():
     assert compute("twice").tolist() == [4, 4]
     assert compute("alie").tolist() == pytest.approx([0.5, -1.0])
     assert known_attacks()["twice"] == "a plug-in of jester 1.0"
-    assert list(known_attacks())[-1] == "false-state"
+    assert list(known_attacks())[-1] == list(ATTACKS)[-1]
     with pytest.raises(ConfigError, match=r"did you mean 'twice'\?.*; twice, a plug-in of jester 1.0"):
         parse("twic")
     with pytest.raises(ConfigError, match="twice takes no parameter"):
