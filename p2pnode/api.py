@@ -23,7 +23,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.export.trained_model import save_final
 from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import open_log
-from p2pnode.node.runtime.build import build_node
+from p2pnode.node.runtime.build import build_node, open_run
 from p2pnode.node.runtime.status import Result
 from p2pnode.node.runtime.stop_signals import StopSignals
 from p2pnode.node.runtime.task_setup import start_replaces_trained
@@ -187,17 +187,19 @@ async def _fit(
         if console == "none":
             printed.send_to(logging.getLogger("p2pnode").warning)
         log = open_log(home.log, config.name, console, bytes_max=config.log_bytes_max, watch=printed.add_event)
+        open_run(home, config, log)
         unused = [*unused, *notices.of_call(model, plain), *_replaced_weights(home, plain)]
         ask = cache(passphrase_prompt())  # for each network that the node takes part in
         try:
             while True:
                 with user_code_errors():
                     node = build_node(home, log, ask=ask, task=task, on_step=on_step)
+                genesis = load_genesis(home, config)  # now: the owner may copy the next one while the node runs
                 trainer = node.worker.trainer
                 assert isinstance(trainer, Trainer)
                 workers.callback(trainer.close)
                 trainer.notices.add(*unused, *notices.of_devices(devices, {p.device for p in trainer.parameters()}))
-                if node.worker.model_step >= load_genesis(home, config).training.steps:
+                if node.worker.model_step >= genesis.training.steps:
                     trainer.notices.add(notices.FINISHED)
                 trainer.notices.send_to(printed.add)
                 if node.site is not None:
@@ -205,7 +207,6 @@ async def _fit(
                 if signals is not None:
                     signals.call(node.stop)
                 result = await node.run()
-                genesis = load_genesis(home, config)
                 if not node.move_on():
                     break
                 workers.close()

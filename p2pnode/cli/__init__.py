@@ -14,6 +14,7 @@ from p2pnode.cli import (
     network_setup,
     node,
     planning,
+    runs,
     simulation,
     site_data,
     taggants,
@@ -30,7 +31,19 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-for group in (testnet, planning, simulation, experiment, network_setup, node, model, site_data, taggants, evidence):
+for group in (
+    testnet,
+    planning,
+    simulation,
+    experiment,
+    network_setup,
+    node,
+    runs,
+    model,
+    site_data,
+    taggants,
+    evidence,
+):
     app.add_typer(group.commands)
 app.add_typer(members.commands, name="members")
 

@@ -8,6 +8,7 @@ import typer
 
 from p2pnode.cli.console import answer, people, print_result, print_status
 from p2pnode.cli.options import AsJson, DataDir, one_of
+from p2pnode.cli.runs import EndStep, RunNumber
 from p2pnode.errors import EXIT_FAILED, EXIT_INTERRUPTED
 from p2pnode.json_text import dump_json
 
@@ -91,6 +92,8 @@ def make_report(
     folder: Annotated[Path, typer.Argument(help="Output folder of a testnet or an experiment, or a site's home.")],
     out: Annotated[Path | None, typer.Option(help="File to write; default: report.html in the folder.")] = None,
     as_json: AsJson = False,
+    run: RunNumber = None,
+    step: EndStep = None,
 ) -> None:
     """Make a single HTML file with the results and plots of a testnet or an experiment.
 
@@ -100,4 +103,4 @@ def make_report(
     """
     from p2pnode.cli import report
 
-    print_result({"report": str(report.write(folder, out))}, lambda made: made["report"], as_json=as_json)
+    print_result({"report": str(report.write(folder, out, run, step))}, lambda made: made["report"], as_json=as_json)

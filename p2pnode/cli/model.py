@@ -9,6 +9,7 @@ import typer
 from p2pnode.cli import tables
 from p2pnode.cli.console import print_result
 from p2pnode.cli.options import AsJson, DataDir, HomeFolder, UserCode
+from p2pnode.cli.runs import EndStep, RunNumber, chosen_run, refuse_choice
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.errors import ConfigError
@@ -25,6 +26,8 @@ def export(
         bool, typer.Option("--compact", help="Leave out a frozen base, and copies of tied weights.")
     ] = False,
     as_json: AsJson = False,
+    run: RunNumber = None,
+    step: EndStep = None,
 ) -> None:
     """Export a node's model to a safetensors file, or to a Hugging Face folder.
 
@@ -33,11 +36,13 @@ def export(
       p2pnode export a model.safetensors
 
       p2pnode export a adapter/
+
+      p2pnode export a first.safetensors --run 1
     """
     from p2pnode.export.trained_model import export_from_home
 
     folder = out.endswith("/") or Path(out).is_dir()
-    result = export_from_home(Home(home), Path(out), task, folder=folder, compact=compact)
+    result = export_from_home(chosen_run(home, run, step), Path(out), task, folder=folder, compact=compact)
     text = f"weights  {out}: {result['task']} after {result['step']} steps"
     if "without" in result:
         text += f"\nwithout  {result['without']}: load it with strict=False"
@@ -96,6 +101,8 @@ def evaluate(
     data_dir: DataDir = None,
     device: Annotated[str, typer.Option(help="Device: cpu, cuda, cuda:INDEX or auto.")] = "auto",
     as_json: AsJson = False,
+    run: RunNumber = None,
+    step: EndStep = None,
 ) -> None:
     """Measure the accuracy and loss of a model on its task's test data.
 
@@ -112,7 +119,8 @@ def evaluate(
             raise ConfigError(
                 f"--data-dir: already set in {Home(what).config}. Remedy: leave it out, or change it there"
             )
-        model = load_from_home(Home(what), task)
+        model = load_from_home(chosen_run(what, run, step), task)
     else:
+        refuse_choice(what, run, step)
         model = load_from_file(what, task, data_dir, device)
     print_result(model.measured(), tables.evaluation, as_json=as_json)

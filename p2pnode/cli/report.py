@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode import compat
+from p2pnode.cli.runs import chosen_run, refuse_choice
 from p2pnode.config.home import Home, NetworkFolder
 from p2pnode.errors import ConfigError
 from p2pnode.formats import RESULTS
@@ -28,14 +29,21 @@ _ALWAYS_SHOWN = ("recipe", "rule", _ACROSS)
 """Settings shown whenever they vary, even if they follow from others."""
 
 
-def write(folder: Path, out: Path | None = None) -> Path:
+def write(folder: Path, out: Path | None = None, run: int | None = None, step: int | None = None) -> Path:
     """Write the report of a finished testnet or an experiment, by default to `report.html` in its folder.
+
+    `run` and `step` choose among the runs of a site's home, as in `Runs.home_of`.
 
     Raises:
         ConfigError: if the folder has no results, or a file cannot be read or written.
     """
-    out = out or NetworkFolder(folder).report
-    html = _page(_load(folder))
+    home = Home(folder)
+    if home.config.exists():
+        home = chosen_run(folder, run, step)
+    else:
+        refuse_choice(folder, run, step)
+    html = _page(_load(folder, home))
+    out = out or home.result.with_name(home.report.name)
     try:
         out.write_text(html, encoding="utf-8")
     except OSError as error:
@@ -43,14 +51,16 @@ def write(folder: Path, out: Path | None = None) -> Path:
     return out
 
 
-def _load(folder: Path) -> dict[str, Any]:
+def _load(folder: Path, home: Home) -> dict[str, Any]:
     summary = NetworkFolder(folder).summary
     if summary.exists():
         return {"kind": "testnet", "title": folder.name, **_testnet(folder)}
     if (folder / FILE).exists():
         return {"kind": "experiment", "title": folder.name, **_experiment(folder / FILE)}
-    if Home(folder).result.exists():
-        return {"kind": "site", "title": folder.resolve().name, "joining": _site(Home(folder))}
+    if home.result.exists():
+        return {"kind": "site", "title": folder.resolve().name, "joining": _site(home)}
+    if home.config.exists():
+        raise ConfigError(f"{home.result}: missing, as this run has not finished. Remedy: run the node to its end")
     raise ConfigError(
         f"{folder}: neither {summary.name} of a finished testnet nor {FILE} of an experiment. "
         f"Remedy: name the output folder of one"

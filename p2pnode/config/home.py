@@ -1,9 +1,13 @@
-"""A node's home: the folder with all files of one node."""
+"""A node's home: the folder with all files of one node.
+
+A file belongs to the site, and stays whatever genesis the home has; or to a run, and moves to the run's folder when
+another run begins (`p2pnode.storage.runs`).
+"""
 
 import errno
 import fcntl
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,7 +30,8 @@ class _File(property):
     """The path of a file in a folder, and the file's description for the reference."""
 
     def __init__(self, name: str, description: str) -> None:
-        super().__init__(lambda folder: folder.path / name)
+        super().__init__(lambda folder: folder.file(name))
+        self.name = name
         self.__doc__ = description
 
     def __get__(self, folder: Any, owner: type | None = None, /) -> Path:  # type: ignore[override]  # noqa: ANN401
@@ -34,11 +39,24 @@ class _File(property):
         return path
 
 
-@dataclass(frozen=True, slots=True)
-class Home:
-    """The files in one node's home."""
+class _RunFile(_File):
+    """A file or folder that the node writes for one run."""
 
+    def __init__(self, name: str, description: str) -> None:
+        super().__init__(name, f"{description} Each run has its own.")
+
+
+@dataclass(frozen=True, slots=True)
+class _Folder:
     path: Path
+
+    def file(self, name: str) -> Path:
+        return self.path / name
+
+
+@dataclass(frozen=True, slots=True)
+class Home(_Folder):
+    """The files in one node's home."""
 
     key = _File("key.pem", "The private key, Ed25519, as PEM or sealed by a passphrase. Only its owner can read it.")
     certificate = _File("cert.pem", "The key's self-signed certificate, as in the genesis.")
@@ -54,39 +72,53 @@ class Home:
         "signed.recent",
         "What the running node signed last. Without it, the node is silent for some steps after a crash.",
     )
-    votes = _File("votes", "What the node remembers of votes on a change of the network. Keep it with the journal.")
-    changes = _File(
+    votes = _RunFile("votes", "What the node remembers of votes on a change of the network. Keep it with the journal.")
+    changes = _RunFile(
         "changes", "Folder of the decisions that changed the network, for members that were away or join later."
     )
     approved = _File("approved", "Folder of the changes that the owner approves, for the node to take up.")
-    proposals = _File("proposals.json", "The open changes of the network, as the node knows them, JSON.")
+    proposals = _RunFile("proposals.json", "The open changes of the network, as the node knows them, JSON.")
     privacy = _File(
         "privacy.json",
         "How much noise protected the node's data in each private run, JSON. Keep it with the journal.",
     )
-    checkpoint = _File("checkpoint.safetensors", "Model, optimizer and step, from which the node resumes.")
-    model = _File("model.safetensors", "The weights by name of a script's or a certified run, for `p2pnode export`.")
-    model_certificate = _File("model.safetensors.certificate", "A quorum's signatures on the final model, JSON.")
-    data = _File("data.json", "The data with which the run began, in short, and the common statistics, JSON.")
-    alone = _File("alone.safetensors", "The model that this site trained alone on its table, for comparison.")
-    description = _File("model.json", "The configuration of a Hugging Face model, for `p2pnode export` to a folder.")
-    base = _File("base.json", "Where the frozen weights are that `model.safetensors` leaves out, for `p2pnode export`.")
-    outbox = _File("outbox", "Folder of the node's own latest vectors, which it sends again after a crash.")
-    rounds = _File("rounds", "Folder of the updates and votes of recent rounds, and the final model's signatures.")
-    evidence = _File(
+    checkpoint = _RunFile("checkpoint.safetensors", "Model, optimizer and step, from which the node resumes.")
+    model = _RunFile("model.safetensors", "The weights by name of a script's or a certified run, for `p2pnode export`.")
+    model_certificate = _RunFile("model.safetensors.certificate", "A quorum's signatures on the final model, JSON.")
+    data = _RunFile("data.json", "The data with which the run began, in short, and the common statistics, JSON.")
+    alone = _RunFile("alone.safetensors", "The model that this site trained alone on its table, for comparison.")
+    description = _RunFile("model.json", "The configuration of a Hugging Face model, for `p2pnode export` to a folder.")
+    base = _RunFile(
+        "base.json", "Where `p2pnode export` finds the frozen weights that the model leaves out."
+    )
+    outbox = _RunFile("outbox", "Folder of the node's own latest vectors, which it sends again after a crash.")
+    rounds = _RunFile("rounds", "Folder of the updates and votes of recent rounds, and the final model's signatures.")
+    evidence = _RunFile(
         "evidence",
         "Folder of proofs of equivocation, one for each Byzantine node, and the genesis that verifies it.",
     )
-    peer_scores = _File("conduct", "Fault scores and bans of peers. Without it the node starts with none.")
+    peer_scores = _RunFile("conduct", "Fault scores and bans of peers. Without it the node starts with none.")
     log = _File("log.jsonl", "The log, a JSON object a line. Older lines are in `log.jsonl.1` to `log.jsonl.3`.")
     output = _File("output.txt", "Output of a testnet's node, with any failure before its log was open.")
     admin = _File("admin", "Address of the running node's admin endpoint.")
-    history = _File(
+    history = _RunFile(
         "history.json", "Statistics of the node's steps, JSON, for `p2pnode report`; written when the node stops."
     )
-    work = _File("work.json", "How many steps the node skipped or discarded, JSON; only if it lost any.")
-    result = _File("result.json", "The outcome of a finished run, JSON.")
-    recordings = _File("recordings", "Folder of recorded runs, for `p2pnode replay`; with `record = true`.")
+    work = _RunFile("work.json", "How many steps the node skipped or discarded, JSON; only if it lost any.")
+    result = _RunFile("result.json", "The outcome of a finished run, JSON.")
+    recordings = _RunFile("recordings", "Folder of recorded runs, for `p2pnode replay`; with `record = true`.")
+    report = _RunFile("report.html", "The output of `p2pnode report`.")
+    run_index = _File("runs.json", "The numbers of the home's runs, and which one is the present run, JSON.")
+    runs = _File(
+        "runs",
+        "A folder for each run, by its number: copies of its genesis, settings and initial weights, and its own files "
+        "while another run is the present one.",
+    )
+    founding = _File(
+        "founding",
+        "Folder of open invitations or proposals, with their secrets, and the record of the invitation that this home "
+        "used.",
+    )
     moved = _File("moved", "The file into which `p2pnode move` put this home. With it, the node does not run.")
     pid = _File("pid", "Process id of the running node, which locks the file.")
 
@@ -189,15 +221,27 @@ class Home:
             return False
 
 
+RUN_FILES = tuple(file.name for file in vars(Home).values() if isinstance(file, _RunFile))
+"""Names of the files and folders of which each run has its own."""
+
+
+@dataclass(frozen=True, slots=True)
+class RunHome(Home):
+    """A home as one of its runs left it, for reading. `places` has the paths of that run's files, by name."""
+
+    places: Mapping[str, Path]
+
+    def file(self, name: str) -> Path:
+        return self.places.get(name, self.path / name)
+
+
 def _read_pid(fd: int) -> str:
     return os.pread(fd, 32, 0).decode(errors="replace").strip() or "?"
 
 
 @dataclass(frozen=True, slots=True)
-class NetworkFolder:
+class NetworkFolder(_Folder):
     """The files in a whole network's folder, which also has a home for each member."""
-
-    path: Path
 
     genesis = _File("genesis.json", "The genesis; each home has a copy.")
     summary = _File("summary.json", "The outcome of a testnet, JSON, as `p2pnode testnet --json` prints it.")

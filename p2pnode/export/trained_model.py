@@ -10,7 +10,7 @@ from torch import nn
 
 from p2pnode.config.data_schema import TABLE_TASK
 from p2pnode.config.genesis import Genesis, Training
-from p2pnode.config.home import Home, load_genesis, member_index
+from p2pnode.config.home import Home, RunHome, load_genesis, member_index
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError, P2PNodeError, disk_errors
 from p2pnode.export import base_files, pretrained
@@ -20,6 +20,8 @@ from p2pnode.node.runtime.task_setup import build_trainer
 from p2pnode.sitedata.own_data import as_exported
 from p2pnode.sitedata.site import export_metadata
 from p2pnode.storage.checkpoint import Checkpoint, load_checkpoint
+from p2pnode.storage.run_files import network_of, step_of
+from p2pnode.storage.runs import Runs
 from p2pnode.training import registry, weights
 from p2pnode.training.scoring import Evaluation
 from p2pnode.training.task import Task, build
@@ -43,6 +45,7 @@ class TrainedModel:
         trainer: holds the model, with its running statistics if it has any.
         data: metadata with the schema and the statistics of its inputs.
         plain: whether exports have `weights.plain_names`, so that it does not matter which sites compile.
+        start: the initial weights of a home's model.
     """
 
     where: Path
@@ -52,6 +55,7 @@ class TrainedModel:
     trainer: Trainer
     data: Mapping[str, str] = field(default_factory=dict)
     plain: bool = False
+    start: Path | None = None
 
     def export(self, out: Path, *, folder: bool = False, compact: bool = False) -> dict[str, Any]:
         """Write the weights by name; see `export_from_home`."""
@@ -60,7 +64,7 @@ class TrainedModel:
         if folder:
             pretrained.write_folder(out, _required(pretrained.describe(module), out), weights.untied(module))
         else:
-            start = Home(self.where).start if self.where.is_dir() else self.where
+            start = self.start or (Home(self.where).start if self.where.is_dir() else self.where)
             about = {**metadata, **self.data, "seed": self.trainer.seed}
             weights.write_tensors(out, *_content(module, about, start if compact else None, plain=self.plain))
         return _exported(out, metadata)
@@ -100,21 +104,44 @@ def load_from_home(home: Home, source: str | None = None) -> TrainedModel:
         ConfigError: if the home has an error, or the task's code is not configured.
         P2PNodeError: if there is no usable checkpoint.
     """
+    home = _of_one_run(home)
     config = NodeConfig.load(home.config)
-    genesis = load_genesis(home, config)
+    genesis = _genesis(home, config)
     data_dir = Path(config.data_dir) if config.data_dir else None
     given = None if source is None else load_task(source, data_dir)
     trainer = build_trainer(home, genesis, config, member_index(home, genesis, config.name), given)
-    checkpoint = _checkpoint(home, genesis)
-    trainer.restore({name: torch.from_numpy(array) for name, array in checkpoint.tensors.items()})
-    if _certificate(home, genesis) is not None and home.model.exists():
+    if only_model := _has_only_final_model(home, genesis):
+        step = step_of(home.model)
+    else:
+        checkpoint = _checkpoint(home, genesis)
+        step = checkpoint.step
+        trainer.restore({name: torch.from_numpy(array) for name, array in checkpoint.tensors.items()})
+    if only_model or (_certificate(home, genesis) is not None and home.model.exists()):
         weights.load_weights(trainer.module, weights.read(home.model)[0], home.model)  # with the common statistics
     else:
         trainer.calibrate()
     data = export_metadata(home, genesis)
     return TrainedModel(
-        home.path, genesis.training.task, checkpoint.step, genesis.network.hex(), trainer, data, genesis.ends_certified
+        home.path, genesis.training.task, step, genesis.network.hex(), trainer, data, genesis.ends_certified, home.start
     )
+
+
+def _of_one_run(home: Home) -> Home:
+    """A plain home stands for the run of its genesis, which the node may not have taken up yet."""
+    return home if isinstance(home, RunHome) else Runs(home).home_of()
+
+
+def _genesis(home: Home, config: NodeConfig) -> Genesis:
+    if isinstance(home, RunHome) and not home.genesis.exists():
+        raise ConfigError(
+            f"{home.checkpoint}: the genesis of this run was replaced before the home kept a copy. Remedy: copy it "
+            f"from a backup or a peer to {home.genesis}"
+        )
+    return load_genesis(home, config)
+
+
+def _has_only_final_model(home: Home, genesis: Genesis) -> bool:
+    return not home.checkpoint.exists() and network_of(home.model) == genesis.network.hex()
 
 
 def save_final(home: Home, genesis: Genesis, module: nn.Module, step: int, *, compact: bool = True) -> None:
@@ -168,11 +195,31 @@ def export_from_home(
     Raises:
         ConfigError, P2PNodeError: as in `load_from_home`; or if no folder can hold the model.
     """
-    genesis = load_genesis(home, NodeConfig.load(home.config))
+    home = _of_one_run(home)
+    if not home.genesis.exists() and isinstance(home, RunHome) and home.model.exists() and not (source or folder):
+        return _export_as_stored(home, out)
+    genesis = _genesis(home, NodeConfig.load(home.config))
     result = _export_weights(home, genesis, out, source, folder=folder, compact=compact)
     if not genesis.ends_certified:
         return result
     return result | _export_certificate(home, genesis, out)
+
+
+def _export_as_stored(home: Home, out: Path) -> dict[str, Any]:
+    """The final model of a run whose genesis is lost. Nothing can check its certificate here."""
+    tensors, metadata = weights.read(home.model)
+    if weights.BASE in metadata and home.base.exists():
+        tensors, metadata = base_files.BaseFiles.load(home.base).complete(tensors), weights.as_whole(metadata)
+    tensors.pop(weights.BASE, None)
+    weights.write_tensors(out, tensors, metadata)
+    network = metadata.get("network")
+    result = _exported(out, {"task": metadata.get("task"), "step": step_of(home.model), "network": network})
+    if network is None or network_of(home.model_certificate) != network:
+        with disk_errors(beside(out)):
+            beside(out).unlink(missing_ok=True)
+        return result
+    Certificate.load(home.model_certificate).save(beside(out))
+    return result | {"certificate": str(beside(out)), "uncovered": []}
 
 
 def _certificate(home: Home, genesis: Genesis) -> Certificate | None:
@@ -198,7 +245,8 @@ def _export_weights(
     home: Home, genesis: Genesis, out: Path, source: str | None, *, folder: bool, compact: bool
 ) -> dict[str, Any]:
     if source is None and home.model.exists():
-        now = _about(genesis, _checkpoint(home, genesis).step)
+        step = step_of(home.model) if _has_only_final_model(home, genesis) else _checkpoint(home, genesis).step
+        now = _about(genesis, step)
         tensors, metadata = weights.read(home.model)
         if {name: str(value) for name, value in now.items()}.items() <= metadata.items():
             if folder:
@@ -215,7 +263,7 @@ def _export_weights(
     return load_from_home(home, source).export(out, folder=folder, compact=compact)
 
 
-def _about(genesis: Genesis, step: int) -> dict[str, Any]:
+def _about(genesis: Genesis, step: int | None) -> dict[str, Any]:
     return {"task": genesis.training.task, "step": step, "network": genesis.network.hex()}
 
 

@@ -34,8 +34,7 @@ from p2pnode.loop.site import Position, State
 from p2pnode.monitoring.activity import reminding
 from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import open_log
-from p2pnode.node.membership.decisions import latest_genesis
-from p2pnode.node.runtime.build import ByzantineWrapper, build_node
+from p2pnode.node.runtime.build import ByzantineWrapper, build_node, open_run
 from p2pnode.node.runtime.event_loop import NodeRuntime
 from p2pnode.node.runtime.process import write_metrics
 from p2pnode.node.runtime.status import Result
@@ -105,7 +104,7 @@ class NodeThread:
             bytes_max=config.log_bytes_max,
             watch=progress.note,
         )
-        load_member(home, latest_genesis(home, self._genesis), config.name, self._ask)  # asks where Ctrl-C arrives
+        load_member(home, open_run(home, config, self._log), config.name, self._ask)  # asks where Ctrl-C arrives
         with reminding(lambda seconds: self._log.info("starting", doing="loads the weights", seconds=seconds)):
             replaced = not self._testnet and start_replaces_trained(home, module)
             unused = [*notices.of_constants(module, home.start), *notices.of_precision(module, "round")]

@@ -8,7 +8,8 @@ Before a signature is sent, the disk must know of it. There are two ways:
 * **Other steps.** `flush` makes every statement durable. The runtime calls it before it sends anything.
 
 A home may serve one network after another. The journal names the network before the records of it, and keeps one record
-of each earlier network: the first step in which its signer may sign if the home returns there.
+of each earlier network: the first step in which its signer may sign if the home returns there. Of a paused network it
+keeps the statements, too: members that all stopped within a round must repeat them to finish it.
 
 Statements of the step `STEP_MAX` are about a network as a whole, such as votes on its end. They count for no step, and
 the journal forgets none.
@@ -18,7 +19,7 @@ import re
 import secrets
 import struct
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
@@ -28,7 +29,7 @@ from p2pnode.config.keys import NodeKey
 from p2pnode.errors import ConfigError, DiskError, JournalCorrupt, JournalError
 from p2pnode.formats import JOURNAL
 from p2pnode.protocols.header import NETWORK_BYTES, STEP_MAX, Signature, SigningRequest
-from p2pnode.storage.journal import REMEDY, Journal
+from p2pnode.storage.journal import REMEDY, Journal, parse
 from p2pnode.storage.recent_signatures import TOKEN_BYTES, RecentSignatures, read_recent, release_recent
 
 _SIGNED = struct.Struct(">BQH")
@@ -46,6 +47,9 @@ RECENT_SUFFIX = ".recent"
 class DurableSigner:
     """A `p2pnode.protocols.header.Signer` for one network, with a journal on disk, which `begin` made.
 
+    Args:
+        paused: other networks that the home may resume.
+
     Raises:
         JournalMissing: if there is no journal: the key may have signed anything.
         JournalCorrupt: if the journal is damaged.
@@ -53,15 +57,18 @@ class DurableSigner:
         DiskError: if it cannot be read or written.
     """
 
-    def __init__(self, identity: NodeKey, path: Path, network: bytes) -> None:
+    def __init__(self, identity: NodeKey, path: Path, network: bytes, paused: Collection[bytes] = ()) -> None:
         self._identity = identity
         self._network = network
+        self._paused = paused
         self._written_network = b""
         """The network of the journal's last records."""
         self._other_floors: dict[bytes, int] = {}
         """For each other network, the first step without a signature."""
         self._other_votes: dict[bytes, list[bytes]] = {}
         """For each other network, the records of statements about it as a whole."""
+        self._other_steps: dict[bytes, list[bytes]] = {}
+        """For other networks, the records of floors and of statements in steps, until these are forgotten."""
         self._signed: dict[str, tuple[int, bytes]] = {}
         self._batched: dict[bytes, Signature] = {}
         self.min_step = 0
@@ -194,6 +201,7 @@ class DurableSigner:
         """Refuse and forget the steps before this one. The caller holds the lock."""
         self.min_step = max(self.min_step, step)
         self._signed = {slot_key: entry for slot_key, entry in self._signed.items() if entry[0] >= self.min_step}
+        self._other_steps = {network: kept for network, kept in self._other_steps.items() if network in self._paused}
 
     def _records(self) -> Iterator[bytes]:
         """All that the journal must know."""
@@ -201,7 +209,9 @@ class DurableSigner:
         floors = {**dict.fromkeys(self._other_votes, 0), **self._other_floors, self._network: self.min_step}
         for network, floor in floors.items():
             yield _network(network)
-            if floor:
+            if network in self._other_steps:
+                yield from self._other_steps[network]
+            elif floor:
                 yield _FLOOR.pack(_TAG_FLOOR, floor)
             yield from self._other_votes.get(network, ())
         for slot_key, (step, statement) in self._signed.items():
@@ -231,7 +241,7 @@ class DurableSigner:
             self._written_network = record[1:]
             return True
         if record[:1] == bytes([_TAG_FLOOR]) and len(record) == _FLOOR.size:
-            self._replay_floor(_FLOOR.unpack(record)[1])
+            self._replay_floor(_FLOOR.unpack(record)[1], record)
             return True
         if record[:1] == bytes([_TAG_RESERVED]) and len(record) == _RESERVED.size:
             _, step, token = _RESERVED.unpack(record)
@@ -250,15 +260,35 @@ class DurableSigner:
         elif step == STEP_MAX:
             self._other_votes.setdefault(self._written_network, []).append(record)
         else:
-            self._replay_floor(min(step + 1, _FLOOR_MAX))
+            self._replay_floor(min(step + 1, _FLOOR_MAX), record)
         return bool(end <= len(record))
 
-    def _replay_floor(self, step: int) -> None:
+    def _replay_floor(self, step: int, record: bytes) -> None:
         if self._written_network == self._network:
             self.min_step = max(self.min_step, step)
         else:
             known = self._other_floors.get(self._written_network, 0)
             self._other_floors[self._written_network] = max(known, step)
+            self._other_steps.setdefault(self._written_network, []).append(record)
+
+
+def signed_networks(path: Path) -> list[bytes]:
+    """The networks in which a journal's key may have signed, the latest one last. It changes nothing.
+
+    A journal that cannot be read names none; no signer opens it.
+    """
+    try:
+        records = parse(path.read_bytes(), path)[0]
+    except (OSError, JournalError):
+        return []
+    network, found = b"", dict[bytes, None]()
+    for record in _migrated(records[1:], b""):
+        if record[:1] == bytes([_TAG_NETWORK]):
+            network = record[1:]
+        elif network:
+            found.pop(network, None)
+            found[network] = None
+    return list(found)
 
 
 def _migrated(records: list[bytes], network: bytes) -> list[bytes]:

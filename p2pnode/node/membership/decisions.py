@@ -22,6 +22,7 @@ from p2pnode.protocols.reconfiguration import Memory
 from p2pnode.protocols.rounds.messages import RoundMessage, Vouch
 from p2pnode.storage.journal import REMEDY
 from p2pnode.storage.proposals import forget
+from p2pnode.storage.run_changes import continue_run, take_up
 from p2pnode.storage.signer import DurableSigner
 
 
@@ -60,12 +61,11 @@ def enter(home: Home, genesis: Genesis, decision: Decision) -> Genesis:
         DiskError: if the disk fails.
     """
     following = successor(genesis, decision)
+    take_up(home, genesis)
     path = _path(home, genesis.network)
     make_folder(home.changes)
     replace_file(path, lambda fd: write_all(fd, encode(decision)))
-    if following.training.steps > following.first_step:
-        with disk_errors(home.result):
-            home.result.unlink(missing_ok=True)  # it would mark the run as finished
+    continue_run(home, genesis, following)
     replace_file(home.genesis, lambda fd: write_all(fd, following.text.encode()))
     with suppress(DiskError):  # an old approval does no harm
         forget(home, [genesis.network])

@@ -43,6 +43,7 @@ from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.storage.checkpoint import Outbox, load_checkpoint
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.round_log import RoundLog
+from p2pnode.storage.run_changes import keep_inputs, paused_networks, take_up
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.spill_file import SpillFile
 from p2pnode.storage.vector_store import VectorStore
@@ -102,7 +103,7 @@ def build_node(
         DiskError: if the disk refuses what must be written.
     """
     config = NodeConfig.load(home.config)
-    genesis = latest_genesis(home, load_genesis(home, config))
+    genesis = open_run(home, config, log)
     me, key = load_member(home, genesis, config.name, ask)
     recipe = genesis.resolved_recipe
     require_own_local_steps(config.local_steps, recipe)
@@ -114,7 +115,7 @@ def build_node(
     outbox = Outbox(home.outbox, genesis.network, report, 1 + recipe.retained_steps)
     round_log = RoundLog(home.rounds, genesis.network, report)
     kept = recover(round_log)
-    signer = DurableSigner(key, home.journal, genesis.network)
+    signer = DurableSigner(key, home.journal, genesis.network, paused_networks(home))
     private = partial(private_sums, home, genesis, key, _used_steps(signer, outbox, kept, genesis.network))
 
     stopped = asyncio.Event()
@@ -131,6 +132,7 @@ def build_node(
     try:
         with reminding(lambda seconds: log.info("starting", doing=stages[-1], seconds=seconds)):
             trainer, site, opening = worker_thread.submit(build_and_rehearse).result()
+        keep_inputs(home, genesis)
         if site is not None:
             site.begin(log)
         length = recipe.vector_length(trainer.length)
@@ -188,6 +190,20 @@ def build_node(
     )
     node.site = site
     return node
+
+
+def open_run(home: Home, config: NodeConfig, log: Log) -> Genesis:
+    """Make the run of the home's genesis the present one. Returns the genesis of its last network.
+
+    Call it before reading the home's initial weights or checkpoint, which may be those of another run until then.
+
+    Raises:
+        ConfigError: if the genesis is wrong, or the node cannot resume its run.
+        DiskError: if the disk fails.
+    """
+    genesis = load_genesis(home, config)
+    take_up(home, genesis, lambda text: log.warning("files kept", reason=text))
+    return latest_genesis(home, genesis)
 
 
 def _built_in_learner(

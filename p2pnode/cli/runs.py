@@ -1,0 +1,160 @@
+"""The command `runs`, and the options by which other commands choose a run."""
+
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+from rich.filesize import decimal
+from rich.table import Table
+
+from p2pnode.cli.console import print_result, print_status
+from p2pnode.cli.options import AsJson, HomeFolder
+from p2pnode.cli.tables import ID_DIGITS
+from p2pnode.config.home import Home, load_genesis
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.errors import ConfigError
+from p2pnode.storage import run_changes
+from p2pnode.storage.run_files import about, genesis_in, network_of, step_of
+from p2pnode.storage.runs import Run, Runs
+
+commands = typer.Typer()
+
+RunNumber = Annotated[
+    int | None,
+    typer.Option("--run", min=1, help="Number of a home's run, from `runs`; default: the run of its genesis."),
+]
+EndStep = Annotated[
+    int | None, typer.Option("--step", min=0, help="Take the run as it had finished at this step, before it got more.")
+]
+
+
+def chosen_run(folder: Path, run: int | None, step: int | None) -> Home:
+    """A home with the files of the run that `--run` and `--step` choose."""
+    NodeConfig.load(Home(folder).config)  # it says best what else the folder is
+    return Runs(Home(folder)).home_of(run, step)
+
+
+def refuse_choice(path: Path, run: int | None, step: int | None) -> None:
+    """Raise `ConfigError` if `--run` or `--step` is given with this path, which is no home."""
+    if run is not None or step is not None:
+        option = "--step" if run is None else "--run"
+        raise ConfigError(f"{option}: {path} is no home. Remedy: name a node's home, or leave {option} out")
+
+
+@commands.command("runs")
+def list_runs(
+    home: HomeFolder,
+    delete: Annotated[
+        int | None, typer.Option(min=1, help="Delete the models and results of this run. The node must be stopped.")
+    ] = None,
+    rejoin: Annotated[
+        bool,
+        typer.Option("--rejoin", help="Take a deleted or overwritten run from peers that still train."),
+    ] = False,
+    as_json: AsJson = False,
+) -> None:
+    """List the runs of a home, or delete one. Each new genesis begins a run, and the home keeps the earlier ones.
+
+    Examples:
+
+      p2pnode runs a
+
+      p2pnode runs a --delete 1
+    """
+    place = Home(home)
+    config = NodeConfig.load(place.config)
+    if delete is not None:
+        with place.lock():
+            deleted = run_changes.delete(place, delete)
+        kept = f"; its proofs stay in {deleted.kept.evidence}" if deleted.kept.evidence.exists() else ""
+        print_status("[green]deleted[/]", f"run {delete}{kept}")
+    if rejoin:
+        with place.lock():
+            number = run_changes.rejoin(place, load_genesis(place, config))
+        print_status("[green]rejoined[/]", f"run {number}. Start the node while its peers run")
+    print_result(_listing(place), _table, as_json=as_json)
+
+
+def _listing(home: Home) -> dict[str, Any]:
+    runs, given = Runs(home), genesis_in(home.genesis)
+    waiting = given is not None and runs.of(given) is None
+    return {
+        "home": str(home.path),
+        "runs": [_described(run) for run in runs.all if not run.entry.deleted],
+        "deleted": [run.number for run in runs.all if run.entry.deleted],
+        "not_begun": given.network.hex() if given and waiting else None,
+    }
+
+
+def _described(run: Run) -> dict[str, Any]:
+    files, genesis, began = run.files, run.genesis, run.entry.began
+    result = about(files.result)
+    network = (network_of(files.model) or run.entry.network) if genesis is None else genesis.network.hex()
+    if run.present and not run.finished and run.home.lock_owner_pid() is not None:
+        state = "running"
+    elif run.finished:
+        state = "failed" if result.get("failure") else "finished"
+    else:
+        state = "overwritten" if run.entry.overwritten else "stopped"
+    on_disk = [*(run.home.path / name for name in run.at_top), *run.folder.rglob("*")]
+    return {
+        "run": run.number,
+        "present": run.present,
+        "state": state,
+        "network": network,
+        "began": None if began is None else datetime.fromtimestamp(began, UTC).isoformat(),
+        "task": about(files.model).get("task") if genesis is None else genesis.training.task,
+        "recipe": genesis and genesis.recipe.name,
+        "step": step_of(files.checkpoint) or step_of(files.model) or 0,
+        "steps": genesis and genesis.training.steps,
+        "accuracy": _number(result.get("accuracy")),
+        "loss": _number(result.get("loss")),
+        "certified": network is not None and network_of(files.model_certificate) == network,
+        "earlier_ends": list(run.earlier_ends()),
+        "bytes": sum(map(_size, on_disk)),
+        "folder": str(run.home.path if run.at_top or run.present else run.folder),
+    }
+
+
+def _number(value: object) -> float | None:
+    return value if isinstance(value, int | float) else None
+
+
+def _size(path: Path) -> int:
+    try:
+        return path.stat().st_size if path.is_file() else 0
+    except OSError:  # the running node has replaced it
+        return 0
+
+
+def _table(listing: dict[str, Any]) -> Table | str:
+    notes = [
+        f"run {run['run']} had also finished at --step {', '.join(map(str, run['earlier_ends']))}"
+        for run in listing["runs"]
+        if run["earlier_ends"]
+    ]
+    if listing["deleted"]:
+        notes.append(f"deleted: {', '.join(map(str, listing['deleted']))}")
+    if listing["not_begun"]:
+        notes.append(f"the run of the genesis, {listing['not_begun'][:ID_DIGITS]}, begins with the node's next start")
+    if not listing["runs"]:
+        return "\n".join(["no runs", *notes])
+    if any(run["present"] for run in listing["runs"]):
+        notes.insert(0, "*: the present run")
+    table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), caption="\n".join(notes), caption_justify="left")
+    for name in ("run", "network", "began", "task", "recipe", "steps", "state", "accuracy", "size"):
+        table.add_column(name, justify="right" if name in ("steps", "accuracy", "size") else "left", overflow="fold")
+    for run in listing["runs"]:
+        table.add_row(
+            f"{run['run']}{'*' if run['present'] else ''}",
+            (run["network"] or "–")[:ID_DIGITS],
+            (run["began"] or "–").partition("T")[0],
+            run["task"] or "–",
+            run["recipe"] or "–",
+            f"{run['step']}/{run['steps'] or '?'}",
+            "certified" if run["certified"] and run["state"] == "finished" else run["state"],
+            "–" if run["accuracy"] is None else f"{run['accuracy']:.4f}",
+            decimal(run["bytes"]),
+        )
+    return table
