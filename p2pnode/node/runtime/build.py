@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, Protocol, TypeAlias, runtime_checkable
 
 import torch
 
@@ -25,6 +25,7 @@ from p2pnode.node.assembly import CoreStart, RoundsStart, assemble
 from p2pnode.node.membership.decisions import latest_genesis, load_memory
 from p2pnode.node.rounds.payloads import CorruptsRounds, recover
 from p2pnode.node.rounds.round_worker import RoundWorker
+from p2pnode.node.runtime.driver import Driver, Shell
 from p2pnode.node.runtime.event_loop import PHASES, NodeRuntime
 from p2pnode.node.runtime.fault_log import FaultLog
 from p2pnode.node.runtime.private_run import private_sums
@@ -71,6 +72,13 @@ ByzantineWrapper: TypeAlias = Callable[[StepProtocol, VectorStore, Genesis], Eve
 
 TaskTransform: TypeAlias = Callable[[Task], Task]
 """Changes the task that the genesis names."""
+
+
+@runtime_checkable
+class DrivesLinks(Protocol):
+    """The part of a Byzantine node that has actions of its own."""
+
+    def driver(self, shell: Shell) -> Driver: ...
 
 
 def build_node(
@@ -186,7 +194,7 @@ def build_node(
         log,
         stopped,
         worker_thread,
-        resumed.drivers(engines, keys),
+        [*resumed.drivers(engines, keys), *([tamper.driver] if isinstance(tamper, DrivesLinks) else [])],
     )
     node.site = site
     return node
