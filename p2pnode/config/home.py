@@ -88,9 +88,7 @@ class Home(_Folder):
     data = _RunFile("data.json", "The data with which the run began, in short, and the common statistics, JSON.")
     alone = _RunFile("alone.safetensors", "The model that this site trained alone on its table, for comparison.")
     description = _RunFile("model.json", "The configuration of a Hugging Face model, for `p2pnode export` to a folder.")
-    base = _RunFile(
-        "base.json", "Where `p2pnode export` finds the frozen weights that the model leaves out."
-    )
+    base = _RunFile("base.json", "Where `p2pnode export` finds the frozen weights that the model leaves out.")
     outbox = _RunFile("outbox", "Folder of the node's own latest vectors, which it sends again after a crash.")
     rounds = _RunFile("rounds", "Folder of the updates and votes of recent rounds, and the final model's signatures.")
     evidence = _RunFile(

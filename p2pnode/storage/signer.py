@@ -47,9 +47,6 @@ RECENT_SUFFIX = ".recent"
 class DurableSigner:
     """A `p2pnode.protocols.header.Signer` for one network, with a journal on disk, which `begin` made.
 
-    Args:
-        paused: other networks that the home may resume.
-
     Raises:
         JournalMissing: if there is no journal: the key may have signed anything.
         JournalCorrupt: if the journal is damaged.
@@ -57,10 +54,11 @@ class DurableSigner:
         DiskError: if it cannot be read or written.
     """
 
-    def __init__(self, identity: NodeKey, path: Path, network: bytes, paused: Collection[bytes] = ()) -> None:
+    def __init__(self, identity: NodeKey, path: Path, network: bytes) -> None:
         self._identity = identity
         self._network = network
-        self._paused = paused
+        self.paused: Collection[bytes] = ()
+        """Other networks that the home may resume."""
         self._written_network = b""
         """The network of the journal's last records."""
         self._other_floors: dict[bytes, int] = {}
@@ -201,7 +199,7 @@ class DurableSigner:
         """Refuse and forget the steps before this one. The caller holds the lock."""
         self.min_step = max(self.min_step, step)
         self._signed = {slot_key: entry for slot_key, entry in self._signed.items() if entry[0] >= self.min_step}
-        self._other_steps = {network: kept for network, kept in self._other_steps.items() if network in self._paused}
+        self._other_steps = {network: kept for network, kept in self._other_steps.items() if network in self.paused}
 
     def _records(self) -> Iterator[bytes]:
         """All that the journal must know."""

@@ -123,7 +123,8 @@ def build_node(
     outbox = Outbox(home.outbox, genesis.network, report, 1 + recipe.retained_steps)
     round_log = RoundLog(home.rounds, genesis.network, report)
     kept = recover(round_log)
-    signer = DurableSigner(key, home.journal, genesis.network, paused_networks(home))
+    signer = DurableSigner(key, home.journal, genesis.network)
+    signer.paused = paused_networks(home)
     private = partial(private_sums, home, genesis, key, _used_steps(signer, outbox, kept, genesis.network))
 
     stopped = asyncio.Event()
