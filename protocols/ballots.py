@@ -139,6 +139,11 @@ class Ballots(ABC, Generic[C, N]):
         return self.votes.decision
 
     @property
+    def leader(self) -> PeerId:
+        """Of the present ballot."""
+        return self._leader(self.ballot)
+
+    @property
     def done(self) -> bool:
         return self.decision is not None
 
@@ -158,6 +163,10 @@ class Ballots(ABC, Generic[C, N]):
 
     def _leader(self, ballot: int) -> PeerId:
         return PeerId(ballot % self.party.committee.n)
+
+    def _seconds(self) -> float:
+        """The time of the present ballot. It must grow without a ceiling."""
+        return self._ballot_s * (self.ballot + 1)
 
     def _sign(self, request: SigningRequest) -> Signature | None:
         return self.party.signer.sign(request)
@@ -338,7 +347,7 @@ class Ballots(ABC, Generic[C, N]):
         return [message]
 
     def _start_timers(self) -> list[StartTimer]:
-        seconds = self._ballot_s * (self.ballot + 1)
+        seconds = self._seconds()
         timers = [StartTimer(BallotTimer(self.ballot, ends=True), seconds)]
         if self._leader(self.ballot) == self.party.me and not self._may_offer:
             timers.append(StartTimer(BallotTimer(self.ballot, ends=False), OFFER_SHARE * seconds))

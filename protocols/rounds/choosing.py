@@ -34,7 +34,10 @@ from p2pnode.protocols.rounds.messages import (
 from p2pnode.protocols.votes import Renewal, commit, prepare
 
 BALLOT_S = 2.0
-"""Seconds of a round's first ballot: what a leader that stalls costs."""
+"""Seconds of each of the first f+1 ballots that run: what a leader that stalls costs.
+
+One of their leaders is honest. So if they all fail, messages are slow, and each further ballot takes as much longer.
+"""
 
 _CHECKED_BALLOTS = 1024
 """Ballots in which a restarted member looks for votes that its disk lost. So many take twelve days."""
@@ -58,9 +61,12 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
         self.base: Digest | None = None
         """The member's state, once n−f members vouch for it."""
         self.lists: dict[PeerId, Listing] = {}
+        self.timed = False
+        """Whether the clock runs."""
         self._certificates = certificates
         self._stored = votes
-        self._timed = False
+        self._passed: set[int] = set()
+        """The ballots whose leaders the member wished to pass over."""
         self._abstains = False
         self._asked: dict[PeerId, set[PeerId]] = {member: set() for member in party.committee.members}
         self._answered: dict[PeerId, set[PeerId]] = {member: set() for member in party.committee.members}
@@ -117,10 +123,11 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
                 leader = self._leader(ballot)
                 if leader in able and leader not in self._ignored:
                     break
+                self._passed.add(ballot)
                 self._wish(self.party.me, ballot + 1)
             said = self._vote()
-            if not self._timed and len(self.lists) >= self.party.committee.gather_quorum:
-                self._timed = True
+            if not self.timed and len(self.lists) >= self.party.committee.gather_quorum:
+                self.timed = True
                 said += self._start_timers()
             out = [
                 After(RoundTimer(self.slot, one.timer), one.seconds) if isinstance(one, StartTimer) else self._send(one)
@@ -176,8 +183,11 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
     def _leader(self, ballot: int) -> PeerId:
         return super()._leader(self.party.network[0] + self.slot.step + ballot)
 
+    def _seconds(self) -> float:
+        return BALLOT_S * max(1, self.ballot - len(self._passed) - self.party.committee.f + 1)
+
     def _start_timers(self) -> list[StartTimer]:
-        return super()._start_timers() if self._timed else []
+        return super()._start_timers() if self.timed else []
 
     def _sign(self, request: SigningRequest) -> Signature | None:
         return None if self._abstains else super()._sign(self._in_round(request))

@@ -32,15 +32,20 @@ class Wait(Enum):
     """What a member waits for, besides ballots and downloads."""
 
     START = "members that have not started"
-    PATIENCE = "slow members"
+    GRACE = "slow members"
+    PATIENCE = "slow members that have a budget left"
     OWN_UPDATE = "its own update"
+    HEAD_START = "its own update, which needs long to reach the others"
     DECISION = "a decision that others have passed"
     QUORUM = "peers, after its removal"
+    HANDOVER = "the last holders of the state that goes to the next network"
+    UPDATE_BUDGET = "the time to serve another update"
+    STATE_BUDGET = "the time to serve another state"
 
 
 @dataclass(frozen=True, slots=True)
 class DownloadTimer:
-    """The pause before the next holder is asked."""
+    """The time at which the holders that were asked may have fallen behind."""
 
     number: int
 

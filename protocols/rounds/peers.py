@@ -1,7 +1,6 @@
-"""What a member knows of the others: in which round they are, with which state, and whether to wait for them."""
+"""What a member knows of the others: in which round they are, and with which state."""
 
 from collections import Counter
-from collections.abc import Collection
 
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import Digest, PeerId, Slot
@@ -10,12 +9,6 @@ from p2pnode.protocols.rounds.messages import Members, Vouch
 
 VOUCHES_MAX = 4
 """Latest rounds for which a member's state is kept."""
-
-MISSES_MAX = 3
-"""A member that used up the patience so often in a row is no longer waited for in every round."""
-
-RETRY_EVERY = 8
-"""Such a member is waited for in one of so many rounds, until an update of it counts again."""
 
 
 class Vouches:
@@ -78,36 +71,3 @@ class Vouches:
             if self.handover.has_honest(ahead):
                 return at[peer]
         return Slot(-1)
-
-
-class Attendance:
-    """Decides which members are worth waiting for. Safety never depends on it."""
-
-    def __init__(self, me: PeerId) -> None:
-        self.connected: set[PeerId] = set()
-        self.starting: set[PeerId] = set()
-        """Members that had no link yet, while the wait at the start lasts."""
-        self.convicted: set[PeerId] = set()
-        self._me = me
-        self._misses = Counter[PeerId]()
-        self._undelivered = Counter[PeerId]()
-        """Misses in which the member had announced an update."""
-
-    def awaited(self, slot: Slot, announced: Collection[PeerId] = ()) -> set[PeerId]:
-        """The members to wait for in a round, this one included.
-
-        The updates of `announced` are on their way, unless that was often untrue of their origin.
-        """
-        coming = {one for one in announced if self._undelivered[one] < MISSES_MAX}
-        retry = slot.step % RETRY_EVERY == 0
-        members = (self.connected | self.starting | {self._me}) - self.convicted
-        return {one for one in members if retry or one in coming or self._misses[one] < MISSES_MAX}
-
-    def missed(self, members: Collection[PeerId], announced: Collection[PeerId] = ()) -> None:
-        """The patience for these members ran out."""
-        self._misses.update(members)
-        self._undelivered.update(one for one in members if one in announced)
-
-    def counted(self, members: Collection[PeerId]) -> None:
-        for member in members:
-            del self._misses[member], self._undelivered[member]

@@ -9,13 +9,14 @@ Guarantees, for n ≥ 3f+1 over authenticated links:
 A member gets the messages of a round only after it has vouched for that round, and bytes only if it asks. So nothing
 waits for a later round, and memory depends on n alone. A peer in an earlier round gets that round's decision.
 
+- **Phases.** `p2pnode.protocols.rounds.phases` has their table, and `Rounds._rules` what the member does in each.
+- **Costs.** A peer pays for the time and the bytes that it costs; see `p2pnode.protocols.rounds.budget`.
 - **Restarts.** The disk has all decisions and updates since the last checkpoint, and the member applies them again.
 - **State transfer.** A member fetches a state for which f+1 members vouch if it has none, has computed another one, or
   needs a round that its peers have forgotten.
 - **Changes.** Honest members bring the last state to the next network; see `p2pnode.protocols.rounds.handover`.
 """
 
-from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -24,6 +25,8 @@ from p2pnode.protocols.effects import ReportFault
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.protocol import Context
+from p2pnode.protocols.rounds import sources
+from p2pnode.protocols.rounds.budget import RETRY_EVERY
 from p2pnode.protocols.rounds.downloads import STATE, Downloads, Source
 from p2pnode.protocols.rounds.effects import (
     AdoptState,
@@ -46,13 +49,12 @@ from p2pnode.protocols.rounds.effects import (
     RoundsOver,
     RoundTimer,
     SendRound,
-    SendState,
-    SendUpdate,
     StateArrived,
     StateReady,
     UpdateKept,
     Wait,
 )
+from p2pnode.protocols.rounds.leaders import Leaders
 from p2pnode.protocols.rounds.messages import (
     BYTES,
     PREFIX_BYTES,
@@ -65,23 +67,21 @@ from p2pnode.protocols.rounds.messages import (
     Seal,
     Vouch,
 )
-from p2pnode.protocols.rounds.peers import Attendance, Vouches
+from p2pnode.protocols.rounds.patience import Attendance, Patience
+from p2pnode.protocols.rounds.peers import Vouches
+from p2pnode.protocols.rounds.phases import BUSY, PHASES, TRAININGS, Cause, Phase, Signal, Training
 from p2pnode.protocols.rounds.plan import TRAINING, Plan
 from p2pnode.protocols.rounds.retention import Retention
 from p2pnode.protocols.rounds.round import Round
 from p2pnode.protocols.rounds.sealing import Sealing
+from p2pnode.protocols.rounds.serving import Held, Serving
+from p2pnode.protocols.rounds.waits import Waits
 
 START_PATIENCES = 4
 """A new network waits so many times its patience for members that have not started."""
 
 STUCK_S = 5.0
-"""Seconds after which a member gives up a round that its peers have left, if none of them sends it anything."""
-
-HURRY_MIN_S = 0.25
-"""A member that is later than n−f others by less than this is not slow: its machine was busy."""
-
-ANSWERS_MAX = 4
-"""Times that a peer gets the same bytes on one link."""
+"""Seconds after which a member gives up a round that its peers have left, if none of them sends its updates."""
 
 
 class Rounds:
@@ -104,10 +104,7 @@ class Rounds:
         self.state: Digest | None = None
         """None while the worker changes the state, and if it has none of this network."""
         self.round: Round | None = None
-        self.busy = True
-        """Whether the worker is about to report a state."""
-        self.training = False
-        self.finished = False
+        self.phase = Phase.STARTING
         self.vouches = Vouches(party.committee)
         self.handover = self.vouches.handover
         self.attendance = Attendance(party.me)
@@ -124,12 +121,41 @@ class Rounds:
         self._serial = 0
         self._end, self._end_decided = plan.steps, True
         self._removed = False
-        self._answers = Counter[tuple[PeerId, Slot, Digest]]()
-        self._waits: dict[Wait, bool] = {}
-        """The waits of this round, and whether each is over."""
+        self._training = Training.IDLE
+        self._behind = False
+        """Whether the member has given up its round for a later state."""
         self._told: set[RoundEffect] = set()
-        self._entered_at = 0.0
         self._out: list[RoundEffect] = []
+        self._waits = Waits(self.position, lambda timer: self._out.append(timer))
+        self._patience = Patience(plan, self.attendance, self._waits)
+        self._leaders = Leaders(party.committee)
+        self._serving = Serving(party.committee, plan, self._find)
+        self._rules: dict[Phase, tuple[Callable[[float], Cause | None], ...]] = {
+            Phase.STATELESS: (self._leave,),
+            Phase.COLLECTING: (self._contribute, self._collect, self._vote, self._leave),
+            Phase.WAITING: (self._contribute, self._list, self._vote, self._leave),
+            Phase.VOTING: (self._contribute, self._vote, self._leave),
+            Phase.FETCHING: (self._apply, self._leave),
+            Phase.SEALING: (self._leave,),
+        }
+
+    @property
+    def busy(self) -> bool:
+        """Whether the worker is about to report a state."""
+        return self.phase in BUSY
+
+    @property
+    def training(self) -> bool:
+        return self._training is not Training.IDLE
+
+    @property
+    def finished(self) -> bool:
+        return self.phase is Phase.FINISHED
+
+    @property
+    def awaited(self) -> set[PeerId]:
+        """The members for whose updates this one still waits, though it has n−f."""
+        return self._patience.awaited if self.phase is Phase.WAITING else set()
 
     @property
     def latest_step(self) -> int:
@@ -157,7 +183,7 @@ class Rounds:
     @property
     def memory_use(self) -> int:
         """The number of rounds of which anything is kept."""
-        return len({*self._bases, *self._own, *self._votes, *(slot for _, slot, _ in self._answers)})
+        return len({*self._bases, *self._own, *self._votes, *self._serving.slots})
 
     # Inputs.
 
@@ -180,7 +206,7 @@ class Rounds:
         self.attendance.connected.discard(peer)
         self.vouches.link_ended(peer)
         self.downloads.interrupted(peer)
-        self._answers = Counter({key: times for key, times in self._answers.items() if key[0] != peer})
+        self._serving.link_ended(peer)
 
     def ends(self, step: int, *, decided: bool) -> None:
         """Propose nothing from this step on. If that is `decided`, the next network begins there."""
@@ -191,17 +217,21 @@ class Rounds:
             case RoundReceived(sender, RoundMessage(slot, body)):
                 self._receive(sender, slot, body)
             case Receiving(peer, digest, filled):
-                self.downloads.progressed(peer, digest, filled)
+                self.downloads.progressed(peer, digest, filled, now)
             case UpdateKept(slot, digest, base, own) if slot.step >= self._forgotten:
                 self._bases.setdefault(slot, {})[digest] = base
+                self.downloads.arrived(digest, now)
                 if own:
-                    self._own[slot], self.training = digest, False
+                    self._own[slot] = digest
+                    self._patience.trained(now)
+                    self._train(Signal.END)
             case StateReady():
                 self._enter(event, now)
             case StateArrived(slot, digest, payload) if slot >= self.position and digest != self.state:
-                if (reason := self._needs_state()) is not None:
+                if (reason := self._needs_state(now)) is not None:
                     self._once(Notice("state fetched", reason))
                     self._change_state(AdoptState(slot, digest, payload))
+                    self._move(Cause.FETCHED)
             case RoundTimer(slot, what):
                 self._expire(slot, what)
             case PeerMoved(peer, held):
@@ -218,9 +248,10 @@ class Rounds:
         match body:
             case Vouch():
                 if self.vouches.take(sender, slot, body):
+                    self._serving.peer_entered(sender, slot)
                     self._welcome(sender, slot)
-            case Fetch(digest, offset):
-                self._serve(sender, slot, digest, offset)
+            case Fetch():
+                self._emit(self._serving.request(sender, slot, body))
             case Lacks(digest):
                 self.downloads.refused(sender, digest)
             case Seal() | ModelCertificate():
@@ -237,14 +268,12 @@ class Rounds:
         elif self.round is not None and slot == self.round.slot:
             self._emit(self.round.retransmit(peer))
 
-    def _serve(self, peer: PeerId, slot: Slot, digest: Digest, offset: int) -> None:
-        is_state = (slot, digest) == (self.position, self.state)
-        here = is_state or self._bases.get(slot, {}).get(digest) is not None
-        if here and self._answers[peer, slot, digest] < ANSWERS_MAX:
-            self._answers[peer, slot, digest] += 1
-            self._out.append((SendState if is_state else SendUpdate)(peer, slot, digest, offset))
-        else:
-            self._out.append(SendRound(RoundMessage(slot, Lacks(digest)), (peer,)))
+    def _find(self, slot: Slot, digest: Digest) -> Held | None:
+        if (slot, digest) == self.held:
+            return Held.STATE
+        if self._bases.get(slot, {}).get(digest) is None:
+            return None
+        return Held.OWN_UPDATE if self._own.get(slot) == digest else Held.UPDATE
 
     def _expire(self, slot: Slot, what: Wait | BallotTimer | DownloadTimer) -> None:
         match what:
@@ -252,21 +281,27 @@ class Rounds:
                 self.attendance.starting.clear()
             case DownloadTimer():
                 self._emit(self.downloads.expired(what))
-            case Wait() if slot == self.position and what in self._waits:
-                self._waits[what] = True
+            case Wait.UPDATE_BUDGET | Wait.STATE_BUDGET:
+                self._emit(self._serving.expired(what))
+            case Wait():
+                self._waits.expired(slot, what)
             case BallotTimer() if self.round is not None and slot == self.round.slot:
                 self.round.ballots.expired(what)
 
     def _enter(self, ready: StateReady, now: float) -> None:
-        self.busy = self.training = False
-        slot = ready.slot
+        self._train(Signal.END)
+        slot, before = ready.slot, self.position
         if not self.plan.has(slot):
+            self._move(Cause.NO_STATE)
             return
-        if slot != self.position:
-            self.round, self._waits = None, {}
+        self._move(Cause.FINAL_STATE if slot == self.plan.final else Cause.ROUND_STATE)
+        if slot != before:
+            self.round = None
             self.attendance.starting.clear()
         self.position, self.state, self._saved, self._model = slot, ready.digest, ready.saved, ready.model
-        self._entered_at, self._told = now, set()
+        self._behind, self._told = False, set()
+        self._waits.enter(slot)
+        self._patience.enter(now)
         self._serial += 1
         self._vouch = RoundMessage(slot, Vouch(ready.digest, self._serial))
         self.vouches.note(self.party.me, slot, ready.digest)
@@ -277,6 +312,12 @@ class Rounds:
             if slot.step < self._unsigned and self.round.ballots.abstain_if_votes_are_lost():
                 self._once(Notice("votes lost", "the disk lost votes of this round, so the node casts no more in it"))
         self._forget(min(self._saved.step, slot.step - self.retention.rounds))
+        if slot != before:
+            self._emit(self._serving.next_round())
+        if slot.step // RETRY_EVERY > before.step // RETRY_EVERY:
+            self.attendance.budget.refill(1 / max(1, self.party.committee.f))
+            self.downloads.refill()
+            self._leaders.refill()
 
     def _forget(self, step: int) -> None:
         if step < self._forgotten + self.retention.batch:
@@ -285,97 +326,116 @@ class Rounds:
         for table in (self._bases, self._own, self._votes):
             for slot in [slot for slot in table if slot.step < step]:
                 del table[slot]
-        self._answers = Counter({key: times for key, times in self._answers.items() if key[1].step >= step})
+        self._serving.forget(step)
         self._out.append(Forget(step))
 
-    # Rules: each acts once when its condition holds.
+    # Rules: each acts once when its condition holds, and may name the cause that ends the phase.
 
     def proceed(self, now: float) -> list[RoundEffect]:
         """All that follows from the inputs since the last call."""
-        if self.round is not None and not (self.busy or self.finished):
-            if self.round.choice is None:
-                self._contribute(self.round)
-                self._list(self.round, now)
-            self._emit(self.round.ballots.proceed(self._able_to_lead(self.round)))
-            self._apply(self.round)
-        if not (self.busy or self.finished) and self._is_over():
-            self.finished = True
-            self._out += [Hurry(), RoundsOver()]
-        self._emit(self.downloads.want({} if self.busy or self.finished else self._wanted()))
+        while cause := next(filter(None, (rule(now) for rule in self._rules.get(self.phase, ()))), None):
+            self._move(cause)
+        self._emit(self.downloads.want(self._wanted(now) if self.phase in self._rules else {}, now))
         out, self._out = self._out, []
         return out
 
-    def _contribute(self, current: Round) -> None:
+    def _move(self, cause: Cause) -> None:
+        assert cause in PHASES[self.phase], f"{self.phase} cannot end with {cause}"
+        if self.phase is Phase.WAITING:
+            self._patience.settle(self._current)
+        self.phase = PHASES[self.phase][cause]
+
+    def _train(self, signal: Signal) -> None:
+        before, self._training = self._training, TRAININGS[self._training][signal]
+        if self._training is Training.HURRIED and before is Training.RUNNING:
+            self._out.append(Hurry())
+
+    def _contribute(self, now: float) -> None:
         """Echo the peers' updates, and train and propose unless the round is decided elsewhere."""
+        current, slot = self._current, self.position
         assert self.state is not None
-        slot = current.slot
+        if current.choice is not None:
+            return
         if current.ballots.base != self.state:
             current.ballots.base = self.state if self._confirmed else None
         self._emit(current.check_updates())
-        if current.proposed or self.training or self._at_end or self.vouches.frontier > slot:
-            return
-        if slot not in self._own or self._bases[slot][self._own[slot]] != self.state:
-            self.training = True
-            self._out.append(MakeUpdate(slot, self.state))
-        elif current.ballots.base is not None:
-            self._emit(current.propose(self._own[slot]))
+        if not (current.proposed or self.training or self._at_end or self.vouches.frontier > slot):
+            if slot not in self._own or self._bases[slot][self._own[slot]] != self.state:
+                self._train(Signal.BEGIN)
+                self._out.append(MakeUpdate(slot, self.state))
+            elif current.ballots.base is not None:
+                self._emit(current.propose(self._own[slot]))
+        if self.training and self._patience.must_hurry(slot, now):
+            self._train(Signal.HURRY)
+        if self.party.me in current.certificates:
+            self._patience.certified(slot, now)
 
-    def _list(self, current: Round, now: float) -> None:
+    def _collect(self, now: float) -> Cause | None:
+        if len(self._current.certificates) < self.party.committee.gather_quorum:
+            return None
+        self._patience.has_quorum(now)
+        return Cause.QUORUM
+
+    def _list(self, now: float) -> Cause | None:
         """With n−f certificates, wait for the other members as long as the patience lasts."""
-        if current.listed or len(current.certificates) < self.party.committee.gather_quorum:
-            return
-        quorum_s = now - self._entered_at
-        patience_s = self.plan.patience(quorum_s)
-        if self.training and self._waited(Wait.OWN_UPDATE, min(max(quorum_s, HURRY_MIN_S), patience_s / 2)):
-            self._once(Hurry())
-        lacking = current.lacking(self.attendance.awaited(current.slot, current.announced))
-        if lacking & self.attendance.starting or (lacking and not self._waited(Wait.PATIENCE, patience_s)):
-            return
-        self.attendance.missed(lacking, current.announced)
-        self._emit(current.sign_list())
+        current = self._current
+        if current.choice is None and not current.listed and self._patience.is_over(current, now):
+            self._emit(current.sign_list())
+        return Cause.LISTED if current.listed else None
+
+    def _vote(self, now: float) -> Cause | None:
+        current = self._current
+        self._emit(current.ballots.proceed(self._able_to_lead(current)))
+        self._leaders.watch(current.ballots, now)
+        return None if current.choice is None else Cause.DECIDED
 
     def _able_to_lead(self, current: Round) -> set[PeerId]:
         """The others are passed over while the members still train, so a leader that is down costs no time."""
         if current.ballots.base is None:  # the links may be just opening
             return set(self.party.committee.members)
-        able = self.attendance.awaited(current.slot, current.announced)
+        awaited = self.attendance.awaited(current.slot, current.announced)
+        able = {member for member in awaited if not self._leaders.budget.is_spent(member)}
         return able.intersection(current.certificates) if current.listed else able
 
-    def _apply(self, current: Round) -> None:
-        choice, slot = current.choice, current.slot
-        if choice is None:
-            return
-        if self.training:
-            self._once(Hurry())
+    def _apply(self, now: float) -> Cause | None:
+        choice, slot = self._current.choice, self.position
+        assert choice is not None
+        self._train(Signal.HURRY)
         if choice.base != self.state or any(self._bases[slot].get(digest) is None for _, digest in choice.updates):
-            return
-        if self._far_behind and STATE in self.downloads.asking:  # else a peer could interrupt it with old rounds
-            return
-        self.attendance.counted(choice.origins)
+            return None
+        if self._lag > self.retention.rounds and STATE in self.downloads.asking:
+            return None  # else a peer could interrupt the transfer with old rounds
+        self.attendance.counted(set(choice.origins) - self._patience.late)
         following = self.plan.after(slot)
         save = following.step >= min(self._end, self._saved.step + self.retention.unsaved)
         self._change_state(ApplyChoice(slot, choice, save))
+        return Cause.COMPLETE
 
     def _change_state(self, job: ApplyChoice | AdoptState) -> None:
-        if self.training:
-            self._once(Hurry())
-        self.busy, self.state = True, None
+        self._train(Signal.HURRY)
+        self.state = None
         self._out.append(job)
+
+    def _leave(self, now: float) -> Cause | None:
+        if not self._is_over():
+            return None
+        self._out += [Hurry(), RoundsOver()]
+        return Cause.OVER
 
     def _is_over(self) -> bool:
         committee, handover = self.party.committee, self.handover
         if handover.has_begun:
             return True
         if not self._removed or 1 + len(self.attendance.connected) >= committee.gather_quorum:
-            self._waits.pop(Wait.QUORUM, None)
-        elif self._waited(Wait.QUORUM, STUCK_S):
+            self._waits.cancel(Wait.QUORUM)
+        elif self._waits.is_over(Wait.QUORUM, STUCK_S):
             return True
         if self.state is None or not self._end_decided or not (self._at_end or self._model is not None):
             return self._sealing_is_over() and self._end_decided
         there = self.vouches.holders(self.position, self.state) | handover.moved
         if not (self._at_end or handover.moved) or not handover.may_begin(there):
             return self._sealing_is_over()
-        return there >= self.attendance.connected or self._waited(Wait.PATIENCE, self.plan.patience_s)
+        return there >= self.attendance.connected or self._waits.is_over(Wait.HANDOVER, self.plan.patience_s)
 
     def _sealing_is_over(self) -> bool:
         """Sign the final model, once n−f members have its state. Returns whether a quorum has signed one, or cannot."""
@@ -388,44 +448,42 @@ class Rounds:
             return self._confirmed and self.sealing.is_split
         return self._confirmed or certificate.model == self._model
 
-    def _wanted(self) -> dict[bytes, list[Source]]:
-        """The missing bytes and their sources. Until an update counts, only its origin is asked."""
+    # Catching up.
+
+    def _wanted(self, now: float) -> dict[bytes, list[Source]]:
+        """The missing bytes and their sources."""
         wanted: dict[bytes, list[Source]] = {}
-        me, n = self.party.me, self.party.committee.n
-        peers = sorted(self.attendance.connected, key=lambda peer: (peer - me) % n)
-        if (current := self.round) is not None:
-            choice, slot = current.choice, current.slot
-            for origin, digest in current.unchecked.items() if choice is None else choice.updates:
-                if digest not in self._bases[slot]:
-                    holders = [peer for peer in peers if peer == origin or choice is not None]
-                    holders.sort(key=origin.__ne__)
-                    sources = [Source(peer, slot, digest, current.party.length) for peer in holders]
-                    wanted[digest] = list(dict.fromkeys([*wanted.get(digest, ()), *sources]))
-        if self._needs_state() is not None:
-            vouched = {
-                slot: self.vouches.vouched(slot) for slot in set(self.vouches.at.values()) if slot >= self.position
-            }
-            wanted[STATE] = [
-                Source(peer, slot, state, PREFIX_BYTES + self.plan.state_bytes)
-                for slot, state in sorted(vouched.items(), reverse=True)
-                if state is not None and state != self.state
-                for peer in peers
-                if self.vouches.at.get(peer) == slot
-            ]
+        if self.round is not None:
+            wanted = sources.of_updates(self.round, self._bases[self.position], self.attendance.connected)
+        if self._needs_state(now) is not None:
+            nbytes = PREFIX_BYTES + self.plan.state_bytes
+            wanted[STATE] = sources.of_states(self.vouches, self.party.me, self.position, self.state, nbytes)
         return wanted
 
-    def _needs_state(self) -> str | None:
+    def _needs_state(self, now: float) -> str | None:
         """Why the member needs a peer's state, if it does."""
-        if self.busy or self.finished:
+        if Cause.FETCHED not in PHASES[self.phase]:
             return None
-        if self.state is None:
+        if self.phase is Phase.STATELESS:
             return "the node had no state of this network"
         if self._diverged():
             return "the node had another state than its peers. If this recurs, check its hardware and its release"
         if self.vouches.frontier <= self.position:
             return None
-        stuck = self._waited(Wait.DECISION, STUCK_S) and self.downloads.asking <= {STATE}
-        return "the node was too far behind" if stuck or self._far_behind else None
+        self._behind = self._behind or self._is_left_behind(now)
+        return "the node was too far behind" if self._behind else None
+
+    def _is_left_behind(self, now: float) -> bool:
+        """Whether the peers have forgotten the member's round, or nothing that it lacks of it is on its way.
+
+        A round that they have only just forgotten may still be arriving, and they keep the next one.
+        """
+        coming, forgotten = self.downloads.updates_are_coming(now), self._lag - self.retention.rounds
+        if forgotten > (1 if coming else 0):
+            return True
+        if coming and self._waits.is_over(Wait.DECISION, STUCK_S):
+            self._waits.cancel(Wait.DECISION)
+        return self._waits.is_over(Wait.DECISION, STUCK_S)
 
     def _diverged(self) -> bool:
         if self.round is not None and self.round.choice is not None:
@@ -452,15 +510,13 @@ class Rounds:
         return self._end <= self.position.step and self._end < self.plan.steps
 
     @property
-    def _far_behind(self) -> bool:
-        return self.vouches.frontier.step - self.position.step >= self.retention.rounds
+    def _lag(self) -> int:
+        return self.vouches.frontier.step - self.position.step
 
-    def _waited(self, wait: Wait, seconds: float) -> bool:
-        """Whether so many seconds have passed since the first call in this round."""
-        if wait not in self._waits:
-            self._waits[wait] = False
-            self._out.append(After(RoundTimer(self.position, wait), seconds))
-        return self._waits[wait]
+    @property
+    def _current(self) -> Round:
+        assert self.round is not None
+        return self.round
 
     def _once(self, effect: RoundEffect) -> None:
         """Give an effect once for each state."""

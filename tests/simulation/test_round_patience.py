@@ -39,7 +39,10 @@ def test_slower_site_counts_in_long_rounds_unless_a_short_patience_is_chosen(mon
     assert run(monkeypatch, (60, 60, 60, 90), 4, patience=10)[0] == [4] * 4
 
 
-@pytest.mark.parametrize(("work_s", "patience_s"), [(1, 5), (60, 120), (1000, 600)])
-def test_member_that_announces_and_never_delivers_costs_a_bounded_patience_rarely(monkeypatch, work_s, patience_s):
+@pytest.mark.parametrize(("work_s", "patience_s", "grace_s"), [(1, 5, 3.5), (60, 120, 62.5), (1000, 600, 600)])
+def test_member_that_announces_and_never_delivers_costs_a_bounded_patience_rarely(
+    monkeypatch, work_s, patience_s, grace_s
+):
     _, seconds = run(monkeypatch, (work_s, work_s, work_s, 0), 10, ("slow-drip",))
-    assert seconds == pytest.approx([work_s + patience_s * (step in (0, 1, 2, 8)) for step in range(10)], abs=1)
+    waits = {0: patience_s, 1: patience_s, 2: grace_s, 8: patience_s}
+    assert seconds == pytest.approx([work_s + waits.get(step, 0) for step in range(10)], abs=1)

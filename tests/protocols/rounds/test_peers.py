@@ -3,7 +3,8 @@
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.rounds.messages import Vouch
-from p2pnode.protocols.rounds.peers import Attendance, Vouches
+from p2pnode.protocols.rounds.patience import Attendance
+from p2pnode.protocols.rounds.peers import Vouches
 from tests.ideal import A, B
 
 

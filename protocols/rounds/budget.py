@@ -1,0 +1,40 @@
+"""What each peer may still cost a member. A budget outlasts the peer's links, and refills only as the run goes on.
+
+Safety never depends on a budget. These are all the waits that a peer can prolong, and the work that it can cause:
+
+| the peer           | the wait ends                    | once its budget is spent        | module      |
+| ------------------ | -------------------------------- | ------------------------------- | ----------- |
+| is late            | with the patience                | it gets the grace, or no wait   | `patience`  |
+| sends slowly       | when it is far slower than usual | another holder is asked at once | `downloads` |
+| leads slowly       | with its ballot                  | the next member leads at once   | `leaders`   |
+| asks for bytes     |                                  | its requests wait               | `serving`   |
+
+Each kind has its own budget, so a slow site still leads, and one with a slow link is still awaited. Two waits need
+none, because a network has each once: for members that have not started, and for the last holders in a handover.
+Vouches, echoes, votes and seals need only a quorum, which the honest members make alone.
+"""
+
+from p2pnode.protocols.header import PeerId
+
+RETRY_EVERY = 8
+"""Rounds between two refills of the budgets for waits. All members refill in the same rounds, so they wait together."""
+
+_DEBT_MAX = 1.0
+
+
+class Budget:
+    """One account for each peer. Its unit is the most that a peer can cost at a time, and each begins with `size`."""
+
+    def __init__(self, size: float) -> None:
+        self._size = size
+        self._used: dict[PeerId, float] = {}
+
+    def is_spent(self, peer: PeerId) -> bool:
+        return self._used.get(peer, 0.0) >= self._size
+
+    def charge(self, peer: PeerId, amount: float = 1.0) -> None:
+        """The last charge may leave a debt. It is bounded, so that an honest peer recovers from any outage."""
+        self._used[peer] = min(self._used.get(peer, 0.0) + amount, self._size + _DEBT_MAX)
+
+    def refill(self, amount: float) -> None:
+        self._used = {peer: used - amount for peer, used in self._used.items() if used > amount}

@@ -1,0 +1,84 @@
+"""The phases of a member in its rounds, and all transitions between them.
+
+    STARTING → COLLECTING → WAITING → VOTING → FETCHING → APPLYING → COLLECTING → … → SEALING → FINISHED
+
+`Rounds` runs the rules of its present phase. A rule may name a cause, and `PHASES` has the phase that follows. A cause
+that the table lacks is a bug. Training overlaps the phases of a round, since the others do not wait for a slow member
+forever. So it has its own states, in `TRAININGS`.
+"""
+
+from collections.abc import Mapping
+from enum import Enum, auto
+from typing import Final
+
+
+class Phase(Enum):
+    """What a member does. The values are words for its owner."""
+
+    STARTING = "inspecting its state"
+    STATELESS = "fetching its first state"
+    COLLECTING = "collecting updates"
+    WAITING = "waiting for slow members"
+    VOTING = "voting on the updates that count"
+    FETCHING = "fetching the updates that count"
+    APPLYING = "computing the next state"
+    ADOPTING = "adopting the state of its peers"
+    SEALING = "signing the final model"
+    FINISHED = "finished"
+
+
+class Cause(Enum):
+    """Why a phase ends."""
+
+    NO_STATE = "the worker has no state of this network"
+    ROUND_STATE = "the worker has the state from which a round starts"
+    FINAL_STATE = "the worker has the last state"
+    QUORUM = "the member has n−f certificates"
+    LISTED = "the member waits for no more updates"
+    DECIDED = "a quorum has chosen the updates"
+    COMPLETE = "all chosen updates are here"
+    FETCHED = "a state that the member needs is here"
+    OVER = "the model is certified, or the next network begins"
+
+
+_REPORTED = {Cause.ROUND_STATE: Phase.COLLECTING, Cause.FINAL_STATE: Phase.SEALING}
+_INTERRUPTED = {Cause.FETCHED: Phase.ADOPTING, Cause.OVER: Phase.FINISHED}
+
+PHASES: Final[Mapping[Phase, Mapping[Cause, Phase]]] = {
+    Phase.STARTING: {Cause.NO_STATE: Phase.STATELESS, **_REPORTED},
+    Phase.STATELESS: _INTERRUPTED,
+    Phase.COLLECTING: {Cause.QUORUM: Phase.WAITING, Cause.DECIDED: Phase.FETCHING, **_INTERRUPTED},
+    Phase.WAITING: {Cause.LISTED: Phase.VOTING, Cause.DECIDED: Phase.FETCHING, **_INTERRUPTED},
+    Phase.VOTING: {Cause.DECIDED: Phase.FETCHING, **_INTERRUPTED},
+    Phase.FETCHING: {Cause.COMPLETE: Phase.APPLYING, **_INTERRUPTED},
+    Phase.APPLYING: _REPORTED,
+    Phase.ADOPTING: _REPORTED,
+    Phase.SEALING: _INTERRUPTED,
+    Phase.FINISHED: {},
+}
+
+BUSY: Final = frozenset(phase for phase, causes in PHASES.items() if Cause.ROUND_STATE in causes)
+"""The phases that end when the worker reports a state."""
+
+
+class Training(Enum):
+    """Where the member's own update is."""
+
+    IDLE = auto()
+    RUNNING = auto()
+    HURRIED = auto()
+
+
+class Signal(Enum):
+    """What changes that."""
+
+    BEGIN = auto()
+    HURRY = auto()
+    END = auto()
+
+
+TRAININGS: Final[Mapping[Training, Mapping[Signal, Training]]] = {
+    Training.IDLE: {Signal.BEGIN: Training.RUNNING, Signal.HURRY: Training.IDLE, Signal.END: Training.IDLE},
+    Training.RUNNING: {Signal.HURRY: Training.HURRIED, Signal.END: Training.IDLE},
+    Training.HURRIED: {Signal.HURRY: Training.HURRIED, Signal.END: Training.IDLE},
+}
