@@ -1,5 +1,7 @@
 """Performs the actions of rounds. They reserve no steps: a node must go on in the round in which its power was cut."""
 
+import asyncio
+from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
 
@@ -9,7 +11,9 @@ from p2pnode.node.rounds.round_engine import RoundEngine
 from p2pnode.node.runtime.driver import Driver, Shell
 from p2pnode.protocols.header import Digest, PeerId
 from p2pnode.protocols.rounds.effects import ApplyChoice, Forget, Hurry, Keep, RoundJob, SendRound, SendUpdate
+from p2pnode.protocols.rounds.messages import Lacks, RoundMessage
 from p2pnode.protocols.rounds.plan import TRAINING
+from p2pnode.storage.round_log import Forgotten
 from p2pnode.vectors import WireVector
 
 
@@ -20,6 +24,7 @@ class RoundDriver(Driver):
         self._work = work
         self._shell = shell
         self._downloads = engine.rounds.downloads
+        self._turns = defaultdict[PeerId, asyncio.Lock](asyncio.Lock)
 
     def keep(self, actions: Sequence[Action]) -> None:
         for action in actions:
@@ -38,7 +43,7 @@ class RoundDriver(Driver):
             case SendRound(message, to):
                 self._shell.mesh.broadcast(message, to)
             case SendUpdate():
-                self._shell.stream(self._work.sending(action))
+                self._shell.threads.spawn(self._serve(action))
             case Hurry():
                 self._work.hurry()
             case Forget(step):
@@ -55,6 +60,15 @@ class RoundDriver(Driver):
         if (incoming := self._downloads.incoming.get(peer)) is not None:
             self._shell.post(self._work.arrived(incoming, vector))
         return incoming is not None
+
+    async def _serve(self, action: SendUpdate) -> None:
+        """Read one update for each peer at a time. A peer that asks for many then delays another by one read."""
+        shell = self._shell
+        async with self._turns[action.to]:
+            try:
+                shell.stream(await shell.threads.read(partial(self._work.sending, action)))
+            except Forgotten:
+                shell.mesh.send(action.to, RoundMessage(action.slot, Lacks(action.digest)))
 
     def _computed(self, job: RoundJob, outcome: Outcome) -> None:
         shell = self._shell

@@ -1,4 +1,4 @@
-"""The tasks of a running node, its thread that computes, and its thread that writes."""
+"""The tasks of a running node, and its threads: one computes, one writes, and one reads for peers."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -24,6 +24,7 @@ class Threads:
         """Of the first task that failed."""
         self._worker = worker
         self._journal = ThreadPoolExecutor(1, thread_name_prefix="journal")
+        self._reader = ThreadPoolExecutor(1, thread_name_prefix="reader")
         self._activity = activity
         self._phases = phases
         self._stop = stop
@@ -58,6 +59,10 @@ class Threads:
         with self._phases.during("journal"):
             await self.in_journal(job)
 
+    def read(self, job: Callable[[], Outcome]) -> asyncio.Future[Outcome]:
+        """Read from disk what a peer asked for. No step waits for this thread."""
+        return asyncio.get_running_loop().run_in_executor(self._reader, job)
+
     async def cancel(self) -> None:
         """End all tasks."""
         for task in list(self._tasks):
@@ -68,6 +73,7 @@ class Threads:
         """Drop the jobs that have not begun, and wait for the others."""
         self._worker.shutdown(cancel_futures=True)
         self._journal.shutdown(cancel_futures=True)
+        self._reader.shutdown(cancel_futures=True)
 
     def _ended(self, task: "asyncio.Task[None]") -> None:
         self._tasks.discard(task)
