@@ -27,6 +27,13 @@ PATIENCE_S, GROWN_PATIENCE_S = 5.0, 600.0
 UNSTATED_RULE = "huber-mean"
 """The rule of a genesis that names none. A new genesis names the recipe's default."""
 
+REVISION = 2
+"""Of what all members compute in rounds. A new genesis states it, and one that does not has revision 1.
+
+Since revision 2, f members can neither stop a round by abstaining (`p2pnode.updates.rule.counted`), nor shrink the
+scale of a column or a running variance, nor take a constant buffer out of the certificate.
+"""
+
 PATIENCE_MAX_S = 86400.0
 
 MOMENTUM_STEPS_MIN = 5
@@ -56,11 +63,13 @@ class Consensus:
     Args:
         codec: one of `CODECS`.
         outer_lr, outer_momentum: of the Nesterov step along the aggregate. With 1 and 0 the aggregate is just added.
+        revision: see `REVISION`.
     """
 
     codec: str = "int4"
     outer_lr: float = 0.7
     outer_momentum: float = 0.95
+    revision: int = REVISION
 
 
 def resolve_consensus(

@@ -7,6 +7,7 @@ hash leaves out addresses, so that a member can move.
 import json
 from collections import Counter
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
@@ -28,6 +29,7 @@ from p2pnode.config.consensus import (
     CODECS,
     PATIENCE_MAX_S,
     PATIENCE_S,
+    REVISION,
     UNSTATED_RULE,
     require_weighable,
     resolve_patience,
@@ -129,6 +131,7 @@ class RecipeSettings(Settings):
         codec: how consensus encodes an update.
         outer_lr: the rate of the step that consensus takes along the aggregate of the updates.
         outer_momentum: the Nesterov momentum of that step.
+        revision: of the computation in rounds; by default 1. A new genesis with rounds has 2, which resists more lies.
     """
 
     name: str = Field("trimmed", description=f"choose one of {', '.join(RECIPES)}")
@@ -150,6 +153,12 @@ class RecipeSettings(Settings):
     codec: str | None = Field(None, description=f"choose one of {', '.join(CODECS)}")
     outer_lr: Annotated[float, Field(gt=0, le=10)] | None = None
     outer_momentum: Annotated[float, Field(ge=0, le=0.99)] | None = None
+    revision: Annotated[int, Field(ge=1, le=REVISION)] | None = Field(None, description="upgrade p2pnode")
+
+    @model_serializer(mode="wrap")
+    def _write_stated_revision(self, write: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Earlier releases refuse the key, and can run every network without it."""
+        return {key: value for key, value in write(self).items() if (key, value) != ("revision", None)}
 
     @field_validator("slices")
     @classmethod
@@ -164,13 +173,15 @@ class RecipeSettings(Settings):
     def _leaves_rule_open(self) -> bool:
         return self.name == "consensus" and self.rule is None
 
-    def for_new_network(self) -> Self:
+    def for_new_network(self, *, certify: bool = False) -> Self:
         """These settings, stating each default that differs from what its absence means in a genesis."""
         stated: dict[str, object] = {}
         if self._leaves_patience_open:
             stated["patience_max"] = resolve_patience(self.patience, None)[1]
         if self._leaves_rule_open:
             stated["rule"] = RECIPES[self.name].rule
+        if self.revision is None and (certify or self.name == "consensus"):
+            stated["revision"] = REVISION
         return self.model_copy(update=stated)
 
     def recipe(self, committee: Committee, *, guarded: bool = True) -> Recipe:
@@ -179,12 +190,15 @@ class RecipeSettings(Settings):
         Raises:
             ConfigError: for an unknown name, or if no theorem covers the recipe at this n and f.
         """
-        options = self.model_dump()
+        options = self.model_dump(exclude={"revision"})
         if self._leaves_patience_open:
             options["patience"] = options["patience_max"] = PATIENCE_S if self.patience is None else self.patience
         if self._leaves_rule_open:
             options["rule"] = UNSTATED_RULE
-        return build_recipe(committee=committee, rounds=options.pop("sub_rounds"), guarded=guarded, **options)
+        recipe = build_recipe(committee=committee, rounds=options.pop("sub_rounds"), guarded=guarded, **options)
+        if recipe.consensus is None:
+            return recipe
+        return replace(recipe, consensus=replace(recipe.consensus, revision=self.revision or 1))
 
 
 class ModelFingerprint(Settings):
@@ -395,6 +409,11 @@ class Genesis(Settings):
         agreed = versions.without_defaults(self, agreed, versions.ALWAYS_HASHED)
         canonical = json.dumps(agreed, sort_keys=True, separators=(",", ":"), ensure_ascii=True)
         return blake3.blake3(_DOMAIN + canonical.encode()).digest()
+
+    @property
+    def revision(self) -> int:
+        """Of the computation in rounds; see `p2pnode.config.consensus.REVISION`."""
+        return self.recipe.revision or 1
 
     @property
     def ends_certified(self) -> bool:

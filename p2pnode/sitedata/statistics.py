@@ -1,16 +1,22 @@
-"""Common statistics for scaling and imputation, which f members cannot move outside the honest range.
+"""Common statistics for scaling and imputation, which f members cannot make absurd.
 
 Each site reports the mean and the standard deviation of each column. The common centre is the trimmed mean of the
 means. The common scale is the trimmed root mean square of the sites' distances from that centre, so it includes the
 differences between sites. Sites count alike: no member has to believe another one's number of samples.
 
-A site without values in a column abstains. If only Byzantine members abstain, the guarantee holds: of 2f+1−a reports
-at most f−a are false, and at least as many are trimmed at each end. If honest ones do, 2f+1 reports are needed.
+Trimming keeps both within the honest range. That is not enough in two cases, which revision 2 covers:
+
+- The column is constant at some sites. The range then reaches down to zero, and a liar could choose a tiny scale.
+- Sites without values abstain, and at most 2f reports are left.
+
+The nodes then take the values nearest to no scaling, centre 0 and scale 1, that the reports allow. So at worst, liars
+leave a column unscaled.
 
 All sums are exact before they are rounded, so every machine computes the same bits.
 """
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias, TypeVar, cast
@@ -18,6 +24,8 @@ from typing import Any, TypeAlias, TypeVar, cast
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pnode.aggregation import trimming
+from p2pnode.config.consensus import REVISION
 from p2pnode.config.data_schema import MAGNITUDE_MAX, DataSchema
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.wording import listed
@@ -32,7 +40,17 @@ REPORT = np.dtype([("mean", "<f8"), ("deviation", "<f8")])
 """What a site sends of a column. NaN abstains."""
 
 AGREED = np.dtype([(name, "<f8") for name in ("centre", "scale", "mean", "deviation", "sites")])
-"""The result for a column. `mean` and `deviation` are the medians of the `sites` that reported."""
+"""The result for a column. `mean` and `deviation` are the medians of the `sites` that reported. The
+deviation is 0 if no value is usual."""
+
+SCALED_MAX = 100.0
+"""A `Scaler` clips at so many scales from the centre. With true statistics, at most one value in 10,000 is beyond."""
+
+_ROUNDING = 1e-12
+"""Differences below this share of a mean are errors of rounding."""
+
+_FAINT = 1e-6
+"""A deviation below this share of the common scale is lost on a model."""
 
 _FAR, _WIDER = 3.0, 8.0
 """A site is unlike the others if its mean is so many deviations away, or its deviation differs by this factor."""
@@ -46,7 +64,10 @@ class Scaler:
     scale: tuple[float, ...]
 
     def __call__(self, features: Features) -> Features:
-        """(x − centre) / scale of a tensor, array or data frame with the columns last. NaN becomes 0, the centre."""
+        """(x − centre) / scale of a tensor, array or data frame with the columns last, clipped to ±100.
+
+        NaN becomes 0, the centre.
+        """
         given: Any = features
         if given.shape[-1] != len(self.centre):
             raise ConfigError(
@@ -59,7 +80,7 @@ class Scaler:
         else:
             scaled = ((given - np.array(self.centre)) / np.array(self.scale)).astype(np.float32)
         scaled[scaled != scaled] = 0
-        return cast(Features, scaled)
+        return cast(Features, scaled.clip(-SCALED_MAX, SCALED_MAX))
 
     @classmethod
     def of_result(cls, result: bytes) -> "Scaler":
@@ -81,45 +102,79 @@ def report(columns: Sequence[Numbers]) -> bytes:
     return np.array(found, REPORT).tobytes()
 
 
-def combine(payloads: Sequence[bytes], f: int) -> bytes:
+def combine(payloads: Sequence[bytes], f: int, revision: int = REVISION) -> bytes:
     """The common statistics. The payloads are equally long, and up to f of them may hold any bytes."""
     columns = zip(*(np.frombuffer(payload, REPORT).tolist() for payload in payloads), strict=True)
-    return np.array([_combined(reports, f) for reports in columns], AGREED).tobytes()
+    return np.array([_combined(reports, f, revision) for reports in columns], AGREED).tobytes()
 
 
-def _combined(reports: Sequence[tuple[float, float]], f: int) -> tuple[float, ...]:
+def _combined(reports: Sequence[tuple[float, float]], f: int, revision: int) -> tuple[float, ...]:
     valid = [(mean, spread) for mean, spread in reports if abs(mean) <= MAGNITUDE_MAX and 0 <= spread <= MAGNITUDE_MAX]
     if not valid:
         return 0.0, 1.0, 0.0, 0.0, 0
     means, spreads = zip(*valid, strict=True)
-    centre = _trimmed_mean(means, f)
-    scale = math.sqrt(_trimmed_mean([spread * spread + (mean - centre) * (mean - centre) for mean, spread in valid], f))
-    if scale <= max(1e-12 * abs(centre), 1 / MAGNITUDE_MAX):  # a constant, but for rounding
+    few = revision > 1 and len(valid) <= 2 * f
+    centre = _cautious(0.0, means, f) if few else _trimmed_mean(means, f)
+    squares = [spread * spread + (mean - centre) * (mean - centre) for mean, spread in valid]
+    scale, usual = math.sqrt(_trimmed_mean(squares, f)), _trimmed_mean(spreads, len(valid))
+    varying = [math.sqrt(square) for square, same in zip(squares, _at_the_constant(valid), strict=True) if not same]
+    if few:
+        scale = _cautious(1.0, varying, f)
+    elif revision > 1 and f < len(varying) <= 2 * f:
+        least = _cautious(1.0, varying, f)
+        scale, usual = max(scale, least), 0.0 if least > _WIDER * scale else usual
+    if scale <= max(_ROUNDING * abs(centre), 1 / MAGNITUDE_MAX):  # a constant
         scale = 1.0
-    return centre, scale, _trimmed_mean(means, len(valid)), _trimmed_mean(spreads, len(valid)), len(valid)
+    return centre, scale, _trimmed_mean(means, len(valid)), usual, len(valid)
+
+
+def _at_the_constant(reports: Sequence[tuple[float, float]]) -> list[bool]:
+    """Whether each site has only one value, the same as most such sites."""
+    values = [f"{mean + 0.0:.11e}" if spread <= _ROUNDING * abs(mean) else "" for mean, spread in reports]
+    counts = Counter(filter(None, values))
+    commonest = max(sorted(counts), key=counts.__getitem__, default=None)
+    return [value == commonest for value in values]
 
 
 def _trimmed_mean(values: Sequence[float], f: int) -> float:
-    """Without the f smallest and the f largest; the median of 2f or fewer."""
-    cut = min(f, (len(values) - 1) // 2)
-    kept = sorted(values)[cut : len(values) - cut]
-    return min(max(math.fsum(kept) / len(kept), kept[0]), kept[-1])
+    return float(trimming.trimmed_mean(np.array(values)[:, None], f, exact=True)[0])
+
+
+def _cautious(neutral: float, values: Sequence[float], f: int) -> float:
+    return float(trimming.cautious(neutral, np.array([*values, math.nan])[:, None], f)[0])
 
 
 def doubts(names: Sequence[str], payload: bytes, result: bytes, f: int) -> list[str]:
-    """What the site that sent this payload should know of the result."""
+    """What the site that sent this payload should know of the result. A warning is for the site that stands out."""
     own, agreed = np.frombuffer(payload, REPORT), np.frombuffer(result, AGREED)
-    usual, spread = agreed["deviation"], own["deviation"]
-    far = np.abs(own["mean"] - agreed["mean"]) > _FAR * usual
-    unlike = (usual > 0) & (far | (spread > _WIDER * usual) | ((spread > 0) & (_WIDER * spread < usual)))
+    usual, mean, spread = agreed["deviation"], own["mean"], own["deviation"]
+    far = np.abs(mean - agreed["mean"]) > _FAR * usual
+    few = agreed["sites"] <= 2 * f  # then the median may be a liar's
+    unlike = ~few & (usual > 0) & (far | (spread > _WIDER * usual) | ((spread > 0) & (_WIDER * spread < usual)))
+    clipped = ~unlike & (np.hypot(mean - agreed["centre"], spread) > SCALED_MAX / _FAR * agreed["scale"])
+    faint = ~unlike & (spread > _ROUNDING * np.abs(mean)) & (spread < _FAINT * agreed["scale"])
     found = [
-        f"column {names[i]!r} is {own['mean'][i]:.4g} ± {spread[i]:.3g} here, but {agreed['mean'][i]:.4g} ± "
+        f"column {names[i]!r} is {mean[i]:.4g} ± {spread[i]:.3g} here, but {agreed['mean'][i]:.4g} ± "
         f"{usual[i]:.3g} at the median site. Remedy: check its unit, and whether a number stands for missing values"
         for i in np.flatnonzero(unlike)[:20]
     ]
-    if rare := [names[i] for i in np.flatnonzero(agreed["sites"] <= 2 * f).tolist()]:
-        found.append(
-            f"fewer than {2 * f + 1} sites have values in {listed(rare)}, so their statistics may be false. Remedy: "
-            "leave these columns out, or take the statistics from the schema"
-        )
+    for columns, text in (
+        (
+            few,
+            f"fewer than {2 * f + 1} sites have values in {{}}, so their statistics may be false. Remedy: leave these "
+            "columns out, or take the statistics from the schema",
+        ),
+        (
+            clipped,
+            "this site's values in {} lie far outside the common scale, and are clipped. Remedy: check their unit; if "
+            "they vary at few sites, take the statistics from the schema",
+        ),
+        (
+            faint,
+            "this site's values in {} vary by less than a millionth of the common scale, so they count as constant. "
+            "Remedy: none if that is noise; else check their unit",
+        ),
+    ):
+        if columns.any():
+            found.append(text.format(listed([names[i] for i in np.flatnonzero(columns).tolist()])))
     return found

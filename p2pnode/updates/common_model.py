@@ -23,7 +23,7 @@ from p2pnode.protocols.header import PeerId
 from p2pnode.updates import kernels
 from p2pnode.updates.codecs.codec import Bytes
 from p2pnode.updates.payload import UpdateFormat
-from p2pnode.updates.rule import Aggregate, capped_weights
+from p2pnode.updates.rule import Aggregate, capped_weights, counted
 from p2pnode.vectors import Vector
 
 MOMENTUM_REACH = 0.8
@@ -67,14 +67,11 @@ class CommonModel:
     def advance(self, step: int, updates: Mapping[PeerId, Bytes]) -> dict[PeerId, Contribution]:
         """Take the outer step of a round with these valid updates. Returns the members that counted.
 
-        If so many abstain that the honest ones might be no majority of the rest, nothing changes. But f members must
-        have no veto: so few then stay in the rule with what they sent, which is zeros if they are honest.
+        Nothing changes if too few took a local step; see `counted`. Honest members that abstain send zeros.
         """
-        claims = {member: self.format.claim(updates[member]) for member in sorted(updates)}
-        members = [member for member, claim in claims.items() if claim.steps]
-        if len(claims) - self._f <= len(members) <= 2 * self._f:
-            members = list(claims)
-        if len(members) <= 2 * self._f:
+        claims = {member: self.format.claim(update) for member, update in updates.items()}
+        active = {member: claim.steps > 0 for member, claim in claims.items()}
+        if not (members := counted(active, self._f, self._settings.revision)):
             return {}
         average = self._average_samples
         samples = [1 if average is None else claims[member].samples or math.ceil(average) for member in members]

@@ -75,7 +75,7 @@ def weighted_sum(rows: Vector, weights: Array, out: Vector) -> None:
 
 
 def trimmed_mean(rows: Vector, trimmed: int, out: Vector) -> None:
-    """out ← in each coordinate, the mean without so many lowest and highest numbers."""
+    """out ← in each coordinate, the mean without so many lowest and highest numbers; see `aggregation.trimming`."""
     assert rows.shape[1:] == out.shape
     kernel = llvm.kernel(llvm.FLOAT32, len(rows), 1, llvm.mean_of_ranks(trimmed, len(rows) - trimmed))
     kernel.bind([row.ctypes.data for row in rows], [out.ctypes.data])(0, len(out))

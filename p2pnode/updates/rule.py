@@ -4,7 +4,7 @@ A first pass over the updates takes their inner products. Clipping, mixing and t
 these alone. A second pass adds the updates up. No update is ever decoded whole.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from fractions import Fraction
 
 import numpy as np
@@ -12,6 +12,7 @@ import numpy as np
 from p2pnode.aggregation import contribution, reproducible
 from p2pnode.aggregation.reproducible import Array, clipping, product, squared_distances, total
 from p2pnode.aggregation.rule import PreAggregation, Rule
+from p2pnode.protocols.header import PeerId
 from p2pnode.updates import kernels
 from p2pnode.updates.codecs.codec import Bytes
 from p2pnode.updates.payload import UpdateFormat
@@ -24,6 +25,21 @@ SAMPLED_MAX = 2048
 """Coordinates from which the shares under a rule on single coordinates are estimated. The model never depends on it."""
 
 _WEIGHTS = {"geometric-median": reproducible.median_weights, "group-huber-mean": reproducible.group_huber_weights}
+
+
+def counted(active: Mapping[PeerId, bool], f: int, revision: int) -> list[PeerId]:
+    """The members whose updates go into a round's rule: more than 2f, or none. Those that are not `active` abstain.
+
+    The honest ones must be a majority, but f members must have no veto. So if more than f are active, abstainers fill
+    them up to 2f+1, with what they sent. A further abstainer thus changes nothing. In revision 1 it could stop a round.
+    """
+    members = [member for member in sorted(active) if active[member]]
+    if len(members) > 2 * f:
+        return members
+    if revision == 1:
+        return sorted(active) if len(active) > 2 * f and len(members) >= len(active) - f else []
+    filled = members + [member for member in sorted(active) if not active[member]]
+    return sorted(filled[: 2 * f + 1]) if len(members) > f and len(filled) > 2 * f else []
 
 
 def capped_weights(samples: Sequence[int], f: int) -> Array:

@@ -1,4 +1,8 @@
-"""Updates quantized to 4 or 8 bits a number."""
+"""Updates quantized to 4 or 8 bits a number.
+
+`p2pnode.vectors` has another int8, for whole models. It rounds at random, because nothing makes up for its error. This
+one takes the nearest code, as error feedback follows, and decodes exactly. Both are wire formats of existing networks.
+"""
 
 from collections.abc import Callable
 from functools import cached_property

@@ -28,6 +28,47 @@ def test_two_liars_cannot_leave_the_honest_range(honest, lies):
     assert min(distances) * (1 - 1e-12) <= scaler.scale[0] <= max(distances) * (1 + 1e-12)
 
 
+LIES = st.tuples(st.floats(), st.floats()) | st.tuples(*[st.sampled_from([0, 1e-12, 1e-9, 1e-4, 1e9])] * 2)
+
+
+@pytest.mark.parametrize("f", [1, 2])
+@given(st.integers(0, 4), st.integers(1, 3), st.lists(LIES, min_size=2, max_size=2), st.sampled_from([0, 0.1]))
+@example(2, 1, [(0, 1e-9)] * 2, 0)
+@example(2, 1, [(1e-9, 0)] * 2, 0)
+@example(0, 1, [(1e9, 1e9)] * 2, 0)
+def test_indicator_stays_usable_however_many_sites_lack_it(f, constant, varying, lies, zero):
+    honest = [(zero, 0)] * constant + [(zero + 0.5, 0.5)] * varying
+    scaler = Scaler.of_result(combine(payloads(*honest, *lies[:f]), f))
+    assert 0 <= scaler.centre[0] <= zero + 0.5
+    assert 0.1 < scaler.scale[0] <= 1
+
+
+@pytest.mark.parametrize("unit", [1e-6, 1e6])
+@pytest.mark.parametrize("lie", [(0, 0), (0, 1e-12), (0, 1e12)])
+def test_unit_of_most_sites_sets_the_scale_although_one_is_constant(unit, lie):
+    scale = Scaler.of_result(combine(payloads((0, 0), (0, unit), (0, unit), lie), 1)).scale[0]
+    assert 0.7 * unit < scale <= unit
+
+
+def test_faint_noise_changes_no_scale_and_only_its_site_is_warned():
+    zeros, noise = np.zeros(400), np.random.default_rng(0).normal(0, 1e-9, 400)
+    sent = [report([one]) for one in (zeros, zeros, np.arange(400) % 2.0, noise)]
+    result = combine(sent, 1)
+    assert 1 <= Scaler.of_result(result)(np.ones((1, 1))).item() < 2
+    assert [len(doubts(["scanner"], one, result, 1)) for one in sent] == [0, 0, 0, 1]
+
+
+def test_first_revision_keeps_its_statistics_and_the_scaler_bounds_the_harm():
+    scaler = Scaler.of_result(combine(payloads((0, 0), (0, 0), (0.5, 0.5), (0, 1e-9)), 1, 1))
+    assert scaler.scale == (math.sqrt(1e-9 * 1e-9 / 2),)
+    assert scaler(np.array([[1.0], [-1.0]])).tolist() == [[100], [-100]]
+
+
+def test_site_whose_values_are_clipped_is_warned():
+    sent = payloads((0, 0), (0, 0), (0, 0), (500, 300))
+    assert ["clipped" in str(doubts(["dose"], one, combine(sent, 1), 1)) for one in sent] == [False] * 3 + [True]
+
+
 def test_without_trimming_one_liar_decides():
     assert Scaler.of_result(combine(payloads((1, 1), (1, 1), (1e9, 1)), 0)).centre[0] > 1e8
 

@@ -2,6 +2,7 @@ import os
 import subprocess
 import sys
 import tracemalloc
+from dataclasses import replace
 from pathlib import Path
 
 import blake3
@@ -19,9 +20,11 @@ DIGEST = "6370d76a89d9c1c0 7c6c4d8b017fd930"
 """If it changes, nodes of this release and of the last one compute different models from one genesis."""
 
 
-def common(length, momentum=0.9, steps=100, average_samples=None, **options):
+def common(length, momentum=0.9, steps=100, average_samples=None, revision=2, **options):
     training = Training(steps=steps, local_batch=1, momentum=momentum, lr=1.0, average_samples=average_samples)
-    return CommonModel(np.zeros(length, np.float32), build_recipe("consensus", Committee(5, 1), **options), training, 1)
+    recipe = build_recipe("consensus", Committee(5, 1), **options)
+    recipe = replace(recipe, consensus=replace(recipe.consensus, revision=revision))
+    return CommonModel(np.zeros(length, np.float32), recipe, training, 1)
 
 
 def advance(model, step, numbers, claims=None):
@@ -121,9 +124,10 @@ def test_largest_updates_leave_even_the_undefended_model_finite():
     assert 1e12 < model.vector[0] < 3e38 / 1e9
 
 
-def test_abstentions_do_not_count_and_leave_no_minority_in_charge():
-    model = common(3)
-    assert advance(model, 0, [1, 1, 1, 9, 9], map(Claim, [0, 0, 0, 1, 1])) == {}
+@pytest.mark.parametrize(("revision", "too_few"), [(1, [0, 0, 0, 1, 1]), (2, [0, 0, 0, 0, 1])])
+def test_abstentions_do_not_count_and_leave_no_minority_in_charge(revision, too_few):
+    model = common(3, revision=revision)
+    assert advance(model, 0, [1, 1, 1, 9, 9], map(Claim, too_few)) == {}
     assert not model.vector.any()
     assert list(advance(model, 0, [1, 1, 1, 9, 9], map(Claim, [1, 1, 0, 0, 1]))) == [0, 1, 4]
     assert 1 < model.vector[0] < 2
@@ -153,6 +157,19 @@ def test_one_abstention_cannot_cancel_a_round_for_which_an_honest_member_was_lat
     model = common(3, codec="float32", outer_momentum=0.0)
     assert list(advance(model, 0, [1, hidden, 1], map(Claim, [1, 0, 1]))) == [0, 2]
     assert model.vector == pytest.approx(1)
+
+
+@pytest.mark.parametrize(("revision", "idle", "moved"), [(2, 1, 1), (2, 2, 1), (2, 3, 1), (1, 1, 1), (1, 2, 0)])
+def test_member_that_claims_no_steps_has_no_veto_after_a_loop_has_ended(revision, idle, moved):
+    model = common(3, codec="float32", outer_momentum=0.0, revision=revision)
+    advance(model, 0, [1, 1] + [0] * idle, map(Claim, [1, 1] + [0] * idle))
+    assert model.vector == pytest.approx(moved)
+
+
+def test_liar_beside_one_training_site_stays_a_minority():
+    model = common(3, codec="float32", outer_momentum=0.0)
+    advance(model, 0, [0, 0, 1, 1e9], map(Claim, [0, 0, 1, 1]))
+    assert 0 <= model.vector[0] < 3
 
 
 @pytest.mark.parametrize("rule", ["trimmed-mean", "median", "arc+nnm+trimmed-mean"])

@@ -15,6 +15,7 @@ from p2pnode.node.steps.step_worker import ComputeWorker
 from p2pnode.protocols.header import DIGEST_BYTES, Digest, PeerId, Slot
 from p2pnode.protocols.rounds.plan import CLOSING, Plan
 from p2pnode.storage.checkpoint import Checkpoint
+from p2pnode.updates.rule import counted
 
 _CLOSED = "closed"
 """Name in a checkpoint of the network's hash, followed by the result of `FinalModel`."""
@@ -24,12 +25,11 @@ class ClosingReplica:
     """A `Replica` whose only round replaces the members' models by their trimmed mean.
 
     The state is zeros before that round, and then θ, the result of `final`, and the byte 1. An update is the same
-    of one member, with the byte 0 if it did not take the last step, as after joining at the very end. Of 2f trained
-    models or fewer, half may be false. Then the state stays zeros, and members keep their models and sign none.
+    of one member, with the byte 0 if it did not take the last step, as after joining at the very end. If too few
+    took it, the state stays zeros, and members keep their models and sign none.
 
-    But f members must have no veto. A node that skips steps still takes the last one, so in a network with steps only
-    a faulty member sends the byte 0. Up to f such updates stay in the rule, which trims them. In a network without
-    steps an honest joiner sends it, and a liar could pull the result to that untrained model. There they never count.
+    Members with the byte 0 abstain, as in `counted`. In a network without steps they never fill up the others: an
+    honest joiner sends it there, and a liar could pull the result to that untrained model.
     """
 
     def __init__(self, worker: ComputeWorker, final: FinalModel, genesis: Genesis) -> None:
@@ -50,10 +50,11 @@ class ClosingReplica:
         return np.concatenate([self._worker.exchanged_model.view(np.uint8), np.frombuffer(rest, np.uint8)])
 
     def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
-        f, rows = self._genesis.f, [update for update in updates.values() if update[-1]]
-        if self.plan.first_step < self.plan.steps and len(updates) - f <= len(rows) <= 2 * f:
-            rows = list(updates.values())
-        if len(rows) > 2 * f:
+        f, active = self._genesis.f, {member: bool(update[-1]) for member, update in updates.items()}
+        if self.plan.first_step == self.plan.steps:
+            active = {member: True for member in active if active[member]}
+        rows = [updates[member] for member in counted(active, f, self._genesis.revision)]
+        if rows:
             self._model[:] = trimmed_mean([row[: self._split].view(np.float32) for row in rows], f)
             result = self._final.combine([row[self._split : -1].tobytes() for row in rows], f)
             self._result[:] = np.frombuffer(result + b"\1", np.uint8)

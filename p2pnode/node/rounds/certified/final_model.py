@@ -5,7 +5,7 @@ and compare digests of all other weights, which a user's loop may have changed. 
 state, and honest members never wait for signatures on different ones.
 
 Honest members vouch for a buffer only at its initial value. A step counter is therefore never signed, even if most
-sites happen to agree on it. A buffer that all but f members of the round trained with and left unchanged is a constant.
+sites happen to agree on it. A buffer is a constant if all but f of the members that trained with it left it unchanged.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -19,7 +19,7 @@ from p2pnode.export.trained_model import final_content, save_final
 from p2pnode.monitoring.log import Log
 from p2pnode.node.rounds.certified.certificate import Certificate
 from p2pnode.node.rounds.certified.manifest import Manifest, outline
-from p2pnode.node.rounds.certified.rules import common_value, pooled_statistics
+from p2pnode.node.rounds.certified.rules import abstention, common_value, pooled_statistics
 from p2pnode.protocols.header import DIGEST_BYTES, Digest
 from p2pnode.protocols.rounds.messages import ModelCertificate
 from p2pnode.training.learner import Learner
@@ -74,9 +74,10 @@ class FinalModel:
         return statistics + bytes.fromhex("".join(digests))
 
     def combine(self, payloads: Sequence[bytes], f: int) -> bytes:
-        statistics = pooled_statistics([self._statistics(payload) for payload in payloads], f)
+        revision = self._genesis.revision
+        statistics = pooled_statistics([self._statistics(payload) for payload in payloads], f, revision)
         digests = zip(*map(self._digests, payloads), strict=True)
-        return statistics.tobytes() + b"".join(common_value(values, f) for values in digests)
+        return statistics.tobytes() + b"".join(common_value(values, f, revision) for values in digests)
 
     def apply(self, result: bytes) -> None:
         self._agreed = [digest.hex() if any(digest) else None for digest in self._digests(result)]
@@ -135,15 +136,18 @@ class FinalModel:
         return {name: tensor_digest(start.get(name, buffer).to(buffer.dtype)) for name, buffer in buffers.items()}
 
     def _vote(self, name: str, tensor: torch.Tensor) -> str:
-        """The digest of a compared weight; zeros for a buffer that training changes, or may have changed elsewhere.
+        """The digest of a compared weight; zeros for a buffer that training changes.
 
-        A site that has just joined or restarted has only initial values. With f liars it could outvote the rest.
+        A site that has just joined or restarted has only initial values. With f liars it could outvote the rest, so it
+        abstains.
         """
         genesis, digest = self._genesis, tensor_digest(tensor)
         unsure = not self.trained and genesis.f > 0 and genesis.first_step < genesis.training.steps
-        if name in self._initial and (unsure or digest != self._initial[name]):
+        if name not in self._initial:
+            return digest
+        if digest != self._initial[name]:
             return bytes(DIGEST_BYTES).hex()
-        return digest
+        return abstention(DIGEST_BYTES, genesis.revision).hex() if unsure else digest
 
     def _content(self, *, whole: bool) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
         steps = self._genesis.training.steps

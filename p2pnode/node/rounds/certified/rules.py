@@ -2,40 +2,67 @@
 
 from collections import Counter
 from collections.abc import Sequence
-from functools import reduce
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pnode.aggregation import trimming
+from p2pnode.config.consensus import REVISION
 from p2pnode.updates.kernels import chunks, ieee_arithmetic
 from p2pnode.vectors import Vector
 
 _LARGEST = float(np.finfo(np.float32).max)
 
+_DEAD = 1e-9
+"""A channel with this variance is constant for torch, which adds 1e-5 to it. Any larger variance suits it, too."""
+
 
 def trimmed_mean(rows: Sequence[NDArray[Any]], f: int) -> Vector:
-    """The mean of each coordinate without its f largest and f smallest values: finite, and equal on all machines."""
-    assert len(rows) > 2 * f
+    """`trimming.trimmed_mean` of long rows with any bits: finite, and equal on all machines."""
     mean = np.empty(len(rows[0]), np.float32)
     with ieee_arithmetic(), np.errstate(all="ignore"):
         for chunk in chunks(len(mean)):
             values = np.nan_to_num(np.array([row[chunk] for row in rows], np.float64)).clip(-_LARGEST, _LARGEST)
-            kept = np.sort(values + 0.0, axis=0)[f : len(rows) - f]  # sorting may order −0 and 0 either way
-            mean[chunk] = reduce(np.add, kept) / len(kept)
+            mean[chunk] = trimming.trimmed_mean(values, f)
     return mean
 
 
-def pooled_statistics(rows: Sequence[Vector], f: int) -> Vector:
-    """Means and then variances of all sites' data together. A variance includes how far the sites' means are apart."""
+def pooled_statistics(rows: Sequence[Vector], f: int, revision: int = REVISION) -> Vector:
+    """Means and then variances of all sites' data together. A variance includes how far the sites' means are apart.
+
+    A channel may be dead at some sites. Trimming could then leave a variance near zero, which magnifies the others'
+    activations. So since revision 2, it is raised towards 1 as far as the living sites allow. Sites without finite
+    statistics are left out, and if all are, the result is NaN.
+    """
     sites = [np.split(row, 2) for row in rows]
+    if revision > 1:
+        sites = [(mean, variance) for mean, variance in sites if np.isfinite([mean, variance]).all()]
+        if not sites:
+            return np.full(len(rows[0]), np.nan, np.float32)
     centre = trimmed_mean([mean for mean, _ in sites], f)
     with ieee_arithmetic(), np.errstate(all="ignore"):
         spreads = [variance + np.square(mean.astype(np.float64) - centre) for mean, variance in sites]
-    return np.concatenate([centre, trimmed_mean(spreads, f)])
+        pooled = trimmed_mean(spreads, f)
+        if revision > 1:
+            alive = np.array([variance > _DEAD for _, variance in sites])
+            least = np.minimum(trimming.cautious(1.0, np.where(alive, spreads, np.nan), f), 1)
+            doubtful = alive.any(axis=0) & ~alive.all(axis=0) & (alive.sum(axis=0) <= 2 * f)
+            pooled = np.where(doubtful & (least > pooled), least.astype(np.float32), pooled)
+    return np.concatenate([centre, pooled])
 
 
-def common_value(values: Sequence[bytes], f: int) -> bytes:
-    """The value of all but f, which is that of the honest members if they agree. Zeros if there is none."""
-    value, count = Counter(values).most_common(1)[0]
-    return value if count >= len(values) - f else bytes(len(value))
+def abstention(length: int, revision: int) -> bytes:
+    """The value of a member that does not know it. Revision 1 has none, and counts it as a vote for zeros."""
+    return (b"\xff" if revision > 1 else b"\0") * length
+
+
+def common_value(values: Sequence[bytes], f: int, revision: int = REVISION) -> bytes:
+    """The value of more than f, and of all but f that do not abstain. Zeros if there is none.
+
+    It is that of the honest members if more than f of them know it, and these agree.
+    """
+    length = len(values[0])
+    votes = [value for value in values if revision == 1 or value != abstention(length, revision)]
+    value, count = max(Counter(votes).items(), key=lambda item: item[1], default=(b"", 0))
+    return value if count > f and count >= len(votes) - f else bytes(length)
