@@ -13,6 +13,12 @@ REMIND_EVERY_S = 5.0
 _PATIENCE_S, _PATIENCE_STEPS = 60.0, 3
 """A wait for connected peers is normal for so many seconds, and for as long as so many steps took."""
 
+_START_PATIENCE_S = 15.0
+"""The same before a node's first step, when a wait more likely means that something is set up wrongly."""
+
+_EXPLAINED_MAX = 16
+"""Members for which one warning names the cause."""
+
 
 class Activity:
     """What the worker's thread does. Any thread may read it."""
@@ -56,12 +62,29 @@ def describe_work(status: Mapping[str, Any]) -> str | None:
     return f"receives vectors, {done / whole:.0%} of {whole / 2**20:.1f} MiB" if whole else None
 
 
+def causes_of_waiting(status: Mapping[str, Any]) -> dict[str, str]:
+    """For each member that is unconnected or awaited, what a node knows of why. The unconnected ones come first."""
+    absent, silent = {}, {}
+    parts = {one["peer"]: one["missing_part"] for one in (status["waiting"] or {}).get("missing", ())}
+    for link in status["links"]:
+        if (peer := link["peer"]) in status.get("banned", ()):
+            absent[peer] = "this node has banned it"
+        elif peer not in status["connected"]:
+            absent[peer] = f"no link: {link.get('obstacle') or 'no attempt has ended yet'}"
+        elif unlinked := [name for name in link.get("unlinked", ()) if name in status["connected"]]:
+            absent[peer] = f"it has no link to {', '.join(unlinked)}. Remedy: give them an open port or a relay"
+        elif peer in status["waiting_for"]:
+            silent[peer] = f"it is connected, but its {parts.get(peer, 'vector')} is missing. Remedy: see its log"
+    return absent | silent
+
+
 class ProgressLog:
     """Logs a node's status at intervals. It warns only if the node neither computes nor receives what it needs."""
 
     def __init__(self, log: Log) -> None:
         self._log = log
         self._step: int | None = None
+        self._has_stepped = False
         self._received: dict[str, int] = {}
         self._step_began = self._step_s = self._busy_at = self._warned_after_s = 0.0
 
@@ -70,6 +93,7 @@ class ProgressLog:
         before, self._received = self._received, {link["peer"]: link["bulk_received"] for link in status["links"]}
         arriving = any(self._received.get(peer, 0) > before.get(peer, 0) for peer in awaited)
         if step != self._step:
+            self._has_stepped = step > status.get("first_step", 0)
             self._step, self._step_began, self._step_s = step, now, now - self._step_began
             self._log.info("step", step=step, of=status["steps"])
         elif arriving or status["computing_seconds"] is not None:
@@ -85,11 +109,14 @@ class ProgressLog:
         waiting = status["waiting"]
         needed = waiting["needed"] if waiting else len(status["links"]) + 1 - status["f"]
         usual = max(_PATIENCE_S, _PATIENCE_STEPS * max(self._step_s, self._busy_at - self._step_began))
+        usual = usual if self._has_stepped else _START_PATIENCE_S
         if 1 + len(status["connected"]) >= needed and seconds < usual:
             self._log.info("waiting", step=status["step"], waiting_for=status["waiting_for"])
         elif seconds >= 2 * self._warned_after_s:
             self._warned_after_s = seconds
             self._log.warning("no progress", **{key: status[key] for key in ("step", "phase", "waiting_for")})
+            for peer, cause in list(causes_of_waiting(status).items())[:_EXPLAINED_MAX]:
+                self._log.warning("waits for member", peer=peer, reason=cause)
 
 
 @contextmanager

@@ -18,6 +18,7 @@ _OF_EVENTS = {
     "batch size": "data: the node takes batches of {of_this_node}, not its DataLoader's {of_the_loader}. Remedy: set "
     "local_batch in node.toml",
     "no progress": "the node waits for its peers. Remedy: check that they run; `p2pnode status` names them",
+    "waits for member": "the node waits for {peer}: {reason}",
     **dict.fromkeys(("sites differ", "fewer local steps", "model unchanged", "changes undone"), "{reason}"),
 }
 """The warnings of a node that the caller of `fit` needs even without a console."""

@@ -3,6 +3,7 @@ from unittest.mock import Mock
 import pytest
 
 from p2pnode.monitoring.activity import ProgressLog
+from tests.loopback import LogBook
 
 WAITS = {"step": 1, "steps": 9, "finished": False, "phase": "waiting", "gradients": 1, "computing_seconds": None}
 WAITS |= {"waiting_for": ["b"], "waiting": {"needed": 3}, "connected": ["b", "c"]}
@@ -19,9 +20,29 @@ WAITS |= {"waiting_for": ["b"], "waiting": {"needed": 3}, "connected": ["b", "c"
 )
 def test_only_a_node_that_neither_computes_nor_receives_what_it_needs_warns(change, sender, warned):
     log, times = Mock(), []
-    log.warning.side_effect = lambda *_, **__: times.append(now)
+    log.warning.side_effect = lambda event, **_: times.append(now) if event == "no progress" else None
     progress = ProgressLog(log)
     for now in range(0, 200, 5):
         links = [{"peer": peer, "bulk_received": now * (peer == sender)} for peer in "bc"]
         progress.note(WAITS | change | {"seconds": now, "links": links})
     assert times == warned
+
+
+def test_node_at_its_first_step_names_the_cause_for_each_member_within_half_a_minute():
+    links = [
+        {"peer": "b", "unlinked": ["c", "d"]},
+        {"peer": "c", "unlinked": ["d"]},
+        {"peer": "d", "obstacle": "192.0.2.4:7000: no answer"},
+        {"peer": "e"},
+    ]
+    waiting = {"needed": 3, "missing": [{"peer": "c", "missing_part": "state"}]}
+    status = WAITS | {"step": 0, "connected": ["b", "c", "e"], "waiting_for": ["c", "d"], "waiting": waiting}
+    log = LogBook()
+    progress = ProgressLog(log)
+    for now in range(5, 25, 5):
+        progress.note(status | {"seconds": now, "links": [link | {"bulk_received": 0} for link in links]})
+    assert {one["peer"]: one["reason"].partition(". Remedy")[0] for one in log.of("waits for member")} == {
+        "b": "it has no link to c",
+        "c": "it is connected, but its state is missing",
+        "d": "no link: 192.0.2.4:7000: no answer",
+    }
