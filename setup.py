@@ -10,11 +10,15 @@ from setuptools import find_packages, setup
 # The first release's `import protocols`. The Dockerfile first installs empty packages, which lack it.
 ALIAS = {"protocols": folder} if Path(folder := "p2pnode/compat/toplevel").is_dir() else {}
 
+# The first release installed `python -m p2pnode.bench`, which finds its code here. An image has none.
+BENCH = {"p2pnode.compat.tools.benchmarks": "benchmarks"} if Path("benchmarks").is_dir() else {}
+
 setup(
     packages=[
         *find_packages(include=["p2pnode*"], exclude=["p2pnode.protocols*"]),
         *(f"p2pnode.{name}" for name in find_packages(include=["protocols*"])),
         *ALIAS,
+        *BENCH,
     ],
-    package_dir={"p2pnode": "p2pnode", "p2pnode.protocols": "protocols", **ALIAS},
+    package_dir={"p2pnode": "p2pnode", "p2pnode.protocols": "protocols", **ALIAS, **BENCH},
 )

@@ -9,6 +9,8 @@ Torch is imported on first use.
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from p2pnode.compat.modules import serve_former_modules
+
 if TYPE_CHECKING:
     from p2pnode.api import Fitted as Fitted
     from p2pnode.api import fit as fit
@@ -23,6 +25,8 @@ if TYPE_CHECKING:
     from p2pnode.training.user_task import task as task
 
 __version__ = "0.2.0"
+
+serve_former_modules()
 
 _EXPORTS = {
     "EarlyStopping": "p2pnode.node.runtime.early_stopping",

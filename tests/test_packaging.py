@@ -12,7 +12,7 @@ ROOT = Path(__file__).parents[1]
 def test_wheel_from_a_zip_file_without_links_has_every_module(tmp_path):
     for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, tmp_path)
-    for name in ("p2pnode", "protocols"):
+    for name in ("p2pnode", "protocols", "benchmarks"):
         shutil.copytree(ROOT / name, tmp_path / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
     link = tmp_path / "p2pnode" / "protocols"
     link.unlink()
@@ -23,4 +23,5 @@ def test_wheel_from_a_zip_file_without_links_has_every_module(tmp_path):
     subprocess.run([sys.executable, "-c", build], cwd=tmp_path, check=True)
     (wheel,) = (tmp_path / "dist").iterdir()
     assert "p2pnode/protocols/gather.py" in expected
-    assert expected | {"protocols/__init__.py"} <= set(zipfile.ZipFile(wheel).namelist())
+    former = {"protocols/__init__.py", "p2pnode/compat/tools/benchmarks/app.py"}
+    assert expected | former <= set(zipfile.ZipFile(wheel).namelist())

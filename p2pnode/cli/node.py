@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from p2pnode import compat
 from p2pnode.cli import options, tables
 from p2pnode.cli.console import answer, print_result, print_status
 from p2pnode.cli.options import names, one_of
@@ -91,7 +92,7 @@ def doctor(
     from p2pnode.cli.doctor import examine
 
     findings = examine(Home(home), patience, passphrase_prompt(passphrase_file))
-    print_result([asdict(finding) for finding in findings], tables.findings, as_json=as_json)
+    print_result([compat.with_former_keys(asdict(finding)) for finding in findings], tables.findings, as_json=as_json)
     if any(finding.verdict == "bad" for finding in findings):
         raise typer.Exit(EXIT_FAILED)
 

@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from p2pnode import compat
 from p2pnode.cli import options, scripts, tables
 from p2pnode.cli.console import print_result, print_status
 from p2pnode.cli.data_options import RecipeForData
@@ -99,7 +100,7 @@ def plan(
     values = genesis_values(byzantine, recipe, exchange, learning, spec)
     print_status("measuring", "this machine")
     estimate = plan(values, nodes, None if folder is None else Path(folder), rate, own, len(spec.start) if spec else 0)
-    print_result(estimate, tables.forecast, as_json=as_json)
+    print_result(compat.with_former_plan_keys(estimate), lambda _: tables.forecast(estimate), as_json=as_json)
 
 
 @commands.command("list")

@@ -16,6 +16,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from p2pnode import compat
 from p2pnode.cli.tables import ID_DIGITS, few, number
 from p2pnode.config.home import Home
 from p2pnode.errors import ConfigError, P2PNodeError
@@ -149,7 +150,7 @@ def show(homes: Sequence[Home], console: Console, every_s: float, *, once: bool,
 
 def _print(rows: list[dict[str, Any]], console: Console, *, as_json: bool) -> None:
     if as_json:
-        print(dump_json({"at": round(time.time(), 3), "nodes": rows}), flush=True)
+        print(dump_json({"at": round(time.time(), 3), "nodes": [*map(compat.with_former_keys, rows)]}), flush=True)
     else:
         console.print(table(rows))
 

@@ -1,12 +1,12 @@
 """Names that earlier releases offered, and what they are now. No other code uses the former names.
 
-Former import paths need files of their own: `toplevel` for `protocols`, and `p2pnode.byzantine`.
+`modules` serves former import paths, and `toplevel` the former package `protocols`.
 """
 
 from collections.abc import Callable, Mapping
 from functools import wraps
-from importlib import import_module
 from operator import attrgetter
+from pkgutil import resolve_name
 from typing import Any, TypeVar
 
 _Class = TypeVar("_Class", bound=type)
@@ -22,11 +22,29 @@ SETTINGS = {
 
 FIELDS = {
     "AttackContext": {"liars": "byzantine"},
+    "Bound": {"per_liar": "factor", "spare": "offset"},
     "Inputs": {"per_liar": "factor", "spare": "offset"},
     "Result": {"mixed": "aggregated", "kept": "included"},
+    "SigningRequest": {"place": "slot_key"},
 }
 
-EXPORTS = {"p2pnode.aggregation": {"mix": "aggregate_with_info", "Mixture": "AggregationResult"}}
+EXPORTS = {
+    "p2pnode.aggregation": {
+        "mix": "p2pnode.aggregation:aggregate_with_info",
+        "Mixture": "p2pnode.aggregation:AggregationResult",
+    },
+    "p2pnode.byzantine.vectors": {"Situation": "p2pnode.testbed.attacks.vector_attacks:AttackContext"},
+    "p2pnode.net.budget": {
+        "KNOCKS_PER_S": "p2pnode.network.rate_limits:CONNECTIONS_PER_S",
+        "KNOCKS_SAVED": "p2pnode.network.rate_limits:CONNECTION_BURST",
+        "KNOCKS_SAVED_PER_MEMBER": "p2pnode.network.rate_limits:CONNECTION_BURST_PER_MEMBER",
+    },
+    "p2pnode.node": {
+        "DEFERRED_MAX": "p2pnode.node.steps.step_protocol:DEFERRED_MAX",
+        "RETAINED_STEPS_MAX": "p2pnode.config.recipe:RETAINED_STEPS_MAX",
+        "RETAINED_STEPS_MIN": "p2pnode.config.recipe:RETAINED_STEPS_MIN",
+    },
+}
 
 METRICS = {
     "p2pnode_peer_vectors_mixed": "p2pnode_peer_vectors_aggregated",
@@ -42,6 +60,7 @@ _STATUS = {
     "here": "received",
     "lacks": "missing_part",
     "said": "last_message",
+    "told": "message",
 }
 
 
@@ -57,16 +76,20 @@ def present_settings(values: object) -> object:
 def former_fields(cls: _Class) -> _Class:
     """Give a dataclass or named tuple its names in `FIELDS`, as attributes and as keywords."""
     names, method = FIELDS[cls.__name__], "__new__" if issubclass(cls, tuple) else "__init__"
-    construct = getattr(cls, method)
-
-    @wraps(construct)
-    def construct_by_any_name(*arguments: object, **keywords: object) -> object:
-        return construct(*arguments, **_renamed(keywords, names))
-
-    setattr(cls, method, construct_by_any_name)
+    setattr(cls, method, former_keywords(getattr(cls, method), cls.__name__))
     for former, present in names.items():
         setattr(cls, former, property(attrgetter(present)))
     return cls
+
+
+def former_keywords(function: Callable[..., object], of: str) -> Callable[..., object]:
+    """The function, which also takes the former names in `FIELDS[of]`."""
+
+    @wraps(function)
+    def call_by_any_name(*arguments: object, **keywords: object) -> object:
+        return function(*arguments, **_renamed(keywords, FIELDS[of]))
+
+    return call_by_any_name
 
 
 def former_exports(module: str) -> Callable[[str], object]:
@@ -75,24 +98,29 @@ def former_exports(module: str) -> Callable[[str], object]:
     def find(name: str) -> object:
         if name not in EXPORTS[module]:
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
-        return getattr(import_module(module), EXPORTS[module][name])
+        return resolve_name(EXPORTS[module][name])
 
     return find
 
 
 def with_former_keys(status: Mapping[str, Any]) -> dict[str, Any]:
-    """A status or result that also has the keys which older scripts read."""
-    both = {**status, **{former: status[key] for former, key in _STATUS.items() if key in status}}
-    for key in ("waiting", "missing", "late"):
+    """A status, result, row of `top` or check of `doctor` that also has the keys which older scripts read."""
+    both = dict(status)
+    for key in ("waiting", "waiting_for", "missing", "late"):
         if isinstance(inner := status.get(key), dict):
             both[key] = with_former_keys(inner)
         elif isinstance(inner, list):
-            both[key] = [with_former_keys(one) for one in inner]
-    return both
+            both[key] = [with_former_keys(one) if isinstance(one, dict) else one for one in inner]
+    return both | {former: both[key] for former, key in _STATUS.items() if key in both}
+
+
+def with_former_plan_keys(plan: Mapping[str, Any]) -> dict[str, Any]:
+    """The same for a forecast. It counts no time for the journal, which a node writes ahead of its steps."""
+    return {**plan, "share": {"journal": 0.0, **plan["share"], "mixing": plan["share"]["aggregating"]}}
 
 
 def with_former_history_keys(history: Mapping[str, Any]) -> dict[str, Any]:
-    """An answer of `/history`, or one of its steps, that also has the key which older scripts read."""
+    """A history, or one of its steps, that also has the key which older scripts read."""
     both = dict(history)
     if "exchanges" in both:
         both["exchanges"] = [one and {**one, "left_out": one["excluded"]} for one in both["exchanges"]]
@@ -107,7 +135,7 @@ def upgrade_history(history: dict[str, Any]) -> dict[str, Any]:
         if "seconds" in part:
             part["seconds"] = _renamed(part["seconds"], PHASES)
         if "exchanges" in part:
-            part["exchanges"] = [one and _renamed(one, {"left_out": "excluded"}) for one in part["exchanges"]]
+            part["exchanges"] = [one and {"excluded": one.get("left_out"), **one} for one in part["exchanges"]]
     return history
 
 

@@ -20,7 +20,7 @@ class NodeConfig(Settings):
         listen: address for its peers.
         admin: address for its owner: dashboard, `/status`, `/metrics`. Anyone who can connect to it can read them.
         allowed_hosts: host names for the admin address, besides the node's own, `localhost` and IP addresses.
-        discovery: mdns finds members that moved within the local network, by multicast DNS. It needs the extra
+        discovery: how members that moved within the local network are found. Multicast DNS needs the extra
             `discovery`.
         data_dir: the folder of the task's data files.
         table: this site's table, if the genesis is of tables. A relative path begins at the home.

@@ -4,6 +4,7 @@
 are five under `trimmed`, where `e` equivocated. Those of 8ecb17f are four under `consensus`; its `finished` folder has
 a certified model of the penguins (Horst, Hill and Gorman's palmerpenguins, CC0).
 `COMMIT.txt` lists the commands, flags, names, settings, signatures and imports, with their defaults.
+`COMMIT.keys` lists what `survey.py` found in the release's output.
 """
 
 import re

@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import sys
 from functools import cache, reduce
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -21,6 +22,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import _inner, check
 from p2pnode.errors import ConfigError
+from tests.own_code import modules_as_before  # noqa: F401  a fixture
 
 OTHER_DEFAULT = {("ed30eb0", "p2pnode testnet --attack"), ("ed30eb0", "p2pnode.task lr")}
 """Where a later release contradicts this one. The upgrade page names each."""
@@ -119,10 +121,35 @@ def test_former_fields_are_keywords_and_attributes():
     assert made.liars == made.byzantine == 2
 
 
-def test_top_level_protocols_are_the_present_classes(tmp_path):
+NAMED_IN_THE_MANUAL = """
+    aggregation.Rule aggregation.aggregate aggregation.mix aggregation.rule.Parameter byzantine.behaviour
+    byzantine.vectors.Situation codec.HELD_MAX codec.MESSAGE_BYTES_MAX learning.weights.Fingerprint
+    net.budget.KNOCKS_PER_S net.budget.KNOCKS_SAVED net.budget.KNOCKS_SAVED_PER_MEMBER net.conduct.BAN_MAX_S
+    net.conduct.THRESHOLD node.DEFERRED_MAX node.RETAINED_STEPS_MAX node.RETAINED_STEPS_MIN node.process.run_node
+    process testbed.attacks.byzantine_node training.weights.Fingerprint
+"""
+"""Below `p2pnode`, in the text or the Dockerfile of any release."""
+
+
+@pytest.mark.parametrize("name", NAMED_IN_THE_MANUAL.split())
+def test_path_that_a_manual_named_can_be_imported(name):
+    assert pkgutil.resolve_name(f"p2pnode.{name}")
+
+
+def test_unknown_module_is_still_unknown():
+    with pytest.raises(ModuleNotFoundError):
+        import_module("p2pnode.net.sand")
+
+
+def test_dropped_example_still_learns(call, modules_as_before):  # noqa: F811
+    task = Path(__file__).parents[2] / "examples/tiny_transformer.py:task"
+    options = ("--nodes", 1, "--byzantine", 0, "--recipe", "dsgd", "--schedule", "random", "--seeds", 1, "--steps", 20)
+    code, out, error = call("simulate", "--train", "--task", task, *options, "--json")
+    assert code == 0, error
+    assert json.loads(out)["accuracy_min"] > 0.2, "guessing gives 0.04"
+
+
+def test_program_of_the_first_release_runs_its_protocols(tmp_path):
     shutil.copytree(Path(compat.__file__).parent / "toplevel", tmp_path / "protocols")  # as setup.py installs it
-    code = (
-        "from protocols.header import Claim, Slot; import protocols.plain, p2pnode.protocols.header as now;"
-        "assert (Claim, Slot) == (now.SigningRequest, now.Slot) and protocols.plain.Plain"
-    )
-    subprocess.run([sys.executable, "-c", code], cwd=tmp_path, check=True)
+    shutil.copy(Path(__file__).with_name("first_protocols.py"), tmp_path)
+    subprocess.run([sys.executable, "first_protocols.py"], cwd=tmp_path, check=True)

@@ -1,11 +1,14 @@
 """Installed as `protocols`: the first release's names for `p2pnode.protocols`.
 
-p2pnode never imports it, so a user's own module of that name can take its place.
+Its import also gives the present classes their former methods. p2pnode never imports it, so a user's own module of that
+name can take its place.
 """
 
 import sys
 from importlib import import_module
 from types import ModuleType
+
+from p2pnode.compat.protocol_methods import add_former_methods
 
 _MOVED = {"agreement": "averaging", "conviction": "evidence", "plain": "best_effort"}
 
@@ -44,4 +47,5 @@ def _alias(name: str) -> ModuleType:
     return alias
 
 
+add_former_methods()
 globals().update({name: _alias(name) for name in _NAMES})

@@ -1,0 +1,1 @@
+"""The development tools that the first release ran with `python -m`."""

@@ -1,0 +1,230 @@
+"""Uses a release as its manual says, and prints every key that scripts could read: `python survey.py FOLDER`.
+
+One line is `WHERE<tab>PATH<tab>TYPE`, such as `top`, `[].links[].peer`, `str`. The survey uses only the command line
+and HTTP, so it runs with each release on `PYTHONPATH`. `COMMIT.keys` holds that release's lines, except those that
+depend on timing. Each command is a fork of this process, which saves the imports.
+"""
+
+import gc
+import json
+import os
+import re
+import runpy
+import shutil
+import signal
+import socket
+import sys
+import time
+import traceback
+from contextlib import ExitStack, contextmanager, suppress
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+from unittest.mock import patch
+from urllib.error import HTTPError
+from urllib.request import ProxyHandler, build_opener
+
+from typer.main import get_command
+
+HERE = Path(__file__).parent
+PATIENCE_S = 90.0
+
+SLOW_IMPORTS = ("torch", "matplotlib.figure", "p2pnode.cli", "p2pnode.node.runtime.process", "p2pnode.node.process")
+
+TOOLS = {
+    "scripts/bench": ("p2pnode.bench", "benchmarks"),
+    "scripts/soak": ("p2pnode.soak", "p2pnode.testbed.testnet.soak"),
+}
+
+EXPERIMENT = """name = "e"
+[base]
+nodes = 5
+byzantine = 1
+attack = "alie"
+steps = 2
+[grid]
+seed = [1]
+"""
+
+TABLE = "x,colour,kind\n" + "".join(f"{row % 7},{'rg'[row % 2]},{'ab'[row % 7 > 3]}\n" for row in range(60))
+
+OFFLINE = {
+    **{f"list {kind}": f"list {kind}" for kind in ("rules", "attacks", "recipes", "tasks")},
+    "keygen": "keygen k --name k",
+    "genesis new": "genesis new k/card.json --out k/genesis.json",
+    "genesis show": "genesis show k/genesis.json",
+    "plan": "plan --nodes 5 --steps 10 --link 20Mbit",
+    "simulate": "simulate --seeds 1 --attack equivocate",
+    "experiment": "experiment e.toml --out e --workers 1",
+    "report of an experiment": "report e",
+    "verify-evidence": "verify-evidence ed30eb0/a/evidence/e.equivocated.evidence --genesis ed30eb0/genesis.json",
+    "members propose": "members propose ed30eb0/a --steps +5",
+    "members show": "members show ed30eb0/a",
+    "members leave": "members leave ed30eb0/b --f 0",
+    "schema": "schema t.csv --target kind",
+    "verify-model": "verify-model 8ecb17f/finished/model.safetensors --genesis 8ecb17f/finished/genesis.json",
+    "predict": "predict 8ecb17f/finished/model.safetensors 8ecb17f/finished/new.csv",
+    "testnet": "testnet --nodes 5 --steps 10 --attack equivocate --out t",
+    "report of a testnet": "report t",
+}
+
+found = set()
+
+
+def note(where, value, path=""):
+    kind = {bool: "bool", int: "number", float: "number", type(None): "any"}.get(type(value), type(value).__name__)
+    found.add(f"{where}\t{path}\t{kind}")
+    if isinstance(value, dict):
+        for key, inner in value.items():
+            note(where, inner, f"{path}.{key}")
+    elif isinstance(value, list):
+        for inner in value:
+            note(where, inner, f"{path}[]")
+
+
+def note_text(where, text):
+    """One JSON value, or one a line."""
+    try:
+        note(where, json.loads(text))
+    except ValueError:
+        for line in text.splitlines():
+            with suppress(ValueError):
+                value = json.loads(line)
+                note(where, value, f"({value['event']})" if where.startswith("run ") else "")
+
+
+@contextmanager
+def started(line, where=None):
+    """Runs a command with `--json`, and waits for its end after the block."""
+    out = Path(f"{time.monotonic_ns()}.out")
+    if not (pid := os.fork()):
+        try:
+            os.dup2(os.open(out, os.O_CREAT | os.O_WRONLY), 1)
+            if line.startswith("run "):  # its JSON is its log
+                os.dup2(1, 2)
+            sys.argv = ["p2pnode", *line.split(), "--json"]
+            runpy.run_module("p2pnode", run_name="__main__")
+        except Exception:
+            traceback.print_exc()
+        finally:
+            sys.stdout.flush()
+            os._exit(0)
+    try:
+        yield pid
+    except BaseException:
+        os.kill(pid, signal.SIGKILL)
+        raise
+    finally:
+        os.waitpid(pid, 0)
+    if where:
+        note_text(where, out.read_text())
+
+
+def command(line, where=None):
+    with started(line, where):
+        pass
+
+
+def get(port, route):
+    try:
+        answer = build_opener(ProxyHandler({})).open(f"http://127.0.0.1:{port}{route}", timeout=PATIENCE_S)
+    except HTTPError as refusal:
+        answer = refusal
+    with answer:
+        return answer.status, answer.read().decode()
+
+
+def wait_until(true):
+    deadline = time.monotonic() + PATIENCE_S
+    while time.monotonic() < deadline:
+        assert not os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT), "a node ended: see the *.out files"
+        with suppress(OSError):
+            if true():
+                return
+        time.sleep(0.05)
+    raise TimeoutError
+
+
+def watch(state, home, port):
+    for name, line in {"status": f"status {home}", "top": f"top {home} --once"}.items():
+        command(line, f"{name} {state}")
+    for route in ("/", "/status", "/history", "/history?since=0", "/healthz", "/readyz", "/metrics"):
+        code, text = get(port, route)
+        found.add(f"GET {route} {state}\t\t{code}")
+        note_text(f"GET {route} {state}", text if route not in ("/", "/metrics") else "")
+    for name, labels in re.findall(r"^(p2pnode_\w+)(\{.*\})? ", text, re.MULTILINE):
+        labels = re.sub(r',?\b(le|version|network)="[^"]*"', "", labels)
+        for label in ("", *re.findall(r'\w+="[^"]*"', labels)):
+            found.add(f"GET /metrics {state}\t{name} {label}\tnumber")
+
+
+def free_ports(count):
+    with ExitStack() as stack:
+        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
+
+
+def network(recipe, options=""):
+    """Watches `a` while it waits for its peers, and after its last step, while it waits for the absent `e`."""
+    admin, *ports = free_ports(6)
+    addresses = " ".join(f"--address {name}=127.0.0.1:{port}" for name, port in zip("abcde", ports, strict=True))
+    command(f"init {recipe} --recipe {recipe} --f 1 --steps 4 {addresses} {options}", f"init {recipe}")
+    home = Path(recipe, "a")
+    if not home.exists():  # the release lacks this recipe
+        return
+    watching = "monitoring_time_share = 1.0\nrecord = true" if find_spec("p2pnode.testbed") else "observe = 1.0"
+    for name, port in zip("abcd", ports, strict=False):
+        more = f'admin = "127.0.0.1:{admin}"\nevaluate_every = 2\n{watching}\n' * (name == "a")
+        Path(recipe, name, "node.toml").write_text(f'name = "{name}"\nlisten = "127.0.0.1:{port}"\n{more}')
+    command(f"doctor {home} --patience 0.2", f"doctor {recipe}")
+    with ExitStack() as stack:
+        pids = [stack.enter_context(started(f"run {home}", f"run {recipe}"))]
+        wait_until(lambda: json.loads(get(admin, "/status")[1])["late" if recipe == "trimmed" else "waiting"])
+        watch(f"of a waiting node of {recipe}", home, admin)
+        pids += [stack.enter_context(started(f"run {recipe}/{name}")) for name in "bcd"]
+        wait_until(lambda: all(Path(recipe, name, "result.json").exists() for name in "abcd"))
+        watch(f"of a finished node of {recipe}", home, admin)
+        for pid in pids:
+            os.kill(pid, signal.SIGTERM)
+    for name in ("result.json", "history.json"):
+        note_text(f"{name} of {recipe}", (home / name).read_text())
+    command(f"replay {home}/recordings/0.jsonl", f"replay {recipe}")
+    command(f"export {home} {recipe}.safetensors", f"export {recipe}")
+    command(f"evaluate {recipe}.safetensors", f"evaluate {recipe}")
+
+
+def tool_flags():
+    """Of `scripts/bench` and `scripts/soak`, which run these modules."""
+    for script, modules in TOOLS.items():
+        module = next(name for name in modules if find_spec(name))
+        sys.argv = [module, "--help"]
+        with patch("typer.Typer.__call__", autospec=True) as run:
+            runpy.run_module(module, run_name="__main__")
+        tool = get_command(run.call_args.args[0])
+        for name, one in getattr(tool, "commands", {"": tool}).items():
+            found.update(f"{script} {name}\t{flag}\tflag" for option in one.params for flag in option.opts)
+
+
+def main():
+    os.environ["OMP_NUM_THREADS"] = "1"
+    gc.disable()
+    for module in SLOW_IMPORTS:
+        with suppress(ImportError):
+            import_module(module)
+    gc.freeze()
+    gc.enable()
+    os.chdir(sys.argv[1])
+    for release in ("ed30eb0", "8ecb17f"):
+        shutil.unpack_archive(HERE / f"{release}.tar.gz")
+    Path("e.toml").write_text(EXPERIMENT)
+    Path("t.csv").write_text(TABLE)
+    for where, line in OFFLINE.items():
+        command(line, where)
+    note_text("summary.json", Path("t/summary.json").read_text())
+    network("trimmed")
+    network("consensus", "--patience 0.2")
+    tool_flags()
+    print(*sorted(found), sep="\n")
+
+
+if __name__ == "__main__":
+    main()
