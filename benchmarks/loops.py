@@ -5,10 +5,9 @@ import os
 import statistics
 import subprocess
 import sys
-import threading
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -17,6 +16,7 @@ from typing import Annotated, Any
 import typer
 
 from benchmarks.app import AsJson, BenchFailed, Quick, app, report
+from benchmarks.home_size import home_sizes
 from p2pnode.cli.options import one_of
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
@@ -69,7 +69,7 @@ def loops(
         _run_plain(script(plain), nodes)
         home = Home(net / "node0")
         options = f"--nodes {nodes} --byzantine 0 --f {(nodes - 1) // 3} --local-steps {local_steps}"
-        with _sizes(home.path) as sizes:
+        with home_sizes(home) as sizes:
             testnet(net, options, script(attached))
         (speed, peak), (plain_speed, plain_peak) = _measured(attached), _measured(plain)
         genesis = Genesis.load(home.genesis)
@@ -111,25 +111,3 @@ def _measured(folder: Path) -> tuple[float, int]:
     """The mean speed and the largest peak of the loops."""
     found = [json.loads(file.read_bytes()) for file in folder.glob("*.json")]
     return statistics.fmean(each["speed"] for each in found), max(each["peak"] for each in found)
-
-
-@contextmanager
-def _sizes(folder: Path) -> Iterator[list[int]]:
-    """The bytes of a folder, ten times a second and at the end."""
-    sizes: list[int] = []
-    over = threading.Event()
-
-    def watch() -> None:
-        last = False
-        while not last:
-            last = over.wait(0.1)
-            with suppress(FileNotFoundError):
-                sizes.append(sum(file.stat().st_size for file in folder.rglob("*")))
-
-    thread = threading.Thread(target=watch)
-    thread.start()
-    try:
-        yield sizes
-    finally:
-        over.set()
-        thread.join()

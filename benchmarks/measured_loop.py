@@ -1,4 +1,4 @@
-"""A training script for `benchmarks.loops`. It attaches if it has a home, and writes its speed and memory to a folder.
+"""A training script for benchmarks. It attaches if it has a home, and writes its speed and memory to a folder.
 
 Arguments: the folder, the model, the batch size, the optimizer steps, and `attach` or `fit`.
 """
@@ -28,6 +28,10 @@ def build(name: str, samples: int) -> tuple[nn.Module, dict[str, Tensor]]:
     """The model, and its arguments for random samples."""
     if name == "mlp":
         return nn.Sequential(nn.Linear(64, 1024), nn.ReLU(), nn.Linear(1024, 64)), {"input": torch.randn(samples, 64)}
+    if name == "wide":
+        return nn.Sequential(nn.Linear(3000, 2000), nn.ReLU(), nn.Linear(2000, 8)), {
+            "input": torch.randn(samples, 3000)
+        }
     library, ids = import_module("transformers"), torch.randint(30000, (samples, TOKENS))
     library.logging.set_verbosity_error()
     library.logging.disable_progress_bar()

@@ -41,6 +41,8 @@ class NodeConfig(Settings):
         checkpoint_every: steps between two checkpoints; 0 makes one when the node ends only.
         checkpoint_every_s: seconds after which the next step gets a checkpoint; slow steps get one sooner. 0 turns
             this off, as does `checkpoint_every = 0` alone.
+        rounds_bytes_max: disk for the updates of past rounds of consensus. More lets a peer fall further behind, and
+            needs fewer checkpoints. By default what keeps the home within 12 times the trained parameters.
         monitoring_time_share: the largest share of time for the dashboard's statistics; 0 turns them off.
         shutdown_grace_s: seconds for which a node stays after its last step, for peers that are not done.
         handshake_s: seconds after which an attempt to open a link fails.
@@ -81,6 +83,7 @@ class NodeConfig(Settings):
     evaluate_samples: Annotated[int, Field(ge=1)] = 500
     checkpoint_every: Annotated[int, Field(ge=0)] = 50
     checkpoint_every_s: Annotated[float, Field(ge=0, le=86400)] = 300.0
+    rounds_bytes_max: Annotated[int, Field(ge=0)] | None = None
     monitoring_time_share: Annotated[float, Field(ge=0, le=1)] = 0.01
     shutdown_grace_s: Annotated[float, Field(ge=0, le=86400)] = 60.0
     handshake_s: Seconds = 10.0

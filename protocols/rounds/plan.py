@@ -34,6 +34,7 @@ class Plan:
         state_bytes: the length of the common state.
         patience_s: seconds that a member with n−f updates waits for the others.
         patience_max_s: in long rounds the patience grows up to this, if it is larger.
+        log_bytes: room for updates on this member's disk; None if only their number is bounded. Members may differ.
     """
 
     first_step: int
@@ -42,6 +43,7 @@ class Plan:
     state_bytes: int
     patience_s: float
     patience_max_s: float = 0.0
+    log_bytes: int | None = None
 
     def patience(self, quorum_s: float) -> float:
         """The patience of a round in which n−f updates were trained, sent and certified in so many seconds.

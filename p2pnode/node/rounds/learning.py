@@ -13,10 +13,12 @@ from p2pnode.errors import NonFinite
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.plan import CLOSING, OPENING, TRAINING, Plan
+from p2pnode.protocols.rounds.retention import log_room
 from p2pnode.storage import scratch
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.training.learner import Learner
 from p2pnode.training.opening import Opening
+from p2pnode.training.trainer import Trainer
 from p2pnode.updates.common_model import CommonModel, Contribution
 from p2pnode.updates.payload import Claim
 from p2pnode.vectors import digest_of
@@ -24,6 +26,12 @@ from p2pnode.vectors import digest_of
 OUTER_MOMENTUM, ROUND = "outer_momentum", "round"
 RESULTS = {OPENING: "opening", CLOSING: "closing"}
 """Names in a checkpoint, beside `model` and the learner's own. `ROUND` is the next round's kind, and the network."""
+
+
+def default_log_bytes(parameters: int, state_bytes: int, own_bytes: int, *, trainer: bool) -> int:
+    """The `log_room` of a node. The optimizer of a `trainer` makes its state only later, so Adam's is assumed."""
+    model_bytes = 4 * parameters
+    return log_room(model_bytes, state_bytes, max(own_bytes, 2 * model_bytes) if trainer else own_bytes)
 
 
 class LearningReplica:
@@ -36,6 +44,7 @@ class LearningReplica:
         network, first_step: the network's hash, and the step with which it begins.
         opening, closing: the node's part in the rounds before and after training; None if there is no such round.
         local_steps: this node's own limit, if it takes fewer than the recipe.
+        log_bytes: as in `Plan`; by default its `default_log_bytes`.
         store: makes a checkpoint durable. Its arrays are valid during the call only.
         discarded: receives the step and the reason if the local steps gave no finite update. The node then abstains.
 
@@ -56,6 +65,7 @@ class LearningReplica:
         opening: Opening | None = None,
         closing: Opening | None = None,
         local_steps: int | None = None,
+        log_bytes: int | None = None,
         store: Callable[[Checkpoint], None] = lambda _: None,
         discarded: Callable[[int, str], None] = lambda _step, _why: None,
     ) -> None:
@@ -72,7 +82,11 @@ class LearningReplica:
         self._results = {kind: np.zeros(part.result_length, np.uint8) for kind, part in self._parts.items()}
         lengths = {TRAINING: self.model.format.nbytes} | {kind: part.length for kind, part in self._parts.items()}
         state_bytes = sum(array.nbytes for array in self.state())
-        self.plan = Plan(first_step, training.steps, lengths, state_bytes, recipe.patience_s, recipe.patience_max_s)
+        if log_bytes is None:
+            own_bytes = sum(tensor.nbytes for tensor in learner.local_state().values())
+            log_bytes = default_log_bytes(learner.length, state_bytes, own_bytes, trainer=isinstance(learner, Trainer))
+        patience = recipe.patience_s, recipe.patience_max_s
+        self.plan = Plan(first_step, training.steps, lengths, state_bytes, *patience, log_bytes)
         self.position = self.saved = Slot(0, min(lengths))
         self._unsaved = True
 

@@ -35,7 +35,7 @@ from p2pnode.protocols.rounds.effects import (
 from p2pnode.protocols.rounds.messages import PREFIX_BYTES, ModelCertificate, round_name
 from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.storage import scratch
-from p2pnode.storage.round_log import Record
+from p2pnode.storage.round_log import Record, RoundLog
 from p2pnode.vectors import digest_of
 
 PEER_UPDATE, OWN_UPDATE, VOTES = 1, 2, 3
@@ -128,21 +128,30 @@ class RoundWork:
         replica = self.replica
         match job:
             case ApplyChoice(slot, choice, save):
+                self._limit_log(spare=0)
                 replica.apply(slot, {one: self.log.read(slot, digest)[PREFIX_BYTES:] for one, digest in choice.updates})
                 if save:
                     replica.save()
             case AdoptState(slot, _, payload):
+                self._limit_log(spare=0)
                 replica.adopt(slot, payload[PREFIX_BYTES:])
                 replica.save()
             case SendState(digest=digest):
                 if (copy := self._copies.get(digest)) is None:
                     copy = self._copies[digest] = scratch.joined(self._state(), self._folder)
                 return _sending(job, copy)
+        self._limit_log(spare=replica.plan.state_bytes)
         hasher = blake3.blake3()
         for part in self._state():
             hasher.update(part.data)
         model = replica.model_digest() if replica.position == replica.plan.final else None
         return StateReady(replica.position, hasher.digest(), replica.saved, model)
+
+    def _limit_log(self, spare: int) -> None:
+        """Keep the log within its bytes, also if only one round fits. Between checkpoints it has more room."""
+        if (room := self.replica.plan.log_bytes) is not None:
+            assert isinstance(self.log, RoundLog), "a simulated disk has no limit"
+            self.log.limit(room + spare, self.replica.saved.step)
 
     def _state(self) -> list[Payload]:
         """The parts of the state as it is sent. With its round's name, no two rounds have equal states or updates."""

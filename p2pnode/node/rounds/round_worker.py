@@ -57,6 +57,7 @@ class RoundWorker(Worker, LearningReplica):
             opening=opening,
             closing=self.final if self.final.needs_round else None,
             local_steps=config.local_steps,
+            log_bytes=config.rounds_bytes_max,
             store=self._write_checkpoint,
             discarded=lambda step, why: self._report_discarded("update", step, why),
         )

@@ -1,12 +1,13 @@
 """Forecasts the memory that a node adds to a training loop, and the size of its home.
 
-`scripts/bench loops` compares the forecasts for `consensus` with measurements.
+`scripts/bench loops` and `scripts/bench disk` compare the forecasts for `consensus` with measurements.
 """
 
 from dataclasses import dataclass
 
 from p2pnode.config.recipe import Recipe
-from p2pnode.protocols.rounds.retention import FORGET_EVERY, RETAINED_ROUNDS
+from p2pnode.node.rounds.learning import default_log_bytes
+from p2pnode.protocols.rounds.retention import Retention
 from p2pnode.updates.payload import UpdateFormat
 from p2pnode.vectors import wire_bytes
 
@@ -19,7 +20,7 @@ SMALL_FILE_BYTES = 2**18
 
 @dataclass(frozen=True, slots=True)
 class Footprint:
-    """What a node needs in a run without faults.
+    """What a node needs in a run without faults. Earlier runs of its home are not counted.
 
     Args:
         memory_bytes: at the peak, beyond a loop that trains the model alone.
@@ -39,7 +40,7 @@ def footprint(
 
     Args:
         nodes: the members that exchange vectors with each other.
-        start_bytes: of the file of initial weights.
+        start_bytes: of the file of initial weights. The home keeps a copy with the run.
         trainer_bytes: the built-in trainer's state beside the model. None for a script, which keeps its own, and leaves
             its final weights in the home.
     """
@@ -48,16 +49,25 @@ def footprint(
         vector = wire_bytes(recipe.vector_length(parameters), recipe.dtype)
         slots = recipe.slots(steps - 1)
         state, memory = model, 3 * model + (2 * (nodes - 1) + slots) * vector
-        kept = most = min(steps, 1 + recipe.retained_steps) * slots * vector
+        kept = saving = between = min(steps, 1 + recipe.retained_steps) * slots * vector
     else:
         updates = nodes * UpdateFormat(recipe.consensus.codec, parameters).nbytes
         state = model * (2 if recipe.consensus.outer_momentum else 1)
         # With the residual. The own update exists only between passes, when the loop is below its peak.
         memory = state + model + updates - updates // nodes
-        kept = min(steps, RETAINED_ROUNDS + (steps - RETAINED_ROUNDS) % FORGET_EVERY) * updates
-        most = min(steps, RETAINED_ROUNDS + FORGET_EVERY) * updates
+        room = default_log_bytes(parameters, state, trainer_bytes or 0, trainer=trainer_bytes is not None)
+        kept, saving, between = (min(steps, rounds) * updates for rounds in _logged_rounds(steps, updates, room, state))
     checkpoint = state + (trainer_bytes or 0)
-    running = SMALL_FILE_BYTES + start_bytes + checkpoint
+    running = SMALL_FILE_BYTES + 2 * start_bytes + checkpoint
     final_bytes = start_bytes if trainer_bytes is None or recipe.consensus is not None else 0
     final = running + kept + final_bytes
-    return Footprint(LIBRARY_BYTES + memory, final, max(final + final_bytes, running + most + checkpoint))
+    peak = max(final + final_bytes, running + saving + checkpoint, running + between)
+    return Footprint(LIBRARY_BYTES + memory, final, peak)
+
+
+def _logged_rounds(steps: int, round_bytes: int, room: int, state_bytes: int) -> tuple[int, int, int]:
+    """The rounds in the log at the end, and at most during a checkpoint and between two."""
+    if room < 2 * round_bytes:
+        return 1, 1, 1 + (2 * round_bytes <= room + state_bytes)
+    rounds, _, batch = Retention.within(room // round_bytes)
+    return rounds + (steps - rounds) % batch, rounds + batch, rounds + batch

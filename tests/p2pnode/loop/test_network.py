@@ -27,7 +27,7 @@ from p2pnode.errors import ConfigError, DiskError, P2PNodeError, RunFailed
 from p2pnode.loop import environment, node_thread
 from p2pnode.node.membership.joining import join
 from p2pnode.node.membership.network_creation import create_home
-from p2pnode.protocols.rounds.retention import UNSAVED_ROUNDS_MAX
+from p2pnode.protocols.rounds.retention import RETAINED_ROUNDS
 from p2pnode.storage.proposals import approve
 from p2pnode.testbed.testnet.provider import free_ports
 from tests.loopback import PATIENCE_S, SETTINGS, until
@@ -219,7 +219,7 @@ def test_loop_that_diverges_fails_and_keeps_a_finite_model(tmp_path, model):
 
 
 def test_site_that_missed_most_rounds_fails_as_in_fit(tmp_path, model):
-    homes = homes_for(model, tmp_path, 4, 1, rounds=UNSAVED_ROUNDS_MAX + 4, patience=0.05, local_steps=1)
+    homes = homes_for(model, tmp_path, 4, 1, rounds=2 * RETAINED_ROUNDS + 4, patience=0.05, local_steps=1)
     late, reached = Loop(model), threading.Event()
 
     def site(home):

@@ -1,0 +1,81 @@
+"""A home of `consensus` stays within its bytes, and `plan` knows its peak."""
+
+import pytest
+from torch import nn
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.recipe import build_recipe
+from p2pnode.node.runtime import worker
+from p2pnode.protocols.committee import Committee
+from p2pnode.protocols.rounds import retention
+from p2pnode.storage import round_log
+from p2pnode.testbed.planning.footprint import footprint
+from p2pnode.updates.payload import UpdateFormat
+from tests.loops import Loop, homes_for, results, started
+
+
+def peaks(monkeypatch, home, measure):
+    """Receives `measure(bytes beside the files)` after each write to this home's log, and at each checkpoint."""
+    found = []
+
+    def flush(log, true=round_log.RoundLog.flush):
+        true(log)
+        if log.path == home.rounds:
+            found.append(measure(0))
+
+    def save(path, *arguments, true=worker.save_checkpoint):
+        if path == home.checkpoint and path.exists():
+            found.append(measure(path.stat().st_size))
+        true(path, *arguments)
+
+    monkeypatch.setattr(round_log.RoundLog, "flush", flush)
+    monkeypatch.setattr(worker, "save_checkpoint", save)
+    return found
+
+
+def bytes_in(folder):
+    while True:
+        try:
+            return sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
+        except FileNotFoundError:
+            continue
+
+
+def test_small_model_keeps_the_24_rounds_that_plan_counts(tmp_path, monkeypatch):
+    model = nn.Sequential(nn.Linear(4, 2000), nn.Tanh(), nn.Linear(2000, 1, bias=False))
+    model[2].weight.data.zero_()
+    (home,) = homes_for(model, tmp_path, rounds=45, local_steps=1, codec="float32")
+    found, loop = peaks(monkeypatch, home, lambda _: bytes_in(home.rounds)), Loop(model)
+    loop.optimizer.param_groups[0]["lr"] = 1e-4
+    loop.run(home)
+    assert 23 < max(found) / UpdateFormat("float32", 12000).nbytes < 25
+
+
+@pytest.mark.parametrize(("codec", "rounds"), [("int8", 8), ("float32", 4)])
+def test_large_model_stays_within_twelve_times_its_bytes_as_planned(tmp_path, monkeypatch, codec, rounds):
+    monkeypatch.setattr(retention, "HOME_SPARE_BYTES", 0)  # so a model of 1 MiB is a large one
+    model = nn.Linear(4, 1)
+    model.more = nn.Parameter(model.weight.new_zeros(2**18))
+    homes = homes_for(model, tmp_path, 5, 1, rounds=rounds, local_steps=1, codec=codec, outer_momentum=0.9)
+    found = peaks(monkeypatch, homes[0], lambda beside: bytes_in(homes[0].path) + beside)
+    results([started(Loop(model, seed).run, home) for seed, home in enumerate(homes)])
+    recipe = Genesis.load(homes[0].genesis).resolved_recipe
+    planned = footprint(recipe, 5, rounds, 2**18, homes[0].start.stat().st_size)
+    assert max(found) <= 12 * 2**20
+    assert planned.disk_peak_bytes == pytest.approx(max(found), rel=0.1)
+
+
+@pytest.mark.parametrize(
+    ("codec", "moments", "nodes", "models"),
+    [
+        *((codec, 0, 5, 12) for codec in ("sparse", "int4", "int8", "float32")),
+        *((codec, 2, 5, 12) for codec in ("sparse", "int4", "int8")),
+        ("float32", 2, 5, 15),
+        ("int4", 0, 46, 12),
+        ("int4", 0, 128, 23),
+    ],
+)
+def test_billion_parameters_need_more_than_twelve_models_only_for_a_single_round(codec, moments, nodes, models):
+    recipe, model = build_recipe("consensus", Committee(nodes, 1), codec=codec), 4 * 10**9
+    peak = footprint(recipe, nodes, 100, 10**9, model, moments * model or None).disk_peak_bytes
+    assert peak <= models * model + 50 * 2**20
