@@ -38,7 +38,8 @@ class Waiting:
     """What keeps a node from going on.
 
     Args:
-        received, needed: how many members have supplied it, this node included, and how many must.
+        received, needed: how many members' vectors are here, the node's own included, and how many must be. Before
+            and after the updates of a round, they count the members that have the node's state or have signed.
         deadline: seconds after which a peer's vector is late.
         missing: the part that the node lacks of each peer, such as `announcement`, `bytes` or `confirmation`.
     """

@@ -93,6 +93,15 @@ def test_status_names_the_part_that_a_member_withholds(tmp_path, recipe, attack,
     assert [one["peer"] for one in found["late"]] == ["node4"]
 
 
+def test_status_names_the_leader_that_stalls(tmp_path):
+    async def work():
+        async with running(tmp_path, "consensus", "stall", patience=4.0) as (node, *_):
+            await until(lambda: parts(node) == {"node4": "decision"} and node.status()["phase_seconds"] > 0.5, "", 30)
+            return node.status()
+
+    assert uvloop.run(work())["late"] == [], "its update has arrived"
+
+
 def test_without_a_quorum_only_the_absent_members_are_missing(tmp_path):
     async def work():
         async with running(tmp_path, "consensus", started=3) as (node, *_):

@@ -1,19 +1,12 @@
 """Tells what a member in rounds waits for, and from whom. Only the status depends on it. Pure."""
 
 from collections.abc import Collection
-from typing import NamedTuple
 
 from p2pnode.protocols.header import PeerId
+from p2pnode.protocols.rounds.downloads import STATE
+from p2pnode.protocols.rounds.phases import Phase
 from p2pnode.protocols.rounds.round import Round
 from p2pnode.protocols.rounds.sequence import Rounds
-
-
-class Lacking(NamedTuple):
-    """As in `p2pnode.node.engine.Waiting`."""
-
-    received: int
-    needed: int
-    missing: dict[PeerId, str]
 
 
 def arrived(rounds: Rounds) -> Collection[PeerId]:
@@ -23,19 +16,22 @@ def arrived(rounds: Rounds) -> Collection[PeerId]:
     return current.certificates.keys() if current.choice is None else {*current.certificates, *current.choice.origins}
 
 
-def missing_parts(rounds: Rounds) -> Lacking:
-    """What a member that waits needs next."""
-    committee, current, missing = rounds.party.committee, rounds.round, rounds.missing
-    here = rounds.vouches.holders(rounds.position, rounds.state)
-    if len(here) < committee.gather_quorum:
-        parts = dict.fromkeys(missing, "state")
-    elif current is None:
-        parts = dict.fromkeys(missing, "signature")
-    elif current.listed:
-        parts = dict.fromkeys(missing, "vote")
-    else:
-        parts = {peer: _part_of_update(current, peer) for peer in missing}
-    return Lacking(committee.n - len(parts), committee.gather_quorum, parts)
+def missing_parts(rounds: Rounds) -> dict[PeerId, str]:
+    """What a member that neither trains nor computes needs next of each peer."""
+    current, downloads, quorum = rounds.round, rounds.downloads, rounds.party.committee.gather_quorum
+    if downloads.requests and (rounds.phase is Phase.FETCHING or STATE in downloads.asking):
+        return {source.peer: "bytes" for source in downloads.requests}
+    if current is None:
+        vouched = len(rounds.vouches.holders(rounds.position, rounds.state)) >= quorum
+        return dict.fromkeys(rounds.missing, "signature" if vouched else "state")
+    if rounds.phase is Phase.WAITING:
+        return {peer: _part_of_update(current, peer) for peer in sorted(rounds.awaited - {rounds.party.me})}
+    if rounds.phase is Phase.VOTING:
+        leader = current.ballots.leader
+        if len(current.ballots.lists) >= quorum and leader != rounds.party.me:
+            return {leader: "decision"}
+        return dict.fromkeys(rounds.missing, "vote")
+    return {peer: _part_of_update(current, peer) if current.proposed else "state" for peer in rounds.missing}
 
 
 def _part_of_update(current: Round, peer: PeerId) -> str:

@@ -151,10 +151,12 @@ class RoundEngine:
 
     @property
     def waiting(self) -> Waiting | None:
-        if self.phase != "waiting":
+        rounds, committee = self.rounds, self.rounds.party.committee
+        if self.phase != "waiting" or not (missing := missing_parts(rounds)):
             return None
-        received, needed, missing = missing_parts(self.rounds)
-        return Waiting(received, needed, self._delays.deadline(self.rounds.position), missing) if missing else None
+        proposed = rounds.round is not None and rounds.round.proposed
+        received = len(arrived(rounds)) if proposed else committee.n - len(rounds.missing)
+        return Waiting(received, committee.gather_quorum, self._delays.deadline(rounds.position), missing)
 
     def late(self, now: float) -> Sequence[Straggler]:
         """A peer is late from the first round that lacked its update, until a round has one again."""

@@ -14,6 +14,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from p2pnode import compat
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.config.keys import NodeKey
@@ -445,7 +446,7 @@ class NodeRuntime:
         await self.mesh.stop()
         await self._admin.stop()
         with suppress(OSError):  # only `p2pnode report` reads it
-            self.home.history.write_text(dump_json(self.history()))
+            self.home.history.write_text(dump_json(compat.with_former_history_keys(self.history())))
         with reminding(self._log_slow_stop):
             self._threads.close()
         self._watch_gradients(lambda: None)
