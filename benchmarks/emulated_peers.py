@@ -238,6 +238,8 @@ class Peer:
     def admit_vector(self, peer: PeerId, slot: Slot, digest: Digest, nbytes: int) -> Admission:
         return Admission.TAKE if nbytes == 4 * self._network.length else Admission.REFUSE
 
+    def receiving(self, peer: PeerId, digest: Digest, filled: int) -> None: ...
+
     def vector(self, peer: PeerId, digest: Digest, vector: Vector) -> None:
         self._received.add(digest)
         if digest in self._expected:

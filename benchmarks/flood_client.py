@@ -45,7 +45,7 @@ class FloodConnection:
     """
 
     def __init__(self, home: Home, genesis: Genesis, victim: int) -> None:
-        self._address = split_address(genesis.members[victim].address)
+        self._address = split_address(str(genesis.members[victim].address))
         self._tls = client_context(home, genesis)
         self._pairs = 0
         self.bytes_sent = 0

@@ -49,7 +49,7 @@ class Format:
         return {key: value for key, value in values.items() if key != "version" or not known}
 
 
-CARD = Format("card")
+CARD = Format("card", 2)
 CHANGE = Format("change")
 CHECKPOINT = Format("checkpoint")
 CONDUCT = Format("conduct")

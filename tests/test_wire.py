@@ -25,7 +25,7 @@ from p2pnode.config.recipe import build_recipe
 from p2pnode.config.settings import split_address
 from p2pnode.errors import WireError
 from p2pnode.monitoring.usage import Usage
-from p2pnode.network import codec, compression
+from p2pnode.network import codec, compression, stalls
 from p2pnode.network.codec import (
     Described,
     Done,
@@ -224,8 +224,8 @@ def test_page_lists_the_messages_of_each_wire_version():
     for kind, version in codec.ADDED_IN.items():
         tags.setdefault(version, []).append(codec._TAGS[kind])
     listed = [(int(version), *map(int, re.findall(r"\d+", text))) for version, text in rows(*VERSIONS)]
-    assert listed[:-1] == [(version, min(those), max(those)) for version, those in tags.items()]
-    assert listed[-1] == (compression.WIRE_VERSION,)
+    assert [row for row in listed if row[1:]] == [(version, min(those), max(those)) for version, those in tags.items()]
+    assert {row[0] for row in listed} == {*tags, compression.WIRE_VERSION, stalls.WIRE_VERSION}
     assert WireVersions(listed[0][0], listed[-1][0]) == WIRE_VERSIONS
 
 

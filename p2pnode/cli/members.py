@@ -93,7 +93,7 @@ def propose(
     add: Annotated[list[Path] | None, typer.Option(help="Card of a new member, from `keygen`.")] = None,
     remove: Annotated[list[str] | None, typer.Option(help="Name of a member that leaves.")] = None,
     replace: Annotated[
-        list[Path] | None, typer.Option(help="New card of a member, with another key or address.")
+        list[Path] | None, typer.Option(help="New card of a member, with another key, address or relays.")
     ] = None,
     f: NewF = None,
     steps: Annotated[str | None, typer.Option(help="Steps of the whole run; or +N for N more.")] = None,
@@ -261,7 +261,7 @@ def _summary(network: _Network) -> dict[str, Any]:
         "first_step": genesis.first_step,
         "steps": genesis.training.steps,
         "f": genesis.f,
-        "members": [{"name": member.name, "address": member.address} for member in genesis.members],
+        "members": [{"name": member.name, "address": member.where} for member in genesis.members],
         "proposals": [
             {
                 "proposal": digest,

@@ -22,12 +22,21 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import START, Home, NetworkFolder
 from p2pnode.config.keys import NodeKey
 from p2pnode.config.passphrase import passphrase_prompt
+from p2pnode.config.relay_url import RelayUrl
 from p2pnode.errors import ConfigError
-from p2pnode.node.membership.network_creation import MemberSpec, create_home, create_network, genesis_from_cards
+from p2pnode.node.membership.network_creation import (
+    NO_PORT,
+    MemberSpec,
+    create_home,
+    create_network,
+    genesis_from_cards,
+)
 from p2pnode.user_code import absolute_reference
 
 if TYPE_CHECKING:
     from p2pnode.node.runtime.task_setup import TaskSpec
+
+_LOCAL = "127.0.0.1:7000"
 
 commands = typer.Typer()
 genesis_commands = typer.Typer(help="Create or show the genesis file that all members share.", no_args_is_help=True)
@@ -39,8 +48,16 @@ def keygen(
     home: options.HomeFolder,
     name: Annotated[str, typer.Option(help="The member's name.")] = "node",
     address: Annotated[
-        str, typer.Option(help="HOST:PORT at which the peers reach it; an IPv6 address in brackets.")
-    ] = "127.0.0.1:7000",
+        str | None,
+        typer.Option(
+            help=f"HOST:PORT at which the peers reach it; an IPv6 address in brackets. Default: {_LOCAL}, "
+            "or none with --relay."
+        ),
+    ] = None,
+    relay: Annotated[
+        list[str] | None,
+        typer.Option(help="URL of a relay at which the peers reach it, from `p2pnode relay`; repeat for each."),
+    ] = None,
     listen: Annotated[
         str | None, typer.Option(help="HOST:PORT to listen on; default: the same port on every interface.")
     ] = None,
@@ -53,24 +70,40 @@ def keygen(
 ) -> None:
     """Create a node's home with its key, and a join card for `genesis new`.
 
-    The card has the node's name, public key, certificate and address.
+    The card has the node's name, public key, certificate, address and relays. A site without an open port needs only
+    a relay.
 
-    Example:
+    Examples:
 
       p2pnode keygen a --name a --address 10.0.0.1:7000
+
+      p2pnode keygen b --name b --relay wss://relay.example.org:443/TOKEN
     """
     settings = {"data_dir": None if data_dir is None else str(data_dir.resolve())}
     if table is not None:  # one in the home moves with it, also into a container
         file, folder = table.resolve(), home.resolve()
         settings["table"] = str(file.relative_to(folder) if file.is_relative_to(folder) else file)
-    member = _member_spec(f"{name}={address}", settings | {"task": None if task is None else absolute_reference(task)})
+    settings["task"] = None if task is None else absolute_reference(task)
+    relays = list(dict.fromkeys(map(_relay_url, relay or ())))
+    if address is None and not relays:
+        address = _LOCAL
+        note = f"only this machine reaches {address}. For peers elsewhere, give --address or --relay"
+        print_status("[yellow]note[/]", note)
+    listen = listen or (address and _member_spec(f"{name}={address}", settings).listen) or NO_PORT
     passphrase = passphrase_prompt(passphrase_file, new=True)() if seal else None
-    card = create_home(Home(home), name, address, member.settings, listen or member.listen or address, passphrase)
+    card = create_home(Home(home), name, address, settings, listen, passphrase, relays)
     text = (
         f"public key  {card.public_key}\ncard        {Home(home).member_card}\n"
         f"next        send the card to the other members, and copy their genesis to {Home(home).genesis}"
     )
     print_result({**card.model_dump(), "card": str(Home(home).member_card)}, lambda _: text, as_json=as_json)
+
+
+def _relay_url(text: str) -> str:
+    try:
+        return RelayUrl.parse(text.strip()).text
+    except ValueError as error:
+        raise ConfigError(f"--relay: {error}. Remedy: copy the whole URL that `p2pnode relay` prints") from None
 
 
 @genesis_commands.command(cls=scripts.TakesScript)

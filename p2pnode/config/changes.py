@@ -78,7 +78,7 @@ class ChangeDocument(CanonicalSettings):
         network: the hash of the network that changes. After another change, this one applies to nothing any more.
         add: cards of new members, by name in ascending order.
         remove: names of members that leave, in ascending order.
-        replace: new cards of members that get another key or address, by name in ascending order.
+        replace: new cards of members that get another key, address or relays, by name in ascending order.
         f: how many members may lie or be away.
         steps: learning steps of the whole run, those taken so far included. If more are taken when the change takes
             effect, the run ends there.
@@ -145,11 +145,20 @@ def next_genesis(genesis: Genesis, change: ChangeDocument, step: int) -> Genesis
     }
     changed = Genesis.checked(values, "the change")
     _require_noise(genesis, changed)
-    _require_holders(changed, len(genesis.members) - len(change.remove) - len(change.replace))
+    _require_holders(changed, len(genesis.members) - len(change.remove) - _renewed(genesis, change))
     if not change.replace and changed.model_copy(update={"previous": genesis.previous}).network == genesis.network:
         raise ConfigError("the change changes nothing. Remedy: choose other values than those in force")
     training = changed.training.model_copy(update={"steps": max(step, changed.training.steps)})
     return changed.model_copy(update={"training": training, "previous": previous.model_copy(update={"steps": step})})
+
+
+def _renewed(genesis: Genesis, change: ChangeDocument) -> int:
+    """Members that do not count as staying. A card with relays and the same key does, so all can change relays at once.
+
+    Earlier releases count every card that they can read, and all members must find the same changes possible.
+    """
+    keys = {member.name: member.public_key for member in genesis.members}
+    return sum(not card.relays or card.public_key != keys[card.name] for card in change.replace)
 
 
 def succession(genesis: Genesis, change: Change) -> Succession:
@@ -271,18 +280,18 @@ def require_new_addresses(genesis: Genesis, change: ChangeDocument) -> None:
     renewed = {card.name for card in (*change.add, *change.replace)} | set(change.remove)
     taken = {member.address: member.name for member in genesis.members if member.name not in renewed}
     for card in (*change.add, *change.replace):
-        if (holder := taken.setdefault(card.address, card.name)) != card.name:
+        if card.address is not None and (holder := taken.setdefault(card.address, card.name)) != card.name:
             raise ConfigError(f"{card.name}: {holder} has its address {card.address}. Remedy: edit it in the card")
 
 
 def describe(genesis: Genesis, change: ChangeDocument) -> list[str]:
     """What a change would do to this network, in plain words."""
     present = {member.name: member for member in genesis.members}
-    told = [f"{card.name} joins at {card.address}" for card in change.add]
+    told = [f"{card.name} joins at {card.where}" for card in change.add]
     told += [f"{name} leaves" for name in change.remove]
     for card in change.replace:
         new_key = card.public_key != present[card.name].public_key
-        told.append(f"{card.name} " + "gets a new key, " * new_key + f"is at {card.address}")
+        told.append(f"{card.name} " + "gets a new key, " * new_key + f"is at {card.where}")
     now = {"f": genesis.f, **{name: getattr(genesis.training, name) for name in SCHEDULE}}
     chosen = {name: getattr(change, name) for name in now}
     if genesis.training.lr_is_step_size:

@@ -1,7 +1,7 @@
 """The genesis: the members, f, the recipe and the learning task, the same for all nodes of a network.
 
 Its hash identifies the network and is part of every signature, so that no signature is valid in another network. The
-hash leaves out addresses, so that a member can move.
+hash leaves out addresses and relays, so that a member can move.
 """
 
 import json
@@ -48,6 +48,7 @@ from p2pnode.config.recipe import (
     require_own_steps,
 )
 from p2pnode.config.recipe_templates import RECIPES, Placement
+from p2pnode.config.relay_url import RELAYS_MAX, RelayText, RelayUrl
 from p2pnode.config.settings import Address, Settings, check
 from p2pnode.errors import ConfigError
 from p2pnode.formats import CARD
@@ -78,6 +79,8 @@ class Member(Settings):
         public_key: its Ed25519 key, in hexadecimal.
         certificate: its self-signed certificate of that key, PEM. Links accept no other.
         address: where its peers connect to it. It is not part of the network's hash, so a member can move.
+            A member without an open port has none.
+        relays: the URLs of the relays at which it listens, each with its secret. They are not hashed either.
     """
 
     name: Name
@@ -85,7 +88,32 @@ class Member(Settings):
         description="copy the 64 hexadecimal digits that `p2pnode keygen` printed"
     )
     certificate: str = Field(description="copy the PEM text that `p2pnode keygen` wrote to cert.pem")
-    address: Address
+    address: Address | None = Field(None, description="write it as host:port, or [IPv6]:port")
+    relays: Annotated[tuple[RelayText, ...], Field(max_length=RELAYS_MAX, strict=False)] = Field(
+        (), description=f"copy the whole URL that `p2pnode relay` prints, of at most {RELAYS_MAX} relays"
+    )
+
+    @model_validator(mode="after")
+    def _can_be_reached(self) -> Self:
+        if self.address is None and not self.relays:
+            raise ValueError(f"{self.name} has neither an address nor relays")
+        return self
+
+    @model_serializer(mode="wrap")
+    def _write_what_is_used(self, write: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Earlier releases refuse the key `relays`."""
+        return {key: value for key, value in write(self).items() if value}
+
+    @property
+    def where(self) -> str:
+        """Its address and relays, without their secrets."""
+        return ", ".join(filter(None, (self.address, *(f"relay {RelayUrl.parse(url)}" for url in self.relays))))
+
+    @property
+    def card_text(self) -> str:
+        """The content of its join card. Relays came with version 2."""
+        version = {"version": CARD.version} if self.relays else {}
+        return json.dumps(version | self.model_dump(), indent=2, ensure_ascii=False) + "\n"
 
     @field_validator("certificate")
     @classmethod
@@ -375,7 +403,8 @@ class Genesis(Settings):
     def _members_differ(cls, members: tuple[Member, ...], info: ValidationInfo) -> tuple[Member, ...]:
         # Members may know different addresses of a peer, and must all find the same network valid after a change.
         for what in ("name", "public_key", *(("address",) if info.data.get("previous") is None else ())):
-            value, count = Counter(getattr(member, what) for member in members).most_common(1)[0]
+            values = Counter(filter(None, (getattr(member, what) for member in members)))
+            value, count = max(values.items(), key=lambda pair: pair[1], default=("", 0))
             if count > 1:
                 raise ValueError(f"{count} members share the {what} {value}")
         return members
@@ -405,7 +434,7 @@ class Genesis(Settings):
     @property
     def network(self) -> bytes:
         """The 32-byte hash that identifies the network."""
-        agreed = self.model_dump(mode="json", exclude={"members": {"__all__": {"address"}}})
+        agreed = self.model_dump(mode="json", exclude={"members": {"__all__": {"address", "relays"}}})
         agreed = versions.without_defaults(self, agreed, versions.ALWAYS_HASHED)
         canonical = json.dumps(agreed, sort_keys=True, separators=(",", ":"), ensure_ascii=True)
         return blake3.blake3(_DOMAIN + canonical.encode()).digest()
@@ -475,6 +504,11 @@ class Genesis(Settings):
             raise ConfigError(
                 f"proximal: it acts from the second local step on, but nodes of {recipe.name} take only one between "
                 "exchanges. Remedy: choose more local_steps, or leave proximal out"
+            )
+        if genesis.vectors == "plain" and (relayed := [member.name for member in genesis.members if member.relays]):
+            raise ConfigError(
+                f'vectors = "plain": the relay of {relayed[0]} could read them. Remedy: choose vectors = "tls", or use '
+                "no relays"
             )
         if genesis.certify:
             require_closing_round(genesis.committee)

@@ -2,7 +2,7 @@
 
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
@@ -22,6 +22,11 @@ class NodeConfig(Settings):
         allowed_hosts: host names for the admin address, besides the node's own, `localhost` and IP addresses.
         discovery: how members that moved within the local network are found. Multicast DNS needs the extra
             `discovery`.
+        relay: whether the node also relays, at `listen`, for members that cannot reach each other. They find it by
+            themselves.
+        relay_certificate: a PEM file that makes this relay wss://, for sites whose proxy allows only HTTPS. A relative
+            path begins at the home.
+        relay_key: the PEM file of that certificate's key, if it is not in the same file.
         data_dir: the folder of the task's data files.
         table: this site's table, if the genesis is of tables. A relative path begins at the home.
         test_table: a table of test rows; by default a share of `table` is kept for testing.
@@ -63,6 +68,9 @@ class NodeConfig(Settings):
         [], description='write host names, without ports, of the admin address: ["node.example.org"]'
     )
     discovery: Literal["none", "mdns"] = "none"
+    relay: bool = False
+    relay_certificate: str | None = None
+    relay_key: str | None = None
     data_dir: str | None = None
     table: str | None = None
     test_table: str | None = None
@@ -96,6 +104,12 @@ class NodeConfig(Settings):
     record: bool = False
 
     _former_names = model_validator(mode="before")(staticmethod(compat.present_settings))
+
+    @model_validator(mode="after")
+    def _relay_files_have_a_relay(self) -> Self:
+        if (self.relay_certificate and not self.relay) or (self.relay_key and not self.relay_certificate):
+            raise ValueError("relay_key needs relay_certificate, and that needs relay = true")
+        return self
 
     @classmethod
     def load(cls, path: Path) -> "NodeConfig":

@@ -248,7 +248,7 @@ class NodeThread:
 
     def _ports(self, node: NodeRuntime) -> set[int]:
         addresses = (node.config.listen, node.config.admin, *(member.address for member in self._genesis.members))
-        return {split_address(address)[1] for address in addresses} - {0}
+        return {split_address(address)[1] for address in addresses if address is not None} - {0}
 
     def _tamper(self) -> ByzantineWrapper | None:
         if not self._testnet.get("attacks"):

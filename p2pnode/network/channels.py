@@ -7,7 +7,7 @@ import asyncio
 import struct
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Protocol, cast
 
@@ -31,6 +31,11 @@ _VECTOR_HEAD = struct.Struct(f">QBHQQ{DIGEST_BYTES}s")
 
 _COMPRESSED = 1 << 63
 """Added to the offset of a vector that comes in frames."""
+
+_BEAT = (0, 0, 2**64 - 1, bytes(DIGEST_BYTES))
+"""Exchange, sub-round, offset and digest of a head that is a beat: see `p2pnode.network.stalls`."""
+
+_PROGRESS_EVERY_S = 0.1
 
 _PIECE_BYTES = 256 * 1024
 """Bytes of a vector in one write. The TLS buffers of each link grow with it."""
@@ -245,7 +250,9 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
     A vector may begin at an offset. The receiver then has the bytes before it from an interrupted transfer.
 
     The channel closes if several vectors with more than `backlog_bytes_max` bytes wait for the peer. `partials` keeps
-    interrupted vectors for the next channel. `compression` is whether the link's wire version has it.
+    interrupted vectors for the next channel. `compression` is whether the link's wire version has it. `on_beat` gets
+    the milliseconds and bytes of each beat, if the version has beats. `on_progress` gets the digest and the bytes so
+    far of an admitted vector, at most every `_PROGRESS_EVERY_S`.
     """
 
     def __init__(
@@ -257,8 +264,13 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
         peer: PeerId,
         *,
         compression: bool = False,
+        on_beat: Callable[[int, int], None] | None = None,
+        on_progress: Callable[[Digest, int], None] | None = None,
     ) -> None:
         super().__init__(receiver, limiter)
+        self._on_beat = on_beat
+        self._on_progress = on_progress
+        self._progress_due = 0.0
         self._backlog_bytes_max = backlog_bytes_max
         self._partials = partials
         self._peer = peer
@@ -314,6 +326,11 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
             return
         self._queue.append((slot, digest, offset, vector))
         self._write_turn()
+
+    def send_beat(self, milliseconds: int, control_bytes: int) -> None:
+        """Send a beat, unless vectors are being sent."""
+        if self._writable and self.open and not self._sending and not self._queue:
+            self._write(_VECTOR_HEAD.pack(milliseconds, *_BEAT[:2], control_bytes, *_BEAT[2:]))
 
     def pause_writing(self) -> None:
         self._writable = False
@@ -386,6 +403,11 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
         """The bytes so far and in all of the vector that is arriving; None between vectors."""
         return None if self._incoming is None else (self._incoming.filled, self._incoming.vector.nbytes)
 
+    @property
+    def reading(self) -> bool:
+        """Whether the node takes the peer's vectors now."""
+        return not self._waiting and self._throttled is None
+
     def retry(self) -> None:
         """Ask the receiver again about a vector that it let wait."""
         if self._waiting:
@@ -403,6 +425,11 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
         self._filled += nbytes
         if self._filled == len(self._head):
             step, exchange, sub_round, length, offset, digest = _VECTOR_HEAD.unpack(self._head)
+            if (exchange, sub_round, offset, digest) == _BEAT and self._on_beat is not None:
+                self._filled = 0
+                self._throttle(self.limiter.charge_message(len(self._head), time.monotonic()))
+                self._on_beat(step, length)
+                return
             if self._compressor and offset >= _COMPRESSED:
                 offset, self._frames = offset - _COMPRESSED, Frames()
             self._pending = (Slot(step, exchange, sub_round), digest, length, offset)
@@ -459,6 +486,10 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
             self._incoming.advance(nbytes)
             if self._incoming.complete:
                 self._end_body(self._incoming)
+            elif self._on_progress is not None and (now := time.monotonic()) >= self._progress_due:
+                assert self._pending is not None
+                self._progress_due = now + _PROGRESS_EVERY_S
+                self._on_progress(self._pending[1], self._incoming.filled)
         elif self._left == 0:
             self._expect_head()
         elif self._left < len(self._buffer):

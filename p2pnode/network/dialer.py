@@ -1,20 +1,22 @@
 """Opens a link to each member that has none. Both ends dial, so one open port is enough for a pair.
 
-If two attempts cross, both ends keep the link that the member of the lower index opened.
+If two attempts cross, both ends keep the link that the member of the lower index opened. A direct link replaces a
+relayed one.
 """
 
 import asyncio
 import random
 import secrets
 import ssl
+from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.node_config import NodeConfig
-from p2pnode.config.settings import split_address
 from p2pnode.errors import LinkError
-from p2pnode.network.addresses import try_addresses
-from p2pnode.network.decisions import fetch_decision, fetch_vouch
+from p2pnode.network.decisions import fetch_decision, fetch_from, fetch_vouch
+from p2pnode.network.discovery import Discovery
 from p2pnode.network.link import (
     CHANNELS,
     CONTROL,
@@ -29,6 +31,9 @@ from p2pnode.network.link import (
     peer_headers,
     upgraded,
 )
+from p2pnode.network.relay.connect import HEAD_START_S, connect
+from p2pnode.network.relay.failures import Unreachable, Way
+from p2pnode.network.routes import Routes
 from p2pnode.network.versions import WireVersions, announced_versions
 from p2pnode.protocols.header import PeerId
 
@@ -38,12 +43,15 @@ _FIRST_PAUSE_S = 0.05
 _HEAD_START = 1 / 40
 """Share of `handshake_s` by which the member of the lower index dials first, so that attempts rarely cross."""
 
+_DIRECT_PAUSE_MAX_S = 120.0
+"""Longest pause between two attempts to replace a relayed link by a direct one."""
+
 _JITTER = random.SystemRandom()
 """Not the global generator, which the user's script may have seeded."""
 
 
 class Dialer:
-    """Connects to members at their addresses in the genesis."""
+    """Connects to members by their routes."""
 
     def __init__(
         self,
@@ -53,7 +61,11 @@ class Dialer:
         tls: ssl.SSLContext,
         callbacks: LinkCallbacks,
         versions: WireVersions,
+        routes: Routes,
+        discovery: Discovery,
     ) -> None:
+        self._routes = routes
+        self._discovery = discovery
         self._me = me
         self._genesis = genesis
         self._network = genesis.network
@@ -64,78 +76,109 @@ class Dialer:
 
     async def maintain(self, peer: PeerId) -> None:
         """Keep a link to this peer open until cancelled, except while it is banned."""
-        address, seconds = self._genesis.members[peer].address, self._config.handshake_s
-        head_start = _HEAD_START * seconds if peer < self._me else 0.0
+        head_start = _HEAD_START * self._config.handshake_s if peer < self._me else 0.0
+        if self._genesis.members[peer].address is None and self._genesis.members[self._me].address is not None:
+            head_start = HEAD_START_S  # the peer may get a direct link
         pause = _FIRST_PAUSE_S
         await asyncio.sleep(head_start)
         while True:
             if self._mesh.link_to(peer) is None and self._mesh.is_allowed(peer):
                 try:
-                    await try_addresses(address, seconds, partial(self._open, peer))
+                    await self._discovery.reach(peer, partial(self._dial, peer))
                 except (OSError, LinkError) as error:
+                    if isinstance(error, Unreachable):
+                        self._routes.relent(peer)
                     if self._mesh.link_to(peer) is None:
-                        self._mesh.no_link(peer, str(error) or type(error).__name__)
+                        reason = error if isinstance(error, Unreachable) else str(error) or "the peer does not answer"
+                        self._mesh.no_link(peer, reason)
             if (link := self._mesh.link_to(peer)) is not None:
                 await link.down.wait()
+                self._routes.avoid(peer, link.relay)
                 await asyncio.sleep(head_start)
                 pause = _FIRST_PAUSE_S
             await asyncio.sleep(pause * _JITTER.uniform(0.5, 1.5))
             pause = min(2 * pause, self._config.reconnect_s)
 
+    async def prefer_direct(self, link: Link) -> None:
+        """Try to replace a relayed link by a direct one, as long as it is up."""
+        pause = self._config.reconnect_s
+        while ways := [way for way in self._routes.ways(link.peer) if way.relay is None]:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(link.down.wait(), pause * _JITTER.uniform(0.5, 1.5))
+            if not link.up:
+                return
+            with suppress(OSError, LinkError):
+                await self._open(link.peer, ways)
+            pause = min(2 * pause, _DIRECT_PAUSE_MAX_S)
+
     async def ask_for_decision(self, peer: PeerId) -> bytes | None:
         """See `Mesh.ask_for_decision`."""
-        return await fetch_decision(self._genesis.members[peer].address, self._tls, self._network)
+        return await fetch_decision(self._routes.to(peer), self._tls, self._network)
 
     async def ask_for_vouch(self, peer: PeerId) -> bytes | None:
         """See `Mesh.ask_for_vouch`."""
-        address, certificate = self._genesis.members[peer].address, self._genesis.certificates_der[peer]
-        return await fetch_vouch(address, certificate, self._tls, self._network)
+        certificate = self._genesis.certificates_der[peer]
+        return await fetch_vouch(self._routes.to(peer), certificate, self._tls, self._network)
 
-    async def _open(self, peer: PeerId, ip: str) -> None:
+    async def ask_for_relay(self, peer: PeerId) -> bytes | None:
+        """The member's offer of its relay; None if it serves none."""
+        return await fetch_from(self._routes.to(peer), self._genesis.certificates_der[peer], self._tls, "/v1/relay")
+
+    async def _dial(self, peer: PeerId, address: str | None) -> None:
+        """Open a link by the peer's route, or at another address that it has announced."""
+        own = address is None or address == self._genesis.members[peer].address
+        await self._open(peer, self._routes.ways(peer) if own else [Way(str(address))])
+
+    async def _open(self, peer: PeerId, ways: Sequence[Way]) -> None:
         link = self._mesh.new_link(peer)
         pair = secrets.token_hex(PAIR_DIGITS // 2)
         try:
             for name in CHANNELS:
-                await self._open_channel(link, name, pair, ip)
+                ways = [await self._open_channel(link, name, pair, ways)]
         except BaseException:
+            self._routes.avoid(peer, link.relay)
             link.close()
             raise
-        if link.up and (self._me < peer or self._mesh.link_to(peer) is None):
+        if link.up and (self._me < peer or self._is_needed(link)):
             self._mesh.established(link)
         else:
             link.down.set()  # the delegate never heard of it
             link.close()
 
-    async def _open_channel(self, link: Link, name: str, pair: str, ip: str) -> None:
-        address = self._genesis.members[link.peer].address
-        plain = name == VECTORS and link.plain_vectors
-        host, port = split_address(address)
-        nbytes = len(upgraded(self._network, self._versions))
-        transport, reply = await asyncio.get_running_loop().create_connection(
-            lambda: ReadExactly(nbytes),
-            ip,
-            port,
-            ssl=None if plain else self._tls,
-            server_hostname=None if plain else host,
-            ssl_handshake_timeout=None if plain else self._config.handshake_s,
-        )
-        if self._mesh.link_to(link.peer) is not None:
-            reply.done.cancel()
+    def _is_needed(self, link: Link) -> bool:
+        present = self._mesh.link_to(link.peer)
+        return present is None or (present.relay is not None and link.relay is None)
+
+    def _check_member(self, peer: PeerId, transport: asyncio.Transport) -> None:
+        if (found := self._mesh.identify(transport)) != peer:
+            other = "a non-member" if found is None else self._genesis.members[found].name
+            raise LinkError(f"it is {other}; correct the address in the genesis")
+
+    async def _open_channel(self, link: Link, name: str, pair: str, ways: Sequence[Way]) -> Way:
+        """Open a channel by one of these ways, and return that."""
+        plain, seconds = name == VECTORS and link.plain_vectors, self._config.handshake_s
+        reader = partial(ReadExactly, len(upgraded(self._network, self._versions)))
+        tls, check = (None, None) if plain else (self._tls, partial(self._check_member, link.peer))
+        try:
+            connection = await connect(self._routes.to(link.peer), reader, tls, check, seconds, ways)
+        except Unreachable as error:
+            if link.channels:  # the way has worked a moment ago
+                raise LinkError(str(error)) from error
+            raise
+        transport, reply, link.relay = connection.transport, connection.protocol, connection.way.relay
+        if not self._is_needed(link):
+            link.relay = None  # it has not failed
             transport.close()  # after an abort, the peer would log a failed handshake
             raise LinkError("the peer opened a link meanwhile")
         if plain:
             transport.write(pair.encode())
         else:
-            found = self._mesh.identify(transport)
-            if found != link.peer:
-                reply.done.cancel()
-                transport.abort()
-                other = "a non-member" if found is None else self._genesis.members[found].name
-                raise LinkError(f"{address} is {other}; correct the address in the genesis")
-            headers = f"{peer_headers(self._network, self._versions)}Host: {address.rpartition(':')[0]}\r\n"
+            host = connection.way.address.rpartition(":")[0]
+            headers = f"{peer_headers(self._network, self._versions)}Host: {host}\r\n"
             transport.write(f"GET /v1/link/{name}?pair={pair} HTTP/1.1\r\n{headers}{UPGRADE_HEADERS}\r\n".encode())
         try:
-            version = self._check_answer(link.peer, await reply.done)
+            async with asyncio.timeout(seconds):
+                version = self._check_answer(link.peer, await reply.done)
         except BaseException:  # also the timeout
             transport.abort()
             raise
@@ -147,6 +190,7 @@ class Dialer:
             transport.abort()
             raise LinkError("the peer was banned during the handshake")
         link.attach(name, transport)
+        return connection.way
 
     def _check_answer(self, peer: PeerId, answer: bytes) -> int:
         """The wire version that the peer's answer to a request leads to.

@@ -3,18 +3,21 @@
 import asyncio
 import re
 import socket
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol, cast
 
 from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.relay_url import RelayUrl
 from p2pnode.errors import LinkError, Malformed, WireError
-from p2pnode.network import compression
+from p2pnode.network import compression, stalls
 from p2pnode.network.channels import Channel, ControlChannel, IncomingVector, VectorChannel
 from p2pnode.network.codec import ADDED_IN, Heartbeat, WireMessage, decode, encode
 from p2pnode.network.connectivity import Connectivity
 from p2pnode.network.liveness import SILENCE_S, Pulse, set_socket_options
 from p2pnode.network.rate_limits import PeerRateLimiter
+from p2pnode.network.relay.failures import Unreachable
 from p2pnode.network.versions import WireVersions
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.storage.partial_transfers import PartialTransfers
@@ -71,6 +74,9 @@ class Delegate(Protocol):
 
     def admit_vector(self, peer: PeerId, slot: Slot, digest: Digest, nbytes: int) -> Admission: ...
 
+    def receiving(self, peer: PeerId, digest: Digest, filled: int) -> None:
+        """An admitted vector has so many bytes now. Called at most every 0.1 s for a peer, while they arrive."""
+
     def vector(self, peer: PeerId, digest: Digest, vector: WireVector) -> None: ...
 
     def retransmission_needed(self, peer: PeerId, digest: Digest) -> None: ...
@@ -93,7 +99,8 @@ class Link:
     """The two channels to one peer. When one is lost, the link closes the other.
 
     The peer's rate limits and its interrupted vectors outlive the link. `version` is the wire version that both ends
-    agreed on when the control channel was opened. `unlinked` is from the peer's last heartbeat.
+    agreed on when the control channel was opened. `unlinked` is from the peer's last heartbeat. `relay` carries the
+    link, unless it is direct.
     """
 
     peer: PeerId
@@ -107,6 +114,9 @@ class Link:
     version: int = 0
     pulse: Pulse = field(default_factory=Pulse)
     unlinked: frozenset[PeerId] = frozenset()
+    relay: RelayUrl | None = None
+    up_since: float = 0.0
+    watch: stalls.StallWatch = field(default_factory=stalls.StallWatch)
 
     def attach(self, name: str, transport: asyncio.Transport) -> Channel:
         """Make a connection the channel of this name. The channel reads nothing before `resume`."""
@@ -114,8 +124,16 @@ class Link:
         if name == CONTROL:
             channel = ControlChannel(self, self.limiter, self.config.control_backlog_bytes_max)
         else:
-            limit, known = self.config.vector_backlog_bytes_max, self.version >= compression.WIRE_VERSION
-            channel = VectorChannel(self, self.limiter, limit, self.partials, self.peer, compression=known)
+            channel = VectorChannel(
+                self,
+                self.limiter,
+                self.config.vector_backlog_bytes_max,
+                self.partials,
+                self.peer,
+                compression=self.version >= compression.WIRE_VERSION,
+                on_beat=self._beat if self.version >= stalls.WIRE_VERSION else None,
+                on_progress=self._progress,
+            )
         set_socket_options(transport)
         transport.pause_reading()  # the node cannot answer before the link is up
         transport.set_protocol(channel)
@@ -140,12 +158,30 @@ class Link:
         """Let time pass: send the heartbeat if it is due, and close the link if the peer has vanished."""
         if self.dead:
             self.lost(LinkError("the peer's system acknowledges nothing"))
+        elif self._stalls():
+            self.lost(LinkError(f"the link through the relay {self.relay} stalls"))
         elif self.carries(heartbeat):
             received = self.control.bytes_received + self.vectors.bytes_received
             if self.pulse.tick(seconds, received, reading=self.control.reading) and self.control.drained:
                 self.control.send(encode(heartbeat))
             if self.pulse.silent:
                 self.lost(LinkError(f"no heartbeat for {SILENCE_S:g} s"))
+
+    def _stalls(self) -> bool:
+        """Send a beat over a relayed link, and judge those of the peer."""
+        if self.relay is None or self.version < stalls.WIRE_VERSION:
+            return False
+        now, control, vectors = time.monotonic() - self.up_since, self.control, self.vectors
+        vectors.send_beat(round(1000 * now), control.bytes_sent)
+        return self.watch.stalled(
+            now, (control.bytes_received, control.reading), (vectors.bytes_received, vectors.reading)
+        )
+
+    def _beat(self, milliseconds: int, control_bytes: int) -> None:
+        self.watch.beat(time.monotonic() - self.up_since, milliseconds / 1000, control_bytes)
+
+    def _progress(self, digest: Digest, filled: int) -> None:
+        self.delegate.receiving(self.peer, digest, filled)
 
     @property
     def control(self) -> ControlChannel:
@@ -214,7 +250,7 @@ class LinkCallbacks:
         identify: the member whose certificate the other end showed, None for a non-member.
         is_allowed: whether a member is not banned.
         log_once: logs a warning unless the same one was logged before.
-        no_link: logs and keeps why there is no link to a member.
+        no_link: logs and keeps why there is no link to a member: a text, or the failure of each way.
         in_other_network: learns of members that missed a change of the network, or know one that this node missed.
         decision_after: the encoded decision that ended a network, if this node knows it.
         last_vouch: the encoded vouch with which this node left a network.
@@ -227,7 +263,7 @@ class LinkCallbacks:
     identify: Callable[[asyncio.Transport], PeerId | None]
     is_allowed: Callable[[PeerId], bool]
     log_once: Callable[..., None]
-    no_link: Callable[[PeerId, str], None]
+    no_link: Callable[[PeerId, str | Unreachable], None]
     in_other_network: Callable[[PeerId], None]
     decision_after: Callable[[bytes], bytes | None]
     last_vouch: Callable[[bytes], bytes | None]
@@ -260,12 +296,15 @@ class ReadExactly(asyncio.BufferedProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         if not self.done.done():
             self.done.set_exception(LinkError("the peer closed the connection; check that it has the same genesis"))
+            self.done.exception()  # nobody awaits an attempt that has lost the race
 
 
 def retransmissions(transport: asyncio.Transport | None) -> int:
     """TCP retransmissions and probes in a row without an acknowledgement; 0 where the system does not report them."""
     connection = None if transport is None else transport.get_extra_info("socket")
     if connection is None or connection.fileno() < 0 or not hasattr(socket, "TCP_INFO"):
+        return 0
+    if connection.family == socket.AF_UNIX:  # a relayed stream
         return 0
     info: bytes = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
     return sum(info[_RETRANSMITS_AND_PROBES])

@@ -1,10 +1,11 @@
 """Accepts links from members.
 
 `GET /v1/link/control` and `/v1/link/bulk` upgrade a connection to a channel. `GET /v1/changes/NETWORK` answers with the
-decision that ended a network, for members that missed it or are new. `GET /v1/links` lists this node's links.
+decision that ended a network, for members that missed it or are new. `GET /v1/links` lists this node's links, and
+`GET /v1/relay` offers its relay.
 
 Non-members fail the TLS handshake. Banned members are disconnected right after it, before the node reads a byte of
-their request. Addresses that connect too often get no handshake.
+their request. Addresses that connect too often get no handshake. Callers at a relay are counted by their keys instead.
 """
 
 import asyncio
@@ -17,11 +18,13 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from email.utils import formatdate
+from functools import partial
 from http import HTTPStatus
 from typing import Any, cast
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings import split_address
 from p2pnode.errors import LinkError
 from p2pnode.network.link import (
@@ -38,6 +41,10 @@ from p2pnode.network.link import (
     upgraded,
 )
 from p2pnode.network.rate_limits import ConnectionLimiter
+from p2pnode.network.relay.client import listen_at
+from p2pnode.network.relay.failures import Failure
+from p2pnode.network.relay.server import Relay
+from p2pnode.network.routes import Routes
 from p2pnode.network.versions import WireVersions, announced_versions
 from p2pnode.protocols.header import PeerId
 
@@ -54,6 +61,7 @@ once; and how many such connections stay open."""
 _REQUEST = re.compile(rf"GET /v1/link/({'|'.join(CHANNELS)})\?pair=([0-9a-f]{{1,{PAIR_DIGITS}}}) HTTP/1.1\r\n".encode())
 _DECISION = re.compile(rb"GET /v1/changes/([0-9a-f]{64})(/vouch)? HTTP/1.1\r\n")
 _LINKS = b"GET /v1/links HTTP/1.1\r\n"
+_RELAY = b"GET /v1/relay HTTP/1.1\r\n"
 _REQUEST_END = b"\r\n\r\n"
 _REQUEST_BYTES_MAX = 512
 """The node closes a connection that sends more. A request has some 230 bytes and a host name of at most 253."""
@@ -62,6 +70,9 @@ _CONNECTIONS_MAX = 2 * len(CHANNELS)
 """Connections that one member may open: those of its link, and of the link that replaces it."""
 
 _ACCEPT_RETRY_S = 0.05
+
+_DRAIN_S = 3.0
+"""Seconds for which a stopping node still relays: its peers' last messages to each other may be on their way."""
 
 _BACKLOG = 128
 """Connections that the system accepts before the node does."""
@@ -84,9 +95,10 @@ def listen(address: str) -> socket.socket:
 
 
 class Listener:
-    """Listens at the node's address, and makes links of the connections that members open.
+    """Listens at the node's address and its relays, and makes links of the connections that members open.
 
-    `spawn` runs a coroutine as a task that the mesh cancels when it stops.
+    `spawn` runs a coroutine as a task that the mesh cancels when it stops. `served` is the node's own relay, which
+    shares its port.
     """
 
     def __init__(
@@ -98,7 +110,17 @@ class Listener:
         callbacks: LinkCallbacks,
         spawn: Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"],
         versions: WireVersions,
+        routes: Routes,
+        served: Relay | None = None,
     ) -> None:
+        self._routes = routes
+        self._served = served
+        self._serving: asyncio.Task[None] | None = None
+        self._stopped = False
+        self._handshakes: set[asyncio.Task[None]] = set()
+        self.relays: dict[RelayUrl, Failure | None] = {}
+        """The relays at which the node listens, and why it is not registered at one."""
+        self._keys = {bytes.fromhex(member.public_key): PeerId(i) for i, member in enumerate(genesis.members)}
         self._me = me
         self._genesis = genesis
         self._network = genesis.network
@@ -126,10 +148,40 @@ class Listener:
                 f"cannot listen on {self._config.listen}: {error.strerror}; free it, or change `listen`"
             ) from error
         server.setblocking(False)
-        self._spawn(self._accept(server))
+        if self._served is None:
+            self._spawn(self._accept(server))
+        else:
+            self._serving = asyncio.create_task(self._served.serve(server, self._beside_relay))
+
+    def register(self) -> None:
+        """Listen at each of the node's relays, unless it does so already."""
+        for relay in self._routes.own:
+            if relay not in self.relays:
+                self.relays[relay] = None
+                accept, welcome, report = (
+                    partial(each, relay) for each in (self._relayed, self._welcome, self._report)
+                )
+                routes, seconds = self._routes, self._config.handshake_s
+                self._spawn(listen_at(relay, routes.identity, accept, routes.room, welcome, report, seconds))
+
+    async def stop_relaying(self) -> None:
+        """End the node's own relay, after `stop`."""
+        if self._served is None or self._serving is None:
+            return
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_DRAIN_S):
+                    while self._served.streams:
+                        await asyncio.sleep(_ACCEPT_RETRY_S)
+        finally:
+            self._serving.cancel()
+            await asyncio.wait([self._serving])
 
     def stop(self) -> None:
-        """Close every connection."""
+        """Close every connection of the node's links."""
+        self._stopped = True
+        for task in self._handshakes:
+            task.cancel()
         for peer in list(self._connections):
             self.disconnect(peer)
         for link in self._half_open.values():
@@ -166,6 +218,32 @@ class Listener:
                     free.release()
                     self._delay(connection, host)
 
+    def _beside_relay(self, connection: socket.socket, host: str) -> None:
+        """Take a connection to the shared port that is not for the relay."""
+        if self._stopped or len(self._handshakes) >= _HANDSHAKES_MAX:
+            connection.close()
+        elif self._limiter.admits(host, time.monotonic()):
+            self._handshakes.add(task := self._spawn(self._handshake(connection, host)))
+            task.add_done_callback(self._handshakes.discard)
+        else:
+            self._delay(connection, host)
+
+    def _welcome(self, relay: RelayUrl, caller: bytes) -> bool:
+        """Whether to answer a call. A relay that lies about its callers uses up only their limits at that relay."""
+        peer = self._keys.get(caller)
+        if peer is None:
+            self._mesh.log_once("connection refused", peer="a non-member", relay=str(relay))
+            return False
+        return self._limiter.admits_source(f"{relay} {peer}", time.monotonic())
+
+    def _relayed(self, relay: RelayUrl, connection: socket.socket, caller: bytes) -> None:
+        self._spawn(self._handshake(connection, str(relay), relay))
+
+    def _report(self, relay: RelayUrl, failure: Failure | None) -> None:
+        self.relays[relay] = failure
+        if failure is not None:
+            self._mesh.log_once("not at the relay", reason=f"{failure}. Remedy: {failure.remedy}")
+
     def _delay(self, connection: socket.socket, host: str) -> None:
         """Close a connection over the limit, after a while if there is room."""
         self._mesh.log_once("too many connections", host=host)
@@ -180,13 +258,13 @@ class Listener:
         self._tarpit.add(connection)
         asyncio.get_running_loop().call_later(_TARPIT_S, close)
 
-    async def _handshake(self, connection: socket.socket, host: str) -> None:
+    async def _handshake(self, connection: socket.socket, host: str, relay: RelayUrl | None = None) -> None:
         try:
             if self._genesis.vectors == "plain" and not await self._begins_with_tls(connection):
                 await self._accept_plain_vectors(connection)
                 return
             await asyncio.get_running_loop().connect_accepted_socket(
-                lambda: _RequestReader(self._admit, self._answer, self._headers),
+                lambda: _RequestReader(self._admit, partial(self._answer, relay=relay), self._headers),
                 connection,
                 ssl=self._tls,
                 ssl_handshake_timeout=self._config.handshake_s,
@@ -247,13 +325,17 @@ class Listener:
             _abort(oldest)
         return True
 
-    def _answer(self, transport: asyncio.Transport, request: bytes) -> HTTPStatus | bytes | None:
+    def _answer(
+        self, transport: asyncio.Transport, request: bytes, relay: RelayUrl | None = None
+    ) -> HTTPStatus | bytes | None:
         """Make a connection the channel that it requests; else return the body, or the status of the error."""
         if (asked := _DECISION.match(request)) is not None:
             kept = self._mesh.last_vouch if asked[2] else self._mesh.decision_after
             return kept(bytes.fromhex(asked[1].decode())) or HTTPStatus.NOT_FOUND
         if request.startswith(_LINKS):
             return self._mesh.connectivity().model_dump_json().encode()
+        if request.startswith(_RELAY):
+            return self._routes.offer or HTTPStatus.NOT_FOUND
         found = _REQUEST.match(request)
         if found is None or f"\r\nUpgrade: {UPGRADE}\r\n".encode() not in request:
             return HTTPStatus.UPGRADE_REQUIRED
@@ -273,7 +355,7 @@ class Listener:
         link = self._half_open_link(peer, pair)
         if name in link.channels:
             return HTTPStatus.CONFLICT
-        link.version = version
+        link.version, link.relay = version, link.relay or relay
         transport.write(upgraded(self._network, self._versions))
         link.attach(name, transport)
         self._establish((peer, pair))

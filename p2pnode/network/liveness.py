@@ -51,7 +51,7 @@ class Pulse:
 def set_socket_options(transport: asyncio.Transport) -> None:
     """Turn keepalive on, and Nagle's algorithm off: asyncio leaves it on for connections that the listener accepts."""
     connection = transport.get_extra_info("socket")
-    if connection is None or connection.fileno() < 0:
+    if connection is None or connection.fileno() < 0 or connection.family == socket.AF_UNIX:
         return
     with suppress(OSError):  # the peer has reset the connection
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

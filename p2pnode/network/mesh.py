@@ -6,7 +6,6 @@ channel. It cannot forge them, as members signed their digests. The node blames 
 """
 
 import asyncio
-import errno
 import time
 from collections import Counter
 from collections.abc import Collection, Coroutine
@@ -17,15 +16,21 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.config.keys import NodeKey
 from p2pnode.config.node_config import NodeConfig
-from p2pnode.errors import LinkError
+from p2pnode.errors import ConfigError, LinkError
 from p2pnode.monitoring.log import Log
+from p2pnode.network import stalls
 from p2pnode.network.channels import IncomingVector
 from p2pnode.network.codec import ADDED_IN, Heartbeat, WireMessage, encode
 from p2pnode.network.connectivity import Connectivity
 from p2pnode.network.dialer import Dialer
+from p2pnode.network.discovery import Discovery
 from p2pnode.network.link import CHANNELS, Delegate, Link, LinkCallbacks
 from p2pnode.network.listener import Listener
 from p2pnode.network.rate_limits import PeerRateLimiter, allowance
+from p2pnode.network.relay.failures import Cause, Unreachable
+from p2pnode.network.relay.server import Relay, connections_for, member_token, relay_context
+from p2pnode.network.request import certificate_of
+from p2pnode.network.routes import Routes
 from p2pnode.network.tls import client_context, server_context
 from p2pnode.network.versions import WIRE_VERSIONS
 from p2pnode.protocols.header import Digest, PeerId, Slot
@@ -45,6 +50,9 @@ _SHUTDOWN_S = 0.5
 """Seconds that a node waits for its links to close."""
 
 _DEAD_LINKS_EVERY_S = 1.0
+
+_SEEK_RELAY_AFTER_S = 3.0
+"""Seconds without a link to a member after which the node asks its peers whether they relay."""
 
 
 class Mesh:
@@ -86,12 +94,16 @@ class Mesh:
             delegate.in_other_network,
             delegate.decision_after,
             delegate.last_vouch,
-            self._link_to,
+            self.link,
             self._connectivity,
         )
-        self._dialer = Dialer(me, genesis, config, client_context(home, genesis, identity), callbacks, WIRE_VERSIONS)
-        tls = server_context(home, genesis, identity)
-        self._listener = Listener(me, genesis, config, tls, callbacks, self._spawn, WIRE_VERSIONS)
+        identity = identity or NodeKey.load(home.key)
+        self._routes = routes = Routes(me, genesis, config, identity)
+        self._discovery = Discovery(me, genesis, config, log)
+        tls = client_context(home, genesis, identity)
+        self._dialer = Dialer(me, genesis, config, tls, callbacks, WIRE_VERSIONS, routes, self._discovery)
+        tls, served = server_context(home, genesis, identity), own_relay(home, genesis, config, identity)
+        self._listener = Listener(me, genesis, config, tls, callbacks, self._spawn, WIRE_VERSIONS, routes, served)
         self._links: dict[PeerId, Link] = {}
         self._obstacles: dict[PeerId, str] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -106,9 +118,13 @@ class Mesh:
             LinkError: if the address cannot be listened on.
         """
         self._listener.start()
+        self._listener.register()
+        await self._discovery.start()
         for peer in self._peers:
             self._spawn(self._dialer.maintain(peer))
         self._spawn(self._watch_links())
+        if self._genesis.vectors != "plain":
+            self._spawn(self._seek_relays())
 
     async def stop(self) -> None:
         """Close every link and stop listening."""
@@ -122,11 +138,25 @@ class Mesh:
         with suppress(TimeoutError):
             async with asyncio.timeout(_SHUTDOWN_S):
                 await asyncio.gather(*(link.down.wait() for link in open_links))
+        await self._discovery.stop()
+        await self._listener.stop_relaying()
 
     @property
     def connected(self) -> tuple[PeerId, ...]:
         """Members whose link is up, by index."""
         return tuple(peer for peer, link in sorted(self._links.items()) if link.up)
+
+    def link(self, peer: PeerId) -> Link | None:
+        """The link to a member, if it is up."""
+        return next(iter(self._open_links(peer)), None)
+
+    def unlinked(self, peer: PeerId) -> frozenset[PeerId]:
+        """The members to which a peer has no link, by its last heartbeat; none where no link to it is up."""
+        return next((link.unlinked for link in self._open_links(peer)), frozenset())
+
+    def relay(self, peer: PeerId) -> str | None:
+        """The relay that carries the link to a member, without its token; None for a direct link, or none."""
+        return next((str(link.relay) for link in self._open_links(peer) if link.relay), None)
 
     def wire_version(self, peer: PeerId) -> int | None:
         """The wire version of the link to a member; None where no link is up."""
@@ -214,9 +244,6 @@ class Mesh:
         links = self._links.values() if to is None else filter(None, [self._links.get(to)])
         return [link for link in links if link.up]
 
-    def _link_to(self, peer: PeerId) -> Link | None:
-        return next(iter(self._open_links(peer)), None)
-
     def _connectivity(self) -> Connectivity:
         return Connectivity.of({link.peer: link.unlinked for link in self._open_links(None)})
 
@@ -224,9 +251,27 @@ class Mesh:
         """Send heartbeats, and close dead links, so that they are reopened as soon as the network heals."""
         while True:
             await asyncio.sleep(_DEAD_LINKS_EVERY_S)
-            heartbeat = Heartbeat(tuple(peer for peer in self._peers if self._link_to(peer) is None))
+            heartbeat = Heartbeat(tuple(peer for peer in self._peers if self.link(peer) is None))
             for link in self._open_links(None):
                 link.tick(_DEAD_LINKS_EVERY_S, heartbeat)
+
+    async def _seek_relays(self) -> None:
+        """Ask peers for their relays while they have links that this node lacks. Each link is asked once."""
+        asked: dict[PeerId, Link] = {}
+        lacking: set[PeerId] = set()
+        while True:
+            before, lacking = lacking, {p for p in self._peers if self.link(p) is None and self._delegate.is_allowed(p)}
+            for link in self._open_links(None):
+                may_relay = link.version >= stalls.WIRE_VERSION and self._genesis.members[link.peer].address is not None
+                if may_relay and asked.get(link.peer) is not link and (before & lacking) - link.unlinked:
+                    asked[link.peer] = link
+                    self._spawn(self._ask_for_relay(link.peer))
+            await asyncio.sleep(_SEEK_RELAY_AFTER_S)
+
+    async def _ask_for_relay(self, peer: PeerId) -> None:
+        if (offer := await self._dialer.ask_for_relay(peer)) is not None:
+            self._routes.hear_offer(peer, offer)
+            self._listener.register()
 
     def _new_link(self, peer: PeerId) -> Link:
         plain = self._genesis.vectors == "plain"
@@ -240,19 +285,26 @@ class Mesh:
             old.lost(LinkError("replaced by a newer link"))
         if self.me < link.peer:  # the peer gives up an attempt that crossed this node's
             self._listener.drop_half_open(link.peer)
-        self._links[link.peer] = link
+        self._links[link.peer], link.up_since = link, time.monotonic()
+        if link.relay is not None:
+            self._log.info("relayed", peer=self._genesis.members[link.peer].name, relay=str(link.relay))
+            self._spawn(self._dialer.prefer_direct(link))
         self._obstacles.pop(link.peer, None)
         self._delegate.connected(link.peer)
         for channel in link.channels.values():
             channel.resume()
 
     def _identify(self, transport: asyncio.Transport) -> PeerId | None:
-        return self._members.get(transport.get_extra_info("ssl_object").getpeercert(binary_form=True))
+        return self._members.get(certificate_of(transport))
 
-    def _no_link(self, peer: PeerId, reason: str) -> None:
+    def _no_link(self, peer: PeerId, cause: str | Unreachable) -> None:
+        reason, failures = str(cause), () if isinstance(cause, str) else cause.failures
+        if failures and (last := failures[-1]).cause is not Cause.BROKEN:
+            reason += f". Remedy: {last.remedy}"
+        absent = bool(failures) and failures[-1].cause in (Cause.CLOSED, Cause.ABSENT)
         name, known = self._genesis.members[peer].name, self._obstacles.get(peer) == reason
         self._obstacles[peer] = reason
-        if time.monotonic() >= self._starts_until or f"[Errno {errno.ECONNREFUSED}]" not in reason:
+        if time.monotonic() >= self._starts_until or not absent:
             self._log_once("no link yet", peer=name, reason=reason)
         elif not known:
             self._log.info("no link yet", peer=name, reason=reason)
@@ -268,3 +320,21 @@ class Mesh:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
+
+
+def own_relay(home: Home, genesis: Genesis, config: NodeConfig, identity: NodeKey) -> Relay | None:
+    """The relay that a member serves by `relay = true`.
+
+    Raises:
+        ConfigError: if it cannot.
+    """
+    if not config.relay:
+        return None
+    if genesis.vectors == "plain":
+        raise ConfigError('relay = true: vectors = "plain" are never relayed. Remedy: remove that line of node.toml')
+    tls = None
+    if config.relay_certificate is not None:
+        tls = relay_context(
+            home.path / config.relay_certificate, home.path / (config.relay_key or config.relay_certificate)
+        )
+    return Relay(member_token(identity), tls, connections_for(len(genesis.members)))

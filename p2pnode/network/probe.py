@@ -1,7 +1,6 @@
-"""Checks members' addresses by one TLS handshake each. Works while this node is stopped."""
+"""Checks the routes to members by one TLS handshake each. Works while this node is stopped."""
 
 import asyncio
-import os
 import secrets
 import socket
 import ssl
@@ -18,7 +17,9 @@ from p2pnode.config.settings import split_address
 from p2pnode.network.addresses import try_addresses
 from p2pnode.network.connectivity import Connectivity
 from p2pnode.network.link import describe_networks, other_network
-from p2pnode.network.request import NO_ANSWER, get
+from p2pnode.network.relay.connect import Route
+from p2pnode.network.relay.failures import Cause, Failure, Unreachable, Way, failure_of
+from p2pnode.network.request import get
 from p2pnode.network.tls import client_context
 from p2pnode.network.versions import WIRE_VERSIONS, announced_versions
 from p2pnode.protocols.header import PeerId
@@ -30,7 +31,8 @@ class ProbeResult:
 
     `member` is None if no member answered, for the reason `trouble`. `refused` means that a server answered that does
     not share the genesis, or no wire version. `clock_apart_s` is how far the member's clock is ahead. `view` has
-    its links, unless its release does not report them.
+    its links, unless its release does not report them. `way` led to the answer; without one, `failures` has the cause
+    for each way.
     """
 
     member: PeerId | None
@@ -38,36 +40,38 @@ class ProbeResult:
     trouble: str = ""
     clock_apart_s: float = 0.0
     view: Connectivity | None = None
+    way: Way | None = None
+    failures: tuple[Failure, ...] = ()
 
 
 def probe_peers(
     home: Home, genesis: Genesis, identity: NodeKey, peers: Sequence[PeerId], patience_s: float
 ) -> list[ProbeResult]:
     """Probe the addresses of these members concurrently, as the member with this home and identity."""
-    context = client_context(home, genesis, identity)
+    context, room = client_context(home, genesis, identity), genesis.first_network
+    routes = [Route.to(genesis, peer, identity, room) for peer in peers]
 
     async def probe_all() -> list[ProbeResult]:
-        return await asyncio.gather(*(_probe(genesis, peer, context, patience_s) for peer in peers))
+        return await asyncio.gather(*(_probe(genesis, route, context, patience_s) for route in routes))
 
     return asyncio.run(probe_all())
 
 
-async def _probe(genesis: Genesis, peer: PeerId, context: ssl.SSLContext, patience_s: float) -> ProbeResult:
-    address = genesis.members[peer].address
+async def _probe(genesis: Genesis, route: Route, context: ssl.SSLContext, patience_s: float) -> ProbeResult:
     try:
-        answer = await get(address, context, "/v1/links", patience_s)
-    except ssl.SSLError as error:
-        return ProbeResult(None, refused=True, trouble=error.reason or str(error))
-    except NO_ANSWER as error:
-        return ProbeResult(None, trouble=_describe(error))
+        answer = await get(route, context, "/v1/links", patience_s)
+    except Unreachable as error:
+        refused = any(failure.cause in (Cause.FOREIGN_CERTIFICATE, Cause.DECLINED) for failure in error.failures)
+        trouble = error.failures[0].detail if len(error.failures) == 1 else str(error)
+        return ProbeResult(None, refused, trouble, failures=error.failures)
     head = answer.head
     if (versions := announced_versions(head)) is not None and WIRE_VERSIONS.common(versions) is None:
-        return ProbeResult(None, refused=True, trouble=WIRE_VERSIONS.explain_refusal(versions))
+        return ProbeResult(None, refused=True, trouble=WIRE_VERSIONS.explain_refusal(versions), way=answer.way)
     if (theirs := other_network(head, genesis.network)) is not None:
-        return ProbeResult(None, refused=True, trouble=describe_networks(theirs, genesis.network))
+        return ProbeResult(None, refused=True, trouble=describe_networks(theirs, genesis.network), way=answer.way)
     member = PeerId(genesis.certificates_der.index(answer.certificate))
     view = Connectivity.parse(answer.body or b"", len(genesis.members))
-    return ProbeResult(member, clock_apart_s=_clock_apart(head), view=view)
+    return ProbeResult(member, clock_apart_s=_clock_apart(head), view=view, way=answer.way)
 
 
 def probe_own_address(server: socket.socket, address: str, patience_s: float) -> str | None:
@@ -99,15 +103,8 @@ def probe_own_address(server: socket.socket, address: str, patience_s: float) ->
     try:
         asyncio.run(probe())
     except OSError as error:
-        return _describe(error)
+        return failure_of(Way(address), error).detail
     return None
-
-
-def _describe(error: Exception) -> str:
-    if isinstance(error, socket.gaierror):
-        return "the name is unknown"
-    errno: int | None = getattr(error, "errno", None)
-    return os.strerror(errno) if errno is not None else str(error) or "no answer"
 
 
 def _clock_apart(head: bytes) -> float:

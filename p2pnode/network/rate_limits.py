@@ -120,7 +120,10 @@ class ConnectionLimiter:
 
     def admits(self, host: str, now: float) -> bool:
         """Count a connection from this address, unless it is over the limit."""
-        source = _source(host)
+        return self.admits_source(source_of(host), now)
+
+    def admits_source(self, source: str, now: float) -> bool:
+        """As `admits`, for any name of where a connection comes from."""
         bucket = self._buckets.pop(source, None) or TokenBucket(CONNECTIONS_PER_S, self._burst)
         self._buckets[source] = bucket
         if len(self._buckets) > _ADDRESSES_MAX:
@@ -128,7 +131,8 @@ class ConnectionLimiter:
         return bucket.afford(1.0, now)
 
 
-def _source(host: str) -> str:
+def source_of(host: str) -> str:
+    """What counts as one address."""
     address = ip_address(host)
     if isinstance(address, IPv6Address) and address.ipv4_mapped is None:
         return str(int(address) >> (address.max_prefixlen - _IPV6_PREFIX_BITS))

@@ -3,42 +3,70 @@
 import asyncio
 import re
 import ssl
+from collections.abc import Callable
 from dataclasses import dataclass
 
-from p2pnode.config.settings import split_address
-from p2pnode.network.addresses import try_addresses
+from p2pnode.errors import LinkError
 from p2pnode.network.codec import MESSAGE_BYTES_MAX
-
-NO_ANSWER = (OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError)
+from p2pnode.network.relay.connect import Route, StreamEnd, connect, streams_of
+from p2pnode.network.relay.failures import Unreachable, Way, failure_of
 
 _FOUND = re.compile(rb"HTTP/1.1 200 .*\r\nContent-Length: ([0-9]{1,9})\r\n", re.DOTALL)
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """An answer, and its sender's certificate, DER. `body` is None after an error, or if it exceeds a message."""
+    """An answer, its sender's certificate in DER, and its way. `body` is None after an error, or above a message."""
 
     head: bytes
     body: bytes | None
     certificate: bytes
+    way: Way
 
 
-async def get(address: str, tls: ssl.SSLContext, path: str, seconds: float) -> Answer:
-    """The answer to `GET path`, within `seconds` for each IP address. Raises one of `NO_ANSWER` if there is none."""
-    host, port = split_address(address)
-    request = f"GET {path} HTTP/1.1\r\nHost: {address.rpartition(':')[0]}\r\nConnection: close\r\n\r\n"
+def certificate_of(transport: asyncio.Transport) -> bytes:
+    """The certificate that the other end showed, DER."""
+    certificate: bytes = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
+    return certificate
 
-    async def ask(ip: str) -> Answer:
-        reader, writer = await asyncio.open_connection(ip, port, ssl=tls, server_hostname=host)
+
+async def get(
+    route: Route,
+    tls: ssl.SSLContext,
+    path: str,
+    seconds: float,
+    check: Callable[[asyncio.Transport], None] | None = None,
+) -> Answer:
+    """The answer to `GET path`. `seconds` and `check` are as for `connect`.
+
+    A way that shakes hands and then brings no answer is left out, and the others are tried again.
+
+    Raises:
+        Unreachable: if there is no answer.
+    """
+    ways, failures = route.ways(), []
+    while ways:
         try:
-            writer.write(request.encode())
-            certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
-            head = await reader.readuntil(b"\r\n\r\n")
-            found = _FOUND.match(head)
-            if found is None or int(found[1]) > MESSAGE_BYTES_MAX:
-                return Answer(head, None, certificate)
-            return Answer(head, await reader.readexactly(int(found[1])), certificate)
+            connection = await connect(route, StreamEnd, tls, check, seconds, ways)
+        except Unreachable as error:
+            failures += error.failures
+            break
+        (reader, writer), way = streams_of(connection), connection.way
+        try:
+            async with asyncio.timeout(seconds):
+                certificate, host = certificate_of(connection.transport), way.address.rpartition(":")[0]
+                writer.write(f"GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n".encode())
+                head = await reader.readuntil(b"\r\n\r\n")
+                found = _FOUND.match(head)
+                fits = found is not None and int(found[1]) <= MESSAGE_BYTES_MAX
+                return Answer(
+                    head, await reader.readexactly(int(found[1])) if found and fits else None, certificate, way
+                )
+        except OSError as error:
+            failures.append(failure_of(way, error))
+        except (asyncio.IncompleteReadError, asyncio.LimitOverrunError):
+            failures.append(failure_of(way, LinkError("the peer closed the connection")))
         finally:
-            writer.transport.abort()
-
-    return await try_addresses(address, seconds, ask)
+            connection.transport.abort()
+        ways = [other for other in ways if other != way]
+    raise Unreachable(*failures)

@@ -10,6 +10,7 @@ from p2pnode.config.keys import NodeKey, PassphrasePrompt
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError, WireError
 from p2pnode.network.decisions import fetch_decision
+from p2pnode.network.relay.connect import Route
 from p2pnode.network.tls import client_context
 from p2pnode.node.membership.decisions import decision_of, enter, successor
 from p2pnode.protocols.change import Decision
@@ -36,7 +37,7 @@ async def join(home: Home, ask: PassphrasePrompt, waiting: Callable[[], None]) -
     """
     genesis, key = load_genesis(home, NodeConfig.load(home.config)), NodeKey.load(home.key, ask)
     while True:
-        decision = await _next_decision(genesis, client_context(home, genesis, key))
+        decision = await _next_decision(genesis, client_context(home, genesis, key), key)
         if decision is not None:
             genesis = enter(home, genesis, decision)
         elif key.public_key.hex() in {member.public_key for member in genesis.members}:
@@ -46,10 +47,10 @@ async def join(home: Home, ask: PassphrasePrompt, waiting: Callable[[], None]) -
             await asyncio.sleep(ASK_EVERY_S)
 
 
-async def _next_decision(genesis: Genesis, tls: ssl.SSLContext) -> Decision | None:
+async def _next_decision(genesis: Genesis, tls: ssl.SSLContext, key: NodeKey) -> Decision | None:
     """The decision that ended this network, if a member knows one that its members made."""
     for answer in asyncio.as_completed(
-        [fetch_decision(member.address, tls, genesis.network) for member in genesis.members]
+        [fetch_decision(Route.to(genesis, peer, key), tls, genesis.network) for peer in genesis.committee.members]
     ):
         if (data := await answer) is None:
             continue

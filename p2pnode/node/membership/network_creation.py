@@ -19,6 +19,9 @@ from p2pnode.errors import ConfigError
 from p2pnode.files import sync
 from p2pnode.storage.signer import DurableSigner
 
+NO_PORT = "127.0.0.1:0"
+"""`listen` of a member that is reached only through relays."""
+
 
 @dataclass(frozen=True, slots=True)
 class MemberSpec:
@@ -26,29 +29,38 @@ class MemberSpec:
 
     Args:
         name: its name in the genesis.
-        address: host:port at which the others reach it.
+        address: host:port at which the others reach it; None if it has only relays.
         settings: further entries of its `node.toml`. `create_network` copies each `Path` among them into the home.
         listen: host:port that it listens on, if not `address`.
+        relays: URLs of the relays at which it listens.
     """
 
     name: str
-    address: str
+    address: str | None
     settings: Mapping[str, Any]
     listen: str | None = None
+    relays: Sequence[str] = ()
 
 
 def create_home(
-    home: Home, name: str, address: str, settings: Mapping[str, Any], listen: str, passphrase: bytes | None = None
+    home: Home,
+    name: str,
+    address: str | None,
+    settings: Mapping[str, Any],
+    listen: str,
+    passphrase: bytes | None = None,
+    relays: Sequence[str] = (),
 ) -> Member:
     """Create the home of a member that will join a network. Returns its card, for the genesis.
 
     Args:
         home: an empty or missing folder.
         name: the member's name in the genesis.
-        address: host:port at which the others reach it.
+        address: host:port at which the others reach it; None if it has only relays.
         settings: further entries of its `node.toml`.
         listen: host:port that it listens on.
         passphrase: encrypts the key; None stores it unencrypted.
+        relays: URLs of the relays at which it listens.
 
     Raises:
         ConfigError: if a value is wrong, the home already has a key, or it cannot be written.
@@ -59,6 +71,7 @@ def create_home(
         "public_key": identity.public_key.hex(),
         "certificate": identity.certificate(name),
         "address": address,
+        "relays": relays,
     }
     card = check(Member, values, "settings")
     config = _config(MemberSpec(name, address, settings, listen))
@@ -85,7 +98,7 @@ def genesis_from_cards(cards: Sequence[Path], values: Mapping[str, Any]) -> Gene
         map(Member.load, cards),
         key=lambda member: member.name,
     )
-    return _genesis(values, [member.model_dump() for member in members])
+    return genesis_of(values, [member.model_dump() for member in members])
 
 
 def build_genesis(places: Sequence[MemberSpec], values: Mapping[str, Any]) -> tuple[Genesis, list[NodeKey]]:
@@ -105,13 +118,14 @@ def build_genesis(places: Sequence[MemberSpec], values: Mapping[str, Any]) -> tu
             "public_key": identity.public_key.hex(),
             "certificate": identity.certificate(place.name),
             "address": place.address,
+            "relays": place.relays,
         }
         for place, identity in zip(places, identities, strict=True)
     ]
-    return _genesis(values, members), identities
+    return genesis_of(values, members), identities
 
 
-def _genesis(values: Mapping[str, Any], members: Sequence[Mapping[str, Any]]) -> Genesis:
+def genesis_of(values: Mapping[str, Any], members: Sequence[Mapping[str, Any]]) -> Genesis:
     """The genesis of these members. If they exchange vectors in circles, it has new random bytes for the deal."""
     values = {"version": GENESIS.version, **values, "members": members, "deal": secrets.token_hex(32)}
     genesis = Genesis.checked(values, "settings")
@@ -163,7 +177,7 @@ def _write_home(home: Home, identity: NodeKey, card: Member, config: str, passph
     identity.save(home.key, passphrase)
     DurableSigner.begin(identity, home.journal)
     home.certificate.write_text(card.certificate)
-    home.member_card.write_text(card.model_dump_json(indent=2) + "\n")
+    home.member_card.write_text(card.card_text)
     home.config.write_text(config, encoding="utf-8")
     sync(home.path.absolute().parent)
 
@@ -173,7 +187,12 @@ def _copies(place: MemberSpec) -> dict[str, str]:
 
 
 def _config(place: MemberSpec) -> str:
-    entries = {"name": place.name, "listen": place.listen or place.address, **place.settings, **_copies(place)}
+    entries = {
+        "name": place.name,
+        "listen": place.listen or place.address or NO_PORT,
+        **place.settings,
+        **_copies(place),
+    }
     values = {key: value for key, value in entries.items() if value is not None}
     check(NodeConfig, values, f"settings of {place.name}")
     return "".join(f"{key} = {_toml(value)}\n" for key, value in values.items())

@@ -398,7 +398,7 @@ async def _poll(session: aiohttp.ClientSession, node: NodeView) -> None:
 def failed_runs(results: list[dict[str, Any]], f: int) -> list[str]:
     """Why honest nodes' runs failed. Empty if only f or fewer were away, while the others took the steps."""
     failed = [result for result in results if result.get("failure")]
-    only_away = not any(result["discarded"] or result.get("certified") is False for result in failed)
+    only_away = all(one["skipped"] and not one["discarded"] and one.get("certified") is not False for one in failed)
     if len(failed) <= min(f, len(results) - 1) and only_away:
         return []
     return [f"{result['name']}: {result['failure']}" for result in failed]

@@ -78,7 +78,7 @@ class Member:
         self.greet = greet
         self.messages, self.vectors, self.links, self.ends, self.early = [], [], [], [], []
         self.banned, self.handshakes, self.retransmissions = set(), 0, []
-        self.raw_connections = []
+        self.raw_connections, self.progress = [], []
         self.strays, self.decisions = [], {}
         self._admit, self.mesh._listener._admit = self.mesh._listener._admit, self._count_handshake
 
@@ -93,6 +93,9 @@ class Member:
 
     def admit_vector(self, peer, slot, digest, nbytes):
         return Admission.TAKE if nbytes == 4 * LENGTH else Admission.REFUSE
+
+    def receiving(self, peer, digest, filled):
+        self.progress.append((peer, digest, filled))
 
     def vector(self, peer, digest, vector):
         self.vectors.append((peer, digest, vector.tobytes()))
@@ -531,7 +534,7 @@ async def test_member_with_another_genesis_gets_no_link_and_both_sides_say_why(t
         assert await b.mesh.ask_for_decision(a.me) == b"how it went on"
         assert await b.mesh.ask_for_decision(c.me) is None
         assert await b.mesh.ask_for_vouch(c.me) == b"of 2"
-        at_c, of_a = genesis.members[c.me].address, genesis.certificates_der[a.me]
+        at_c, of_a = b.mesh._routes.to(c.me), genesis.certificates_der[a.me]
         assert await fetch_vouch(at_c, of_a, b.mesh._dialer._tls, changed.network) is None
 
 
@@ -750,7 +753,7 @@ def test_members_without_a_common_wire_version_get_no_link_and_both_sides_say_wh
                 text = f"{have}. Remedy: upgrade p2pnode on {older}"
                 assert each.mesh.obstacle(other.me) == text
                 assert each.log.of("no link yet") == [{"peer": other.config.name, "reason": text}]
-            reader, _ = await old.dial(new, request().replace(b"01-04", b"01-02"))
+            reader, _ = await old.dial(new, request().replace(b"01-05", b"01-02"))
             assert b" 426 " in await reader.readline()
             assert old.strays == new.strays == []
 

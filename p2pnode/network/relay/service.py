@@ -1,0 +1,143 @@
+"""A relay as a process of its own. Its folder holds one file, `url`, so that the URL outlasts a restart."""
+
+import asyncio
+import fcntl
+import resource
+import signal
+import socket
+import struct
+from collections.abc import Callable
+from contextlib import suppress
+from ipaddress import IPv4Address
+from pathlib import Path
+
+from cryptography import x509
+
+from p2pnode.config.relay_url import RelayUrl
+from p2pnode.config.settings import split_address
+from p2pnode.errors import ConfigError, LinkError, disk_errors
+from p2pnode.files import replace_file, write_all
+from p2pnode.network.listener import listen
+from p2pnode.network.relay.server import WAITING_MAX, Relay, new_token, relay_context
+
+URL_FILE = "url"
+
+_SPARE_DESCRIPTORS = 64
+_SIOCGIFADDR = 0x8915  # netdevice(7)
+
+
+async def run_relay(
+    folder: Path,
+    listen_at: str,
+    public: str | None,
+    certificate: tuple[Path, Path] | None,
+    connections_max: int,
+    ready: Callable[[RelayUrl], None],
+) -> None:
+    """Relay until SIGINT or SIGTERM.
+
+    Args:
+        listen_at: a checked host:port.
+        public: host:port in the URL, with `wss://` before it if a proxy in front adds TLS; by default a guess.
+        certificate: the files of the certificate and its key, for `wss://`.
+        ready: gets the URL once the relay listens.
+
+    Raises:
+        ConfigError: if a setting is wrong.
+        LinkError: if the relay cannot listen.
+    """
+    tls = None if certificate is None else relay_context(*certificate)
+    earlier = load_url(folder)
+    _allow_descriptors(connections_max)
+    try:
+        server = listen(listen_at)
+    except OSError as error:
+        raise LinkError(f"cannot listen on {listen_at}: {error.strerror}. Remedy: change --listen") from error
+    with server:
+        if public is None:
+            host = _public_host(listen_at, certificate and certificate[0], earlier)
+            public = f"{host}:{server.getsockname()[1]}"
+        url = _url_of(public, new_token() if earlier is None else earlier.token, secure=tls is not None)
+        if url != earlier:
+            with disk_errors(folder):
+                folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            replace_file(folder / URL_FILE, lambda fd: write_all(fd, f"{url.text}\n".encode()))
+        serving = asyncio.create_task(Relay(url.token, tls, connections_max, metrics=True).serve(server))
+        for number in (signal.SIGINT, signal.SIGTERM):
+            asyncio.get_running_loop().add_signal_handler(number, serving.cancel)
+        ready(url)
+        with suppress(asyncio.CancelledError):
+            await serving
+
+
+def load_url(folder: Path) -> RelayUrl | None:
+    """The URL of the relay in this folder; None if it has never run.
+
+    Raises:
+        ConfigError: if the file is unusable.
+    """
+    path = folder / URL_FILE
+    try:
+        with path.open("rb") as file:
+            return RelayUrl.parse(file.read(1024).decode().strip())
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise ConfigError(f"{path}: {error.strerror}. Remedy: name a folder that this user can read") from error
+    except ValueError:
+        remedy = "copy the relay's URL into it from a member's card, or delete it for a new URL"
+        raise ConfigError(f"{path}: not a relay's URL. Remedy: {remedy}") from None
+
+
+def _url_of(public: str, token: str, *, secure: bool) -> RelayUrl:
+    origin = public.rstrip("/") if "://" in public else f"{'wss' if secure else 'ws'}://{public}"
+    try:
+        url = RelayUrl.parse(f"{origin}/{token}")
+    except ValueError:
+        raise ConfigError(f"--address {public}: no address. Remedy: write HOST:PORT, or wss://HOST:PORT") from None
+    if secure and not url.secure:
+        raise ConfigError(f"--address {public}: a relay with a certificate is wss://. Remedy: write HOST:PORT")
+    return url
+
+
+def _public_host(listen_at: str, certificate: Path | None, earlier: RelayUrl | None) -> str:
+    """A name that the certificate has; else the host of `listen_at`; for all interfaces, the last one or a guess."""
+    host = listen_at.rpartition(":")[0]
+    if split_address(listen_at)[0] in ("0.0.0.0", "::"):
+        host = _own_host() if earlier is None else earlier.address.rpartition(":")[0]
+    names = [] if certificate is None else _certified_names(certificate)
+    return host if host in names or not names else names[0]
+
+
+def _certified_names(certificate: Path) -> list[str]:
+    try:
+        extensions = x509.load_pem_x509_certificates(certificate.read_bytes())[0].extensions
+        names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except (ValueError, x509.ExtensionNotFound):
+        return []
+    ips = (f"[{ip}]" if ip.version == 6 else str(ip) for ip in names.get_values_for_type(x509.IPAddress))
+    return [*(name for name in names.get_values_for_type(x509.DNSName) if "*" not in name), *ips]
+
+
+def _own_host() -> str:
+    """The IPv4 address of an interface, a public one first. Only Linux tells them this way."""
+    ips = []
+    with socket.socket(type=socket.SOCK_DGRAM) as asking:
+        for _, name in socket.if_nameindex():
+            with suppress(OSError):
+                ips.append(IPv4Address(fcntl.ioctl(asking, _SIOCGIFADDR, struct.pack("256s", name.encode()))[20:24]))
+    ips = [ip for ip in ips if not ip.is_loopback]
+    return str(max(ips, key=lambda ip: ip.is_global)) if ips else socket.gethostname()
+
+
+def _allow_descriptors(connections_max: int) -> None:
+    needed = connections_max + WAITING_MAX + _SPARE_DESCRIPTORS
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft != resource.RLIM_INFINITY and soft < needed:
+        try:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
+        except (ValueError, OSError) as error:
+            raise ConfigError(
+                f"--connections {connections_max}: it needs {needed} open files, and {hard} are allowed. Remedy: "
+                "choose fewer, or raise the limit"
+            ) from error
