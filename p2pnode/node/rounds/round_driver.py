@@ -10,7 +10,16 @@ from p2pnode.node.rounds.payloads import Outcome, RoundWork
 from p2pnode.node.rounds.round_engine import RoundEngine
 from p2pnode.node.runtime.driver import Driver, Shell
 from p2pnode.protocols.header import Digest, PeerId
-from p2pnode.protocols.rounds.effects import ApplyChoice, Forget, Hurry, Keep, RoundJob, SendRound, SendUpdate
+from p2pnode.protocols.rounds.effects import (
+    ApplyChoice,
+    Forget,
+    Hurry,
+    Keep,
+    Receiving,
+    RoundJob,
+    SendRound,
+    SendUpdate,
+)
 from p2pnode.protocols.rounds.messages import Lacks, RoundMessage
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.storage.round_log import Forgotten
@@ -55,6 +64,10 @@ class RoundDriver(Driver):
             case _:
                 return False
         return True
+
+    def receiving(self, peer: PeerId, digest: Digest, filled: int) -> None:
+        if peer in self._downloads.incoming:
+            self._shell.post(Receiving(peer, digest, filled))
 
     def take_vector(self, peer: PeerId, digest: Digest, vector: WireVector) -> bool:
         if (incoming := self._downloads.incoming.get(peer)) is not None:

@@ -68,6 +68,9 @@ class Driver:
     def batch_ended(self) -> None:
         """All actions are performed."""
 
+    def receiving(self, peer: PeerId, digest: Digest, filled: int) -> None:
+        """So many bytes of an admitted vector have arrived."""
+
     def take_vector(self, peer: PeerId, digest: Digest, vector: WireVector) -> bool:
         """Returns whether the bytes that arrived are for this driver."""
         return False

@@ -394,7 +394,9 @@ class NodeRuntime:
     def admit_vector(self, peer: PeerId, slot: Slot, digest: Digest, nbytes: int) -> Admission:
         return self.core.admit(peer, slot, digest, nbytes)
 
-    def receiving(self, peer: PeerId, digest: Digest, filled: int) -> None: ...
+    def receiving(self, peer: PeerId, digest: Digest, filled: int) -> None:
+        for driver in self._drivers:
+            driver.receiving(peer, digest, filled)
 
     def vector(self, peer: PeerId, digest: Digest, vector: WireVector) -> None:
         self._status.record_vector(peer)
