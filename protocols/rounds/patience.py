@@ -4,7 +4,7 @@ The patience has two parts. The *grace* is free: about as long again as the quor
 if it hurries. The rest is *overtime*, and comes from the late member's budget. A member that is in time for the grace
 pays nothing, so no others can spend its budget, and it counts whatever they do with theirs.
 
-In R rounds, f members together cost at most R graces, and 2.5·f + R/8 overtimes.
+A budget counts halves of the patience. In R rounds, f members together cost at most R graces and 2.5·f + R/8 halves.
 """
 
 from collections import Counter, deque
@@ -27,7 +27,7 @@ MISSES_MAX = 3
 HURRY_MIN_S = 0.25
 """A member that is later than n−f others by less than this is not slow: its machine was busy."""
 
-_AIM = 0.9
+_AIM = 0.95
 """A slow member aims to be done after this share of the grace."""
 
 
@@ -72,7 +72,7 @@ class Attendance:
                 self.budget.charge(member)
 
     def came_late(self, member: PeerId, overtime: float) -> None:
-        """The member needed this share of the overtime. If it can afford no more, the grace would not do for it."""
+        """The member needed this much of its budget. If it can afford no more, the grace would not do for it."""
         self.budget.charge(member, overtime)
         if self.budget.is_spent(member):
             self._misses[member] = self._undelivered[member] = MISSES_MAX
@@ -88,11 +88,15 @@ class _Times:
     """Of one round."""
 
     entered: float
+    behind_s: float = 0.0
+    """By so much the member entered late, because it still fetched updates of the round before."""
     quorum: float | None = None
     waiting: float | None = None
     trained: float | None = None
     """When the member's training ended, or was told to."""
     hurried: bool = False
+    decided: float | None = None
+    fetching_s: float = 0.0
     awaited: set[PeerId] = field(default_factory=set)
     waited: dict[PeerId, float] = field(default_factory=dict)
     """Seconds for each member."""
@@ -110,6 +114,8 @@ class Patience:
         self._times = _Times(0.0)
         self._quorum_s = 0.0
         """Of the present round once it has a quorum; until then, of the last one."""
+        self._peers_s = 0.0
+        """The same for the peers that entered the round in time."""
         self._overruns = deque([0.0, 0.0], RETRY_EVERY)
         """Seconds from the end of its training to its certificate, in the last rounds in which the member was slow."""
 
@@ -123,11 +129,18 @@ class Patience:
         return self._times.awaited
 
     def enter(self, now: float) -> None:
-        self._times = _Times(now)
+        self._times = _Times(now, self._times.fetching_s)
 
     def has_quorum(self, now: float) -> None:
         """The member has n−f certificates. Later waits do not lengthen the patience."""
         self._times.quorum, self._quorum_s = now, now - self._times.entered
+        self._peers_s = self._quorum_s + self._times.behind_s
+
+    def fetching(self, now: float) -> None:
+        """The round is decided, and the member has not yet applied it."""
+        times = self._times
+        times.decided = now if times.decided is None else times.decided
+        times.fetching_s = now - times.decided
 
     def is_over(self, current: Round, now: float) -> bool:
         """Whether no member is worth a longer wait."""
@@ -149,27 +162,27 @@ class Patience:
 
     def settle(self, current: Round) -> None:
         """The wait has ended. Charge those that took more than the grace, also if they then hung up."""
-        times, grace_s = self._times, grace(self._plan, self._quorum_s)
-        overtime_s = self._plan.patience(self._quorum_s) - grace_s
-        times.late = times.given_up | {one for one, seconds in times.waited.items() if overtime_s and seconds > grace_s}
+        times, grace_s, patience_s = self._times, grace(self._plan, self._quorum_s), self._plan.patience(self._quorum_s)
+        overtimes = {one: min(seconds, patience_s) - grace_s for one, seconds in times.waited.items()}
+        times.late = times.given_up | {one for one, seconds in overtimes.items() if seconds > 0}
         self._attendance.missed(times.given_up, current.announced)
         for member in times.late - times.given_up:
-            self._attendance.came_late(member, min(1.0, (times.waited[member] - grace_s) / overtime_s))
+            self._attendance.came_late(member, overtimes[member] / (patience_s / 2))
 
     def must_hurry(self, slot: Slot, now: float) -> bool:
         """Whether the member's training should end now: when it has taken twice as long as the quorum.
 
         If its last gradient and its upload then took too long for the grace, it ends earlier from the third time on.
-        It still trains for at least half as long as the quorum does.
+        That may be before the quorum, but not before a quarter of the quorum's time.
         """
-        quorum_s, times = self._quorum_s, self._times
+        peers_s, times = self._peers_s, self._times
         overrun_s = sorted(self._overruns)[-2] if slot.exchange == TRAINING else 0.0
-        spare_s = _AIM * grace(self._plan, quorum_s) - overrun_s
+        spare_s = _AIM * grace(self._plan, peers_s) - overrun_s
         if times.quorum is not None:
-            seconds = min(self._usual_hurry_s, max(HURRY_MIN_S, spare_s)) if overrun_s else self._usual_hurry_s
-            due = self._waits.is_over(Wait.OWN_UPDATE, seconds)
+            due = self._waits.is_over(Wait.OWN_UPDATE, min(self._usual_hurry_s, max(0.0, spare_s)))
         else:
-            due = spare_s < 0 and self._waits.is_over(Wait.HEAD_START, max(quorum_s + spare_s, quorum_s / 2))
+            seconds = max(peers_s + spare_s - times.behind_s, peers_s / 4)
+            due = spare_s < 0 and self._waits.is_over(Wait.HEAD_START, seconds)
         if due:
             self.trained(now)
             times.hurried = True

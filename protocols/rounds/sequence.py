@@ -400,6 +400,7 @@ class Rounds:
     def _apply(self, now: float) -> Cause | None:
         choice, slot = self._current.choice, self.position
         assert choice is not None
+        self._patience.fetching(now)
         self._train(Signal.HURRY)
         if choice.base != self.state or any(self._bases[slot].get(digest) is None for _, digest in choice.updates):
             return None
