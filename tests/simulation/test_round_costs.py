@@ -1,0 +1,115 @@
+"""f members cost a bounded time and no honest update, and slow honest sites still count."""
+
+from statistics import fmean
+
+import pytest
+
+from p2pnode.protocols.rounds.budget import Budget
+from p2pnode.protocols.rounds.effects import ApplyChoice, SendUpdate
+from p2pnode.protocols.rounds.retention import Retention
+from tests.simulation.sites import LOCAL_STEPS, MBIT_20, Sites, run
+
+MODEL = 10_000_000
+
+
+@pytest.mark.parametrize("attack", ["unfinished", "trickle", "ignore-requests"])
+@pytest.mark.parametrize("needed", [(), ("false-state",)], ids=["alone", "victim is needed"])
+def test_member_whose_downloads_are_held_up_counts_in_every_round(attack, needed):
+    network = run((1,) * 4, 10, (attack, *needed), parameters=MODEL)
+    assert all(network.counts(2))
+    assert max(network.seconds) < 2
+
+
+@pytest.mark.parametrize("n", [7, 13])
+def test_adjacent_holders_that_ignore_one_member_cost_a_second_at_most(n):
+    assert max(run((0.1,) * n, 3, ("ignore-requests", "false-state")).seconds) < 1.2
+
+
+class Late(Sites):
+    """The last member takes its time, whatever it is told."""
+
+    def _local_step(self, process, job, done):
+        if process.member == self._members[-1]:
+            self._hurried.discard(process)
+        super()._local_step(process, job, done)
+
+
+@pytest.mark.parametrize(("work_s", "late_s"), [(0.05, 4.9), (60, 179), (300, 899)])
+def test_member_that_comes_just_in_time_is_not_awaited_in_every_round(monkeypatch, work_s, late_s):
+    network = run((work_s,) * 3 + (late_s,), 16, kind=Late)
+    assert fmean(network.seconds) <= 2 * work_s + 1
+    assert network.counts(3)[:2] == [True, True]
+    monkeypatch.setattr(Budget, "charge", lambda *_: None)
+    assert run((work_s,) * 3 + (late_s,), 4, kind=Late).seconds == pytest.approx([late_s] * 4, abs=0.1)
+
+
+class HangingUp(Sites):
+    """The last member sends no update, and closes its links just before the patience ends."""
+
+    def _perform(self, process, action):
+        if process.member != 3 or not isinstance(action, SendUpdate):
+            super()._perform(process, action)
+        else:
+            self._at_time(self.now + 178, self._hang_up, action.to, action.slot)
+
+    def _hang_up(self, peer, slot):
+        if slot not in self.round_checks.choices:
+            self.sever(3, peer)
+            self._at_time(self.now + 1, self.connect, 3, peer)
+
+
+def test_member_that_hangs_up_before_the_patience_ends_pays_for_the_wait():
+    seconds = run((60, 60, 60, 0), 8, kind=HangingUp).seconds
+    assert seconds[0] == pytest.approx(178, abs=1)
+    assert fmean(seconds) < 2 * 60
+
+
+@pytest.mark.parametrize("n", [4, 7, 13])
+def test_each_leader_that_stalls_costs_two_seconds_and_is_then_passed_over(n):
+    f = (n - 1) // 3
+    network = run((0.01,) * n, f + 2, ("stall",), wanted=lambda one: (one._network[0] + 1) % n == n - f)
+    assert network.seconds == pytest.approx([0, 2 * f] + [0] * f, abs=0.2)
+
+
+def test_ballots_decide_when_a_message_takes_longer_than_the_first_ones():
+    assert all(run((1,) * 7, 2, ("stall",), message_s=5).counts(0))
+
+
+@pytest.mark.parametrize("work_s", [0.1, 60, 300])
+def test_site_that_is_three_times_slower_counts_in_every_round_with_most_of_its_steps(work_s):
+    network = run((work_s,) * 6 + (3 * work_s,), 10)
+    assert all(network.counts(6))
+    assert min(network.local_steps[6]) >= 0.6 * LOCAL_STEPS
+
+
+def test_site_whose_upload_takes_longer_than_the_training_counts_in_every_round():
+    network = run((10,) * 7, 10, parameters=MODEL, links={6: MBIT_20})
+    assert all(network.counts(6))
+    assert min(network.local_steps[6]) >= 0.8 * LOCAL_STEPS
+    assert network.updates_sent == 10 * 7 * 6
+
+
+def test_no_update_is_sent_twice_if_all_links_are_slow():
+    network = run((1, 2, 3, 4), 3, parameters=MODEL, links=dict.fromkeys(range(4), MBIT_20))
+    assert network.updates_sent == 3 * 4 * 3
+    assert all(all(network.counts(member)) for member in range(4))
+
+
+class SlowToApply(Sites):
+    """The last member needs so many seconds to apply its first round."""
+
+    seconds_lost = 0.0
+
+    def _perform(self, process, action):
+        if process.member == 3 and isinstance(action, ApplyChoice) and action.slot.step == 0:
+            process.busy_until = self.now + self.seconds_lost
+        super()._perform(process, action)
+
+
+@pytest.mark.parametrize(("seconds_lost", "states"), [(8, 0), (14, 1)], ids=["one round", "two rounds"])
+def test_member_fetches_a_state_only_if_its_peers_have_forgotten_its_round(monkeypatch, seconds_lost, states):
+    monkeypatch.setattr(Retention, "of", lambda *_: Retention(1, 1, 1))
+    monkeypatch.setattr(SlowToApply, "seconds_lost", seconds_lost)
+    network = run((1,) * 4, 12, kind=SlowToApply)
+    assert network.round_checks.adoptions == states
+    assert network.counts(3)[-1]
