@@ -19,12 +19,10 @@ MBIT_20 = 2.5e6
 class Sites(RoundNetwork):
     """`links` has the bytes per second of some members, up and down. Their transfers get equal shares of that."""
 
-    links = {}
-
     def __init__(self, *arguments):
         super().__init__(*arguments)
         self.local_steps = {member: [] for member in self._members}
-        self.updates_sent = 0
+        self.links, self.updates_sent = {}, 0
         self._hurried, self._flows = set(), Counter()
 
     @property

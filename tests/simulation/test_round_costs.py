@@ -5,8 +5,10 @@ from statistics import fmean
 import pytest
 
 from p2pnode.protocols.rounds.budget import Budget
-from p2pnode.protocols.rounds.effects import ApplyChoice, SendUpdate
+from p2pnode.protocols.rounds.effects import ApplyChoice, SendRound, SendUpdate
+from p2pnode.protocols.rounds.messages import Lacks, RoundMessage
 from p2pnode.protocols.rounds.retention import Retention
+from p2pnode.testbed.simulation.rounds.network import RoundNetwork
 from tests.simulation.sites import LOCAL_STEPS, MBIT_20, Sites, run
 
 MODEL = 10_000_000
@@ -28,10 +30,8 @@ def test_adjacent_holders_that_ignore_one_member_cost_a_second_at_most(n):
 class Late(Sites):
     """The last member takes its time, whatever it is told."""
 
-    def _local_step(self, process, job, done):
-        if process.member == self._members[-1]:
-            self._hurried.discard(process)
-        super()._local_step(process, job, done)
+    def _perform(self, process, action):
+        (RoundNetwork if process.member == 3 else Sites)._perform(self, process, action)
 
 
 @pytest.mark.parametrize(("work_s", "late_s"), [(0.05, 4.9), (60, 179), (300, 899)])
@@ -41,6 +41,10 @@ def test_member_that_comes_just_in_time_is_not_awaited_in_every_round(monkeypatc
     assert network.counts(3)[:2] == [True, True]
     monkeypatch.setattr(Budget, "charge", lambda *_: None)
     assert run((work_s,) * 3 + (late_s,), 4, kind=Late).seconds == pytest.approx([late_s] * 4, abs=0.1)
+
+
+def test_attacker_that_keeps_up_with_the_rounds_to_come_just_in_time_does_not_double_them():
+    assert fmean(run((60,) * 7, 16, ("just-in-time=0.99",)).seconds) < 2 * 60
 
 
 class HangingUp(Sites):
@@ -82,10 +86,12 @@ def test_site_that_is_three_times_slower_counts_in_every_round_with_most_of_its_
     assert min(network.local_steps[6]) >= 0.6 * LOCAL_STEPS
 
 
-def test_site_whose_upload_takes_longer_than_the_training_counts_in_every_round():
-    network = run((10,) * 7, 10, parameters=MODEL, links={6: MBIT_20})
+@pytest.mark.parametrize(("work_s", "share"), [(10, 0.8), (7, 0.25)])
+def test_site_whose_upload_takes_longer_than_the_training_counts_in_every_round(work_s, share):
+    """It takes 12.4 seconds."""
+    network = run((work_s,) * 7, 10, parameters=MODEL, links={6: MBIT_20})
     assert all(network.counts(6))
-    assert min(network.local_steps[6]) >= 0.8 * LOCAL_STEPS
+    assert min(network.local_steps[6]) >= share * LOCAL_STEPS
     assert network.updates_sent == 10 * 7 * 6
 
 
@@ -113,3 +119,20 @@ def test_member_fetches_a_state_only_if_its_peers_have_forgotten_its_round(monke
     network = run((1,) * 4, 12, kind=SlowToApply)
     assert network.round_checks.adoptions == states
     assert network.counts(3)[-1]
+
+
+class Forgetful(Sites):
+    """Two members tell a third that they no longer have the attacker's first update."""
+
+    def _perform(self, process, action):
+        if isinstance(action, SendUpdate) and action.to == 2 and action.slot.step == 0 and process.member < 2:
+            choice = self.round_checks.choices.get(action.slot)
+            if choice is not None and (3, action.digest) in choice.updates:
+                action = SendRound(RoundMessage(action.slot, Lacks(action.digest)), (2,))
+        super()._perform(process, action)
+
+
+def test_holder_that_trickles_cannot_keep_a_member_from_fetching_a_state():
+    network = run((1,) * 4, 6, ("trickle=3600",), parameters=MODEL, kind=Forgetful)
+    assert network.round_checks.adoptions == 1
+    assert network.counts(2)[-1]

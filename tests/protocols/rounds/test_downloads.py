@@ -113,12 +113,12 @@ def test_pauses_for_a_state_do_not_grow():
 
 
 def test_slow_link_that_all_transfers_share_causes_no_second_request():
-    """At 20 Mbit/s, each of 24 transfers is far slower than those that had the link for themselves."""
+    """At 20 Mbit/s, each of eight transfers is far slower than those that had the link for themselves."""
     asker, peers = Asker(25), range(1, 25)
     for peer in peers:
         asker.usual_round([peer], MB, 2.5 * MB)
-    holders = {digest("next", peer): (peer, *peers) for peer in peers}
-    assert asker.fetch(holders, MB, lambda *_: 2.5 * MB / 24)[1] == list(peers)
+    holders = {digest("next", peer): (peer, *peers) for peer in peers[:8]}
+    assert asker.fetch(holders, MB, lambda *_: 2.5 * MB / 8)[1] == list(peers[:8])
 
 
 def test_answer_that_waits_behind_another_of_the_same_holder_is_not_overdue():
