@@ -42,7 +42,7 @@ def test_each_file_and_setting_of_the_page_exists():
 def test_the_unit_restarts_crashed_nodes_but_not_wrong_settings():
     unit = configparser.ConfigParser(strict=False, interpolation=None)
     unit.optionxform = str
-    unit.read(ROOT / "deploy" / "systemd" / "p2pnode.service")
+    unit.read(ROOT / "deploy" / "systemd" / "p2pnode@.service")
     service = unit["Service"]
     assert (service["Restart"], int(service["RestartPreventExitStatus"])) == ("on-failure", EXIT_SETTINGS)
     assert EXIT_FAILED not in (0, EXIT_SETTINGS)
