@@ -262,7 +262,9 @@ def _empty(run: Run) -> None:
             if not path.is_dir() or path.is_symlink():
                 if path.relative_to(run.folder).parts[0] not in _OUTLAST_DELETION:
                     path.unlink()
-            elif not any(path.iterdir()):
+                continue
+            sync(path)
+            if not any(path.iterdir()):
                 path.rmdir()
         if run.folder.exists():
             sync(run.folder)

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import shutil
 
 import pytest
 import uvloop
@@ -10,6 +11,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
 from p2pnode.storage.runs import Runs
 from tests.loopback import found_network, until
+from tests.old_homes import leave_files
 from tests.running_nodes import make, run_all, run_homes
 
 CONSENSUS = {"name": "consensus", "local_steps": 1}
@@ -85,6 +87,15 @@ def test_consensus_that_all_left_within_a_round_resumes_after_another_run(tmp_pa
     assert [(result.steps, result.certified) for result in run(homes)] == [(12, True)] * 2
 
 
+def test_no_deletion_refunds_privacy(tmp_path, call):
+    first, (home,) = found_network(tmp_path, 1, steps=2, training={"task": "digits", "privacy": 4.0})
+    run([home])
+    assert call("runs", home.path, "--delete", 1)[0] == 0
+    give([home], first, seed=7)
+    with pytest.raises(ConfigError, match="privacy = 4: earlier runs on this node's data have spent"):
+        make(home)
+
+
 def test_deleted_run_is_refused_and_its_number_is_not_used_again(tmp_path, call):
     first, (home,) = found_network(tmp_path, 1, steps=2, recipe=CONSENSUS)
     run([home])
@@ -99,3 +110,37 @@ def test_deleted_run_is_refused_and_its_number_is_not_used_again(tmp_path, call)
     assert [(one.number, one.entry.deleted) for one in Runs(home).all] == [(1, True), (2, False)]
     assert "run 1 of" in call("export", home.path, tmp_path / "x", "--run", 1)[2]
     assert "2*" in call("runs", home.path)[1]
+
+
+def test_more_steps_continue_the_run_and_keep_its_first_certified_model(tmp_path, call, exported):
+    _, (home,) = found_network(tmp_path, 1, steps=2, recipe=CONSENSUS)
+    (ended,), short = run([home]), exported(home)
+    assert call("members", "propose", home.path, "--steps", "+2")[0] == 0
+
+    async def work():
+        node = make(home)
+        await run_all(node)
+        assert node.move_on()
+
+    uvloop.run(work())
+    (longer,) = run([home])
+    assert (longer.steps, longer.aggregated, longer.certified) == (4, {"node0": 4}, True)
+    assert exported(home, "--step", 2) == short != exported(home)
+    assert json.loads(call("evaluate", home.path, "--run", 1, "--step", 2, "--json")[1])["loss"] == ended.loss
+    (listed,) = json.loads(call("runs", home.path, "--json")[1])["runs"]
+    assert (listed["step"], listed["earlier_ends"]) == (4, [2])
+
+
+def test_model_that_an_earlier_release_left_beside_the_next_checkpoint_exports(tmp_path, call, exported):
+    first, (home,) = found_network(tmp_path, 1, steps=2, recipe=CONSENSUS)
+    run([home])
+    one = exported(home)
+    for file in (home.run_index, home.tally, tmp_path / "genesis.json"):
+        file.unlink()
+    shutil.rmtree(home.runs)
+    leave_files(home, give([home], first, seed=7), step=1)
+    assert exported(home, "--run", 1) == one, "without its genesis"
+    give([home], first)
+    with pytest.raises(ConfigError, match=r"overwritten its checkpoint. Remedy: take its model by .* --run 1"):
+        make(home)
+    assert exported(home) == one

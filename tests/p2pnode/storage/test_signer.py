@@ -349,3 +349,11 @@ def test_crash_without_shared_memory_counts_as_a_power_cut(path, monkeypatch):
     kill(signer)
     with running(path) as again:
         assert again.min_step == 10
+
+
+def test_paused_network_repeats_its_statements_and_signs_no_others(path):
+    before = sign(path, claim(3), claim(5))
+    with running(path, OTHER) as signer:
+        signer.paused = {NETWORK}
+        signer.forget(4)
+    assert sign(path, claim(3), claim(5), claim(5, b"x")) == [*before, None]

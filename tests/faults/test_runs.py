@@ -1,0 +1,105 @@
+"""No crash loses a file of a run, or gives it to another: in a migration, a change of runs, more steps, a deletion."""
+
+import pytest
+
+from p2pnode.config.changes import ChangeDocument, next_genesis
+from p2pnode.storage import run_changes
+from p2pnode.storage.runs import Runs
+from tests.faults.disk import Disk, Machine
+from tests.loopback import found_network
+from tests.old_homes import FINAL, at_top, contents, leave_files, only, variant
+
+
+@pytest.fixture
+def crashes(monkeypatch):
+    """Does some work on a home. Then it gives the home each content that a kill or a power cut may leave."""
+    machine = Machine(monkeypatch)
+
+    def of(home, work):
+        found = {path.relative_to(home.path): path for path in home.path.rglob("*")}
+        disk = Disk(
+            home.path, {str(name): path.read_bytes() if path.is_file() else None for name, path in found.items()}
+        )
+        images = {}
+
+        def note(operation):
+            for kind, files in disk.images():
+                if kind in ("lost", "kept"):
+                    images[frozenset(item for item in files.items() if not item[0].endswith(".new"))] = files
+
+        machine.disk, disk.before = disk, note
+        work()
+        note("end")
+        assert len({frozenset(files.items()) for _, files in disk.images()}) == 1, "all is durable in the end"
+        for files in images.values():
+            machine.disk = None
+            machine.disk = Disk(home.path, files)
+            yield
+
+    return of
+
+
+@pytest.fixture
+def site(tmp_path):
+    genesis, (home,) = found_network(tmp_path, 1)
+    return genesis, home
+
+
+def test_old_home_with_remains_of_two_runs_migrates_across_any_crash(site, crashes):
+    first, home = site
+    second, third = variant(first, 2), variant(first, 3)
+    wanted = {1: only(leave_files(home, first), FINAL), 2: leave_files(home, second, step=2)}
+    third.save(home.genesis)
+    cases = 0
+    for _ in crashes(home, lambda: run_changes.take_up(home, third)):
+        cases += 1
+        assert contents(home) in (wanted, wanted | {3: {}})
+        run_changes.take_up(home, second)
+        assert (contents(home), at_top(home)) == (wanted, wanted[2])
+    assert cases >= 15
+
+
+@pytest.mark.parametrize("then", [0, 1], ids=["goes on", "goes back"])
+def test_runs_change_places_across_any_crash(site, crashes, then):
+    genesis, home = site
+    geneses, wanted = [variant(genesis, 1, "a"), variant(genesis, 2, "b")], {}
+    for number, one in enumerate(geneses, 1):
+        home.start.write_text(str(number))
+        run_changes.take_up(home, one)
+        run_changes.keep_inputs(home, one)
+        wanted[number] = leave_files(home, one)
+    cases = 0
+    for _ in crashes(home, lambda: run_changes.take_up(home, geneses[0])):
+        cases += 1
+        assert contents(home) == wanted
+        for run in Runs(home).all:
+            assert run.files.model.read_bytes() == wanted[run.number]["model.safetensors"]
+        run_changes.take_up(home, geneses[then])
+        assert (contents(home), at_top(home), home.start.read_text()) == (wanted, wanted[then + 1], str(then + 1))
+    assert cases >= 15
+
+
+def test_model_from_before_more_steps_outlasts_any_crash(site, crashes):
+    genesis, home = site
+    files = leave_files(home, genesis)
+    longer = next_genesis(genesis, ChangeDocument(network=genesis.network.hex(), steps=9), 6)
+
+    def go_on():
+        run_changes.take_up(home, genesis)
+        run_changes.continue_run(home, genesis, longer)
+
+    for _ in crashes(home, go_on):
+        go_on()
+        end = Runs(home).home_of(1, step=6)
+        assert {name: end.file(name).read_bytes() for name in FINAL} == only(files, FINAL)
+        assert end.model.parent != home.path
+        assert not home.result.exists()
+
+
+def test_deletion_takes_all_of_a_run_or_nothing_across_any_crash(site, crashes):
+    first, home = site
+    wanted, journal = {1: leave_files(home, first)}, home.journal.read_bytes()
+    for _ in crashes(home, lambda: run_changes.delete(home, 1)):
+        assert contents(home) in (wanted, {})
+        run_changes.delete(home, 1)
+        assert (list(home.path.rglob("*.safetensors")), home.journal.read_bytes()) == ([], journal)

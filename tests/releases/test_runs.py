@@ -1,0 +1,49 @@
+"""The home of each release keeps its run when it gets another genesis, also before the node has seen the home."""
+
+import json
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home
+from p2pnode.storage import run_changes
+from tests.old_homes import at_top, variant
+from tests.running_nodes import make
+
+
+def test_old_run_exports_and_resumes_after_another_genesis(frozen, call):
+    home, out = Home(frozen / "a"), frozen / "out.safetensors"
+    first, files = Genesis.load(home.genesis), at_top(home)
+
+    def exported(*options):
+        assert call("export", home.path, out, *options)[0] == 0
+        return out.read_bytes()
+
+    before, second = exported(), variant(first, 7)
+    second.save(home.genesis)
+    assert (exported("--run", 1), at_top(home)) == (before, files)
+    run_changes.take_up(home, second)
+    (frozen / "genesis.json").unlink()
+    assert (exported("--run", 1), at_top(home)) == (before, {})
+    (old, _) = json.loads(call("runs", home.path, "--json")[1])["runs"]
+    assert (old["run"], old["state"], old["network"]) == (1, "stopped", first.network.hex())
+
+    first.save(home.genesis)
+    run_changes.take_up(home, first)
+    assert at_top(home) == files
+    node = make(home)
+    assert node.worker.model_step == old["step"] >= 20
+    assert node.history()["steps"]
+    assert "file unusable" not in dict(node._log.events)
+
+
+def test_old_run_whose_genesis_is_lost_asks_for_it(frozen, call):
+    home = Home(frozen / "a")
+    first = Genesis.load(home.genesis)
+    for file in (frozen / "genesis.json", *home.evidence.glob("*.genesis.json")):
+        file.unlink()
+    variant(first, 7).save(home.genesis)
+    run_changes.take_up(home, variant(first, 7))
+    code, _, error = call("export", home.path, frozen / "out", "--run", 1)
+    wanted = home.runs / "1" / "genesis.json"
+    assert (code, f"copy it from a backup or a peer to {wanted}" in error) == (2, True)
+    first.save(wanted)
+    assert call("export", home.path, frozen / "out", "--run", 1)[0] == 0
