@@ -102,6 +102,8 @@ class Home(_Folder):
     history = _RunFile(
         "history.json", "Statistics of the node's steps, JSON, for `p2pnode report`; written when the node stops."
     )
+    tally = _RunFile("tally.json", "Who contributed how often, and the node's bytes and seconds, JSON.")
+    recent_tally = _RunFile("tally.recent", "The same as of the last step, for a node that was killed.")
     work = _RunFile("work.json", "How many steps the node skipped or discarded, JSON; only if it lost any.")
     result = _RunFile("result.json", "The outcome of a finished run, JSON.")
     recordings = _RunFile("recordings", "Folder of recorded runs, for `p2pnode replay`; with `record = true`.")

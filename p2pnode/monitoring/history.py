@@ -215,6 +215,13 @@ class History:
         self._losses = 0.0, 0
         self._spent: Mapping[str, float] = {}
 
+    def resume(self, steps: Sequence[Step], evaluations: Sequence[dict[str, Any]]) -> None:
+        """Begin with the records of an earlier process."""
+        for step in steps:
+            self._steps.add(step)
+        for evaluation in evaluations:
+            self._evaluated.add(evaluation)
+
     def record_aggregate(
         self,
         gathered: Gathered,

@@ -51,6 +51,14 @@ class Usage:
         return self.steps >= _STEPS_MIN and self.counted < RARELY * self.steps
 
 
+@dataclass(frozen=True, slots=True)
+class PeerUsage:
+    """What a `UsageBook` knows of a peer: whether it counted in the latest steps and with which weight; its report."""
+
+    steps: list[tuple[bool, float | None]]
+    report: Usage | None
+
+
 class UsageBook:
     """How this node used its peers, and the latest report of each of them. Thread-safe."""
 
@@ -90,6 +98,17 @@ class UsageBook:
         if report.steps and report.examined <= report.counted <= report.steps:
             with self._lock:
                 self._reports[peer] = report
+
+    def state(self) -> dict[PeerId, PeerUsage]:
+        with self._lock:
+            return {peer: PeerUsage(list(steps), self._reports.get(peer)) for peer, steps in self._steps.items()}
+
+    def restore(self, state: Mapping[PeerId, PeerUsage]) -> None:
+        """Go on from the `state` of an earlier process."""
+        for peer in state.keys() & self._steps.keys():
+            self._steps[peer].extend(state[peer].steps)
+            if (report := state[peer].report) is not None:
+                self.receive(peer, report)
 
     def summary(self) -> dict[str, Any]:
         """`used_by_peers` of the status and the result.

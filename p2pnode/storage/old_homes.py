@@ -18,7 +18,7 @@ _UNKNOWN = ""
 """Stands for the network of a result that nothing else is left of."""
 
 _RESUMED_FROM = {NAMES.checkpoint.name, NAMES.rounds.name, NAMES.outbox.name}
-_OF_FIRST_NETWORK = (NAMES.checkpoint, NAMES.data, NAMES.work)
+_OF_FIRST_NETWORK = (NAMES.checkpoint, NAMES.data, NAMES.work, NAMES.tally)
 _OF_THE_MODEL = (NAMES.model, NAMES.model_certificate, NAMES.description, NAMES.base)
 _OF_THE_RESULT = (NAMES.result, NAMES.alone, NAMES.report)
 
@@ -37,9 +37,12 @@ def find_runs(home: Home, known: Index | None) -> Index:
     numbers = {entry.network or _UNKNOWN: entry.number for entry in entries if not entry.deleted}
     for run in survey.in_order(set(owners.values()) - set(numbers)):
         numbers[run] = 1 + max((entry.number for entry in entries), default=0)
-        resumes = any(name.parts[0] in _RESUMED_FROM for name, owner in owners.items() if owner == run)
-        overwritten = not resumes and run != survey.latest
-        entries.append(Entry(number=numbers[run], network=run or None, overwritten=overwritten))
+        entries.append(Entry(number=numbers[run], network=run or None))
+    for place, entry in enumerate(entries):
+        run = entry.network or _UNKNOWN
+        names = [*files_in(home.runs / str(entry.number)), *(name for name in owners if owners[name] == run)]
+        if run != survey.latest and not any(name.parts[0] in _RESUMED_FROM for name in names):
+            entries[place] = entry.model_copy(update={"overwritten": True})
     present = numbers.get(survey.latest) if owners else None
     strays = {str(name): numbers[run] for name, run in owners.items() if numbers[run] != present}
     return Index(runs=tuple(entries), present=present, strays=strays)
@@ -88,7 +91,7 @@ class _Survey:
             NAMES.history: stopped,
         }
         owners = {name: self._named.get(name, beside.get(name, self.latest)) for name in self._files}
-        minor = (NAMES.changes.name, NAMES.votes.name, NAMES.data.name, NAMES.work.name)
+        minor = (NAMES.changes.name, NAMES.votes.name, NAMES.data.name, NAMES.work.name, NAMES.tally.name)
         runs = {self.latest, *(run for name, run in owners.items() if name.parts[0] not in minor)}
         return {name: run if run in runs else self.latest for name, run in owners.items()}
 

@@ -86,7 +86,6 @@ class RoundDriver(Driver):
     def _computed(self, job: RoundJob, outcome: Outcome) -> None:
         shell = self._shell
         if isinstance(job, ApplyChoice) and job.slot.exchange == TRAINING:
-            shell.status.record_aggregate(job.choice.origins)
             shell.record_step(job.slot.step)
         if isinstance(result := self._work.finished(outcome), VectorSend):
             shell.stream(result)

@@ -94,8 +94,8 @@ class RoundWorker(Worker, LearningReplica):
         if slot.exchange != TRAINING:
             return
         self.model_step = self.position.step
+        self.tally.count(slot, updates, (member for member, used in self.contributions.items() if used.share != 0))
         if self.contributions:
-            self.kept.update(member for member, used in self.contributions.items() if used.share != 0)
             with self._phases.during("monitoring"):
                 self._history.record_round(slot.step, self.contributions, self.learner.batch_loss)
         elif self.steps_taken:  # else the node's loop has ended, or its update was discarded already

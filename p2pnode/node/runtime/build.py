@@ -22,6 +22,7 @@ from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer, TimedSigner, timed
 from p2pnode.node.assembly import CoreStart, RoundsStart, assemble
+from p2pnode.node.events import Action
 from p2pnode.node.membership.decisions import latest_genesis, load_memory
 from p2pnode.node.rounds.payloads import CorruptsRounds, recover
 from p2pnode.node.rounds.round_worker import RoundWorker
@@ -164,6 +165,7 @@ def build_node(
     worker, rounds = resumed.worker, resumed.rounds
     reached = max(genesis.first_step, worker.model_step, outbox.next_step - 1)
     worker.work.resume(reached, trained=worker.model_step > 0)
+    worker.tally.resume(resumed.first_step)
     ring = SignatureVerifier([bytes.fromhex(member.public_key) for member in genesis.members])
     keys = VerificationCache(ring, _CACHED_SIGNATURES_MAX)
     verify, timed_signer = timed(keys, phases), TimedSigner(signer, phases)
@@ -195,7 +197,7 @@ def build_node(
         log,
         stopped,
         worker_thread,
-        [*resumed.drivers(engines, keys), *([tamper.driver] if isinstance(tamper, DrivesLinks) else [])],
+        [*resumed.drivers(engines, keys), *([tamper.driver] if isinstance(tamper, DrivesLinks) else []), _LastTally],
     )
     node.site = site
     return node
@@ -315,6 +317,20 @@ def _retained_steps(genesis: Genesis, nbytes: int) -> int:
     recipe = genesis.resolved_recipe
     step_bytes = nbytes * recipe.slots(genesis.training.steps) * (genesis.committee.n if recipe.total else 1)
     return max(recipe.retained_steps, min(RETAINED_STEPS_MAX, _RETAINED_BYTES // step_bytes))
+
+
+class _LastTally(Driver):
+    """Saves the tally when the node stops."""
+
+    def __init__(self, shell: Shell) -> None:
+        self._shell = shell
+
+    def perform(self, action: Action) -> bool:
+        return False
+
+    def save_last_state(self, *, finished: bool) -> None:
+        self._shell.status.record_totals()
+        self._shell.worker.tally.save(stops=True)
 
 
 class _UnusableFiles:

@@ -21,6 +21,7 @@ from p2pnode.network.mesh import Mesh
 from p2pnode.node.core import NodeCore
 from p2pnode.node.engine import Waiting
 from p2pnode.node.runtime.fault_log import FaultLog
+from p2pnode.node.runtime.tally import Totals
 from p2pnode.node.runtime.worker import Worker
 from p2pnode.protocols.change import document_digest
 from p2pnode.protocols.header import PeerId, Slot
@@ -39,7 +40,7 @@ _DISK_SPARE_BYTES = 50 * 2**20
 @compat.former_fields
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The result of a node's run.
+    """The result of a node's run. Counts, bytes and seconds add up over restarts and changes of the network.
 
     Args:
         accuracy, loss: of the final model, on the whole test set; None where it is no finite number.
@@ -50,8 +51,8 @@ class Result:
         aggregated: how often each member's vector was among those that were aggregated.
         included: how often the rule let it have a part in the aggregate.
         bytes_sent, bytes_received: over all links, TLS not counted.
-        peak_rss_mib: the most memory that the process held.
-        seconds: from the start of the run until its result.
+        peak_rss_mib: the most memory that a process of the run held.
+        seconds: for which the node ran until its result.
         phases: the same, by what the node did or waited for; see `p2pnode.node.runtime.event_loop.PHASES`.
         skipped, discarded: steps that the node missed, and steps whose update or aggregate was not finite.
         failure: cause and remedy, if these are most of its steps or the certificate fails; None for a successful run.
@@ -135,7 +136,6 @@ class NodeStatus:
         self._steps_taken = worker.work.taken
         self._first_step_at = self._last_step_at = 0.0
         self._vectors: Counter[PeerId] = Counter()
-        self._aggregated: Counter[PeerId] = Counter()
 
     # What the runtime notes.
 
@@ -152,15 +152,24 @@ class NodeStatus:
         self._vectors[peer] += 1
         self._last_messages[peer] = None, time.monotonic()
 
-    def record_aggregate(self, members: Collection[PeerId]) -> None:
-        """Count the members whose vectors are aggregated."""
-        self._aggregated.update(members)
-
     def record_step(self) -> None:
         """Count a completed step."""
         self._steps_taken += 1
         self._last_step_at = time.time()
         self._first_step_at = self._first_step_at or self._last_step_at
+        self.record_totals()
+
+    def record_totals(self) -> None:
+        """Tell the tally what this process has spent so far."""
+        self._worker.tally.measured = Totals(
+            first_step_at=self._first_step_at,
+            last_step_at=self._last_step_at,
+            bytes_sent=self._mesh.bytes_sent,
+            bytes_received=self._mesh.bytes_received,
+            peak_rss_mib=_peak_rss_mib(),
+            seconds=time.monotonic() - self._began,
+            phases=self._phases.seconds(),
+        )
 
     def note_phase(self) -> str:
         """Record the current phase and its start."""
@@ -194,8 +203,8 @@ class NodeStatus:
             "faults": self._faults.snapshot(),
             "evidence": self._named(sorted(self._faults.proofs)),
             "links": self._links(),
-            "aggregated": self._counted(self._aggregated),
-            "included": self._counted(self._worker.kept),
+            "aggregated": self._worker.tally.aggregated,
+            "included": self._worker.tally.included,
             "bytes_sent": self._mesh.bytes_sent,
             "bytes_received": self._mesh.bytes_received,
             "peak_rss_mib": _peak_rss_mib(),
@@ -209,22 +218,17 @@ class NodeStatus:
     def result(self) -> Result:
         """The result of the run, after the final evaluation."""
         evaluation = self._worker.evaluation or Evaluation(math.nan, math.nan, 1)  # a loop evaluates by itself
-        final = self._worker.final
+        final, tally = self._worker.final, self._worker.tally
+        self.record_totals()
         return Result(
             self._name,
             finite(evaluation.accuracy),
             finite(evaluation.loss),
             self._worker.privacy,
             self._steps_taken,
-            self._first_step_at,
-            self._last_step_at,
-            self._counted(self._aggregated),
-            self._counted(self._worker.kept),
-            self._mesh.bytes_sent,
-            self._mesh.bytes_received,
-            _peak_rss_mib(),
-            time.monotonic() - self._began,
-            self._phases.seconds(),
+            aggregated=tally.aggregated,
+            included=tally.included,
+            **tally.totals.model_dump(),
             metrics={name: finite(value) for name, value in evaluation.metrics.items()},
             skipped=self._worker.work.skipped,
             discarded=self._worker.work.discarded,
@@ -327,9 +331,6 @@ class NodeStatus:
 
     def _named(self, peers: Collection[PeerId]) -> list[str]:
         return [self._names[peer] for peer in peers]
-
-    def _counted(self, counts: Counter[PeerId]) -> dict[str, int]:
-        return {self._names[peer]: count for peer, count in sorted(counts.items())}
 
 
 def _subject(message: WireMessage | None) -> dict[str, Any]:

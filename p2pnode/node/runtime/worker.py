@@ -1,7 +1,6 @@
 """What the worker of every recipe does after a step: checkpoints, evaluations and the user's callback."""
 
 from abc import ABC, abstractmethod
-from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TypeAlias
@@ -17,7 +16,7 @@ from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.node.rounds.certified.final_model import FinalModel
 from p2pnode.node.rounds.replica import Replica
 from p2pnode.node.runtime.lost_steps import WorkRecord
-from p2pnode.protocols.header import PeerId
+from p2pnode.node.runtime.tally import Tally
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
 from p2pnode.storage.checkpoint_timer import CheckpointTimer
 from p2pnode.training.learner import Learner
@@ -88,8 +87,7 @@ class Worker(ABC):
         self.evaluation: Evaluation | None = None
         self.enough = False
         """Whether the user's callback asked to stop. It is not called again."""
-        self.kept: Counter[PeerId] = Counter()
-        """How often the rule used each member's vector."""
+        self.tally = Tally(home, genesis, history, log)
         self.model_step = 0
         """Completed steps of the trainer's model."""
         self.saved_step = -1
@@ -129,11 +127,13 @@ class Worker(ABC):
         if (private := self.trainer.private) is not None:
             checkpoint.tensors["epsilon"] = np.array([private.spent], np.float32)
         with self._phases.during("journal"), self._timer.saving():
+            self.tally.save()
             save_checkpoint(self._checkpoint, self._first_network, checkpoint)
         self.saved_step = checkpoint.step
 
     def _end_step(self, steps: int) -> None:
         self.work.complete(steps - 1)
+        self.tally.end_step()
         if self._timer.step_ended() or self._recipe.needs_checkpoint(steps, self._steps, self._config.checkpoint_every):
             self.save_checkpoint()  # before the evaluation, which may be long
         every = self._config.evaluate_every if isinstance(self.trainer, Trainer) else 1  # a loop only reports

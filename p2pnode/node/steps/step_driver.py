@@ -11,7 +11,6 @@ from p2pnode.node.steps.reserved_steps import ReservedSteps
 from p2pnode.node.steps.signature_checks import ParallelVerifier
 from p2pnode.node.steps.step_engine import StepEngine
 from p2pnode.node.steps.step_worker import Computed, ComputeWorker
-from p2pnode.protocols.effects import Aggregate
 from p2pnode.protocols.header import Digest, PeerId
 from p2pnode.vectors import Vector, WireVector
 
@@ -36,12 +35,9 @@ class StepDriver(Driver):
     def perform(self, action: Action) -> bool:
         if not isinstance(action, Compute):
             return False
-        match action.job:
-            case Aggregate(gathered):
-                self._shell.status.record_aggregate([peer for peer, _ in gathered.values])
-            case CommitModel(step):
-                self._shell.record_step(step)
-                self._latest_model = step + 1, action.vectors[0]
+        if isinstance(action.job, CommitModel):
+            self._shell.record_step(action.job.step)
+            self._latest_model = action.job.step + 1, action.vectors[0]
         self._shell.threads.in_worker(partial(self._worker.perform, action), self._computed)
         return True
 

@@ -116,6 +116,7 @@ class ComputeWorker(Worker):
                     self._local.prefetch_gradient(step, action.vectors[0])
             case Aggregate(gathered, into) as job if job.resynchronises:
                 vector = self._resynchronise(gathered.slot, list(action.vectors))
+                self.tally.count(gathered.slot, dict(gathered.values), ())
                 return self._propose(into, vector, lambda digest: Aggregated(gathered.slot, digest))
             case Aggregate(gathered, into):
                 vector = self._aggregate(gathered, list(action.vectors))
@@ -178,7 +179,7 @@ class ComputeWorker(Worker):
         with self._phases.during("monitoring"):
             eligible = self._circle(gathered.slot.step).members
             self._history.record_aggregate(gathered, rows, vector, kept, self.trainer.batch_loss, eligible)
-        self.kept.update(gathered.values[row][0] for row in kept)
+        self.tally.count(gathered.slot, dict(gathered.values), (gathered.values[row][0] for row in kept))
         return vector
 
     def _propose(self, into: Slot | None, vector: Vector, event: Callable[[Digest], ComputeEvent]) -> Computed:

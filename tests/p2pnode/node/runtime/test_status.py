@@ -46,7 +46,12 @@ class Setting:
         links = {name: lambda peer: None for name in ("wire_version", "obstacle", "receiving")}
         mesh = SimpleNamespace(me=0, connected=(), traffic=lambda peer: {}, bytes_sent=0, bytes_received=0, **links)
         faults = SimpleNamespace(snapshot=list, proofs={})
-        worker = SimpleNamespace(evaluation=None, privacy=None, kept={}, work=SimpleNamespace(taken=0))
+        worker = SimpleNamespace(
+            evaluation=None,
+            privacy=None,
+            tally=SimpleNamespace(aggregated={}, included={}),
+            work=SimpleNamespace(taken=0),
+        )
         phases = SimpleNamespace(seconds=dict)
         self.status = NodeStatus(home, "node0", genesis, self.core, mesh, faults, worker, phases)
         self.handle(Started(), *map(Connected, (1, 2)))
