@@ -66,6 +66,13 @@ class Runs:
             "Default: one of several per run.",
         ),
     ] = None
+    change: Annotated[
+        str | None,
+        typer.Option(
+            help="For consensus: the members change after about 17 rounds, and then take --steps more: join, leave, "
+            "replace, expel, raise-f, lower-f; or all that the network allows, one per run."
+        ),
+    ] = None
     seeds: Annotated[int, typer.Option(min=1, help="Number of runs.")] = 100
     first_seed: Annotated[int, typer.Option(min=0, help="Seed of the first run.")] = 0
     steps: Annotated[int, typer.Option(min=1, help="Learning steps per run.")] = 2
@@ -120,6 +127,8 @@ def simulate(
 
       p2pnode simulate --recipe reliable --byzantine 2 --f 1 --beyond-the-bound
 
+      p2pnode simulate --recipe consensus --nodes 5 --change all --seeds 20
+
       p2pnode simulate --recipe signed-echo --attack twins --seeds 1 --show
 
       p2pnode simulate --train --recipe monna --nodes 6 --attack alie --schedule random --seeds 1 --steps 200
@@ -129,6 +138,7 @@ def simulate(
 
 
 def _sweep(committee: Committee, exchange: Exchange, runs: Runs, training: Training) -> "Sweep":
+    from p2pnode.testbed.simulation.rounds.changes import CHANGES, possible_changes
     from p2pnode.testbed.simulation.scenario import ADJACENT, training_settings
     from p2pnode.testbed.simulation.sweep import (
         ALL,
@@ -154,10 +164,16 @@ def _sweep(committee: Committee, exchange: Exchange, runs: Runs, training: Train
     schedules = ROUND_SCHEDULES_IN_TURN if rounds else tuple(SCHEDULES)
     placement = runs.colluders or (ALL if rounds and not train else ADJACENT)
     sizes = PARAMETERS_IN_TURN if rounds and not train else (0,)
+    f = committee.byzantine if committee.f is None else committee.f
+    changes: tuple[str, ...] = () if runs.change is None else (runs.change,)
+    if runs.change == ALL:
+        changes = possible_changes(committee.nodes, committee.byzantine, f) or tuple(CHANGES)  # `checked` says why not
+    if changes:
+        in_turn = tuple(attacks for attacks in in_turn if "twins" not in attacks)
     return Sweep(
         committee.nodes,
         committee.byzantine,
-        committee.byzantine if committee.f is None else committee.f,
+        f,
         committee.recipe,
         in_turn if runs.attack == ALL else (names(runs.attack),),
         schedules if runs.schedule == ALL else (runs.schedule,),
@@ -174,6 +190,7 @@ def _sweep(committee: Committee, exchange: Exchange, runs: Runs, training: Train
         tuple((name, value) for name, value in recipe_options.items() if value is not None),
         PLACEMENTS_IN_TURN if placement == ALL else (placement,),
         sizes if runs.parameters is None else (runs.parameters,),
+        changes,
     )
 
 

@@ -5,15 +5,36 @@ import pytest
 from p2pnode.protocols.rounds.handover import Handover
 from p2pnode.protocols.rounds.peers import Vouches
 from p2pnode.testbed.simulation.invariants import Violation
-from tests.simulation.handover import KINDS, run
+from p2pnode.testbed.simulation.rounds.changes import CHANGES, ChangingNetwork, possible_changes
+from p2pnode.testbed.simulation.schedules import SCHEDULES
+from p2pnode.testbed.simulation.sweep import PARAMETERS_IN_TURN, ROUND_ATTACKS_IN_TURN, Sweep
 
 SEEDS = range(6, 200)
 """To search for a stall. The first one has it, until the protocol's messages change."""
 
+ATTACKS = tuple(attacks for attacks in ROUND_ATTACKS_IN_TURN if "twins" not in attacks)
+NODES = {"join": 4, "expel": 4, "lower-f": 7}
 
-@pytest.mark.parametrize(("seed", "kind"), list(enumerate(KINDS, 5)))
+
+def run(kind, seed):
+    n, schedule = NODES.get(kind, 5), list(SCHEDULES)[seed % len(SCHEDULES)]
+    f = (n - 1) // 3
+    sweep = Sweep(n, f, f, "consensus", ATTACKS, (schedule,), 2, parameters=PARAMETERS_IN_TURN, changes=(kind,))
+    network = ChangingNetwork(sweep.checked().scenario(seed), seed)
+    network.run()
+    return network
+
+
+@pytest.mark.parametrize(("seed", "kind"), list(enumerate(CHANGES, 5)))
 def test_next_network_continues_the_last_state(seed, kind):
-    run(kind, seed)
+    assert len(run(kind, seed).moved) == (4 if kind == "raise-f" else 3)
+
+
+def test_only_changes_that_keep_enough_members_are_possible():
+    assert possible_changes(4, 1, 1) == ("join", "expel", "lower-f")
+    assert possible_changes(5, 1, 1) == tuple(CHANGES)
+    assert possible_changes(4, 0, 0) == ("join", "leave", "replace", "raise-f")
+    assert possible_changes(4, 2, 1) == ()
 
 
 def stalls(kind, seed):
@@ -29,8 +50,8 @@ def stalls(kind, seed):
 @pytest.mark.parametrize(
     ("kind", "fault"),
     [
-        ("one joins", (Vouches, "left", lambda *_: None)),
-        ("one leaves", (Handover, "may_begin", lambda _, holders: len(holders) >= 4)),
+        ("join", (Vouches, "left", lambda *_: None)),
+        ("leave", (Handover, "may_begin", lambda _, holders: len(holders) >= 4)),
     ],
     ids=["no vouch after leaving", "removed holders count"],
 )

@@ -45,7 +45,7 @@ from p2pnode.protocols.effects import Evidence, Hello, Message, Proposal, Report
 from p2pnode.protocols.header import Digest, PeerId
 from p2pnode.storage.vector_store import Admission
 from p2pnode.testbed.simulation.computers import CommittedModel, NodeComputers
-from p2pnode.testbed.simulation.cost import fault_free_cost
+from p2pnode.testbed.simulation.cost import Cost, fault_free_cost
 from p2pnode.testbed.simulation.invariants import InvariantChecker, Violation
 from p2pnode.testbed.simulation.learners import ComputeConfig
 from p2pnode.testbed.simulation.links import Beginning, Delivery, MessageDelays, VectorLink
@@ -145,6 +145,11 @@ class SimulatedNetwork:
         return self._processes[0].learner.length
 
     @property
+    def quiet_cost(self) -> Cost:
+        """The traffic of the same run without faults."""
+        return fault_free_cost(self.scenario, self.length)
+
+    @property
     def digest(self) -> bytes:
         """Hash of all deliveries, with their times and order."""
         return self._trace.digest()
@@ -174,6 +179,9 @@ class SimulatedNetwork:
             action(*arguments)
         if self._heap and self.finished != self._honest:
             raise Violation("liveness", f"no end after {self.deliveries} deliveries")
+        self._check_end()
+
+    def _check_end(self) -> None:
         self.checks.ended(self.finished, self._origin)
         self.checks.worked()
         if not self._heap:
@@ -579,4 +587,4 @@ class SimulatedNetwork:
     def _fault_free_deliveries(self) -> int:
         scenario = self.scenario
         slots = scenario.steps * scenario.recipe.slots(scenario.steps)
-        return scenario.nodes * slots + fault_free_cost(scenario, self.length).messages
+        return scenario.nodes * slots + self.quiet_cost.messages

@@ -27,11 +27,12 @@ from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.attacks.registry import check_attacks, has_backdoor, require_rounds
 from p2pnode.testbed.simulation.computers import CommittedModel
-from p2pnode.testbed.simulation.cost import fault_free_cost
 from p2pnode.testbed.simulation.diagram import diagram
 from p2pnode.testbed.simulation.invariants import Violation
 from p2pnode.testbed.simulation.learners import ComputeConfig
 from p2pnode.testbed.simulation.links import Delivery
+from p2pnode.testbed.simulation.network import SimulatedNetwork
+from p2pnode.testbed.simulation.rounds.changes import CHANGES, ChangingNetwork, possible_changes
 from p2pnode.testbed.simulation.rounds.network import network_class
 from p2pnode.testbed.simulation.scenario import ADJACENT, PLACEMENTS, Scenario, one_broadcast
 from p2pnode.testbed.simulation.schedules import SCHEDULES, TIMELY_SCHEDULE
@@ -197,6 +198,17 @@ class Sweep:
             raise ConfigError(f"{option}: {self.recipe} has no rounds. Remedy: add --recipe consensus, or leave it out")
         if nominal and self.train is not None:
             raise ConfigError(f"{nominal}: it needs the simulator's own small model. Remedy: leave out --train")
+        if self.changes and any("twins" in attacks for attacks in self.attacks):
+            raise ConfigError("--change: twins cannot move to the next network. Remedy: choose another attack")
+        possible = possible_changes(self.nodes, self.byzantine, self.f)
+        for change in self.changes:
+            if require_known("change", change, (ALL, *CHANGES)) not in possible:
+                raise ConfigError(
+                    f"--change {change}: no guarantee covers it with {self.nodes} nodes, {self.byzantine} Byzantine "
+                    f"and f = {self.f}. Remedy: choose "
+                    + (f"one of {', '.join(possible)}, or " * bool(possible))
+                    + "more nodes with at most f Byzantine ones"
+                )
 
     def machine(self, workers: int = 1) -> ComputeConfig:
         return ComputeConfig(self.source, self.data_dir, self.device, workers)
@@ -249,6 +261,10 @@ def _scenario(sweep: Sweep, attacks: tuple[str, ...], schedule: str) -> Scenario
         sweep.real_signatures,
         sweep.beyond_the_bound,
     )
+
+
+def _simulator(scenario: Scenario) -> type[SimulatedNetwork]:
+    return ChangingNetwork if scenario.change else network_class(scenario)
 
 
 @dataclass(frozen=True, slots=True)
@@ -337,13 +353,13 @@ def run_one(sweep: Sweep, seed: int, workers: int = 1, adopted: CommittedModel |
         ConfigError: if the task's files are missing.
     """
     scenario = sweep.scenario(seed)
-    network = network_class(scenario)(scenario, seed, machine=sweep.machine(workers), committed=adopted)
+    network = _simulator(scenario)(scenario, seed, machine=sweep.machine(workers), committed=adopted)
     broken = []
     try:
         network.run()
     except Violation as violation:
         broken = [FailedRun(seed, str(violation), scenario.command(seed))]
-    cost = fault_free_cost(scenario, network.length)
+    cost = network.quiet_cost
     return Tally(
         1,
         broken,
@@ -364,13 +380,14 @@ def draw(sweep: Sweep, seed: int) -> str:
     """Draw the end of a run as a diagram."""
     last: deque[Delivery] = deque(maxlen=DIAGRAM_DELIVERIES)
     scenario = sweep.scenario(seed)
-    network = network_class(scenario)(scenario, seed, last.append, sweep.machine())
+    network = _simulator(scenario)(scenario, seed, last.append, sweep.machine())
     try:
         network.run()
         ended = "every guarantee held"
     except Violation as violation:
         ended = str(violation)
-    return f"{diagram(sweep.nodes, last)}\n{ended}"
+    members = max([sweep.nodes, *(max(one.source, one.to) + 1 for one in last)])  # some may have joined
+    return f"{diagram(members, last)}\n{ended}"
 
 
 def run_all(

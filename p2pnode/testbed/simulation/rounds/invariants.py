@@ -90,10 +90,12 @@ class RoundChecker:
         if rounds.memory_use > most or updates > most * (3 * self._scenario.nodes + 16):
             raise Violation("memory", f"{me} keeps {rounds.memory_use} rounds and {updates} records")
 
-    def ended(self, timely: Collection[PeerId], since: Slot) -> None:
-        """Check the final models, and that no update was omitted. These members were in time from this round on."""
+    def ended(self) -> None:
         if self._models != self._certified or len(set(self._models.values())) != 1:
             raise Violation("one model", "the honest nodes do not end with one certified model")
+
+    def included(self, timely: Collection[PeerId], since: Slot) -> None:
+        """Check that no update was omitted. These members were in time from this round on."""
         for slot, choice in self.choices.items():
             listed = Counter(origin for origins in self._lists[slot].values() for origin in origins)
             due = {origin for origin, count in listed.items() if count > self._scenario.f}

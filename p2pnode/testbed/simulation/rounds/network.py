@@ -16,9 +16,11 @@ from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.node.rounds.payloads import Outcome, RoundWork, recover
 from p2pnode.node.rounds.replica import Replica
 from p2pnode.node.rounds.round_engine import RoundEngine
+from p2pnode.protocols.change import Change
 from p2pnode.protocols.evidence import EvidencePool
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.protocol import Context
+from p2pnode.protocols.reconfiguration import Reconfiguration
 from p2pnode.protocols.rounds.effects import (
     AdoptState,
     ApplyChoice,
@@ -33,6 +35,7 @@ from p2pnode.protocols.rounds.effects import (
     SendUpdate,
     StateReady,
 )
+from p2pnode.protocols.rounds.handover import Succession
 from p2pnode.protocols.rounds.messages import PREFIX_BYTES, ModelCertificate
 from p2pnode.protocols.rounds.plan import CLOSING, OPENING, TRAINING, Plan
 from p2pnode.protocols.rounds.sequence import Rounds
@@ -70,6 +73,10 @@ HANDSHAKE_MESSAGES = 6
 class RoundNetwork(PacedNetwork):
     """One run of a recipe whose steps are rounds. The arguments are those of `SimulatedNetwork`."""
 
+    _first_step = 0
+    _troubles: tuple[str, ...] = ("", "", "joins", "errs")
+    """What may happen to one honest node."""
+
     def __init__(
         self,
         scenario: Scenario,
@@ -87,14 +94,14 @@ class RoundNetwork(PacedNetwork):
         self._draws = random = self._stream("rounds")
         self._format = UpdateFormat(scenario.recipe.consensus.codec, LENGTH)
         self._victim = random.choice(scenario.honest)
-        trouble = random.choice(("", "", "joins", "errs")) if scenario.f and scenario.train is None else ""
+        trouble = random.choice(self._troubles) if scenario.f and scenario.train is None else ""
         self._joins = trouble == "joins"
         self._errs_in = Slot(random.randrange(scenario.steps), TRAINING) if trouble == "errs" else None
+        self._fetches_state = bool(trouble)
         kinds = [kind for kind in (OPENING, CLOSING) if random.random() < 0.25 and not self._joins]
         lengths = {TRAINING: self._format.nbytes} | {kind: 8 + kind for kind in kinds}
-        self._plan = Plan(
-            0, scenario.steps, lengths, STATE_BYTES, scenario.recipe.patience_s, scenario.recipe.patience_max_s
-        )
+        patience = scenario.recipe.patience_s, scenario.recipe.patience_max_s
+        self._plan = Plan(self._first_step, scenario.steps, lengths, STATE_BYTES, *patience)
         self._healed_in = self._plan.final
         self._throttles: dict[tuple[Process, PeerId], Throttle] = {}
         super().__init__(scenario, seed, watch, machine, committed)
@@ -111,12 +118,13 @@ class RoundNetwork(PacedNetwork):
             self.speeds = draw_timely(random, self._members, self._update_bytes)
             self._delays = SteadyDelays(self._stream("links"), random.choice((0.0, 0.5)))
 
-    def run(self) -> None:
-        super().run()
+    def _check_end(self) -> None:
+        super()._check_end()
+        self.round_checks.ended()
         timely, since = self._timely()
-        self.round_checks.ended(timely, since)
+        self.round_checks.included(timely, since)
         if timely:
-            self.costs.ended(self.speeds, since, fetches_state=self._joins or self._errs_in is not None)
+            self.costs.ended(self.speeds, since, fetches_state=self._fetches_state)
 
     def _plan_faults(self) -> None:
         if self.scenario.schedule != TIMELY_SCHEDULE:
@@ -163,11 +171,20 @@ class RoundNetwork(PacedNetwork):
         rounds = Rounds(party, self._nominal_plan(replica.plan), replica.position, kept, partials.offset)
         scores = PeerScores(committee.n, bans_max(committee, recipe), self._ban_s, SCORE_HALF_LIFE_S)
         attacks = [attack for attack in scenario.attacks if attack != "twins" and member not in self._honest]
-        engine = RoundEngine(rounds, partials, None if attacks else EvidencePool(party, disk.evidence))
+        engine = RoundEngine(
+            rounds, partials, None if attacks else EvidencePool(party, disk.evidence), self._succession
+        )
         if attacks:
             colluders = scenario.byzantine_members
             engine.handler = round_attacker(rounds, work, recipe, disk.sign_anything, attacks, colluders, self.seed)
-        return NodeCore(party, engine, partials, scores, inf)
+        return NodeCore(party, engine, partials, scores, inf, self._changes(engine))
+
+    def _changes(self, engine: RoundEngine) -> Reconfiguration | None:
+        """A node's part in changing the network. Here nobody proposes a change."""
+        return None
+
+    def _succession(self, change: Change) -> Succession:
+        return Succession(frozenset(self._members), self.scenario.f)
 
     def _nominal_plan(self, plan: Plan) -> Plan:
         parameters, consensus = self.scenario.parameters, self.scenario.recipe.consensus

@@ -21,14 +21,18 @@ MESSAGES = 24
 LEADER_S = 2.0
 """Seconds that a Byzantine leader may cost."""
 
-HOLDER_S = 1.0
-"""Seconds that a Byzantine holder may add to a download."""
+WAVE_S = 1.0
+"""Seconds that Byzantine holders may add to the download of an update, each time that their number doubles."""
 
-PATIENCES = 3
-"""Whole patiences that a Byzantine member may cost in a run, beyond the allowance of each round."""
+STATE_HOLDER_S = 4.0
+"""Seconds that each may add to the download of a state. In both cases, slow ones may add two transfers."""
 
-SERVED_COPIES = 4
-"""Times that a node may send one peer all bytes of a round."""
+PATIENCES = 1.5
+"""Patiences that a Byzantine member may cost in a run, beyond the allowance of each round."""
+
+SERVED_BYTES_PER_S = 500_000
+SERVED_AGAIN_S = 300.0
+"""Beyond its share of the rounds, a peer may get this rate, and an update and a state once in so many seconds."""
 
 
 class CostChecker:
@@ -54,25 +58,32 @@ class CostChecker:
         self._ends[self._plan.final] = now
 
     def served(self, me: PeerId, life: int, peer: PeerId, nbytes: int, now: float) -> None:
-        """Check that the bytes which a peer can request between two restarts of a node grow only with the rounds."""
+        """Check that a peer's requests cost a node a bounded number of bytes between two restarts, on all links."""
         self._served[me, life, peer] += nbytes
-        plan, rounds = self._plan, len(self._ends) + 1
-        of_round = self._scenario.nodes * (PREFIX_BYTES + plan.update_bytes[TRAINING]) + PREFIX_BYTES + plan.state_bytes
-        if ENFORCED and (served := self._served[me, life, peer]) > (most := SERVED_COPIES * of_round * (rounds + 1)):
-            raise Violation("bytes served", f"{me} reads {served:,} bytes for {peer} in {rounds} rounds, not {most:,}")
+        update, state = PREFIX_BYTES + self._plan.update_bytes[TRAINING], PREFIX_BYTES + self._plan.state_bytes
+        rounds, served = len(self._ends) + 1, self._served[me, life, peer]
+        most = (2 * self._scenario.f + 10 + 3 * rounds) * update + (4 + rounds / 16) * state
+        most += now * (SERVED_BYTES_PER_S + (update + state) / SERVED_AGAIN_S)
+        if ENFORCED and served > most:
+            raise Violation("bytes served", f"{me} reads {served:,} bytes for {peer}; the bound is {most:,.0f}")
 
     def ended(self, speeds: Speeds, since: Slot, *, fetches_state: bool) -> None:
         """Check the time of each round from `since` on, and of all together. A node may have needed a state."""
         plan, liars = self._plan, self._scenario.byzantine
         calm = max(speeds.gradient_s.values(), default=0.0) + 2 * speeds.vector_s + MESSAGES * speeds.message_s
-        state_s = 2 * speeds.vector_s * plan.state_bytes / plan.update_bytes[TRAINING]
-        quorum_s = calm + liars * HOLDER_S + fetches_state * (calm + state_s + liars * HOLDER_S)
+        state_s = speeds.vector_s * plan.state_bytes / plan.update_bytes[TRAINING]
+        quorum_s = calm + liars.bit_length() * (WAVE_S + 2 * speeds.vector_s)
+        if fetches_state:
+            quorum_s += calm + 2 * state_s + liars * (STATE_HOLDER_S + 2 * state_s)
         worst = quorum_s + plan.patience(quorum_s) + liars * LEADER_S
-        total, allowed = 0.0, worst + liars * PATIENCES * plan.patience(calm) + liars**2 * LEADER_S / 2
-        timely = [(slot, seconds) for slot, seconds in self.seconds.items() if slot >= since and ENFORCED]
+
+        # A run has an allowance for each round, and one for all: for a state, the patiences, and leaders in a row.
+        each = 2 * calm + plan.patience_s + plan.patience(calm) / 16
+        allowed = worst - calm - plan.patience(calm) + liars * (PATIENCES * plan.patience(calm) + liars * LEADER_S / 2)
+        total, timely = 0.0, [(slot, seconds) for slot, seconds in self.seconds.items() if slot >= since and ENFORCED]
         for count, (slot, seconds) in enumerate(timely, 1):
+            total, allowed = total + seconds, allowed + each
             if seconds > worst:
-                raise Violation("round time", f"{slot} takes {seconds:.1f} s in a timely network, not {worst:.1f} s")
-            total, allowed = total + seconds, allowed + 2 * calm + plan.patience_s
+                raise Violation("round time", f"{slot} takes {seconds:.1f} s; the bound is {worst:.1f} s")
             if total > allowed:
-                raise Violation("total time", f"{count} timely rounds take {total:.1f} s, not {allowed:.1f} s")
+                raise Violation("total time", f"{count} rounds take {total:.1f} s; the bound is {allowed:.1f} s")
