@@ -13,8 +13,6 @@ from p2pnode.testbed.simulation.invariants import Violation
 from p2pnode.testbed.simulation.scenario import Scenario
 from p2pnode.testbed.simulation.speeds import Speeds
 
-ENFORCED = False
-
 MESSAGES = 24
 """Mean message delays that a calm round takes at most. It has ten in a row."""
 
@@ -64,7 +62,7 @@ class CostChecker:
         rounds, served = len(self._ends) + 1, self._served[me, life, peer]
         most = (2 * self._scenario.f + 10 + 3 * rounds) * update + (4 + rounds / 16) * state
         most += now * (SERVED_BYTES_PER_S + (update + state) / SERVED_AGAIN_S)
-        if ENFORCED and served > most:
+        if served > most:
             raise Violation("bytes served", f"{me} reads {served:,} bytes for {peer}; the bound is {most:,.0f}")
 
     def ended(self, speeds: Speeds, since: Slot, *, fetches_state: bool) -> None:
@@ -80,7 +78,7 @@ class CostChecker:
         # A run has an allowance for each round, and one for all: for a state, the patiences, and leaders in a row.
         each = 2 * calm + plan.patience_s + plan.patience(calm) / 16
         allowed = worst - calm - plan.patience(calm) + liars * (PATIENCES * plan.patience(calm) + liars * LEADER_S / 2)
-        total, timely = 0.0, [(slot, seconds) for slot, seconds in self.seconds.items() if slot >= since and ENFORCED]
+        total, timely = 0.0, [(slot, seconds) for slot, seconds in self.seconds.items() if slot >= since]
         for count, (slot, seconds) in enumerate(timely, 1):
             total, allowed = total + seconds, allowed + each
             if seconds > worst:
