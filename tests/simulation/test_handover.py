@@ -9,17 +9,20 @@ from p2pnode.testbed.simulation.rounds.changes import CHANGES, ChangingNetwork, 
 from p2pnode.testbed.simulation.schedules import SCHEDULES
 from p2pnode.testbed.simulation.sweep import PARAMETERS_IN_TURN, ROUND_ATTACKS_IN_TURN, Sweep
 
-SEEDS = range(6, 200)
-"""To search for a stall. The first one has it, until the protocol's messages change."""
+SEEDS = 200
+"""To search for a stall. A test's first seed has it, until the protocol's messages change."""
 
 ATTACKS = tuple(attacks for attacks in ROUND_ATTACKS_IN_TURN if "twins" not in attacks)
+HELPFUL = (("zero-steps",),)
+"""Liars that take part in all rounds, so that these go on without a member that is cut off."""
+
 NODES = {"join": 4, "expel": 4, "lower-f": 7}
 
 
-def run(kind, seed):
+def run(kind, seed, attacks=ATTACKS):
     n, schedule = NODES.get(kind, 5), list(SCHEDULES)[seed % len(SCHEDULES)]
     f = (n - 1) // 3
-    sweep = Sweep(n, f, f, "consensus", ATTACKS, (schedule,), 2, parameters=PARAMETERS_IN_TURN, changes=(kind,))
+    sweep = Sweep(n, f, f, "consensus", attacks, (schedule,), 2, parameters=PARAMETERS_IN_TURN, changes=(kind,))
     network = ChangingNetwork(sweep.checked().scenario(seed), seed)
     network.run()
     return network
@@ -39,7 +42,7 @@ def test_only_changes_that_keep_enough_members_are_possible():
 
 def stalls(kind, seed):
     try:
-        run(kind, seed)
+        run(kind, seed, HELPFUL)
     except Violation as violation:
         if violation.guarantee != "liveness":
             raise
@@ -48,15 +51,15 @@ def stalls(kind, seed):
 
 
 @pytest.mark.parametrize(
-    ("kind", "fault"),
+    ("kind", "first", "fault"),
     [
-        ("join", (Vouches, "left", lambda *_: None)),
-        ("leave", (Handover, "may_begin", lambda _, holders: len(holders) >= 4)),
+        ("join", 30, (Vouches, "left", lambda *_: None)),
+        ("leave", 1, (Handover, "may_begin", lambda _, holders: len(holders) >= 4)),
     ],
     ids=["no vouch after leaving", "removed holders count"],
 )
-def test_weaker_handover_stalls_where_the_real_one_does_not(monkeypatch, kind, fault):
+def test_weaker_handover_stalls_where_the_real_one_does_not(monkeypatch, kind, first, fault):
     with monkeypatch.context() as patch:
         patch.setattr(*fault)
-        seed = next(seed for seed in SEEDS if stalls(kind, seed))
-    run(kind, seed)
+        seed = next(seed for seed in range(first, SEEDS) if stalls(kind, seed))
+    run(kind, seed, HELPFUL)

@@ -6,13 +6,15 @@ from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.rounds.messages import UnionOffer
 from p2pnode.testbed.simulation.invariants import Violation
 from p2pnode.testbed.simulation.rounds.network import RoundNetwork
-from p2pnode.testbed.simulation.schedules import SCHEDULES
-from p2pnode.testbed.simulation.sweep import ROUND_ATTACKS_IN_TURN, Sweep
+from p2pnode.testbed.simulation.schedules import SCHEDULES, TIMELY_SCHEDULE
+from p2pnode.testbed.simulation.sweep import PARAMETERS_IN_TURN, PLACEMENTS_IN_TURN, ROUND_ATTACKS_IN_TURN, Sweep
+
+ALL_SCHEDULES = (*SCHEDULES, TIMELY_SCHEDULE)
 
 
-def run(seeds, attacks=ROUND_ATTACKS_IN_TURN, schedules=tuple(SCHEDULES), nodes=4, f=1, steps=4):
+def run(seeds, attacks=ROUND_ATTACKS_IN_TURN, schedules=ALL_SCHEDULES, nodes=4, f=1, steps=4, **drawn):
     """Raises the first violation. Returns how often nodes fetched a state."""
-    sweep, adoptions = Sweep(nodes, f, f, "consensus", attacks, schedules, steps), 0
+    sweep, adoptions = Sweep(nodes, f, f, "consensus", attacks, schedules, steps, **drawn), 0
     for seed in seeds:
         network = RoundNetwork(sweep.scenario(seed), seed)
         network.run()
@@ -20,10 +22,11 @@ def run(seeds, attacks=ROUND_ATTACKS_IN_TURN, schedules=tuple(SCHEDULES), nodes=
     return adoptions
 
 
-@pytest.mark.parametrize(("nodes", "f", "steps", "every"), [(4, 1, 4, 1), (7, 2, 3, 19)])
+@pytest.mark.parametrize(("nodes", "f", "steps", "every"), [(4, 1, 4, 1), (7, 2, 3, 23)])
 def test_rounds_keep_their_guarantees_under_all_attacks_and_schedules(nodes, f, steps, every):
-    combinations = len(ROUND_ATTACKS_IN_TURN) * len(SCHEDULES)
-    assert run(range(0, combinations, every), nodes=nodes, f=f, steps=steps) > 0
+    combinations = len(ROUND_ATTACKS_IN_TURN) * len(ALL_SCHEDULES)
+    drawn = {"placements": PLACEMENTS_IN_TURN, "parameters": PARAMETERS_IN_TURN}
+    assert run(range(0, combinations, every), nodes=nodes, f=f, steps=steps, **drawn) > 0
 
 
 @pytest.mark.parametrize(
