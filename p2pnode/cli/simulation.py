@@ -205,7 +205,7 @@ def _simulate(sweep: "Sweep", seeds: range, *, show: bool, as_json: bool) -> Non
     result = summary(sweep, tally, began)
     print_result(result, tables.simulation, as_json=as_json)
     lines = tables.violations(result)
-    if show or tally.broken:
+    if (show or tally.broken) and not as_json:
         seed = tally.broken[0].seed if tally.broken else seeds[0]
         lines.append(f"\nend of the run with seed {seed}:\n{draw(sweep, seed)}")
     if lines and not as_json:
