@@ -4,6 +4,7 @@ from benchmarks import (  # noqa: F401  registers its commands
     changes,
     circles,
     crypto,
+    delays,
     disk,
     flood,
     goodhart,

@@ -71,6 +71,8 @@ def main() -> None:
 
     scripts/bench silence                      networks with f silent nodes, compared with none
 
+    scripts/bench delays                       simulated rounds of consensus under each attack, compared with calm ones
+
     scripts/bench flood                        honest nodes while a member floods one of them
 
     scripts/bench scale                        bytes, messages, signatures and memory of a node, as n and d grow
