@@ -3,10 +3,12 @@
 They run in several processes, so torch takes one thread in each, unless a test sets more.
 """
 
+import gc
 import itertools
 import os
 import signal
 import sys
+from pathlib import Path
 
 import pytest
 from hypothesis import settings
@@ -15,8 +17,15 @@ from numpy.random import default_rng
 from p2pnode import cli
 from p2pnode.testbed.testnet import provider
 from tests.randomness import seed_global_randomness
+from tests.startup import sitecustomize
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+os.environ["PYTHONPATH"] = os.pathsep.join(
+    filter(None, (os.environ.get("PYTHONPATH"), str(Path(sitecustomize.__file__).parent)))
+)
+
+LONGEST = ("test_ray_engine.py", "simulation/test_rounds.py", "nodes/test_reconfiguration.py")
+"""Files with a test that takes very long. Begun late, it would leave the other processes idle at the end."""
 
 settings.register_profile("explore", settings.get_profile("ci"), derandomize=False)
 
@@ -31,6 +40,16 @@ def pytest_configure(config):
 def pytest_collectstart():
     """Constants and parameters of tests are drawn before any fixture runs."""
     seed_global_randomness()
+
+
+def pytest_collection_modifyitems(items):
+    items.sort(key=lambda item: not item.path.as_posix().endswith(LONGEST))
+
+
+def pytest_collection_finish():
+    """All libraries and tests are loaded now, and stay. Without them, a garbage collection takes no time."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True)
