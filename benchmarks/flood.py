@@ -142,6 +142,8 @@ class FloodedTestnet(HonestTestnet):
             self._pauses.append(await self._observe(ask))
             for _ in range(self._repeats):
                 commands.write(ON)
+                if not self._floods:  # the flooder may still be loading
+                    await asyncio.wait_for(output.readline(), _STALL_S)
                 self._floods.append(await self._observe(ask))
                 commands.write(OFF)
                 self._bytes_sent += int(await output.readline())

@@ -2,7 +2,7 @@
 
 `python -m benchmarks.flood_client HOME VICTIM FLOOD` runs one flood in a process of the lowest priority. The line `on`
 on standard input starts the flood, and repeats it when it ends. The line `off` stops it, and prints the bytes sent. The
-process ends with its input.
+first `on` prints an empty line once the flood has reached the victim. The process ends with its input.
 """
 
 import asyncio
@@ -241,10 +241,14 @@ async def _repeat(attacker: Attacker, flood: Flood) -> None:
 
 async def _serve(attacker: Attacker, flood: Flood) -> None:
     """Follow the commands on standard input."""
-    loop, flooding = asyncio.get_running_loop(), None
+    loop, flooding, reached = asyncio.get_running_loop(), None, False
     while line := await loop.run_in_executor(None, sys.stdin.buffer.readline):
         if line == ON:
             flooding = asyncio.create_task(_repeat(attacker, flood))
+            while not reached:
+                await asyncio.sleep(_PAUSE_S)
+                if reached := attacker.bytes_sent > 0:
+                    print(flush=True)
         elif flooding is not None:
             flooding.cancel()
             await asyncio.gather(flooding, return_exceptions=True)
