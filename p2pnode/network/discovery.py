@@ -110,7 +110,7 @@ class Discovery:
                 self._announced[peer].remove(address)
             self._announced[peer].appendleft(address)
 
-    async def reach(self, peer: PeerId, dial: Callable[[str], Awaitable[object]]) -> None:
+    async def reach(self, peer: PeerId, dial: Callable[[str | None], Awaitable[object]]) -> None:
         """Dial the peer's address in the genesis, and then its announced ones, the newest first, until one answers.
 
         Raises:

@@ -10,7 +10,9 @@ import uvloop
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError, LinkError
 from p2pnode.network.discovery import ADDRESSES_MAX, LOOKUPS_MAX, SERVICE, Discovery, fingerprint
+from p2pnode.testbed.testnet.testnet import free_ports
 from tests.loopback import LogBook, found_network, until
+from tests.running_nodes import make, run_all
 
 
 @pytest.fixture
@@ -48,6 +50,22 @@ def test_announced_address_is_tried_after_that_of_the_genesis(genesis):
 
     first, second = (member.address for member in genesis.members)
     assert uvloop.run(work()) == ([second, "127.0.0.1:2"], [first, "127.0.0.1:1"])
+
+
+def test_members_that_both_moved_find_each_other_and_learn(tmp_path):
+    genesis, homes = found_network(tmp_path, 2, steps=2, discovery="mdns")
+    moved = [f"127.0.0.1:{port}" for port in free_ports(2)]
+    for home, member, address in zip(homes, genesis.members, moved, strict=True):
+        home.config.write_text(home.config.read_text().replace(member.address, address))
+
+    async def work():
+        nodes = [make(home) for home in homes]
+        return await run_all(*nodes), [line for node in nodes for line in node._log.of("found elsewhere")]
+
+    results, found = uvloop.run(work())
+    assert [result.steps for result in results] == [2, 2]
+    assert found
+    assert all(line["address"] == moved[int(line["peer"][-1])] for line in found)
 
 
 def test_false_announcements_cost_a_bounded_number_of_attempts(genesis):
