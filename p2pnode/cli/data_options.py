@@ -1,7 +1,7 @@
 """The options that describe the sites' data: tables, their schema, and common statistics."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -9,11 +9,12 @@ import typer
 
 from p2pnode.cli.console import print_status
 from p2pnode.cli.options import names
-from p2pnode.config.data_schema import TABLE_TASK, DataSchema
+from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.schema_file import disclosure, load_schema
+from p2pnode.sitedata.tables import schedule
 from p2pnode.sitedata.wording import counted, listed
 from p2pnode.training.registry import TaskDefaults
 
@@ -21,12 +22,14 @@ if TYPE_CHECKING:
     from p2pnode.cli.genesis_options import Learning
     from p2pnode.node.runtime.task_setup import TaskSpec
 
-TABLE_DEFAULTS = TaskDefaults(
-    TABLE_TASK, "the sites' tables", False, steps=600, local_batch=64, momentum=0.0, lr=0.1, lr_decay_every=100
-)
+_UNEQUAL = 2
+"""Sites are unequal if one has more than so many times the rows of another."""
 
 Decimal = Annotated[
     Literal["point", "comma"] | None, typer.Option(help="Decimal mark of the tables; default: as each file shows.")
+]
+Encoding = Annotated[
+    str | None, typer.Option(help="Encoding of text tables that are not UTF-8, such as cp1251; default: Windows-1252.")
 ]
 Compare = Annotated[
     bool | None, typer.Option(help="Each site also trains alone, to see whether joining helped; default: for tables.")
@@ -54,6 +57,11 @@ class Layout:
     categories: Annotated[str | None, typer.Option(help="Columns whose values are categories, a list.")] = None
     model: Annotated[Literal["linear", "mlp"] | None, typer.Option(help="Model of tables; default: linear.")] = None
     decimal: Decimal = None
+    encoding: Encoding = field(default=None, kw_only=True)
+    group: Annotated[
+        str | None,
+        typer.Option(help="Column that identifies a patient, whose rows are not split; or none. Default: inferred."),
+    ] = field(default=None, kw_only=True)
 
 
 @dataclass(frozen=True)
@@ -81,20 +89,50 @@ class DataPlan:
 
     Args:
         sites: for each table, entries for the `node.toml` of its site. Files are `Path`s.
+        rows: for each table, its training rows.
     """
 
     recipe: str
     schema: DataSchema | None = None
     sites: Sequence[dict[str, Any]] = field(default_factory=list)
+    rows: Sequence[int] = ()
+    private: bool = False
 
     @property
     def defaults(self) -> TaskDefaults | None:
-        """Training settings for tables. With d correlated columns, a regression diverges at lr 1/d."""
+        """Training settings for tables."""
         if self.schema is None or self.schema.target is None:
             return None
-        lr = TABLE_DEFAULTS.lr if self.schema.target.classes else min(0.03, 0.5 / len(self.schema.columns))
         local_steps = RECIPES[self.recipe].local_steps if self.recipe in RECIPES else 1
-        return replace(TABLE_DEFAULTS, lr=lr, steps=TABLE_DEFAULTS.steps // local_steps)
+        return schedule.defaults(self.schema, local_steps, private=self.private)
+
+    @property
+    def clip(self) -> float | None:
+        """The default of --clip."""
+        return None if self.schema is None else schedule.clip(self.schema, private=self.private)
+
+    def average_samples(self, learning: "Learning", f: int, rule: str | None) -> float | None:
+        """The genesis' setting. Unequal tables get weights where that is exact and weakens no defence, else a note."""
+        if learning.average_samples is not None or not self.rows or max(self.rows) <= _UNEQUAL * min(self.rows):
+            return learning.average_samples or None
+        average = round(sum(self.rows) / len(self.rows))
+        sizes = f"the sites train on {min(self.rows):,} to {max(self.rows):,} rows"
+        weighable = self.recipe == "consensus" and not self.private
+        if weighable and not f and rule is None:
+            print_status(
+                "[yellow]note[/]",
+                f"{sizes}, so each counts by its rows, as in a pooled analysis, and states their number to its peers. "
+                "With --average-samples 0 all count alike",
+            )
+            return float(average)
+        remedy = "adjust them to a site's patients by `p2pnode predict --calibrate TABLE`"
+        if weighable:
+            limit = ", up to a third of the weight for any f sites" if f else ""
+            remedy = f"--average-samples {average} counts sites by their rows{limit}. Or {remedy}"
+        print_status(
+            "[yellow]note[/]", f"{sizes}, but count alike, so predictions lean towards small sites. Remedy: {remedy}"
+        )
+        return None
 
 
 def plan_data(data: Data, learning: "Learning", recipe: str | None, spec: "TaskSpec | None") -> DataPlan:
@@ -105,11 +143,12 @@ def plan_data(data: Data, learning: "Learning", recipe: str | None, spec: "TaskS
     """
     schema = None if data.schema is None else load_schema(data.schema)
     if schema is not None:
-        _refuse(data, ("target", "columns", "ignore", "categories", "classes"), "--schema decides this")
+        _refuse(data, ("target", "columns", "ignore", "categories", "classes", "group"), "--schema decides this")
     if data.table or (schema is not None and schema.target is not None):
         plan = _plan_tables(data, learning, recipe or "consensus", schema)
     else:
-        _refuse(data, ("target", "ignore", "categories", "model", "decimal", "test_table"), "there is no --table")
+        of_tables = "target", "ignore", "categories", "model", "decimal", "encoding", "group", "test_table"
+        _refuse(data, of_tables, "there is no --table")
         if spec is None:
             _refuse(data, ("schema", "columns", "classes", "standardize"), "it is for tables and your own --task")
         schema = _own_schema(data, schema or (spec.schema if spec and learning.privacy is None else None))
@@ -145,31 +184,49 @@ def inferred_schema(tables: Sequence[Path], layout: Layout) -> DataSchema:
     header, ignore, categories = (
         names(one) if one else () for one in (layout.columns, layout.ignore, layout.categories)
     )
-    schema, notes = infer_schema(tables, Hints(layout.target, header, ignore, categories, layout.decimal))
+    hints = Hints(layout.target, header, ignore, categories, layout.decimal, layout.encoding, layout.group)
+    schema, notes = infer_schema(tables, hints)
     for note in notes:
         print_status("[yellow]note[/]", note)
-    return schema.model_copy(update={"model": layout.model or schema.model})
+    return schema.with_model(layout.model)
 
 
 def check_tables(schema: DataSchema, data: Data) -> list[bytes]:
     """Read each table as its node will, and print what is there. Returns the statistics of each."""
+    return _checked_tables(schema, data)[0]
+
+
+def _checked_tables(schema: DataSchema, data: Data) -> tuple[list[bytes], list[int]]:
+    """The statistics and the number of training rows of each table."""
     from p2pnode.sitedata.statistics import report
     from p2pnode.sitedata.tables.rows import load_table, quantities, target_of
+    from p2pnode.sitedata.tables.sharing import of_enough_rows
 
-    target, reports = target_of(schema), []
+    target, reports, sizes = target_of(schema), [], []
     print_status("[bold]target[/]", f"{target.name!r}: {listed(target.classes) or 'a number'}")
     for kind, having in (("numbers", False), ("categories", True)):
         if found := [one.name for one in schema.columns if bool(one.categories) == having]:
             print_status(f"[bold]{kind}[/]", listed(found))
     for path, test in _files(data):
-        table = load_table(schema, path, test, data.decimal)
+        table = load_table(schema, path, test, data.decimal, data.encoding)
         counts = f"{table.samples:,} rows, trains on {len(table.train):,}, tests on {len(table.test):,}"
         empty = sum(int((rows != rows).sum()) for rows in (table.train, table.test))
         print_status("[bold]table[/]", f"{path}: {counts}; {counted(empty, 'empty cell')}")
         for note in table.notes:
             print_status("[yellow]note[/]", note)
-        reports.append(report(quantities(table.train, schema)))
-    return reports
+        reports.append(report([of_enough_rows(cells) for cells in quantities(table.train, schema)]))
+        sizes.append(len(table.train))
+    return reports, sizes
+
+
+def _note_rare_values(schema: DataSchema, data: Data) -> None:
+    """The owner of a schema's file decides what it shares, but learns where it departs from the rule."""
+    from p2pnode.sitedata.tables.rows import open_table
+    from p2pnode.sitedata.tables.sharing import exceptions
+
+    if data.table and any(column and column.categories for column in (*schema.columns, schema.target)):
+        for note in exceptions(schema, [open_table(path, schema, data.decimal, data.encoding) for path in data.table]):
+            print_status("[yellow]note[/]", note)
 
 
 def _files(data: Data) -> list[tuple[Path, Path | None]]:
@@ -189,18 +246,26 @@ def _plan_tables(data: Data, learning: "Learning", recipe: str, schema: DataSche
             "--privacy: inferred categories and statistics would reveal single rows. Remedy: write a file for --schema "
             'with `p2pnode schema`, and put in statistics = "schema" and public categories, centres and scales'
         )
-    schema = schema or inferred_schema(data.table or [], data)
-    reports = check_tables(schema, data)
-    values = schema.model_dump() | {"model": data.model or schema.model}
+    schema = (schema or inferred_schema(data.table or [], data)).with_model(data.model)
+    reports, sizes = _checked_tables(schema, data)
+    if data.schema is not None:
+        _note_rare_values(schema, data)
+    values = schema.model_dump()
     if schema.statistics is None and schema.quantities:
         values["statistics"] = "agreed"
         if reports and recipe in RECIPES and not RECIPES[recipe].consensus:
             _fix_statistics(values, schema, reports)
     sites = [
-        {"table": path.resolve(), "test_table": test and test.resolve(), "decimal": data.decimal}
+        {
+            "table": path.resolve(),
+            "test_table": test and test.resolve(),
+            "decimal": data.decimal,
+            "encoding": data.encoding,
+        }
         for path, test in _files(data)
     ]
-    return DataPlan(recipe, check(DataSchema, values, data.schema or "settings"), sites)
+    checked = check(DataSchema, values, data.schema or "settings")
+    return DataPlan(recipe, checked, sites, sizes, private=learning.privacy is not None)
 
 
 def _fix_statistics(values: dict[str, Any], schema: DataSchema, reports: Sequence[bytes]) -> None:

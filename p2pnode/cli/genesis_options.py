@@ -65,7 +65,11 @@ class Learning:
     privacy: options.Privacy = None
     delta: options.Delta = None
     average_samples: Annotated[
-        float | None, typer.Option(help="Average samples of a node, to weight nodes by theirs; default: all alike.")
+        float | None,
+        typer.Option(
+            help="Average samples of a node, to weight nodes by theirs. 0 counts all alike, as the default does "
+            "except for unequal tables."
+        ),
     ] = None
     proximal: Annotated[
         float | None, typer.Option(help="FedProx's μ, for several local steps on non-IID data; default: 0.")
@@ -138,11 +142,11 @@ def genesis_values(
             "task": defaults.name,
             "alpha": learning.alpha,
             **defaults.schedule(named, chosen),
-            "clip": learning.clip,
+            "clip": data.clip if learning.clip is None else learning.clip,
             "clip_samples": learning.clip_samples,
             "privacy": learning.privacy,
             "delta": learning.delta,
-            "average_samples": learning.average_samples,
+            "average_samples": data.average_samples(learning, f, exchange.rule),
             "proximal": learning.proximal,
             "model": None if spec is None else spec.model,
             **({} if data.schema is None else {"data": data.schema.model_dump()}),

@@ -1,18 +1,17 @@
-"""Commands for tables, `schema` and `predict`, and the terminal's answer to "was it worth joining?"."""
+"""Commands for tables: `schema`, `predict` and `coefficients`."""
 
 import sys
-from collections.abc import Mapping
+from dataclasses import asdict
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
-from rich.console import Group
-from rich.table import Table
-from rich.text import Text
 
 from p2pnode.cli.console import print_result, print_status
-from p2pnode.cli.data_options import Data, Decimal, Layout, check_tables, inferred_schema
+from p2pnode.cli.data_options import Data, Decimal, Encoding, Layout, check_tables, inferred_schema
 from p2pnode.cli.genesis_options import flatten_options
+from p2pnode.cli.joining import coefficient_table
+from p2pnode.cli.joining import joining as joining
 from p2pnode.cli.options import AsJson, names
 from p2pnode.errors import ConfigError
 from p2pnode.json_text import dump_json
@@ -37,7 +36,8 @@ def schema(
     """
     found = inferred_schema(tables, layout)
     print_result(found.model_dump(), lambda _: schema_text(found).rstrip(), as_json=as_json)
-    check_tables(found, Data(table=tables, decimal=layout.decimal))  # afterwards: the remedy may be an edit of it
+    # Afterwards, as the remedy may be an edit of the schema.
+    check_tables(found, Data(table=tables, decimal=layout.decimal, encoding=layout.encoding))
 
 
 @commands.command()
@@ -50,6 +50,10 @@ def predict(
     keep: Annotated[str | None, typer.Option(help="Columns to copy to the result, a list.")] = None,
     decimal: Decimal = None,
     as_json: AsJson = False,
+    encoding: Encoding = None,
+    calibrate: Annotated[
+        Path | None, typer.Option(help="A table with the target. Shifts the predictions to be right on average there.")
+    ] = None,
 ) -> None:
     """Predict the target of each row of a table. It needs only the model's file.
 
@@ -60,9 +64,13 @@ def predict(
     from p2pnode.sitedata.tables import predictions
     from p2pnode.sitedata.tables.model import TableModel
 
-    found = predictions.predict(TableModel.load(model), table, names(keep) if keep else (), decimal)
+    loaded = TableModel.load(model)
+    if calibrate is not None:
+        loaded, note = predictions.calibrated(loaded, calibrate, decimal, encoding)
+        print_status("[yellow]note[/]", note)
+    found = predictions.predict(loaded, table, names(keep) if keep else (), decimal, encoding)
     if out is not None:
-        if out.exists() and (out.samefile(table) or out.samefile(model)):
+        if out.exists() and any(out.samefile(one) for one in (table, model, calibrate) if one is not None):
             raise ConfigError(f"--out {out}: that is an input. Remedy: choose another file")
         found.save(out)
         rows = len(found.table)
@@ -75,37 +83,20 @@ def predict(
         print_status("[yellow]note[/]", note)
 
 
-_ANSWERS = {"helped": ("yes", "green"), "hurt": ("no, it hurt", "red"), "unclear": ("not measurably", "yellow")}
+@commands.command()
+def coefficients(
+    model: Annotated[Path, typer.Argument(help="A linear model that was trained on tables, from `export`.")],
+    as_json: AsJson = False,
+) -> None:
+    """Print a linear model's coefficients in the columns' own units, with odds ratios.
 
+    Example:
 
-def joining(worth: Mapping[str, Any]) -> Group:
-    """The entry `joining` of a testnet's summary."""
-    measure = worth["measure"]
-    form, change = (".1%", "+.0%") if measure == "accuracy" else (".4g", "+.2g")
+      p2pnode coefficients model.safetensors
+    """
+    from p2pnode.sitedata.tables.model import TableModel
 
-    def shown(*values: float | None) -> list[str]:
-        return ["–" if value is None else format(value, form) for value in values]
-
-    table = Table(box=None, pad_edge=False, collapse_padding=True)
-    table.add_column("site", overflow="fold")
-    for heading in ("tests", "alone", "joined", "pooled", "change (95%)"):
-        table.add_column(heading, justify="right", no_wrap=True)
-    table.add_column("helped?", no_wrap=True)
-    for site in worth["sites"]:
-        one = site["comparison"]["overall"]
-        table.add_row(
-            Text(site["table"] or site["name"]),
-            f"{one['samples']:,}",
-            *shown(one["alone"], one["joined"], site["pooled"]),
-            " to ".join(format(end, change) for end in one["interval"] or ()),
-            Text(*_ANSWERS[site["comparison"]["verdict"]]),
-        )
-    lines = []
-    if everyone := worth["all"]:
-        alone = [site["alone_on_all"] for site in worth["sites"]]
-        joined, pooled, least, most = shown(everyone["joined"], everyone["pooled"], min(alone), max(alone))
-        lines.append(
-            f"On all {everyone['samples']:,} test rows: joined {joined}, pooled {pooled}, alone {least} to {most}."
-        )
-    title = Text(f"\nWas it worth joining? {measure.capitalize()} on each site's own test data:", "bold")
-    return Group(title, table, *map(Text, [*lines, ""]))
+    found = [asdict(one) for one in TableModel.load(model).coefficients()]
+    if not found:
+        raise ConfigError(f"{model}: an MLP has no coefficients. Remedy: train with --model linear")
+    print_result({"coefficients": found}, lambda _: coefficient_table(found), as_json=as_json)

@@ -19,6 +19,12 @@ CLASSES_MAX = 2000
 LABEL_MAX = 200
 """Characters in the name of a column, category or class."""
 
+HIDDEN = (64, 64)
+"""The hidden layers of a new MLP."""
+
+OTHER = "(other)"
+"""The name of all values that a column with `other` does not list."""
+
 MAGNITUDE_MAX = 1e30
 """Largest number in a table or a statistic. It fits float32, and sums of its square fit float64."""
 
@@ -81,6 +87,10 @@ class Column(_Sparse):
         centre: a typical number, which also fills empty cells. Only for statistics = "schema".
         scale: the typical distance of a number from the centre.
         above: makes two classes of a target of numbers: up to this value, and above it.
+        other: whether values that are no listed category count as one more category. By default they are refused.
+        zero: texts that mean 0 among numbers, such as "None". "" stands for an empty cell, `?`, `NA` and their like.
+        indicator: whether the model gets a further input that is 1 where this column is empty.
+        codes: the few whole numbers that the column is known to have. A site that seems to use others gets a note.
     """
 
     name: Label
@@ -90,20 +100,35 @@ class Column(_Sparse):
     centre: Annotated[float, Field(ge=-MAGNITUDE_MAX, le=MAGNITUDE_MAX)] | None = None
     scale: Annotated[float, Field(ge=1 / MAGNITUDE_MAX, le=MAGNITUDE_MAX)] | None = None
     above: float | None = None
+    other: bool = False
+    zero: Annotated[tuple[Label | Literal[""], ...], Field(max_length=16, strict=False)] = ()
+    indicator: bool = False
+    codes: Annotated[tuple[Annotated[int, Field(ge=-99, le=99)], ...], Field(max_length=16, strict=False)] = ()
 
     @model_validator(mode="after")
     def _is_of_one_kind(self) -> Self:
-        _require_distinct("categories", map(value_key, (*self.categories, *self.aliases, *self.missing)))
+        _require_distinct("categories", map(value_key, (*self.categories, *self.aliases, *self.missing, *self.zero)))
         if unknown := set(self.aliases.values()) - set(self.categories):
             raise ValueError(f"an alias stands for {min(unknown)!r}, which is no category")
         if self.categories and (self.centre, self.scale, self.above) != (None, None, None):
             raise ValueError("centre, scale and above are for numbers, not for categories")
+        if self.categories and (self.zero or self.codes):
+            raise ValueError("zero and codes are for numbers, not for categories")
+        if self.other and (not self.categories or OTHER in self.categories):
+            raise ValueError(f"`other` needs categories, of which none is named {OTHER}")
         return self
 
     @property
     def classes(self) -> tuple[str, ...]:
         """Its categories, or the two sides of `above`. None for a quantity."""
-        return self.categories if self.above is None else (f"up to {self.above:g}", f"above {self.above:g}")
+        if self.above is not None:
+            return f"up to {self.above:g}", f"above {self.above:g}"
+        return (*self.categories, OTHER) if self.other else self.categories
+
+    @property
+    def width(self) -> int:
+        """Its inputs of the model."""
+        return (len(self.classes) or 1) + self.indicator
 
 
 class DataSchema(_Sparse):
@@ -113,6 +138,9 @@ class DataSchema(_Sparse):
         statistics: where centre and scale of the numbers come from: agreed in a round before training, or the schema.
             By default the numbers are used as they are.
         model: of a table: linear, or an MLP.
+        hidden: the widths of an MLP's hidden layers, which train with weight decay. A genesis without them has one
+            layer of 64, and no decay.
+        group: the column that identifies a patient. All rows of a patient are for training, or all for testing.
         test_share: of a table's rows that are kept for testing.
         header: the columns of a table that has no header row, in their order.
         shape: of one sample's features, for your own code.
@@ -124,6 +152,8 @@ class DataSchema(_Sparse):
 
     statistics: Literal["agreed", "schema"] | None = None
     model: Literal["linear", "mlp"] = "linear"
+    hidden: Annotated[tuple[Annotated[int, Field(ge=1, le=1024)], ...], Field(max_length=8, strict=False)] = ()
+    group: Label | None = None
     test_share: Annotated[float, Field(gt=0, lt=1)] = 0.25
     header: Labels = ()
     shape: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(max_length=16, strict=False)] | None = None
@@ -137,14 +167,20 @@ class DataSchema(_Sparse):
         _require_distinct("classes", self.classes)
         if any(column.above is not None for column in self.columns):
             raise ValueError("only the target can have `above`")
+        if self.hidden and self.model != "mlp":
+            raise ValueError('hidden needs model = "mlp"')
         if self.target is None:
+            if self.version > 1:
+                raise ValueError("hidden, group, other, zero, indicator and codes are for tables, which have a target")
             _require_distinct("columns", (column.name for column in self.columns))
             if any(column.categories or column.missing for column in self.columns):
                 raise ValueError("categories and missing are for tables, which have a target")
         else:
             _require_distinct("columns", (name_key(column.name) for column in (*self.columns, self.target)))
-            if not self.columns or len(self.target.categories) == 1:
+            if not self.columns or len(self.target.classes) == 1:
                 raise ValueError("a table needs a column besides its target, and a target at least two classes")
+            if self.target.indicator or (self.group and name_key(self.group) == name_key(self.target.name)):
+                raise ValueError("the target can neither have an indicator nor be the group")
             if self.classes or self.shape or self.dtype:
                 raise ValueError("shape, dtype and classes are for your own code, not for a table")
         if self.statistics == "schema":
@@ -154,6 +190,19 @@ class DataSchema(_Sparse):
         elif any((one.centre, one.scale) != (None, None) for one in self.quantities):
             raise ValueError('centre and scale need statistics = "schema"')
         return self
+
+    @property
+    def version(self) -> int:
+        """The first version of the format that has all settings in use."""
+        columns = filter(None, (*self.columns, self.target))
+        later = any(one.other or one.zero or one.indicator or one.codes for one in columns)
+        return 2 if later or self.hidden or self.group else 1
+
+    def with_model(self, model: Literal["linear", "mlp"] | None) -> Self:
+        """The schema with the present form of this model; None changes nothing."""
+        if model in (None, self.model):
+            return self
+        return self.model_copy(update={"model": model, "hidden": HIDDEN if model == "mlp" else ()})
 
     @property
     def quantities(self) -> tuple[Column, ...]:

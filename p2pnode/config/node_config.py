@@ -31,6 +31,7 @@ class NodeConfig(Settings):
         table: this site's table, if the genesis is of tables. A relative path begins at the home.
         test_table: a table of test rows; by default a share of `table` is kept for testing.
         decimal: the decimal mark of these tables, point or comma; needed only if a number such as 1.234 fits both.
+        encoding: of these tables, such as cp1251, if they are text but not UTF-8; by default Windows-1252.
         compare: whether the site also trains alone, to see whether joining helped; by default only on a table.
         own_scaling: whether features may be scaled by this site's own statistics, which other sites do not share.
         task: the code of your own task: FILE.py:NAME or MODULE:NAME.
@@ -75,6 +76,7 @@ class NodeConfig(Settings):
     table: str | None = None
     test_table: str | None = None
     decimal: Literal["point", "comma"] | None = None
+    encoding: str | None = None
     compare: bool | None = None
     own_scaling: bool = False
     task: Annotated[str, Field(pattern=r"^.+:[^:]+$")] | None = None

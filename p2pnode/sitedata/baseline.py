@@ -51,24 +51,19 @@ def train_alone(
 
 
 @torch.no_grad()
-def score(module: nn.Module, task: Task, unit: float | None = None) -> Scores:
-    """Whether each test sample is classified rightly; else its loss; or its absolute error, if labels have a `unit`."""
+def score(module: nn.Module, task: Task) -> Scores:
+    """Whether each test sample is classified rightly; else its loss."""
     device, values, classes = next(module.eval().parameters()).device, [], []
     for rows in task.test.batches(EVALUATION_BATCH):
         features, labels = moved(task.test.take(rows), device)
         outputs = call(module, features)
-        if unit is not None:
-            values.append(unit * (outputs - labels).double().abs().flatten())
-            continue
         right = judge(task.loss, outputs, labels)[1]
         if right is None or not isinstance(labels, Tensor) or not len(rows) == len(right) == labels.numel():
             return _losses(module, task, device)
         values.append(right)
         classes.append(labels.flatten().long())
     found = torch.cat(values).double().cpu().numpy()
-    return (
-        Scores("accuracy", found, torch.cat(classes).cpu().numpy()) if classes else Scores("mean absolute error", found)
-    )
+    return Scores("accuracy", found, torch.cat(classes).cpu().numpy())
 
 
 def _losses(module: nn.Module, task: Task, device: torch.device) -> Scores:

@@ -5,13 +5,15 @@ The interval covers the choice of test samples, not the randomness of training.
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal, TypeAlias
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from p2pnode.errors import ConfigError
+from p2pnode.sitedata import measures
+from p2pnode.sitedata.measures import Calibration, Estimate
 from p2pnode.sitedata.wording import listed
 
 Measure: TypeAlias = Literal["accuracy", "mean absolute error", "loss"]
@@ -21,11 +23,39 @@ _Z = 1.959964
 
 @dataclass(frozen=True, eq=False)
 class Scores:
-    """How a model did on each test sample: 1 or 0 for the accuracy, else its error. `labels` are the true classes."""
+    """How a model did on each test sample: 1 or 0 for the accuracy, else its error.
+
+    Args:
+        labels: the true classes.
+        outputs, truth: of a table: (samples, classes) risks or (samples, 1) numbers, and what they predict.
+        patients: a number that the samples of one patient share.
+    """
 
     measure: Measure
     values: NDArray[np.float64]
     labels: NDArray[np.int64] | None = None
+    outputs: NDArray[np.float64] | None = None
+    truth: NDArray[np.float64] | None = None
+    patients: NDArray[np.float64] | None = None
+
+    @classmethod
+    def of_outputs(
+        cls, outputs: NDArray[np.float64], truth: NDArray[np.float64], patients: NDArray[np.float64] | None
+    ) -> "Scores":
+        if outputs.shape[1] == 1:
+            return cls("mean absolute error", np.abs(outputs[:, 0] - truth), None, outputs, truth, patients)
+        right = (outputs.argmax(1) == truth).astype(np.float64)
+        return cls("accuracy", right, truth.astype(np.int64), outputs, truth, patients)
+
+    @property
+    def estimates(self) -> dict[str, Estimate]:
+        """The further measures of a table by name."""
+        return {} if self.outputs is None or self.truth is None else measures.of_outputs(self.outputs, self.truth)
+
+    @property
+    def error(self) -> Estimate:
+        """Of a table: the Brier score or the mean absolute error."""
+        return self.estimates.get("Brier score") or Estimate.mean(self.values)
 
 
 @dataclass(frozen=True)
@@ -39,13 +69,61 @@ class Difference:
 
 
 @dataclass(frozen=True)
+class Coefficient:
+    """What a term adds to a linear model's prediction, or to the log-odds of a class against the first one."""
+
+    term: str
+    of: str
+    value: float
+    odds_ratio: float | None
+
+
+@dataclass(frozen=True)
+class Models:
+    """The linear model beside the MLP on the same test rows, by a `measure` that people know.
+
+    Args:
+        better: by the rule of a `Comparison`'s verdict; None if that is unclear.
+    """
+
+    measure: str
+    linear: float
+    mlp: float
+    better: Literal["linear", "mlp"] | None
+
+    @classmethod
+    def of(cls, linear: Scores, mlp: Scores) -> "Models":
+        verdict = compare_scores(linear, mlp).verdict
+        ones, others = (scores.estimates or {scores.measure: scores.error} for scores in (linear, mlp))
+        name = next(iter(ones))
+        better: dict[str, Literal["linear", "mlp"]] = {"helped": "mlp", "hurt": "linear"}
+        return cls(name, ones[name].value, others[name].value, better.get(verdict))
+
+    def advice(self, used: str, where: str) -> list[str]:
+        """A sentence if the network has the worse model."""
+        if self.better in (None, used):
+            return []
+        winner = "the MLP beats the linear model" if self.better == "mlp" else "the linear model beats the MLP"
+        return [
+            f"{where}, {winner}: {self.measure} {self.mlp:.3f} for the MLP, {self.linear:.3f} for the linear model. "
+            f"Remedy: create the network with --model {self.better}"
+        ]
+
+
+@dataclass(frozen=True)
 class Comparison:
     """The network's model beside the one that a site trained alone.
 
     Args:
-        verdict: "unclear" if the interval contains 0.
+        verdict: "unclear" if the interval contains 0. For the classes of a table it follows the intervals of the AUC
+            and the Brier score instead, and is also unclear if they disagree.
         summary: the verdict as a sentence.
         classes: the recall of each class that the test samples have.
+        measures: of a table, the AUC and the Brier score, or R². The further fields are for tables only, too.
+        guessing: the accuracy of always guessing the commonest class, or the error of guessing the median.
+        calibration, coefficients: of the network's model. Only a linear one has coefficients.
+        models: the network's kind of model beside the other kind, which this site trained alone.
+        advice: what to do about these results.
     """
 
     measure: Measure
@@ -53,6 +131,12 @@ class Comparison:
     summary: str
     overall: Difference
     classes: dict[str, Difference]
+    measures: dict[str, Difference] = field(default_factory=dict)
+    guessing: float | None = None
+    calibration: Calibration | None = None
+    coefficients: tuple[Coefficient, ...] = ()
+    models: Models | None = None
+    advice: tuple[str, ...] = ()
 
 
 def compare(alone: ArrayLike, joined: ArrayLike, labels: ArrayLike, classes: Sequence[str] = ()) -> Comparison:
@@ -80,38 +164,54 @@ def compare(alone: ArrayLike, joined: ArrayLike, labels: ArrayLike, classes: Seq
 
 def compare_scores(alone: Scores, joined: Scores, classes: Sequence[str] = ()) -> Comparison:
     """As `compare`."""
-    if not np.isfinite([alone.values, joined.values]).all():
+    parts = (alone.values, joined.values, alone.outputs, joined.outputs)
+    if not all(part is None or np.isfinite(part).all() for part in parts):
         raise ConfigError("compare: a model's outputs are not finite. Remedy: train it with a smaller lr")
     measure, by_class = joined.measure, {}
-    overall = _difference(measure, alone.values, joined.values)
+    overall = _difference(alone, joined, np.ones(len(joined.values), bool))
     for label in () if joined.labels is None else np.unique(joined.labels).tolist():
-        rows = joined.labels == label
         name = classes[label] if label in range(len(classes)) else str(label)
-        by_class[name] = _difference(measure, alone.values[rows], joined.values[rows])
-    form = ".1%" if measure == "accuracy" else ".4g"
-    figures = f"{measure} {overall.joined:{form}} joined, {overall.alone:{form}} alone"
+        by_class[name] = _difference(alone, joined, joined.labels == label)
+    further = {
+        name: Difference(overall.samples, one.value, other.value, (other - one).interval(joined.patients))
+        for (name, one), other in zip(alone.estimates.items(), joined.estimates.values(), strict=True)
+    }
+    deciding = further if "Brier score" in further else {measure: overall}
+    signs = {_sign(name, difference) for name, difference in deciding.items()} - {0}
+    figures = "; ".join(_figures(name, one) for name, one in (further | {measure: overall}).items())
     if by_class and (untested := [name for name in classes if name not in by_class]):
         figures += f". This site has no test samples of {listed(untested)}"
-    low, high = overall.interval or (0, 0)
-    better = overall.joined > overall.alone if measure == "accuracy" else overall.joined < overall.alone
-    if low <= 0 <= high:
-        summary = f"Joining did not help measurably on {overall.samples:,} test samples: {figures}."
-        return Comparison(measure, "unclear", summary, overall, by_class)
-    if better:
-        return Comparison(measure, "helped", f"Joining helped: {figures}.", overall, by_class)
-    return Comparison(measure, "hurt", f"Joining did not help; training alone is better: {figures}.", overall, by_class)
+    if signs == {1}:
+        return Comparison(measure, "helped", f"Joining helped: {figures}.", overall, by_class, further)
+    if signs == {-1}:
+        summary = f"Joining did not help; training alone is better: {figures}."
+        return Comparison(measure, "hurt", summary, overall, by_class, further)
+    summary = f"Joining did not help measurably on {overall.samples:,} test samples: {figures}."
+    if signs:
+        summary = f"Joining helped by one measure, and hurt by another: {figures}."
+    return Comparison(measure, "unclear", summary, overall, by_class, further)
 
 
-def _difference(measure: Measure, alone: NDArray[np.float64], joined: NDArray[np.float64]) -> Difference:
-    gains, n, interval = joined - alone, len(alone), None
-    if measure == "accuracy":
+def _figures(measure: str, difference: Difference) -> str:
+    form = {"accuracy": ".1%", "AUC": ".3f", "Brier score": ".3f", "R²": ".3f"}.get(measure, ".4g")
+    return f"{measure} {difference.joined:{form}} joined, {difference.alone:{form}} alone"
+
+
+def _sign(measure: str, difference: Difference) -> int:
+    """1 if the joined model is better, −1 if it is worse, and 0 if the interval contains 0."""
+    low, high = difference.interval or (0, 0)
+    return 0 if low <= 0 <= high else 1 if (low > 0) == (measure in ("accuracy", "AUC")) else -1
+
+
+def _difference(alone: Scores, joined: Scores, rows: NDArray[np.bool_]) -> Difference:
+    gains, n = joined.values[rows] - alone.values[rows], int(rows.sum())
+    interval = None
+    if joined.measure != "accuracy" or joined.patients is not None:
+        interval = Estimate.mean(gains).interval(None if joined.patients is None else joined.patients[rows])
+    if joined.measure == "accuracy":
         # Wald's interval for paired proportions, with half a sample added to each of the four outcomes (Agresti–Min).
         won, lost, total = int((gains > 0).sum()) + 0.5, int((gains < 0).sum()) + 0.5, n + 2
         middle, half = (won - lost) / total, _Z * math.sqrt(won + lost - (won - lost) ** 2 / total) / total
-        interval = max(-1.0, middle - half), min(1.0, middle + half)
-    elif n > 1:
-        from scipy.special import stdtrit
-
-        middle, half = float(gains.mean()), float(stdtrit(n - 1, 0.975) * gains.std(ddof=1) / math.sqrt(n))
-        interval = middle - half, middle + half
-    return Difference(n, float(alone.mean()), float(joined.mean()), interval)
+        ends = middle - half, middle + half, *(interval or ())  # the rows of one patient may widen it
+        interval = max(-1.0, min(ends)), min(1.0, max(ends))
+    return Difference(n, float(alone.values[rows].mean()), float(joined.values[rows].mean()), interval)

@@ -5,17 +5,19 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from p2pnode.config.data_schema import DataSchema
+from p2pnode.config.data_schema import HIDDEN, DataSchema
 from p2pnode.config.settings import check
 from p2pnode.formats import Format
 from p2pnode.user_files import SETTINGS_BYTES_MAX, read_toml
 
-SCHEMA = Format("schema")
+SCHEMA = Format("schema", 2)
 
 _PREFACE = """\
 # The data schema, for --schema. It becomes part of the genesis, so every member sees all of it.
 # Remove a [[columns]] entry to ignore that column. A column holds numbers unless it has categories:
 #   categories = ["female", "male"]    aliases = { f = "female" }    missing = ["0", "-999"]
+#   other = true: unlisted values count as one more category    zero = ["None", ""]: these mean 0
+#   indicator = true: the model sees where a value is missing
 # With statistics = "schema", each column of numbers needs a centre and a scale.
 """
 
@@ -27,6 +29,8 @@ def load_schema(path: Path) -> DataSchema:
         ConfigError: if the file is missing or has a mistake.
     """
     values = read_toml(path, SETTINGS_BYTES_MAX, "write one with `p2pnode schema`")
+    if values.get("version") == 2 and values.get("model") == "mlp":
+        values.setdefault("hidden", HIDDEN)
     return check(DataSchema, SCHEMA.content(values, path), path)
 
 
@@ -35,7 +39,8 @@ def schema_text(schema: DataSchema) -> str:
     target, columns = values.pop("target", None), values.pop("columns", ())
     shown = {"model": schema.model, "test_share": schema.test_share} if target else {}
     tables = [("[target]", target)] * bool(target) + [("[[columns]]", column) for column in columns]
-    head = _PREFACE + _entries({"version": SCHEMA.version, **shown, **values})
+    version = 1 if schema.model == "mlp" and not schema.hidden else SCHEMA.version  # the first one's MLP is smaller
+    head = _PREFACE + _entries({"version": version, **shown, **values})
     return head + "".join(f"\n{name}\n{_entries(table)}" for name, table in tables)
 
 

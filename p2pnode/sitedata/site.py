@@ -25,7 +25,10 @@ from p2pnode.sitedata.statistics import AGREED, Numbers, Scaler
 from p2pnode.user_files import RECORD_FILE_BYTES_MAX, read_json
 
 DATA = Format("data")
-"""Of `data.json`, and of the entry `data` in the metadata of a model's file."""
+"""Of `data.json`."""
+
+MODEL_DATA = Format("data", 2)
+"""Of the entry `data` in the metadata of a model's file. It states the version of its schema."""
 
 
 @dataclass(frozen=True)
@@ -84,7 +87,7 @@ def export_metadata(home: Home, genesis: Genesis) -> dict[str, str]:
 
 
 def data_metadata(schema: DataSchema, scaler: Scaler | None) -> dict[str, str]:
-    about = {"version": DATA.version, "schema": schema.model_dump(mode="json")}
+    about = {"version": schema.version, "schema": schema.model_dump(mode="json")}
     return {"data": json.dumps(about | (asdict(scaler) if scaler else {}), sort_keys=True)}
 
 
@@ -105,7 +108,7 @@ def read_metadata(metadata: Mapping[str, str], file: Path) -> tuple[DataSchema, 
         values = dict(json.loads(metadata.get("data", '{"schema": {}}')))
     except (ValueError, TypeError, RecursionError) as error:
         raise damaged from error
-    about = check(_Exported, DATA.content(values, file), file)
+    about = check(_Exported, MODEL_DATA.content(values, file), file)
     if len(about.centre) != len(about.scale):
         raise damaged
     return about.described, Scaler(tuple(about.centre), tuple(about.scale))

@@ -1,6 +1,7 @@
 """A task with its site's checked data, which can tell whether joining was worth it."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, fields, replace
 
 from torch import Tensor, nn
@@ -9,8 +10,7 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.baseline import score, train_alone
 from p2pnode.sitedata.comparison import Comparison, Scores, compare_scores
-from p2pnode.sitedata.site import Site, data_metadata
-from p2pnode.training import weights
+from p2pnode.sitedata.site import Site
 from p2pnode.training.flat_model import copied
 from p2pnode.training.opening import Opening
 from p2pnode.training.task import Task
@@ -61,19 +61,25 @@ class SiteTask(Task):
         Raises:
             TrainingError, ConfigError: if a model diverged.
         """
-        home, genesis, untrained = self.site.home, self.site.genesis, self.untrained
+        genesis, untrained = self.site.genesis, self.untrained
         if untrained is None:
             return None
         with self.site.scaled_as(self.site):
             alone = train_alone(replace(self, factory=lambda: copied(untrained)), self.rows, genesis, config, stopped)
             if stopped():
                 return None
-            if self.is_table and (schema := genesis.training.data):
-                weights.write(home.alone, alone, {"task": self.name, **data_metadata(schema, self.site.scaler)})
             scores = self.score(alone)
         return compare_scores(scores, self.score(joined), self.classes)
 
     def score(self, module: nn.Module) -> Scores:
-        """On the site's test data; the errors of a table are in the unit of its target."""
-        scaler = self.site.scaler if self.is_table and not self.classes else None
-        return score(module, self, None if scaler is None else scaler.scale[-1])
+        """On the site's test data."""
+        return score(module, self)
+
+
+@contextmanager
+def scaled_as(tasks: Sequence[SiteTask], those: Sequence[SiteTask]) -> Iterator[None]:
+    """Inside, the data of all these tasks have the statistics of those sites; see `Site.scaled_as`."""
+    with ExitStack() as stack:
+        for task in tasks:
+            stack.enter_context(task.site.scaled_as(*(other.site for other in those)))
+        yield

@@ -41,6 +41,7 @@ class Task:
         tamper: (module, features, labels) → the batch that the node trains on instead, for attacks on its data. The
             module holds the present parameters. None: the batch as it is.
         personal: the part of the model that each node keeps to itself; see `exchanged_parameters`. None: no part.
+        penalty: θ, (d,) → the gradient of a penalty on the weights, which is added after clipping. None: there is none.
     """
 
     name: str
@@ -55,6 +56,7 @@ class Task:
     optimiser: MakeOptimiser | None = None
     personal: str | None = None
     tamper: Tamper | None = None
+    penalty: Callable[[Tensor], Tensor] | None = None
 
     def part(self, node: int, nodes: int, seed: int, alpha: float | None) -> Tensor:
         """The indices of one node's training samples; see `partition`.

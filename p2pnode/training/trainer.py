@@ -485,9 +485,8 @@ class Trainer:
 
     def _gradient(self, t: int) -> Tensor:
         """The gradient of step t's batch at θ: a supplied one, or the model's live vector."""
-        if t in self._supplied:
-            return self._clipped(self._supplied.pop(t))
-        return self._clipped(self._computed(t))
+        gradient = self._clipped(self._supplied.pop(t) if t in self._supplied else self._computed(t))
+        return gradient if self._task.penalty is None else gradient + self._task.penalty(self._model.vector)
 
     def losses(self, t: int, features: Batch, labels: Batch) -> tuple[Tensor, Tensor]:
         """The losses at θ of these samples in evaluation and in training mode, with the layer noise of step t.

@@ -8,6 +8,8 @@ function drawJoining(into, worth) {
   const shown = (value) => (accuracy ? percent(value, 1) : number(value, 4));
   const signed = (value) => (value < 0 ? "−" : "+") + (accuracy ? Math.abs(100 * value).toFixed(1) : number(Math.abs(value), 3));
   const nameOf = (site) => (site.table ? `${site.table} (${site.name})` : site.name);
+  const fixed = (value) => value?.toFixed(3) ?? "–";
+  const signedFixed = (value) => (value < 0 ? "−" : "+") + fixed(Math.abs(value));
   const rowsOf = ({ overall, classes }) => [["all", overall], ...Object.entries(classes).map(([name, one]) => [`class ${name}`, one])];
   const reach = Math.max(1e-12, ...worth.sites.flatMap((site) => rowsOf(site.comparison).flatMap(([, one]) => [one.joined - one.alone, ...one.interval ?? []].map(Math.abs))));
 
@@ -36,33 +38,106 @@ function drawJoining(into, worth) {
     return frame;
   }
 
+  const advice = (lines) => (lines ?? []).map((line) => element("p", `Advice: ${line}.`, "note"));
+
+  function guessing({ guessing: score }) {
+    if (score == null) return [];
+    return [element("p", `Always guessing the ${accuracy ? "commonest class" : "median"} has the ${worth.measure} ${shown(score)}.`, "note")];
+  }
+
+  function models({ models: both }, where) {
+    if (!both) return [];
+    return [element("p", `${where}, the linear model has the ${both.measure} ${fixed(both.linear)}, and the MLP ${fixed(both.mlp)}.`, "note")];
+  }
+
+  // Observed against predicted, for groups of test rows. A calibrated model's points lie on the diagonal.
+  function curve(groups) {
+    const drawn = (tag, attributes, text = "") => {
+      const made = document.createElementNS("http://www.w3.org/2000/svg", tag);
+      for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, value);
+      made.textContent = text;
+      return made;
+    };
+    const values = groups.flatMap((one) => [one.predicted, one.observed]);
+    const [low, high] = [accuracy ? 0 : Math.min(...values), Math.max(...values)];
+    const along = (value) => (200 * (value - low)) / (high - low || 1);
+    const plot = drawn("svg", { viewBox: "-60 -10 290 255", width: 320, role: "img", "aria-label": "Observed against predicted; the table has the same data", fill: "currentColor", "font-size": 11 });
+    plot.append(
+      drawn("path", { d: "M0 0V200H200", fill: "none", stroke: "currentColor" }),
+      drawn("path", { d: "M0 200L200 0", stroke: "currentColor", "stroke-dasharray": "4 4", opacity: 0.5 }),
+      ...groups.map((one) => drawn("circle", { cx: along(one.predicted), cy: 200 - along(one.observed), r: 4 })),
+      ...[low, high].flatMap((end) => [
+        drawn("text", { x: along(end), y: 218, "text-anchor": "middle" }, shown(end)),
+        drawn("text", { x: -8, y: 204 - along(end), "text-anchor": "end" }, shown(end)),
+      ]),
+      drawn("text", { x: 100, y: 232, "text-anchor": "middle" }, "predicted"),
+      drawn("text", { transform: "translate(-24 100) rotate(-90)", "text-anchor": "middle" }, "observed"),
+    );
+    return plot;
+  }
+
+  function calibration({ calibration: found }, whole) {
+    if (!found) return [];
+    const slope = found.slope === null ? "" : ` The slope is ${found.slope.toFixed(2)}; below 1 the predictions are too extreme.`;
+    const line = element("p", `Calibration of ${found.of}: ${shown(found.overall.predicted)} predicted, ${shown(found.overall.observed)} observed.${slope}`, "note");
+    if (!whole || found.groups.length < 2) return [line];
+    const pair = element("div", undefined, "pair");
+    pair.append(curve(found.groups), table("Calibration", ["group, by prediction", "test rows", "predicted", "observed"],
+      found.groups.map((one, i) => [String(i + 1), String(one.samples), shown(one.predicted), shown(one.observed)])));
+    return [line, pair];
+  }
+
+  function coefficients(terms) {
+    if (!terms?.length) return [];
+    const unit = accuracy ? "Each adds to the log-odds of its class against the first class." : "Each adds to the prediction.";
+    return [
+      element("h3", "Coefficients of the joined model"),
+      element("p", `They are in the columns’ own units. ${unit} They have no standard errors, and show no causes.`, "note"),
+      table("Coefficients", ["term", accuracy ? "class" : "target", "coefficient", ...(accuracy ? ["odds ratio"] : [])],
+        terms.map((one) => [one.term, one.of, number(one.value, 4), ...(accuracy ? [number(one.odds_ratio, 4)] : [])])),
+    ];
+  }
+
+  function measures(site) {
+    const rows = Object.entries(site.comparison.measures ?? {}).map(([name, one]) => [
+      name, fixed(one.alone), fixed(one.joined), signedFixed(one.joined - one.alone), one.interval?.map(signedFixed).join(" to ") ?? "–",
+    ]);
+    return rows.length ? [table(`${nameOf(site)}: measures`, ["measure", "alone", "joined", "change", "95 % interval"], rows)] : [];
+  }
+
   function section(site) {
     const { comparison, samples } = site;
-    const part = element("article", undefined, state(comparison.overall));
-    const pooled = site.pooled === undefined ? "" : ` The pooled model has ${shown(site.pooled)} here.`;
+    const part = element("article", undefined, { helped: "good", hurt: "banned" }[comparison.verdict] ?? "late");
+    const pooled = site.pooled === undefined ? "" : ` The pooled model has the ${worth.measure} ${shown(site.pooled)} here.`;
     part.append(
       element("h3", nameOf(site)),
       element("p", comparison.summary, "state"),
       element("p", `It has ${samples.has} samples, trains on ${samples.trains_on} and tests on ${samples.tests_on}.${pooled}`, "note"),
-      table(nameOf(site), ["test samples", "number", "alone", "joined", "change", "95 % interval", accuracy ? "← worse, better →" : "← better, worse →"],
+      ...measures(site),
+      table(nameOf(site), [`${worth.measure} on`, "test samples", "alone", "joined", "change", "95 % interval", accuracy ? "← worse, better →" : "← better, worse →"],
         rowsOf(comparison).map(([name, one]) => [
           name, String(one.samples), shown(one.alone), shown(one.joined), signed(one.joined - one.alone), one.interval?.map(signed).join(" to ") ?? "–", bar(one),
         ])),
+      ...guessing(comparison), ...calibration(comparison, !worth.all), ...models(comparison, "At this site"), ...advice(comparison.advice),
       ...site.data_notes.map((note) => element("p", `Note: ${note}`, "note")),
     );
     return part;
   }
 
   into.hidden = false;
-  into.append(element("p", `The ${worth.measure} of the network’s model, beside that of a model that the site trained alone for as many steps. An interval that contains 0 shows no difference.`));
+  const risks = worth.sites.some((site) => site.comparison.measures?.["Brier score"]);
+  const basis = risks ? " The answer rests on the AUC, which is 0.5 for guessing and 1 at best, and on the Brier score, the mean squared error of the risks." : "";
+  into.append(element("p", `The network’s model, beside a model that the site trained alone for as many steps. An interval that contains 0 shows no difference.${basis}`));
   if (worth.all) {
     const heading = `On the ${worth.all.samples} test rows of all sites`;
-    const list = element("dl");
-    Draw.list(list, [
-      ["joined", shown(worth.all.joined)], ["pooled in one place", shown(worth.all.pooled)],
-      ...worth.sites.map((site) => [`${site.name} alone`, shown(site.alone_on_all)]),
-    ]);
-    into.append(element("h3", heading), list);
+    into.append(
+      element("h3", heading),
+      table(heading, ["measure", "joined", "pooled in one place", ...worth.sites.map((site) => `${site.name} alone`)], [
+        ...Object.entries(worth.all.measures ?? {}).map(([name, one]) => [name, ...[one.joined, one.pooled, ...one.alone].map(fixed)]),
+        [worth.measure, ...[worth.all.joined, worth.all.pooled, ...worth.sites.map((site) => site.alone_on_all)].map(shown)],
+      ]),
+      ...guessing(worth.all), ...models(worth.all, "Pooled"), ...advice(worth.all.advice), ...calibration(worth.all, true),
+    );
   }
-  into.append(...worth.sites.map(section));
+  into.append(...worth.sites.map(section), ...coefficients(worth.sites[0].comparison.coefficients));
 }

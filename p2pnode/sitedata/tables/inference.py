@@ -4,40 +4,27 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import combinations
 from pathlib import Path
+from typing import Any
 
 import numpy as np
-import pyarrow as pa
 
-from p2pnode.config.data_schema import CLASSES_MAX, Column, DataSchema, name_key, tidy, value_key
+from p2pnode.config.data_schema import CLASSES_MAX, Column, DataSchema, name_key, value_key
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
+from p2pnode.sitedata.tables import identifiers, pitfalls, sharing
 from p2pnode.sitedata.tables.files import read_cells
-from p2pnode.sitedata.tables.values import (
-    MISSING,
-    NO_NUMBER,
-    DecimalMark,
-    Values,
-    are_among,
-    are_numbers,
-    distinct,
-    matching,
-)
-from p2pnode.sitedata.wording import listed
+from p2pnode.sitedata.tables.missing_codes import NO_VALUE, find_codes, written
+from p2pnode.sitedata.tables.sharing import PATIENTS_MIN
+from p2pnode.sitedata.tables.survey import FEW, Survey
+from p2pnode.sitedata.tables.values import MISSING, NO_NUMBER, DecimalMark, Values, are_among
+from p2pnode.sitedata.wording import counted, listed
 
 CATEGORIES_MAX = 50
-"""A column with more texts holds names or free text. The schema would show them to the peers."""
+"""A column with more texts holds names or free text."""
 
-_RARE = 3
-"""A category of fewer rows may be a typing error."""
-
-_FEW = 10
-"""A target of so few whole numbers has classes."""
-
-_IDENTIFIER = re.compile(r"(?i:(^|[ _.-])(id|nr|no)\.?$|^(id[ _-].*|index|row|#|unnamed: 0)$)|[a-z]I[dD]$")
-_DATE = r"^[0-9]{1,4}[-./][0-9]{1,2}[-./][0-9]{1,4}([ T].*)?$"
-_WITH_UNIT = r"^([<>≤≥~$€£('=\x22-]|[A-Z]{3}\s)*\s*[0-9][0-9.,]*[\s\xa0]*[\pL%€$£°/)\x22-]{0,6}$"
+_CODES_MAX = 5
+"""So few one-digit numbers may be codes, which the schema then lists."""
 
 
 @dataclass(frozen=True)
@@ -49,6 +36,7 @@ class Hints:
         header: the columns of files without a header row.
         ignore: columns to leave out.
         categories: columns of categories, whatever they look like.
+        group: the column that identifies a patient; "none" for none, and None to find it.
     """
 
     target: str
@@ -56,17 +44,21 @@ class Hints:
     ignore: Sequence[str] = ()
     categories: Sequence[str] = ()
     decimal: DecimalMark | None = None
+    encoding: str | None = None
+    group: str | None = None
 
 
 def infer_schema(paths: Sequence[Path], hints: Hints) -> tuple[DataSchema, list[str]]:
     """The schema that fits all these files, and notes on its guesses. It has no statistics.
+
+    It holds only such values of the tables as `sharing` allows. The notes may quote any, and are for the owner alone.
 
     Raises:
         ConfigError: if a file cannot be read, or lacks a column that another one has.
     """
     threshold = re.fullmatch(r"(.+?)\s*>\s*(-?[0-9]+(?:\.[0-9]+)?)", hints.target)
     wanted = [hints.target] if threshold is None else [threshold[1], hints.target]
-    files = [Values(read_cells(path, wanted, [hints.header]), hints.decimal) for path in paths]
+    files = [Values(read_cells(path, wanted, [hints.header], hints.encoding), hints.decimal) for path in paths]
     if files[0].cells.has(hints.target):
         threshold = None
     target_name = hints.target if threshold is None else threshold[1]
@@ -78,121 +70,199 @@ def infer_schema(paths: Sequence[Path], hints: Hints) -> tuple[DataSchema, list[
     for name in (*hints.ignore, *hints.categories):
         if name_key(name) not in names:
             raise ConfigError(f"no table has a column {name!r}. Remedy: choose among {listed([*names.values()])}")
-    guess = _Guess(files, {name_key(name) for name in hints.categories})
     target_name = names.pop(name_key(target_name))
-    target = guess.target(target_name) if threshold is None else Column(name=target_name, above=float(threshold[2]))
-    ignored = set(map(name_key, hints.ignore))
-    columns = [column for key, name in names.items() if key not in ignored and (column := guess.feature(name))]
+    guess = _Guess(files, hints, names)
+    target = guess.target(Survey(files, target_name), None if threshold is None else float(threshold[2]))
+    columns = [column for name in names.values() if (column := guess.feature(name))]
     if not columns:
-        raise ConfigError(f"{paths[0]}: no column to learn from. Remedy: add columns of numbers or categories")
-    return check(DataSchema, {"target": target, "columns": columns, "header": hints.header}, paths[0]), guess.notes
-
-
-class _Texts:
-    """The different texts of a column in some files, and how often each occurs."""
-
-    def __init__(self, files: Sequence[Values], name: str) -> None:
-        texts, rows = distinct(pa.concat_arrays([file.cells.column(name).cast(pa.string()) for file in files]))
-        present = ~are_among(texts, MISSING)
-        self.texts, self.counts = texts.filter(present), np.bincount(rows)[present]
-
-    @property
-    def are_numbers(self) -> bool:
-        """Whether numbers are meant. A typing error or a unit must be refused, not become a category."""
-        numbers = are_numbers(self.texts, "point") | are_numbers(self.texts, "comma")
-        if len(self.texts) > _FEW:
-            numbers |= matching(self.texts, _WITH_UNIT) & ~matching(self.texts, _DATE)
-        return bool(2 * self.counts[numbers].sum() > self.counts[~are_among(self.texts, NO_NUMBER)].sum())
-
-    def categories(self) -> dict[str, str]:
-        """Key → its most frequent spelling, in the order of the keys."""
-        spellings = Counter(dict(zip(self.texts.to_pylist(), self.counts, strict=True)))
-        found: dict[str, str] = {}
-        for text, _ in spellings.most_common():
-            if key := value_key(text):
-                found.setdefault(key, key if key.lstrip("-").isdecimal() else tidy(text))
-        if "+" not in found:  # else "-" is its opposite
-            found = {key: text for key, text in found.items() if key not in NO_NUMBER or key.isalpha()}
-        return dict(sorted(found.items(), key=lambda item: item[0].zfill(20) if item[0].isdecimal() else item[0]))
+        reasons = "".join(f"{note}\n" for note in guess.notes[: 2 * FEW])
+        raise ConfigError(f"{reasons}{paths[0]}: no column to learn from. Remedy: add columns of numbers or categories")
+    values = {"target": target, "columns": columns, "header": hints.header, "group": guess.group}
+    return check(DataSchema, values, paths[0]), guess.notes + pitfalls.of_quantities(columns)
 
 
 class _Guess:
-    def __init__(self, files: Sequence[Values], categorical: set[str]) -> None:
-        self._files, self._categorical = files, categorical
-        self.notes = [f"{one.cells.path}: left out a column without a name" for one in files if "" in one.cells.names]
+    """Decides on the patients' column, then on the target, then on each feature."""
 
-    def target(self, name: str) -> Column:
-        texts = _Texts(self._files, name)
-        if name_key(name) not in self._categorical and texts.are_numbers:
-            numbers = np.unique(np.concatenate([file.of(Column(name=name)) for file in self._files]))
-            numbers = numbers[~np.isnan(numbers)]
-            if len(numbers) > _FEW or (numbers % 1).any():
-                return Column(name=name)
-            if len(numbers) > 2:
-                self.notes.append(
-                    f"the target {name!r} has {len(numbers)} whole numbers, taken as classes. For two classes write "
-                    f"--target '{name}>{numbers[0]:g}'; for a regression remove its categories from the schema"
-                )
-        column = self._categories(name, texts)
-        if len(column.categories) < 2:
+    def __init__(self, files: Sequence[Values], hints: Hints, names: dict[str, str]) -> None:
+        self._files = files
+        self._chosen, self._ignored = ({name_key(name) for name in one} for one in (hints.categories, hints.ignore))
+        self.notes = [f"{one.cells.path}: left out a column without a name" for one in files if "" in one.cells.names]
+        self._surveys = {}
+        for key, name in names.items():
+            try:
+                self._surveys[key] = Survey([file for file in files if file.cells.has(name)], name)
+            except ConfigError:
+                if key not in self._ignored and (key in self._chosen or not self._opaque(key)):
+                    raise
+        self._patients = self._find_patients(hints.group)
+        self.group = None if self._patients is None else self._patients.name
+        self._truth, self._target = np.empty(0), Column(name="-")
+
+    def _opaque(self, key: str) -> str | None:
+        return next((file.cells.opaque[key] for file in self._files if key in file.cells.opaque), None)
+
+    def _find_patients(self, named: str | None) -> Survey | None:
+        if named is not None:
+            return None if named == "none" and named not in self._surveys else Survey(self._files, named)
+        everywhere = [survey for survey in self._surveys.values() if len(survey.files) == len(self._files)]
+        if (found := identifiers.find_patients(everywhere, self._chosen)) is not None:
+            self.notes.append(
+                f"column {found.name!r} repeats: {len(found.rows):,} rows seem to be of "
+                f"{len(np.unique(found.units)):,} patients. All rows of a patient go to training, or all to testing. "
+                "If another column identifies patients, add --group COLUMN; if the rows are independent, --group none"
+            )
+        return found
+
+    def target(self, survey: Survey, above: float | None) -> Column:
+        name, chosen = survey.name, name_key(survey.name) in self._chosen
+        entries = self._readings(survey) if survey.are_numbers and not (chosen and above is None) else {}
+        if above is not None or (not chosen and "" in entries.get("zero", ())):
+            column = Column(name=name, above=above or 0.0, **entries)
+        elif survey.are_numbers and not chosen and _is_quantity(survey.read(Column(name=name, **entries))):
+            column = Column(name=name, **entries)
+        else:
+            unknown = [] if chosen else survey.words(NO_VALUE | {"missing", "unknown"})
+            if fresh := [word for word in unknown if word not in entries.get("missing", ())]:
+                self.notes.append(f"the target {name!r}: took {listed(fresh)} for no class. --categories keeps it")
+            column = self._categories(survey, [*entries.get("missing", ()), *fresh])
+        if len(column.classes) == 1:
             raise ConfigError(
-                f"--target {name}: its only value is {listed(column.categories) or 'the empty cell'}. Remedy: add a "
-                "table with other classes, or list all of them in a file for --schema"
+                f"--target {name}: its only value is {listed(column.categories)}. Remedy: if an empty cell is the "
+                "other class, fill it in. Else add a table with other classes, or list them all in a file for --schema"
+            )
+        self._target, self._truth = column, survey.read(column)
+        if differ := pitfalls.differing_codes(survey, column, self._truth):
+            self.notes.append(differ)
+        elif survey.are_numbers and not chosen and len(column.categories) > 2:
+            self.notes.append(
+                f"the target {name!r} has {len(column.categories)} whole numbers, taken as classes. For two classes "
+                f"write --target '{name}>{np.nanmin(survey.read(Column(name=name, **entries))):g}'; for a regression "
+                "remove its categories from the schema"
             )
         return column
 
     def feature(self, name: str) -> Column | None:
-        having = [file for file in self._files if file.cells.has(name)]
-        texts, chosen = _Texts(having, name), name_key(name) in self._categorical
-        if not chosen and (reason := _why_useless(name, texts)):
+        if (key := name_key(name)) in self._ignored:
+            return None
+        if (survey := self._surveys.get(key)) is None:
+            self.notes.append(f"left out {name!r}: it holds {self._opaque(key)}")
+            return None
+        if key not in self._chosen and (reason := self._why_useless(survey)):
             self.notes.append(f"left out {name!r}: {reason}")
             return None
         for file in self._files:
-            if file not in having:
+            if file not in survey.files:
                 raise ConfigError(
-                    f"{file.cells.path}: no column {name!r}, which {having[0].cells.path} has. Remedy: give it the "
-                    f"same name in all files, add it with empty cells, or leave it out by --ignore {name!r}"
+                    f"{file.cells.path}: no column {name!r}, which {survey.files[0].cells.path} has. Remedy: give it "
+                    f"the same name in all files, add it with empty cells, or leave it out by --ignore {name!r}"
                 )
-        return Column(name=name) if texts.are_numbers and not chosen else self._categories(name, texts)
+        column = self._numbers(survey) if survey.are_numbers and key not in self._chosen else self._categories(survey)
+        cells = survey.read(column)
+        if len(column.classes) != 1 and np.isnan(cells).any():  # a lone category is its own indicator
+            column = column.model_copy(update={"indicator": True})
+        doubts = (
+            pitfalls.differing_codes(survey, column, cells)
+            or pitfalls.differing_meaning(survey, column, cells, self._target, self._truth),
+            pitfalls.leak(column, cells, self._target, self._truth),
+            None if column.categories else identifiers.doubt(survey),
+        )
+        self.notes += filter(None, doubts)
+        return column
 
-    def _categories(self, name: str, texts: _Texts) -> Column:
-        if len(texts.texts) > CLASSES_MAX:
-            raise ConfigError(f"column {name!r}: more than {CLASSES_MAX:,} categories. Remedy: group them")
-        each = [(file.cells.path, _Texts([file], name).categories()) for file in self._files]
-        for (one, ones), (other, others) in combinations(each, 2):
-            if min(len(ones), len(others)) > 1 and not ones.keys() & others.keys():
-                self.notes.append(
-                    f"column {name!r}: {one} has {listed([*ones.values()])}, but {other} has "
-                    f"{listed([*others.values()])}. If they mean the same, list `aliases` in the schema"
-                )
-                break
-        categories = texts.categories()
-        rows: Counter[str] = Counter()
-        for text, count in zip(texts.texts.to_pylist(), texts.counts.tolist(), strict=True):
-            rows[value_key(text)] += count
-        letters = {key: re.sub(r"[ _.*'-]", "", key) if key[-1].isalpha() else key for key in categories}
-        alike = Counter(letters.values())
-        if odd := [text for key, text in categories.items() if rows[key] < _RARE or alike[letters[key]] > 1]:
-            self.notes.append(
-                f"column {name!r}: rare or nearly equal values count as categories of their own: {listed(odd)}. "
-                "Correct any typing errors, or list `aliases` in the schema"
+    def _why_useless(self, survey: Survey) -> str | None:
+        if are_among(survey.texts, NO_NUMBER).all():
+            return "it is empty"
+        if reason := identifiers.why_no_feature(survey, is_group=survey.name == self.group):
+            return reason
+        if survey.are_numbers:
+            return None
+        if (different := survey.different if survey.different > CLASSES_MAX else len(survey.categories)) < 2:
+            if survey.filled.all():
+                return "it has only one value; --categories keeps it"
+        elif different > CATEGORIES_MAX or (different > FEW / 2 and 2 * different > survey.filled.sum()):
+            return f"{different:,} different texts look like names or free text; --categories keeps the common ones"
+        shared = sharing.shared_values(survey, self._patients)
+        if 2 * sum(survey.rows_of(key).sum() for key in shared) <= survey.filled.sum():
+            return (
+                f"it looks like free text. The schema, which all members see, lists only short values that at least "
+                f"{PATIENTS_MIN} patients have. To use the column, recode it as a few categories"
             )
-        return check(Column, {"name": name, "categories": [*categories.values()]}, self._files[0].cells.path)
-
-
-def _why_useless(name: str, texts: _Texts) -> str | None:
-    different, filled = len(texts.texts), texts.counts.sum()
-    if are_among(texts.texts, NO_NUMBER).all():
-        return "it is empty"
-    if _IDENTIFIER.search(name) and different > _FEW:
-        return "it looks like an identifier"
-    if texts.are_numbers:
         return None
-    if 2 * matching(texts.texts, _DATE).sum() > different:
-        return "it has dates; make numbers of them, such as an age"
-    different = different if different > CLASSES_MAX else len(texts.categories())
-    if different < 2:
-        return "it has only one value; --categories keeps it"
-    if different > CATEGORIES_MAX or (different > _FEW / 2 and 2 * different > filled):
-        return f"{different:,} different texts look like names or free text; --categories keeps it"
-    return None
+
+    def _numbers(self, survey: Survey) -> Column:
+        entries = self._readings(survey)
+        cells = survey.read(Column(name=survey.name, **entries))
+        found = np.unique(cells[~np.isnan(cells)])
+        if 1 < len(found) <= _CODES_MAX and np.isin(found, range(10)).all():
+            entries["codes"] = tuple(map(int, found))
+        return Column(name=survey.name, **entries)
+
+    def _readings(self, survey: Survey) -> dict[str, Any]:
+        """The entries `missing` and `zero` of a column of numbers. They hold words of fixed lists only."""
+        name, numbers = survey.name, survey.numbers
+        codes = find_codes(numbers)[0]
+        found = np.unique(numbers[~np.isnan(numbers) & ~np.isin(numbers, codes)])
+        missing, zero = [*map(written, codes), *survey.words(NO_VALUE)], []
+        if missing:
+            self.notes.append(
+                f"column {name!r}: took {listed(missing)} for a missing value. If it is a true value, remove it from "
+                "`missing` in the schema"
+            )
+        if found.tolist() == [1] and not survey.filled.all():
+            zero.append("")
+            self.notes.append(
+                f"column {name!r} is 1 or empty, so an empty cell counts as 0. If it means unknown, remove `zero` from "
+                "the schema"
+            )
+        counts = len(found) > 0 and 0 < found[0] <= 2 and not (found % 1).any()
+        if (none := survey.words(frozenset({"none", "no", "nil"}))) and counts:
+            zero += none
+            self.notes.append(
+                f"column {name!r}: took {listed(none)} for 0. If it means unknown, move it from `zero` to `missing` in "
+                "the schema"
+            )
+        elif doubtful := survey.words(NO_NUMBER - MISSING - {".", "missing", "unknown"}):
+            self.notes.append(
+                f"column {name!r}: took {listed(doubtful)} for a missing value. If it means 0, write "
+                f'zero = ["{doubtful[0]}"] in the schema'
+            )
+        return {"missing": tuple(missing), "zero": tuple(zero)}
+
+    def _categories(self, survey: Survey, missing: Sequence[str] = ()) -> Column:
+        name = survey.name
+        if survey.different > CLASSES_MAX:
+            raise ConfigError(f"column {name!r}: more than {CLASSES_MAX:,} categories. Remedy: group them")
+        found = {key: text for key, text in survey.categories.items() if key not in set(map(value_key, missing))}
+        allowed = sharing.shared_values(survey, self._patients)
+        shared = {key: text for key, text in found.items() if key in allowed}
+        if not shared:
+            raise ConfigError(
+                f"column {name!r}: {'no value may' if found else 'it is empty, so no value can'} enter the schema, "
+                f"which all members see. It lists only short values that at least {PATIENTS_MIN} patients have. "
+                "Remedy: add rows, recode the column as a few categories, or list them in a file for --schema"
+            )
+        if withheld := [text[:60] for key, text in found.items() if key not in shared]:
+            self.notes.append(
+                f"column {name!r}: kept {counted(len(withheld), 'rare or personal value')} out of the shared schema, "
+                f"as one category '(other)': {listed(withheld)}. Correct any typing errors. If a value names nobody, "
+                "you can add it to `categories` in the schema"
+            )
+        letters = {key: re.sub(r"[ _.*'-]", "", key) if key[-1].isalpha() else key for key in shared}
+        alike = Counter(map(_meaning, letters.values()))
+        if odd := [text for key, text in shared.items() if alike[_meaning(letters[key])] > 1]:
+            self.notes.append(
+                f"column {name!r}: nearly equal values count as categories of their own: {listed(odd)}. If they mean "
+                "the same, list `aliases` in the schema"
+            )
+        entries = {"name": name, "categories": [*shared.values()], "other": bool(withheld), "missing": missing}
+        return check(Column, entries, self._files[0].cells.path)
+
+
+def _meaning(key: str) -> str:
+    return {"y": "yes", "true": "yes", "n": "no", "false": "no", "m": "male", "f": "female"}.get(key, key)
+
+
+def _is_quantity(cells: np.ndarray) -> bool:
+    found = np.unique(cells[~np.isnan(cells)])
+    return len(found) > FEW or bool((found % 1).any())

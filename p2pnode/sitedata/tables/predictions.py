@@ -3,7 +3,7 @@
 import csv
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
 from typing import Any, TextIO
@@ -13,13 +13,17 @@ import pyarrow as pa
 
 from p2pnode.config.data_schema import tidy
 from p2pnode.errors import ConfigError, disk_errors
+from p2pnode.sitedata import measures
 from p2pnode.sitedata.statistics import Numbers
+from p2pnode.sitedata.tables import site_notes
 from p2pnode.sitedata.tables.model import TableModel
 from p2pnode.sitedata.tables.rows import INPUTS_MAX, SCALED_MAX, matrix, open_table, target_of
 from p2pnode.sitedata.tables.values import DecimalMark, Values
 from p2pnode.sitedata.wording import counted, listed
 
 _SHEET_ROWS_MAX = 2**20 - 1
+_CALIBRATION_ROWS_MIN = 5
+_SCALINGS_MAX = 2000
 _FORMULA = re.compile(r"(^|(?<=[,;]))(?=[ \"]*[-=+@＝＋－＠])")
 """Also after a comma or semicolon: a spreadsheet may split the line at either."""
 
@@ -75,16 +79,20 @@ def _inert(text: str) -> str:
     return text if re.fullmatch(r"-[0-9]+([.,][0-9]+)?", text) else _FORMULA.sub("'", text)
 
 
-def predict(model: TableModel, path: Path, keep: Sequence[str] = (), decimal: DecimalMark | None = None) -> Predictions:
+def predict(
+    model: TableModel,
+    path: Path,
+    keep: Sequence[str] = (),
+    decimal: DecimalMark | None = None,
+    encoding: str | None = None,
+) -> Predictions:
     """Each row's number in the file, its cells in the columns to `keep`, the prediction, and the probabilities.
 
     Raises:
         ConfigError: if the file does not fit the model's schema.
     """
-    values, target = open_table(path, model.schema, decimal), target_of(model.schema)
-    rows = matrix(values, model.schema.columns)
-    if len(rows) * len(target.classes) > INPUTS_MAX // 2:
-        raise ConfigError(f"{path}: too many rows for {len(target.classes):,} classes. Remedy: split the file")
+    values, target = open_table(path, model.schema, decimal, encoding), target_of(model.schema)
+    rows = _rows(model, values)
     outputs = model.predict(rows)
     found = {"row": values.cells.rows, **{name: values.cells.column(name) for name in keep}}
     if target.classes:
@@ -96,7 +104,53 @@ def predict(model: TableModel, path: Path, keep: Sequence[str] = (), decimal: De
     return Predictions(pa.table(found), notes)
 
 
+def _rows(model: TableModel, values: Values) -> Numbers:
+    rows, classes = matrix(values, model.schema.columns), target_of(model.schema).classes
+    if len(rows) * len(classes) > INPUTS_MAX // 2:
+        raise ConfigError(f"{values.cells.path}: too many rows for {len(classes):,} classes. Remedy: split the file")
+    for column, cells in zip(model.schema.columns, rows.T, strict=True):
+        site_notes.require_known_categories(values, column, cells)
+    return rows
+
+
+def calibrated(
+    model: TableModel, path: Path, decimal: DecimalMark | None = None, encoding: str | None = None
+) -> tuple[TableModel, str]:
+    """The model with its intercepts fitted anew, so that its mean prediction for this table is right; and a note.
+
+    Raises:
+        ConfigError: if the file does not fit the model's schema, or has too few rows of a class.
+    """
+    values, target = open_table(path, model.schema, decimal, encoding), target_of(model.schema)
+    truth = values.of(target)
+    outputs, truth = model.predict(_rows(model, values))[~np.isnan(truth)], truth[~np.isnan(truth)]
+    counts = np.bincount(truth.astype(int), minlength=len(target.classes)) if target.classes else np.array([len(truth)])
+    if counts.min() < _CALIBRATION_ROWS_MIN:
+        what = f"the class {target.classes[counts.argmin()]!r}" if target.classes else f"a {target.name!r}"
+        raise ConfigError(
+            f"--calibrate {path}: {counted(int(counts.min()), 'row')} with {what}. Remedy: name a table with at least "
+            f"{_CALIBRATION_ROWS_MIN}"
+        )
+    if target.classes:
+        factors, outputs = np.ones(len(counts)), outputs.clip(min=1e-30)
+        for _ in range(_SCALINGS_MAX):  # iterative scaling
+            factors *= (change := counts / (factors * (outputs.T @ (1 / (outputs @ factors)))))
+            if np.abs(change - 1).max() < 1e-6:
+                break
+        shift = np.log(factors)
+        moved = (
+            f"the mean risk of {target.classes[-1]!r} from {outputs[:, -1].mean():.1%} to {counts[-1] / len(truth):.1%}"
+        )
+    else:
+        shift = np.array([(truth.mean() - outputs.mean()) / model.scaler.scale[-1]])
+        moved = f"the mean prediction from {outputs.mean():.4g} to {truth.mean():.4g}"
+    *hidden, (weight, bias) = model.layers
+    return replace(model, layers=[*hidden, (weight, bias + shift)]), f"calibrating on {path} moved {moved} there"
+
+
 def _doubts(model: TableModel, values: Values, rows: Numbers) -> Iterator[str]:
+    for column, cells in zip(model.schema.columns, rows.T, strict=True):
+        yield from site_notes.of_column(values, column, cells)
     if (empty := np.isnan(rows).any(1)).any():
         yield f"filled in empty cells: row {listed(values.cells.rows[empty].tolist())}"
     numbers = [(one.name, cells) for one, cells in zip(model.schema.columns, rows.T, strict=True) if not one.categories]
@@ -125,4 +179,8 @@ def _quality(model: TableModel, values: Values, outputs: Numbers) -> Iterator[st
     if (known := ~np.isnan(truth)).any():
         right, errors = (outputs.argmax(1) == truth)[known], np.abs(outputs[:, 0] - truth)[known]
         quality = f"accuracy {right.mean():.1%}" if target.classes else f"mean absolute error {errors.mean():.4g}"
+        outputs, truth = outputs[known], truth[known]
+        guess = measures.guessing(outputs, truth)
+        quality += f" (the commonest class has {guess:.1%})" if target.classes else f" (of the median: {guess:.4g})"
+        quality += "".join(f", {name} {one.value:.3f}" for name, one in measures.of_outputs(outputs, truth).items())
         yield f"{quality} on the {known.sum():,} rows that have {target.name!r}, any training rows included"

@@ -3,14 +3,16 @@
 from dataclasses import dataclass
 from pathlib import Path
 
+import blake3
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pnode.config.data_schema import Column, DataSchema, name_key
+from p2pnode.config.data_schema import Column, DataSchema, name_key, value_key
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.statistics import Numbers, Scaler
+from p2pnode.sitedata.tables import site_notes
 from p2pnode.sitedata.tables.files import read_cells
-from p2pnode.sitedata.tables.values import DecimalMark, Values
+from p2pnode.sitedata.tables.values import NO_NUMBER, DecimalMark, Values, distinct
 from p2pnode.sitedata.wording import listed
 
 INPUTS_MAX = 250_000_000
@@ -19,8 +21,8 @@ INPUTS_MAX = 250_000_000
 SCALED_MAX = 10.0
 """A model sees a feature at most so many scales from its centre, so that one wrong cell cannot ruin a step."""
 
-_CODES = (-9999, -999, -99, -9, -1, 0, 99, 999, 9999)
-"""Numbers that people write for a missing value."""
+_MISFITS_MAX = 20
+"""Columns that one error names."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -30,12 +32,14 @@ class SiteTable:
     Args:
         samples: rows in the files, with those that lack a target.
         notes: what the owner should know of them.
+        patients: for each test row a number that the rows of one patient share; None if the schema has no group.
     """
 
     train: Numbers
     test: Numbers
     samples: int
     notes: tuple[str, ...]
+    patients: Numbers | None = None
 
 
 def target_of(schema: DataSchema) -> Column:
@@ -44,14 +48,14 @@ def target_of(schema: DataSchema) -> Column:
 
 
 def inputs_of(schema: DataSchema) -> int:
-    return sum(len(column.categories) or 1 for column in schema.columns)
+    return sum(column.width for column in schema.columns)
 
 
-def open_table(path: Path, schema: DataSchema, decimal: DecimalMark | None) -> Values:
+def open_table(path: Path, schema: DataSchema, decimal: DecimalMark | None, encoding: str | None = None) -> Values:
     """Read a file that has the schema's columns, and perhaps its target."""
     target = target_of(schema).name
     headers = schema.header, [name for name in schema.header if name_key(name) != name_key(target)]
-    cells = read_cells(path, [*(column.name for column in schema.columns), target], headers)
+    cells = read_cells(path, [*(column.name for column in schema.columns), target], headers, encoding)
     if len(cells.rows) * inputs_of(schema) > INPUTS_MAX:
         raise ConfigError(
             f"{path}: {len(cells.rows):,} rows of {inputs_of(schema):,} inputs; the limit is {INPUTS_MAX:,} numbers. "
@@ -61,63 +65,90 @@ def open_table(path: Path, schema: DataSchema, decimal: DecimalMark | None) -> V
 
 
 def matrix(values: Values, columns: tuple[Column, ...]) -> Numbers:
-    """(rows, columns)"""
-    rows = np.empty((len(columns), len(values.cells.rows)))
+    """(rows, columns)
+
+    Raises:
+        ConfigError: with a line for each column that does not fit.
+    """
+    rows, misfits = np.empty((len(columns), len(values.cells.rows))), []
     for row, column in zip(rows, columns, strict=True):
-        row[:] = values.of(column)
+        try:
+            row[:] = values.of(column)
+        except ConfigError as error:
+            misfits.append(str(error))
+    if misfits:
+        more = [f"and {len(misfits) - _MISFITS_MAX:,} more columns"] if misfits[_MISFITS_MAX:] else []
+        raise ConfigError("\n".join(misfits[:_MISFITS_MAX] + more))
     return rows.T
 
 
-def load_table(schema: DataSchema, path: Path, test: Path | None, decimal: DecimalMark | None) -> SiteTable:
-    """Read a site's table. Without a file of test rows, a share of its own is kept for testing.
+def load_table(
+    schema: DataSchema, path: Path, test: Path | None, decimal: DecimalMark | None, encoding: str | None = None
+) -> SiteTable:
+    """Read a site's table. Without a file of test rows, a share of its rows or patients is kept for testing.
 
     Raises:
         ConfigError: if a file does not fit the schema, or has too few rows.
     """
-    rows, samples, notes = _labelled(path, schema, decimal)
+    rows, patients, samples, notes = _labelled(open_table(path, schema, decimal, encoding), schema)
     lots = _lots(rows, schema)
     order = np.argsort(lots)  # so the order of the file's rows changes nothing
     if test is None:
-        tested = int((lots < schema.test_share).sum())
+        if patients is None:
+            tested = int((lots < schema.test_share).sum())
+        else:
+            order = np.lexsort((lots, patients))
+            tested = int(((patients < schema.test_share) | (patients == patients.min())).sum())
+            patients = patients[order[:tested]]
         if tested in (0, len(rows)):
-            raise ConfigError(f"{path}: {len(rows)} rows are too few to train and to test. Remedy: add rows")
-        return SiteTable(rows[order[tested:]], rows[order[:tested]], samples, tuple(notes))
-    test_rows, test_samples, test_notes = _labelled(test, schema, decimal)
+            what = f"{len(rows)} rows" if patients is None else f"the patients in {schema.group!r}"
+            raise ConfigError(f"{path}: {what} are too few to train and to test. Remedy: add rows")
+        return SiteTable(rows[order[tested:]], rows[order[:tested]], samples, tuple(notes), patients)
+    test_rows, tested_patients, test_samples, more = _labelled(open_table(test, schema, decimal, encoding), schema)
     if np.isin(_lots(test_rows, schema), lots).all():
-        test_notes.append(f"{test}: all its rows are also in {path}, so the test flatters the model")
-    return SiteTable(rows[order], test_rows, samples + test_samples, (*notes, *test_notes))
+        more.append(f"{test}: all its rows are also in {path}, so the test flatters the model")
+    elif (
+        patients is not None
+        and tested_patients is not None
+        and (both := np.intersect1d(patients, tested_patients)).size
+    ):
+        more.append(
+            f"{test}: {both.size:,} of its patients in {schema.group!r} are also in {path}, so the test flatters the "
+            "model. Remedy: keep all rows of a patient in one file, or leave out --test-table"
+        )
+    return SiteTable(rows[order], test_rows, samples + test_samples, (*notes, *more), tested_patients)
 
 
-def _labelled(path: Path, schema: DataSchema, decimal: DecimalMark | None) -> tuple[Numbers, int, list[str]]:
-    """The rows that have a target, the number of all rows, and notes."""
-    values, target = open_table(path, schema, decimal), target_of(schema)
+def _labelled(values: Values, schema: DataSchema) -> tuple[Numbers, Numbers | None, int, list[str]]:
+    """The rows that have a target, the lots of their patients, the number of all rows, and notes."""
+    path, target = values.cells.path, target_of(schema)
     rows, notes = matrix(values, (*schema.columns, target)), list(values.cells.notes)
     unlabelled = np.isnan(rows[:, -1])
     if unlabelled.all():
         raise ConfigError(f"{path}: column {target.name!r} is empty, but it is the target. Remedy: fill it in")
     if unlabelled.any():
         notes.append(f"{path}: left out for lack of a target: row {listed(values.cells.rows[unlabelled].tolist())}")
-        rows = rows[~unlabelled]
-    empty = [column.name for column, cells in zip(schema.columns, rows.T, strict=False) if np.isnan(cells).mean() > 0.5]
-    if empty:
-        notes.append(f"{path}: most cells are empty in {listed(empty)}")
     for column, cells in zip((*schema.columns, target), rows.T, strict=True):
-        if not column.classes and (code := _code_for_missing(cells)) is not None:
-            notes.append(
-                f"{path}: {code} lies far from the other values of {column.name!r}. If it means no value, write "
-                f'missing = ["{code}"] in the schema'
-            )
-    return rows, len(unlabelled), notes
+        site_notes.require_known_categories(values, column, cells)
+    notes += site_notes.of_table(values, schema, rows)
+    rows = rows[~unlabelled] if unlabelled.any() else rows
+    if schema.group is None:
+        return rows, None, len(unlabelled), notes
+    patients = _patients(values, schema.group)[~unlabelled]
+    if (unknown := np.isnan(patients)).any():
+        patients[unknown] = _lots(rows[unknown], schema)
+        notes.append(f"{path}: {unknown.sum():,} rows have no {schema.group!r}, so each counts as another patient")
+    return rows, patients, len(unlabelled), notes
 
 
-def _code_for_missing(cells: Numbers) -> int | None:
-    for extreme in (np.fmin.reduce(cells), np.fmax.reduce(cells)):
-        if extreme in _CODES:
-            others = cells[(cells != extreme) & ~np.isnan(cells)]
-            apart = len(np.unique(others[:1000])) > 10 and np.abs(others - extreme).min() > 1.5 * others.std()
-            if apart:
-                return int(extreme)
-    return None
+def _patients(values: Values, group: str) -> Numbers:
+    """A number in [0, 1] for each row, drawn from its patient's identifier alone; NaN if it has none."""
+    texts, rows = distinct(values.cells.column(group))
+    keys = map(value_key, texts.to_pylist())
+    lots = [
+        np.nan if key in NO_NUMBER else int.from_bytes(blake3.blake3(key.encode()).digest(8)) / 2**64 for key in keys
+    ]
+    return np.array(lots)[rows]
 
 
 def _lots(rows: Numbers, schema: DataSchema) -> Numbers:
@@ -149,16 +180,18 @@ def quantities(rows: Numbers, schema: DataSchema) -> list[Numbers]:
 
 
 def features(rows: Numbers, schema: DataSchema, scaler: Scaler) -> NDArray[np.float32]:
-    """The model's inputs: scaled numbers and one-hot categories. An empty cell gives zeros."""
+    """The model's inputs: scaled numbers and one-hot categories. An empty cell gives zeros, but in its indicator."""
     inputs = np.empty((len(rows), inputs_of(schema)), np.float32)
     statistics, at = zip(scaler.centre, scaler.scale, strict=True), 0
     for column, cells in zip(schema.columns, rows.T, strict=False):
-        if width := len(column.categories):
+        if width := len(column.classes):
             inputs[:, at : at + width] = cells[:, None] == np.arange(width)
         else:
             centre, scale = next(statistics)
             inputs[:, at] = np.nan_to_num((cells - centre) / scale).clip(-SCALED_MAX, SCALED_MAX)
-        at += width or 1
+        at += column.width
+        if column.indicator:
+            inputs[:, at - 1] = np.isnan(cells)
     return inputs
 
 

@@ -1,5 +1,7 @@
 """The task of a table: a linear model or an MLP on a site's file."""
 
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, fields, replace
 from functools import partial
 from pathlib import Path
 
@@ -13,14 +15,27 @@ from p2pnode.config.data_schema import TABLE_TASK, DataSchema
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.config.node_config import NodeConfig
-from p2pnode.errors import ConfigError
-from p2pnode.sitedata.site import Counts, Site, scale
+from p2pnode.errors import ConfigError, NonFinite
+from p2pnode.sitedata import measures
+from p2pnode.sitedata.baseline import train_alone
+from p2pnode.sitedata.comparison import Coefficient, Comparison, Models, Scores, compare_scores
+from p2pnode.sitedata.site import Counts, Site, data_metadata, scale
 from p2pnode.sitedata.site_task import SiteTask
-from p2pnode.sitedata.statistics import Scaler
-from p2pnode.sitedata.tables.model import layer_sizes
+from p2pnode.sitedata.statistics import Numbers, Scaler
+from p2pnode.sitedata.tables import schedule
+from p2pnode.sitedata.tables.model import TableModel, as_predictions, layer_sizes
 from p2pnode.sitedata.tables.rows import features, inputs_of, labels, load_table, quantities, target_of
+from p2pnode.training import weights
 from p2pnode.training.samples import Samples
 from p2pnode.training.task import Task
+
+_DECAY, _LASSO = 1.0, 0.4
+"""With n rows, all weights decay by the first over n, and each input's weights shrink by the second over √n."""
+
+_COEFFICIENTS_MAX = 20_000
+"""In a result. `p2pnode coefficients` prints any number."""
+
+_ROWS_AT_ONCE = 8192
 
 
 def table_module(schema: DataSchema) -> nn.Module:
@@ -42,7 +57,126 @@ def explained_variance(outputs: Tensor, truth: Tensor) -> Tensor:
     return 1 - functional.mse_loss(outputs, truth) / truth.var(correction=0)
 
 
-def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> SiteTask:
+def penalty(schema: DataSchema, genesis: Genesis, rows: int) -> Callable[[Tensor], Tensor] | None:
+    """The gradient of an MLP's penalty, for a model that learns from so many rows in all.
+
+    Weight decay keeps a small table from being memorised, and a group lasso drops the inputs that do not help. A
+    private run has none, because it would show the number of rows.
+    """
+    if not schema.hidden or genesis.training.privacy is not None:
+        return None
+    inputs, width = layer_sizes(schema)[0]
+
+    def gradient(vector: Tensor) -> Tensor:
+        first, found = vector[: inputs * width].view(width, inputs), vector * (_DECAY / rows)
+        lengths = torch.linalg.vector_norm(first, dim=0).add_(1e-3)
+        found[: inputs * width].view(width, inputs).addcdiv_(first, lengths, value=_LASSO / rows**0.5)
+        return found
+
+    return gradient
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class TableTask(SiteTask):
+    """The task of a site's table.
+
+    Attributes:
+        truth, patients: of the test rows: the target, and as in `SiteTable`.
+    """
+
+    schema: DataSchema
+    truth: Numbers
+    patients: Numbers | None
+
+    @property
+    def _scaler(self) -> Scaler:
+        scaler = self.site.scaler
+        assert scaler is not None
+        return scaler
+
+    @torch.no_grad()
+    def score(self, module: nn.Module) -> Scores:
+        """On the site's test rows; errors are in the unit of the target."""
+        device = next(module.eval().parameters()).device
+        parts = [module(self.test.take(rows)[0].to(device)).cpu() for rows in self.test.batches(_ROWS_AT_ONCE)]
+        outputs = as_predictions(torch.cat(parts).double().numpy(), self.schema, self._scaler)
+        return Scores.of_outputs(outputs, self.truth, self.patients)
+
+    def trained(
+        self, sites: Sequence["TableTask"], config: NodeConfig, stopped: Callable[[], bool], *, other: bool = False
+    ) -> nn.Module:
+        """A model of these sites' rows in one place, without the network.
+
+        Args:
+            other: whether it is of the kind that the network does not train.
+
+        Raises:
+            NonFinite: if it diverges.
+        """
+        genesis, schema = self.site.genesis, self.schema
+        if other:
+            schema = schema.with_model("mlp" if schema.model == "linear" else "linear")
+            genesis = schedule.for_other_model(genesis, schema)
+        parts = [site.train.take(site.rows) for site in sites]
+        train = self.train if len(sites) == 1 else Samples(tuple(map(torch.cat, zip(*parts, strict=True))))
+        task = replace(
+            self, train=train, factory=partial(table_module, schema), penalty=penalty(schema, genesis, len(train))
+        )
+        return train_alone(task, torch.arange(len(train)), genesis, config, stopped, len(sites))
+
+    def compare(self, joined: nn.Module, config: NodeConfig, stopped: Callable[[], bool]) -> Comparison | None:
+        """As `SiteTask.compare`, with all that a table's model can tell."""
+        if self.untrained is None:
+            return None
+        with self.site.scaled_as(self.site):
+            module = self.trained([self], config, stopped)
+            try:
+                other = self.score(self.trained([self], config, stopped, other=True))
+            except NonFinite:
+                other = None
+            if stopped():
+                return None
+            weights.write(self.site.home.alone, module, {"task": self.name, **data_metadata(self.schema, self._scaler)})
+            alone = self.score(module)
+        scores = self.score(joined)
+        comparison = compare_scores(alone, scores, self.classes)
+        assert scores.outputs is not None
+        calibration = measures.calibration(scores.outputs, self.truth, self.classes, self.patients)
+        # The other kind must beat both: a site's own model may be better only because it is the site's own.
+        models = None if other is None else self.models(min(alone, scores, key=lambda one: one.error.value), other)
+        return replace(
+            comparison,
+            guessing=measures.guessing(scores.outputs, self.truth),
+            calibration=calibration,
+            coefficients=self.coefficients(joined),
+            models=models,
+            advice=(*self.doubts(calibration), *(models.advice(self.schema.model, "at this site") if models else ())),
+        )
+
+    def models(self, used: Scores, other: Scores) -> Models | None:
+        if not np.isfinite([one.error.value for one in (used, other)]).all():
+            return None
+        return Models.of(used, other) if self.schema.model == "linear" else Models.of(other, used)
+
+    def coefficients(self, module: nn.Module) -> tuple[Coefficient, ...]:
+        parts = [part.detach().cpu().double().numpy() for part in module.parameters()]
+        if parts[0].size > _COEFFICIENTS_MAX:
+            return ()
+        layers = list(zip(parts[::2], parts[1::2], strict=True))
+        return tuple(TableModel(self.schema, self._scaler, layers).coefficients())
+
+    def doubts(self, calibration: measures.Calibration) -> list[str]:
+        """Advice if the predictions are too high or too low on average."""
+        if not calibration.biased:
+            return []
+        mean, form = calibration.overall, ".1%" if self.classes else ".4g"
+        return [
+            f"the model puts {calibration.of} at {mean.predicted:{form}} on average, but the test rows have "
+            f"{mean.observed:{form}}. Remedy: adjust it to a site's patients by `p2pnode predict --calibrate TABLE`"
+        ]
+
+
+def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
     """Read and check the table of a home.
 
     Raises:
@@ -53,7 +187,7 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> SiteTask:
     if config.table is None:
         raise ConfigError(f'{home.config}: the network trains on tables. Remedy: add table = "FILE" with this site\'s')
     test_file = None if config.test_table is None else home.path / Path(config.test_table).expanduser()
-    table = load_table(schema, home.path / Path(config.table).expanduser(), test_file, config.decimal)
+    table = load_table(schema, home.path / Path(config.table).expanduser(), test_file, config.decimal, config.encoding)
     classes, parts = target_of(schema).classes, (table.train, table.test)
     tensors = [
         (torch.empty(n, inputs_of(schema)), torch.empty(n, dtype=torch.int64) if classes else torch.empty(n, 1))
@@ -76,5 +210,15 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> SiteTask:
         Samples(tensors[0]),
         Samples(tensors[1], "test"),
         shared=False,
+        penalty=penalty(schema, genesis, len(table.train) * len(genesis.members)),
     )
-    return SiteTask.of(task, site, torch.arange(len(table.train)), classes)
+    return TableTask(
+        **{field.name: getattr(task, field.name) for field in fields(Task)},
+        site=site,
+        rows=torch.arange(len(table.train)),
+        opening=opening,
+        classes=classes,
+        schema=schema,
+        truth=table.test[:, -1].copy(),
+        patients=table.patients,
+    )

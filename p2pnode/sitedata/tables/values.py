@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from p2pnode.config.data_schema import MAGNITUDE_MAX, Column, value_key
 from p2pnode.errors import ConfigError
-from p2pnode.sitedata.tables.files import Cells
+from p2pnode.sitedata.tables.cells import Cells
 from p2pnode.sitedata.wording import listed
 
 DecimalMark: TypeAlias = Literal["point", "comma"]
@@ -72,6 +72,8 @@ class Values:
         if column.categories:
             return self._categories(column)
         numbers = self._numbers(column)
+        if column.zero:
+            numbers[self._zeros(column)] = 0
         codes = pa.array(column.missing, pa.string())
         numbers[np.isin(numbers, _parsed(codes.filter(are_numbers(codes, "point")), "point"))] = np.nan
         if (huge := np.abs(numbers) > MAGNITUDE_MAX).any():
@@ -79,20 +81,24 @@ class Values:
             raise ConfigError(f"{place} is beyond ±{MAGNITUDE_MAX:g}. Remedy: correct it, or empty the cell")
         return numbers if column.above is None else np.where(np.isnan(numbers), np.nan, numbers > column.above)
 
+    def _zeros(self, column: Column) -> NDArray[np.bool_]:
+        texts, rows = distinct(self.cells.column(column.name))
+        words = frozenset(map(str.lower, column.zero))
+        return are_among(texts, words | MISSING if "" in words else words)[rows]
+
     def _categories(self, column: Column) -> NDArray[np.float64]:
         known = dict.fromkeys((*NO_NUMBER, *map(value_key, column.missing)), np.nan)
         known |= {value_key(category): index for index, category in enumerate(column.categories)}
         known |= {value_key(alias): known[value_key(category)] for alias, category in column.aliases.items()}
         texts, rows = distinct(self.cells.column(column.name))
-        indices = np.empty(len(texts))
-        for i, text in enumerate(texts):
-            if (key := value_key(text.as_py())) not in known:
-                raise ConfigError(
-                    f"{self.cells.place(column.name, int((rows == i).argmax()))} is none of "
-                    f"{listed(column.categories)}. Remedy: correct it or empty the cell; the schema of a new network "
-                    "can list it under `categories` or `aliases`"
-                )
-            indices[i] = known[key]
+        indices = np.array([known.get(value_key(text), len(column.categories)) for text in texts.to_pylist()], float)
+        if not column.other and (unknown := indices == len(column.categories)).any():
+            further = texts.filter(unknown).to_pylist()[1:]
+            raise ConfigError(
+                f"{self.cells.place(column.name, int(unknown[rows].argmax()))} is none of {listed(column.categories)}"
+                f"{f'; nor are {listed([text[:60] for text in further])}' if further else ''}. Remedy: correct it or "
+                "empty the cell; the schema of a new network can list it under `categories` or `aliases`"
+            )
         return indices[rows]
 
     def _numbers(self, column: Column) -> NDArray[np.float64]:
@@ -100,7 +106,7 @@ class Values:
         if pa.types.is_floating(cells.type):
             return np.array(cells)
         texts, rows = distinct(cells)
-        present = ~are_among(texts, NO_NUMBER | {code.lower() for code in column.missing})
+        present = ~are_among(texts, NO_NUMBER | {code.lower() for code in (*column.missing, *column.zero)})
         wrong = {mark: present & ~are_numbers(texts, mark) for mark in _MARKS}
         likeliest = min(wrong, key=lambda mark: wrong[mark].sum())
         either = present & matching(texts, _EITHER)
@@ -110,7 +116,8 @@ class Values:
         if wrong[decimal].any():
             raise ConfigError(
                 f"{self.cells.place(column.name, int(wrong[decimal][rows].argmax()))} is not a number with a decimal "
-                f"{decimal}. Remedy: write the number alone, empty the cell, or list it under `missing` in the schema"
+                f"{decimal}. Remedy: write the number alone, empty the cell, or list it under `missing` in the schema. "
+                f"If the column holds codes, add --categories {column.name!r}"
             )
         if self._decimal is None and either.any():
             if not any(map(np.any, wrong.values())):

@@ -41,7 +41,9 @@ def addresses(names):
 
 def test_testnet_of_tables_withstands_false_statistics(tables, done, tmp_path):
     attack = "--byzantine=1", "--attack=false-statistics"
-    assert "Was it worth joining?" in done("testnet", *tables, "--target=size", *attack, "--steps=8", "--out=run")
+    shown = done("testnet", *tables, "--target=size", *attack, "--steps=8", "--out=run")
+    for words in ("Was it worth joining? AUC", "commonest class", "Calibration", "mass, per unit"):
+        assert words in shown
     worth = json.loads((tmp_path / "run/summary.json").read_text())["joining"]
     assert min(worth["all"]["joined"], worth["all"]["pooled"]) > 0.85 > worth["sites"][0]["alone_on_all"]
     assert "did not help" in worth["sites"][0]["comparison"]["summary"]
@@ -114,3 +116,54 @@ def test_private_network_takes_its_statistics_from_the_schema(tables, done, reje
 )
 def test_options_that_would_be_ignored_are_refused(tables, rejected, options, message):
     assert message in rejected("testnet", *options.split())
+
+
+def write_sites(sizes, columns):
+    rng = np.random.default_rng(0)
+    for site, size in enumerate(sizes):
+        pd.DataFrame(columns(rng, site, size)).round(3).to_csv(f"{site}.csv", index=False)
+    return [f"--table={site}.csv" for site in range(len(sizes))]
+
+
+def unequal(rng, site, size):
+    ill = (rng.random(size) < (0.5 if site else 0.05)).astype(int)
+    return {"marker": rng.normal(size=size) + ill, "ill": ill}
+
+
+def test_unequal_sites_get_the_risks_of_a_pooled_analysis(tables, done, tmp_path):
+    from sklearn.linear_model import LogisticRegression
+
+    done("init", "n", *addresses("ab"), *write_sites((3000, 300), unequal), "--target=ill")
+    large, small = asyncio.run(run_homes([Home(tmp_path / "n" / name) for name in "ab"]))
+    done("export", "n/a", "model")
+    (rows := pd.concat(map(pd.read_csv, ("0.csv", "1.csv")))).to_csv("all.csv", index=False)
+    risks = [row["probability of 1"] for row in json.loads(done("predict", "model", "all.csv", "--json"))]
+    assert np.mean(risks) == pytest.approx(rows.ill.mean(), abs=0.02)
+    slope = json.loads(done("coefficients", "model", "--json"))["coefficients"][1]["value"]
+    assert slope == pytest.approx(LogisticRegression().fit(rows[["marker"]], rows.ill).coef_[0, 0], abs=0.15)
+    assert slope == pytest.approx(large.comparison.coefficients[1].value)
+    assert (large.comparison.measures["AUC"].joined > 0.65, large.comparison.guessing > 0.9) == (True, True)
+    assert "--calibrate" in small.comparison.advice[0]
+
+
+@pytest.mark.parametrize(("option", "told"), [("--f=1", True), ("--average-samples=0", False)])
+def test_unequal_sites_count_alike_under_a_defence_or_on_request(tables, call, tmp_path, option, told):
+    err = call("init", "n", *addresses("abcd"), *write_sites((900, 50, 50, 50), unequal), "--target=ill", option)[2]
+    assert json.loads((tmp_path / "n/genesis.json").read_text())["training"]["average_samples"] is None
+    assert ("--average-samples" in err, "--calibrate" in err) == (told, told)
+
+
+def test_site_learns_that_the_mlp_beats_its_linear_model(tables, done, tmp_path):
+    def curved(rng, _, size):
+        return {"dose": (dose := rng.normal(size=size)), "noise": rng.normal(size=size), "effect": np.abs(dose)}
+
+    done("init", "n", *addresses("a"), *write_sites([400], curved), "--target=effect", "--steps=15")
+    (result,) = asyncio.run(run_homes([Home(tmp_path / "n/a")]))
+    assert result.comparison.models.linear < 0.2 < 0.9 < result.comparison.models.mlp
+    assert "--model mlp" in result.comparison.advice[-1]
+
+
+def test_encoding_reaches_the_node(tables, done, tmp_path):
+    (tmp_path / "ru.csv").write_text("пол,ill\n" + "муж,1\nжен,0\n" * 20, encoding="cp1251")
+    done("init", "n", *addresses("a"), "--table=ru.csv", "--target=ill", "--encoding=cp1251")
+    assert any("trains on" in one.message for one in examine(Home(tmp_path / "n/a"), 0.1))

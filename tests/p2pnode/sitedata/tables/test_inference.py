@@ -35,9 +35,9 @@ def test_typing_errors_and_units_make_no_categories_of_numbers(infer):
 
 def test_categories_of_all_sites_are_joined_and_doubtful_ones_named(infer):
     schema, notes = infer({"sex": ["male", "female"] * 14 + ["MALE", "mael"]}, {"Sex": ["m", "f"] * 15})
-    assert schema.columns[1].categories == ("f", "female", "m", "mael", "male")
+    assert schema.columns[1].classes == ("f", "female", "m", "male", "(other)")
     assert "has 'f', 'm'. If they mean the same" in notes
-    assert "of their own: 'mael'" in notes
+    assert "as one category '(other)': 'mael'" in notes
 
 
 @pytest.mark.parametrize(("target", "classes"), [("Y", ("0", "1", "2")), ("y > 0", ("up to 0", "above 0")), ("x", ())])

@@ -11,7 +11,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.sitedata.site import data_metadata
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.sitedata.tables.model import TableModel
-from p2pnode.sitedata.tables.predictions import predict
+from p2pnode.sitedata.tables.predictions import calibrated, predict
 
 SCHEMA = DataSchema(columns=(Column(name="x"),), target=Column(name="y", categories=("low", "=1+1")))
 WEIGHTS = {"0.weight": np.array([[0], [1]], np.float32), "0.bias": np.zeros(2, np.float32)}
@@ -50,7 +50,7 @@ def test_text_stays_text_in_a_workbook(inputs, tmp_path):
     ("weights", "metadata", "message"),
     [
         (WEIGHTS, {}, "not trained by --table"),
-        (WEIGHTS, {"data": '{"version": 2}'}, "later release"),
+        (WEIGHTS, {"data": '{"version": 3}'}, "later release"),
         (WEIGHTS | {"0.bias": np.zeros(1)}, METADATA, "do not fit"),
     ],
 )
@@ -65,3 +65,32 @@ def test_column_in_a_larger_unit_is_noted(inputs, cells, noted):
     inputs[1].write_text(f"x\n{cells}\n")
     notes = predict(TableModel.load(inputs[0]), inputs[1], []).notes
     assert any("check its unit" in note for note in notes) == noted
+
+
+@pytest.mark.parametrize("classes", [(), ("a", "b", "c")])
+def test_coefficients_in_own_units_give_the_models_predictions(classes):
+    columns = Column(name="x", indicator=True), Column(name="k", categories=("u", "v"), other=True, indicator=True)
+    schema, rng = DataSchema(columns=columns, target=Column(name="y", categories=classes)), np.random.default_rng(0)
+    outputs = len(classes) or 1
+    scaler = Scaler((10.0, 300.0)[: 2 - bool(classes)], (2.0, 50.0)[: 2 - bool(classes)])
+    model = TableModel(schema, scaler, [(rng.normal(size=(outputs, 6)), rng.normal(size=outputs))])
+    terms = {one.term: one.value for one in model.coefficients() if one.of in ("y", "c")}
+    found = model.predict(np.array([[13, 0], [7, 2], [np.nan, np.nan]]))
+    by_hand = [
+        13 * terms["x, per unit"],
+        7 * terms["x, per unit"] + terms["k = (other), against u"],
+        10 * terms["x, per unit"] + terms["x missing, against 10"] + terms["k missing, against u"],
+    ]
+    np.testing.assert_allclose(
+        np.log(found[:, 2] / found[:, 0]) if classes else found[:, 0], np.add(by_hand, terms["intercept"])
+    )
+
+
+def test_calibration_makes_the_mean_risk_that_of_a_site(inputs):
+    inputs[1].write_text("x,y\n" + "".join(f"{8 + i % 5},{'low' if i % 10 else '=1+1'}\n" for i in range(100)))
+    model, note = calibrated(TableModel.load(inputs[0]), inputs[1])
+    assert np.mean(predict(model, inputs[1]).table["probability of =1+1"]) == pytest.approx(0.1, abs=1e-3)
+    assert "from 50.0% to 10.0%" in note
+    inputs[1].write_text("x,y\n" + "1,low\n" * 9)
+    with pytest.raises(ConfigError, match="0 rows with the class"):
+        calibrated(model, inputs[1])

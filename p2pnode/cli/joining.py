@@ -1,0 +1,105 @@
+"""The terminal's answer to "was it worth joining?": measures, calibration and coefficients."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from rich.console import Group, RenderableType
+from rich.table import Table
+from rich.text import Text
+
+_ANSWERS = {"helped": ("yes", "green"), "hurt": ("no, it hurt", "red"), "unclear": ("not measurably", "yellow")}
+_FORMS = {"accuracy": (".1%", "+.0%"), **dict.fromkeys(("AUC", "Brier score", "R²"), (".3f", "+.3f"))}
+_TERMS_MAX = 30
+
+
+def _shown(measure: str, *values: float | None) -> list[str]:
+    return ["–" if value is None else format(value, _FORMS.get(measure, (".4g",))[0]) for value in values]
+
+
+def _table(first: str, *headings: str) -> Table:
+    table = Table(box=None, pad_edge=False, collapse_padding=True)
+    table.add_column(first, overflow="fold")
+    for heading in headings:
+        table.add_column(heading, justify="right", no_wrap=True)
+    return table
+
+
+def joining(worth: Mapping[str, Any]) -> Group:
+    """The entry `joining` of a testnet's summary."""
+    sites, everyone = worth["sites"], worth["all"] or {}
+    # A site whose test rows are of one class has no AUC.
+    measure = "AUC" if any("AUC" in site["comparison"].get("measures", {}) for site in sites) else worth["measure"]
+    table = _table("site", "tests", "alone", "joined", "pooled", "change (95%)")
+    table.add_column("helped?", no_wrap=True)
+    for site in sites:
+        comparison = site["comparison"]
+        one, pooled = comparison["overall"], site["pooled"]
+        if measure == "AUC":
+            one, pooled = comparison["measures"].get(measure, {}), site.get("pooled_measures", {}).get(measure)
+        table.add_row(
+            Text(site["table"] or site["name"]),
+            f"{comparison['overall']['samples']:,}",
+            *_shown(measure, one.get("alone"), one.get("joined"), pooled),
+            " to ".join(format(end, _FORMS.get(measure, ("", "+.2g"))[1]) for end in one.get("interval") or ()),
+            Text(*_ANSWERS[comparison["verdict"]]),
+        )
+    title = Text(f"\nWas it worth joining? {measure[0].upper()}{measure[1:]} on each site's own test data:", "bold")
+    parts: list[RenderableType] = [title, table]
+    if "Brier score" in everyone.get("measures", ()):
+        parts.append(Text("The answer rests on the AUC and the Brier score, the mean squared error of the risks."))
+    if everyone:
+        parts += _on_all_rows(worth)
+    return Group(*parts, *(Text.assemble(("advice ", "yellow"), line) for line in _advice(worth)), Text())
+
+
+def _on_all_rows(worth: Mapping[str, Any]) -> Iterator[RenderableType]:
+    everyone, sites, main = worth["all"], worth["sites"], worth["measure"]
+    yield Text(f"\nOn all {everyone['samples']:,} test rows:", "bold")
+    table = _table("measure", "joined", "pooled", "alone")
+    rows = {**everyone.get("measures", {}), main: {**everyone, "alone": [site["alone_on_all"] for site in sites]}}
+    for name, one in rows.items():
+        joined, pooled, least, most = _shown(name, one["joined"], one["pooled"], min(one["alone"]), max(one["alone"]))
+        table.add_row(name, joined, pooled, f"{least} to {most}")
+    yield table
+    if (calibration := everyone.get("calibration")) is None:
+        return
+    (guess,), guessed = _shown(main, everyone["guessing"]), "commonest class" if main == "accuracy" else "median"
+    yield Text(f"Always guessing the {guessed} has the {main} {guess}.")
+    predicted, observed = _shown(main, calibration["overall"]["predicted"], calibration["overall"]["observed"])
+    slope = "" if calibration["slope"] is None else f"; slope {calibration['slope']:.2f}"
+    yield Text(f"Calibration of {calibration['of']}: {predicted} predicted, {observed} observed{slope}.")
+    if models := everyone["models"]:
+        yield Text("Pooled, the linear model has the {measure} {linear:.3f}, and the MLP {mlp:.3f}.".format(**models))
+    if terms := sites[0]["comparison"]["coefficients"]:
+        yield Text("\nCoefficients of the joined model:", "bold")
+        yield coefficient_table(terms[:_TERMS_MAX])
+        if terms[_TERMS_MAX:]:
+            yield Text(f"The report and `p2pnode coefficients` have all {len(terms):,}.")
+
+
+def _advice(worth: Mapping[str, Any]) -> list[str]:
+    """That on all rows, and the sites that the model misjudges."""
+    found = list((worth["all"] or {}).get("advice", ()))
+    if biased := [site for site in worth["sites"] if (site["comparison"].get("calibration") or {}).get("biased")]:
+        where = ", ".join(
+            "{} ({} for {})".format(site["table"], *_shown(worth["measure"], mean["predicted"], mean["observed"]))
+            for site in biased
+            for mean in [site["comparison"]["calibration"]["overall"]]
+        )
+        found.append(
+            f"the mean prediction is off at {where}. Remedy: adjust it to a site's patients by "
+            "`p2pnode predict --calibrate TABLE`"
+        )
+    return found
+
+
+def coefficient_table(terms: Sequence[Mapping[str, Any]]) -> Table:
+    """Entries as `Coefficient` has them."""
+    odds = any(term["odds_ratio"] is not None for term in terms)
+    table = _table("term", *(("log-odds", "odds ratio") if odds else ("coefficient",)))
+    for term in terms:
+        if odds and term["term"] == "intercept":
+            table.add_row(Text(f"class {term['of']}, against the first class", "italic"))
+        ratio = ["" if term["odds_ratio"] is None else f"{term['odds_ratio']:.4g}"] if odds else []
+        table.add_row(Text(term["term"]), f"{term['value']:+.4g}", *ratio)
+    return table

@@ -1,0 +1,78 @@
+"""Judges the models of a network of tables on the test rows of all sites. Only a testnet has them in one place."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import asdict
+from typing import Any
+
+import numpy as np
+from torch import nn
+
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.errors import NonFinite
+from p2pnode.sitedata import measures
+from p2pnode.sitedata.comparison import Scores
+from p2pnode.sitedata.site_task import scaled_as
+from p2pnode.sitedata.tables.task import TableTask
+from p2pnode.training import weights
+
+
+def on_all_rows(
+    tasks: Sequence[TableTask], models: Sequence[nn.Module], config: NodeConfig, stopped: Callable[[], bool]
+) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+    """Entries for each site and for `all` in the summary's `joining`. `models` are the sites' final ones."""
+    first = tasks[0]
+
+    def pooled_scores(*, other: bool) -> list[Scores]:
+        try:
+            module = first.trained(tasks, config, stopped, other=other)
+        except NonFinite:
+            return []
+        return [task.score(module) for task in tasks]
+
+    with scaled_as(tasks, tasks):
+        pooled_at, other_at = pooled_scores(other=False), pooled_scores(other=True)
+    alone = []
+    for task in tasks:
+        file = task.site.home.alone
+        with scaled_as(tasks, [task]):
+            module = weights.load_weights(task.model(0), weights.read(file)[0], file)
+            alone.append(_together([each.score(module) for each in tasks]))
+    joined = _together([task.score(model) for task, model in zip(tasks, models, strict=True)])
+    assert joined.outputs is not None
+    assert joined.truth is not None
+    pooled = _together(pooled_at) if pooled_at else None
+    kinds = first.models(pooled, _together(other_at)) if pooled and other_at else None
+    at_sites: Sequence[Scores | None] = pooled_at or [None for _ in tasks]
+    sites = [
+        {"pooled": _mean(at_site), "pooled_measures": _values(at_site), "alone_on_all": _mean(own)}
+        for at_site, own in zip(at_sites, alone, strict=True)
+    ]
+    of_pooled, of_alone = _values(pooled), [_values(own) for own in alone]
+    return sites, {
+        "samples": len(joined.values),
+        "joined": _mean(joined),
+        "pooled": _mean(pooled),
+        "measures": {
+            name: {"joined": value, "pooled": of_pooled.get(name), "alone": [own[name] for own in of_alone]}
+            for name, value in _values(joined).items()
+        },
+        "guessing": measures.guessing(joined.outputs, joined.truth),
+        "calibration": asdict(measures.calibration(joined.outputs, joined.truth, first.classes, joined.patients)),
+        "models": kinds and asdict(kinds),
+        "advice": kinds.advice(first.schema.model, "on the pooled rows") if kinds else [],
+    }
+
+
+def _together(parts: Sequence[Scores]) -> Scores:
+    """The same identifier at two sites stands for two patients."""
+    outputs, truth = (np.concatenate([getattr(part, name) for part in parts]) for name in ("outputs", "truth"))
+    patients = [part.patients + 2 * i for i, part in enumerate(parts) if part.patients is not None]
+    return Scores.of_outputs(outputs, truth, np.concatenate(patients) if patients else None)
+
+
+def _mean(scores: Scores | None) -> float | None:
+    return None if scores is None else float(scores.values.mean())
+
+
+def _values(scores: Scores | None) -> dict[str, float]:
+    return {} if scores is None else {name: estimate.value for name, estimate in scores.estimates.items()}

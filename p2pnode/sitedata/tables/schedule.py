@@ -1,0 +1,45 @@
+"""The training settings with which a table's model is good without tuning."""
+
+from dataclasses import replace
+
+from p2pnode.config.data_schema import TABLE_TASK, DataSchema
+from p2pnode.config.genesis import Genesis
+from p2pnode.training.registry import TaskDefaults
+
+TABLE_DEFAULTS = TaskDefaults(
+    TABLE_TASK, "the sites' tables", False, steps=600, local_batch=64, momentum=0.0, lr=0.1, lr_decay_every=100
+)
+
+_MLP_STEPS, _MLP_DECAY_EVERY = 1500, 1000
+"""In gradient steps."""
+
+
+def defaults(schema: DataSchema, local_steps: int, *, private: bool) -> TaskDefaults:
+    """For a recipe with so many gradients in a step. A private run stays short, as each step costs noise."""
+    assert schema.target is not None
+    if clip(schema, private=private):
+        steps, decay_every = (max(1, count // local_steps) for count in (_MLP_STEPS, _MLP_DECAY_EVERY))
+        lr = 0.15 if schema.target.classes else 0.07
+        return replace(TABLE_DEFAULTS, lr=lr, steps=steps, lr_decay_every=decay_every)
+    # With d correlated columns, a regression diverges at lr 1/d.
+    lr = TABLE_DEFAULTS.lr if schema.target.classes else min(0.03, 0.5 / len(schema.columns))
+    return replace(TABLE_DEFAULTS, lr=lr, steps=max(1, TABLE_DEFAULTS.steps // local_steps))
+
+
+def clip(schema: DataSchema, *, private: bool) -> float | None:
+    """The longest gradient. It lets an MLP take long steps without diverging."""
+    return 1.0 if schema.hidden and not private else None
+
+
+def for_other_model(genesis: Genesis, other: DataSchema) -> Genesis:
+    """The genesis with the defaults of another kind of model, to train it alone. A short run stays as short."""
+    training, local_steps = genesis.training, genesis.resolved_recipe.local_steps
+    assert training.data is not None
+    own, new = (defaults(schema, local_steps, private=False) for schema in (training.data, other))
+    settings = {name: getattr(new, name) for name in ("lr", "lr_decay_every", "momentum")} | {
+        "steps": min(new.steps, -(-new.steps * training.steps // own.steps)),
+        "clip": clip(other, private=False),
+        "privacy": None,
+        "clip_samples": None,
+    }
+    return genesis.model_copy(update={"training": training.model_copy(update=settings)})

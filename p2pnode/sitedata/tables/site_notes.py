@@ -1,0 +1,101 @@
+"""What a site should know of its own table, once a schema says how to read it."""
+
+from collections.abc import Iterator
+from itertools import chain
+
+import numpy as np
+import pyarrow as pa
+
+from p2pnode.config.data_schema import OTHER, Column, DataSchema
+from p2pnode.errors import ConfigError
+from p2pnode.sitedata.statistics import Numbers
+from p2pnode.sitedata.tables.identifiers import repeated_patients
+from p2pnode.sitedata.tables.missing_codes import find_codes, written
+from p2pnode.sitedata.tables.values import Values
+from p2pnode.sitedata.wording import counted, listed
+
+_ROWS_MIN = 10
+_SAMPLE_MAX = 20_000
+"""Rows that are searched for copies."""
+
+
+def of_table(values: Values, schema: DataSchema, rows: Numbers) -> Iterator[str]:
+    """Notes that begin with the file's path. `rows` has the schema's columns, then the target."""
+    assert schema.target is not None
+    path, features = values.cells.path, list(zip(schema.columns, rows.T, strict=False))
+    for column, cells in (*features, (schema.target, rows[:, -1])):
+        for code in () if column.classes else chain(*find_codes(cells[~np.isnan(rows[:, -1])])):
+            yield (
+                f"{path}: {written(code)} lies far from the other values of {column.name!r}. If it means no value, "
+                f'empty these cells, or write missing = ["{written(code)}"] in the schema'
+            )
+        yield from of_column(values, column, cells)
+    if empty := [column.name for column, cells in features if np.isnan(cells).mean() > 0.5]:
+        yield f"{path}: most cells are empty in {listed(empty)}"
+    plain = [(column, cells) for column, cells in features if not (column.categories or column.indicator)]
+    if unmarked := [column.name for column, cells in plain if np.isnan(cells).mean() > 0.05]:
+        yield (
+            f"{path}: the model takes an empty cell in {listed(unmarked)} for a typical value. If being empty says "
+            "something, write indicator = true in the schema"
+        )
+    if schema.group is None:
+        yield from _repeats(values, rows)
+
+
+def of_column(values: Values, column: Column, cells: Numbers) -> Iterator[str]:
+    """Signs that this table codes a column in another way than the schema's."""
+    path = values.cells.path
+    if column.other and (unlisted := _unlisted(values, column, cells)):
+        rows = counted(int((cells == len(column.categories)).sum()), "row")
+        yield f"{path}: column {column.name!r} counts as {OTHER!r} in {rows}, which have {listed(unlisted)}"
+    if column.categories or (not column.codes and np.nanmax(cells, initial=1) > 1):
+        return
+    found = np.unique(cells[~np.isnan(cells)])
+    if found.tolist() == [1] and np.isnan(cells).sum() >= _ROWS_MIN:
+        yield f"{path}: column {column.name!r} is 1 or empty. If an empty cell means 0, fill it in"
+    if not column.codes or not (new := np.isin(cells, np.setdiff1d(found, column.codes))).any():
+        return
+    if len(column.codes) == 2 or (new.mean() > 0.1 and not np.isin(column.codes, found).all()):
+        yield (
+            f"{path}: column {column.name!r} has {listed([*map(written, found)])}, but the schema knows the codes "
+            f"{listed([*map(str, column.codes)])}. If they mean the same, recode this file"
+        )
+
+
+def _unlisted(values: Values, column: Column, cells: Numbers) -> list[str]:
+    texts = values.cells.column(column.name).filter(cells == len(column.categories)).cast(pa.string())
+    return [text[:60] for text in texts.unique().to_pylist()]
+
+
+def require_known_categories(values: Values, column: Column, cells: Numbers) -> None:
+    """`other` is for rare values. It must not hide that a site spells all categories differently.
+
+    Raises:
+        ConfigError: if no row has a listed category, and many have other ones.
+    """
+    known = cells[~np.isnan(cells)]
+    if column.other and len(known) >= _ROWS_MIN and (known == len(column.categories)).all():
+        unlisted = _unlisted(values, column, cells)
+        if len(known) >= _ROWS_MIN * len(unlisted):
+            raise ConfigError(
+                f"{values.cells.path}, column {column.name!r}: it has {listed(unlisted)}, but none of "
+                f"{listed(column.categories)}. Remedy: recode it; the schema of a new network can list `aliases`"
+            )
+
+
+def _repeats(values: Values, rows: Numbers) -> Iterator[str]:
+    path, flattering = values.cells.path, "Training and test rows then share patients, which flatters the model"
+    for name, column in zip(values.cells.names, values.cells.columns, strict=True):
+        if repeated_patients(name, column):
+            yield f'{path}: column {name!r} repeats. {flattering}. Remedy: write group = "{name}" in the schema'
+            return
+    sample = np.nan_to_num(rows[:_SAMPLE_MAX, :100], nan=2e38)
+    different = np.unique(sample, axis=0)
+    if (copies := len(sample) - len(different)) >= max(_ROWS_MIN, len(sample) / 10):
+        counts = (np.unique(cells, return_counts=True)[1] for cells in different.T)
+        alike = np.prod([((count * (count - 1)).sum() + 1) / len(different) ** 2 for count in counts])
+        if len(different) > _ROWS_MIN and alike * len(sample) ** 2 < copies / 50:  # chance explains few of them
+            yield (
+                f"{path}: {copies:,} rows repeat other rows. {flattering}. Remedy: remove the copies, or name the "
+                "patients' column by --group"
+            )
