@@ -14,6 +14,7 @@ from benchmarks import (  # noqa: F401  registers its commands
     local_sgd,
     loops,
     monitoring,
+    nonlinear,
     own_optimizer,
     poisons,
     pretrained,
