@@ -53,7 +53,7 @@ class ShapeMismatch(TrainingError):
 
 
 class RunFailed(P2PNodeError):
-    """A run reached its end, but the node skipped or discarded most of its steps. Model and result are saved."""
+    """A run reached its end, but lost most of its steps, or its model is of no use. Model and result are saved."""
 
 
 class UserCodeError(P2PNodeError):

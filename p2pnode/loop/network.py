@@ -67,7 +67,8 @@ def attach(
     Raises:
         ConfigError: if the home is invalid, the model differs from the genesis, or the network has `--privacy`.
         P2PNodeError: from `optimizer.step()` or the end of the block, if the node failed.
-        RunFailed: likewise, if this site skipped or discarded most rounds. The home still has the final model.
+        RunFailed: likewise, if this site lost most rounds, training diverged, or nobody trained the model. The home
+            still has the final model.
     """
     folder = home or os.environ.get(environment.HOME)
     if environment.PROBE in os.environ or environment.TESTNET in os.environ:
@@ -183,6 +184,9 @@ class Network:
 
         Once the network has finished, also after the block, the metrics go into the result. They must be those of the
         final model.
+
+        Raises:
+            RunFailed: if the final model's `loss` is not finite.
         """
         if self._position.state == State.FINISHED and self._watch is not None and self._watch.changed:
             self.warn(

@@ -36,6 +36,7 @@ from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import open_log
 from p2pnode.node.runtime.build import ByzantineWrapper, build_node, open_run
 from p2pnode.node.runtime.event_loop import NodeRuntime
+from p2pnode.node.runtime.model_checks import loss_failure
 from p2pnode.node.runtime.process import write_metrics
 from p2pnode.node.runtime.status import Result
 from p2pnode.node.runtime.task_setup import load_start, start_replaces_trained
@@ -161,7 +162,11 @@ class NodeThread:
         known = self.result.metrics | {name: finite(value) for name, value in named.items()}
         last_loss = finite(metrics["loss"]) if "loss" in metrics else self.result.loss
         self.result = replace(self.result, accuracy=known.get("accuracy"), loss=last_loss, metrics=known)
+        failure = None if self.result.failure else loss_failure(metrics.get("loss", 0.0))
+        self.result = replace(self.result, failure=self.result.failure or failure)
         self.result.save(self._home)
+        if failure is not None:
+            self.result.require_success()
 
     def warn(self, text: str) -> None:
         if text not in self._warned:

@@ -95,6 +95,7 @@ class RoundWorker(Worker, LearningReplica):
             return
         self.model_step = self.position.step
         self.tally.count(slot, updates, (member for member, used in self.contributions.items() if used.share != 0))
+        self.work.judge_round(slot.step, len(updates), len(self.contributions))
         if self.contributions:
             with self._phases.during("monitoring"):
                 self._history.record_round(slot.step, self.contributions, self.learner.batch_loss)
@@ -102,7 +103,7 @@ class RoundWorker(Worker, LearningReplica):
             self.work.discard(slot.step)
             self._warn_once(
                 "model unchanged",
-                f"fewer than {2 * self._f + 1} members had an update: the others' training has ended or diverged. "
+                "too few members had an update: the others' training has ended or diverged. "
                 "Remedy: let every site train for all steps of the network, or lower the learning rate",
             )
         self._end_step(self.model_step)

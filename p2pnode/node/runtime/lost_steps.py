@@ -1,9 +1,10 @@
-"""Counts the steps that a node skipped or discarded, so that a run which lost most of them never reports success.
+"""Counts the steps that a node skipped or discarded. A run fails if it lost most of them, or if it ends ruined.
 
 Any recipe's worker calls `begin` and `complete` for each step, and `discard` between them. The counts outlast restarts
 and changes of the network. A run that loses nothing writes no file.
 """
 
+from collections.abc import Callable
 from pathlib import Path
 
 from pydantic import NonNegativeInt
@@ -12,6 +13,7 @@ from p2pnode.config.settings import Settings, check
 from p2pnode.files import replace_file, write_all
 from p2pnode.formats import WORK
 from p2pnode.json_text import dump_json
+from p2pnode.node.runtime.model_checks import AGAINST_DIVERGENCE
 from p2pnode.user_files import read_json
 
 _BYTES_MAX = 4096
@@ -24,6 +26,7 @@ class _Saved(Settings):
     skipped: NonNegativeInt
     discarded: NonNegativeInt
     diverged: bool
+    ruined: bool = False
 
 
 class WorkRecord:
@@ -44,7 +47,9 @@ class WorkRecord:
         self._first_step = self._next_step = first_step
         self._loaded = False
         self.skipped = self.discarded = 0
-        self._diverged = False
+        self._diverged = self._ruined = False
+        self._in_a_row = 0
+        self._flaw: str | None = None
         self._discarded_step = -1
         if not path.exists():
             return
@@ -54,6 +59,7 @@ class WorkRecord:
             self._first_step, self._next_step = saved.first_step, saved.next_step
             self._loaded = True
             self.skipped, self.discarded, self._diverged = saved.skipped, saved.discarded, saved.diverged
+            self._ruined = saved.ruined
 
     def resume(self, reached: int, *, trained: bool) -> None:
         """The node was in this step when it last stopped. Without a `trained` model, it may be a joiner."""
@@ -76,6 +82,31 @@ class WorkRecord:
     def discard(self, step: int) -> None:
         """The node's update of this step, or the aggregate, was unusable."""
         self._discarded_step = step
+
+    def judge_round(self, step: int, updates: int, counted: int) -> None:
+        """Before `complete`, with a common model: so many of the round's updates had local steps, and counted.
+
+        The model is ruined if training from it failed here, and most members had no update either. A single site's bad
+        batch does not suffice, and neither do f members that abstain. A later round can clear the verdict.
+        """
+        if step >= self._next_step and (2 * counted >= updates or step == self._discarded_step):
+            self._judge(ruined=2 * counted < updates)
+
+    def judge_step(self, step: int, exploded: Callable[[], bool] = lambda: False) -> None:
+        """Before `complete`, where the node cannot see whether its peers' updates were finite.
+
+        The model is ruined if training from it fails, and either its weights have `exploded`, or that happens more
+        often in a row than in all earlier steps.
+        """
+        if step < self._next_step:
+            return
+        earlier = self.discarded - self._in_a_row
+        self._in_a_row = self._in_a_row + 1 if step == self._discarded_step else 0
+        self._judge(ruined=self._in_a_row > 0 and (self._ruined or self._in_a_row > max(1, earlier) or exploded()))
+
+    def reject(self, flaw: str | None) -> None:
+        """The final model has this flaw, as cause and remedy. Each start of a finished node finds it again."""
+        self._flaw = self._flaw or flaw
 
     def diverge(self) -> None:
         """The node's model misses steps, and its recipe cannot bring it the peers' model."""
@@ -102,14 +133,20 @@ class WorkRecord:
                 "model. Remedy: take a peer's export. Networks that this release makes exchange models, too"
             )
         if 2 * (self.skipped + self.discarded) <= steps:
-            return None
+            ruined = f"training diverged: this node's last update was not finite. Remedy: {AGAINST_DIVERGENCE}"
+            return ruined if self._ruined else self._flaw
         remedy = (
-            "lower the learning rate, check the data for NaN, and against attacks choose a robust recipe"
+            AGAINST_DIVERGENCE
             if self.discarded > self.skipped
             else "keep it running beside its peers, and set --patience if it is slow. Its saved model is trained only "
             "if they took these steps: see their results"
         )
         return f"this node skipped {self.skipped} and discarded {self.discarded} of {steps} steps. Remedy: {remedy}"
+
+    def _judge(self, *, ruined: bool) -> None:
+        if ruined != self._ruined:
+            self._ruined = ruined
+            self._save()
 
     def _save(self) -> None:
         saved = _Saved(
@@ -119,6 +156,7 @@ class WorkRecord:
             skipped=self.skipped,
             discarded=self.discarded,
             diverged=self._diverged,
+            ruined=self._ruined,
         )
         text = dump_json({"version": WORK.version, **saved.model_dump()}) + "\n"
         replace_file(self._path, lambda fd: write_all(fd, text.encode()))

@@ -16,6 +16,7 @@ from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.node.rounds.certified.final_model import FinalModel
 from p2pnode.node.rounds.replica import Replica
 from p2pnode.node.runtime.lost_steps import WorkRecord
+from p2pnode.node.runtime.model_checks import UNTRAINED, InitialModel, has_exploded, loss_failure, weights_failure
 from p2pnode.node.runtime.tally import Tally
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
 from p2pnode.storage.checkpoint_timer import CheckpointTimer
@@ -98,6 +99,10 @@ class Worker(ABC):
         self._steps = genesis.training.steps
         self._config = config
         self._recipe = genesis.resolved_recipe
+        self._initial: InitialModel | None = None
+        if not genesis.first_step:  # after a change of the network, a loop's model is no longer the initial one
+            start = trainer.state(copied=False)["model"] if isinstance(trainer, Trainer) else trainer.vector
+            self._initial = InitialModel(start.numpy(), self._recipe)
         own_state = isinstance(trainer, Trainer) or bool(trainer.local_state())
         self._timer = CheckpointTimer(config, replayed=self._recipe.consensus is not None and not own_state)
         self._phases = phases
@@ -132,6 +137,8 @@ class Worker(ABC):
         self.saved_step = checkpoint.step
 
     def _end_step(self, steps: int) -> None:
+        if self._recipe.consensus is None:
+            self.work.judge_step(steps - 1, lambda: has_exploded(self.exchanged_model))
         self.work.complete(steps - 1)
         self.tally.end_step()
         if self._timer.step_ended() or self._recipe.needs_checkpoint(steps, self._steps, self._config.checkpoint_every):
@@ -159,11 +166,15 @@ class Worker(ABC):
         self._log.info("stops early", step=self.model_step)
 
     def finish(self) -> None:
-        """Keep the final model, and then evaluate it on the whole test set, which runs the user's code."""
+        """Keep the final model, evaluate it on the whole test set, which runs the user's code, and check it."""
         self.save_checkpoint()
         if self.final is not None:
             self.final.keep()
-        self._evaluate(self._steps, None)
+        evaluation = self._evaluate(self._steps, None)
+        self.work.reject(weights_failure(self.trainer))
+        self.work.reject(None if evaluation is None else loss_failure(evaluation.loss))
+        if self._initial is not None and self.model_step and self._initial.matches(self.exchanged_model):
+            self.work.reject(UNTRAINED)
 
     def _evaluate(self, steps: int, samples: int | None) -> Evaluation | None:
         with self._phases.during("evaluation"):

@@ -3,7 +3,7 @@ import asyncio
 import pytest
 import torch
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, RunFailed
 from p2pnode.loop import learner
 from p2pnode.loop.steps import after_each_step
 from tests.loopback import until
@@ -31,9 +31,14 @@ def test_attach_without_a_block_is_refused_and_can_be_corrected(loop, home):
 
 def test_loop_whose_steps_nothing_counts_is_reported(loop, home, monkeypatch):
     monkeypatch.setattr(learner, "IDLE_S", 0.01)
-    with loop.attach(home):
-        loop.optimizer = torch.optim.SGD(loop.model.parameters())
-        asyncio.run(until(lambda: loop.train() and warnings_of(home)))
+
+    def run():
+        with loop.attach(home):
+            loop.optimizer = torch.optim.SGD(loop.model.parameters())
+            asyncio.run(until(lambda: loop.train() and warnings_of(home)))
+
+    with pytest.raises(RunFailed, match="nobody trained"):
+        run()
     assert "counted no optimizer step" in warnings_of(home)[0]
 
 

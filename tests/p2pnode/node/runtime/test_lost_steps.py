@@ -37,8 +37,59 @@ def test_joiner_owes_no_step_from_before_its_time(tmp_path):
     assert (work.taken, work.failure, list(tmp_path.iterdir())) == (1, None, [])
 
 
-@pytest.mark.parametrize(("text", "reason"), [("{", "delete it"), ('{"version": 2}', "work format 2")])
+@pytest.mark.parametrize(("text", "reason"), [("{", "delete it"), ('{"version": 3}', "work format 3")])
 def test_damaged_or_newer_record_is_refused(tmp_path, text, reason):
     (tmp_path / "work").write_text(text)
     with pytest.raises(ConfigError, match=reason):
         WorkRecord(tmp_path / "work", b"a", 0)
+
+
+def restarted(path, reached):
+    work = WorkRecord(path, b"a", 0)
+    work.resume(reached, trained=True)
+    return work
+
+
+@pytest.mark.parametrize(
+    ("last_rounds", "ruined"),
+    [
+        ([(False, 0)], True),
+        ([(False, 0), (True, 0), (True, 0)], True),
+        ([(False, 0), (True, 4)], False),
+        ([(False, 3)], False),
+        ([(False, 2)], False),
+        ([(True, 3)], False),
+        ([(True, 0)], False),
+    ],
+    ids=["last round", "loops gave up", "recovered", "own bad batch", "and a liar", "a liar", "loops ended"],
+)
+def test_common_model_is_ruined_if_training_from_it_failed_last(tmp_path, last_rounds, ruined):
+    rounds = [(True, 4)] * 5 + last_rounds
+    for end in range(len(rounds)):
+        work = restarted(tmp_path / "work", 0)
+        for step, (finite, counted) in enumerate(rounds[: end + 1]):  # it repeats the earlier ones from its log
+            if step == end and not finite:
+                work.discard(step)
+            work.judge_round(step, 4, counted)
+            work.complete(step)
+    assert ("diverged" in str(restarted(tmp_path / "work", len(rounds)).failure)) == ruined
+
+
+@pytest.mark.parametrize(
+    ("discarded", "ruined"), [((19,), False), ((18, 19), True), ((10, 11, 12), False), ((2, 9, 13, 18, 19), False)]
+)
+def test_own_model_is_ruined_by_a_new_series_of_discarded_steps(tmp_path, discarded, ruined):
+    work = restarted(tmp_path / "work", 0)
+    for step in range(20):
+        if step in discarded:
+            work.discard(step)
+        work.judge_step(step)
+        work.complete(step)
+    assert (restarted(tmp_path / "work", 20).failure is not None) == ruined
+
+
+def test_record_of_the_first_format_is_read(tmp_path):
+    counts = '"first_step": 0, "next_step": 9, "skipped": 1, "discarded": 2, "diverged": false'
+    (tmp_path / "work").write_text(f'{{"version": 1, "network": "61", {counts}}}')
+    work = restarted(tmp_path / "work", 0)
+    assert (work.taken, work.discarded, work.failure) == (8, 2, None)
