@@ -1,17 +1,23 @@
 """A home of `consensus` stays within its bytes, and `plan` knows its peak."""
 
+from dataclasses import replace
+
 import pytest
+import uvloop
 from torch import nn
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.recipe import build_recipe
 from p2pnode.node.runtime import worker
 from p2pnode.protocols.committee import Committee
-from p2pnode.protocols.rounds import retention
+from p2pnode.protocols.rounds import retention, sequence
 from p2pnode.storage import round_log
 from p2pnode.testbed.planning.footprint import footprint
 from p2pnode.updates.payload import UpdateFormat
+from tests.loopback import PATIENCE_S
 from tests.loops import Loop, homes_for, results, started
+from tests.nodes.test_rounds import assert_one_certified_model, consensus, run_beside
+from tests.running_nodes import make
 
 
 def peaks(monkeypatch, home, measure):
@@ -63,6 +69,25 @@ def test_large_model_stays_within_twelve_times_its_bytes_as_planned(tmp_path, mo
     planned = footprint(recipe, 5, rounds, 2**18, homes[0].start.stat().st_size)
     assert max(found) <= 12 * 2**20
     assert planned.disk_peak_bytes == pytest.approx(max(found), rel=0.1)
+
+
+def test_late_member_catches_up_with_peers_that_have_dropped_its_round(tmp_path, monkeypatch):
+    monkeypatch.setattr(round_log, "SHARED_BYTES_MAX", 0)
+    monkeypatch.setattr(sequence, "STUCK_S", 0.1)
+    genesis, homes = consensus(tmp_path, 4, 1, 1, patience=0.01, rounds_bytes_max=0, shutdown_grace_s=PATIENCE_S)
+
+    async def work():
+        peers = [make(home) for home in homes[1:]]
+        await run_beside([], peers)
+        peers = [make(home) for home in homes[1:]]
+        for peer in peers:
+            peer.worker.replica.plan = replace(peer.worker.replica.plan, log_bytes=-(2**30))  # no spare room either
+        await run_beside(peers, [late := make(homes[0])])
+        assert late._log.of("state fetched")
+
+    uvloop.run(work())
+    assert [len(list(home.rounds.iterdir())) for home in homes[1:]] == [1] * 3
+    assert_one_certified_model(genesis, homes)
 
 
 @pytest.mark.parametrize(

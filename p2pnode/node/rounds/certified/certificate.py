@@ -78,6 +78,9 @@ class Certificate(Settings):
     def signed_in(self, genesis: Genesis) -> Genesis:
         """The network whose quorum signed the manifest: this one, or one that its members changed it into.
 
+        It trusts the keys in `genesis`. A quorum of them can sign any model or change, also after they were replaced.
+        Only a later genesis shows that, as a forged certificate would leave the true change out.
+
         Raises:
             NotCertified: if there is none.
         """

@@ -7,7 +7,8 @@ import torch
 from typer.testing import CliRunner
 
 from p2pnode.cli import app
-from p2pnode.config.genesis import Genesis
+from p2pnode.config.changes import ChangeDocument, next_genesis
+from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.keys import NodeKey
 from p2pnode.errors import ConfigError
 from p2pnode.formats import NewerFormat
@@ -86,6 +87,22 @@ def test_false_certificate_fails(file, changed):
     CERTIFICATE.model_copy(update=changed).save(beside(file))
     with pytest.raises(NotCertified, match="Remedy"):
         verify_model(file, GENESIS)
+
+
+def test_newest_genesis_rejects_a_quorum_of_replaced_keys(file):
+    genesis = GENESIS
+    for name in SIGNED:
+        key = NodeKey.of_seed(name.upper().encode() * 32)
+        card = Member(
+            name=name, public_key=key.public_key.hex(), certificate=key.certificate(name), address=f"{name}:1"
+        )
+        genesis = next_genesis(genesis, ChangeDocument(network=genesis.network.hex(), replace=(card,)), 1)
+    with pytest.raises(NotCertified, match="no way there"):
+        verify_model(file, genesis)
+    forged = {name: KEYS[name].sign(seal(genesis.network, 3, MANIFEST.digest).statement).hex() for name in SIGNED}
+    CERTIFICATE.model_copy(update={"network": genesis.network.hex(), "signatures": forged}).save(beside(file))
+    with pytest.raises(NotCertified, match="false signature"):
+        verify_model(file, genesis)
 
 
 def test_missing_and_newer_certificates_are_refused(file):
