@@ -54,6 +54,8 @@ from p2pnode.protocols.rounds.effects import (
     UpdateKept,
     Wait,
 )
+from p2pnode.protocols.rounds.ending import Ending
+from p2pnode.protocols.rounds.lagging import Lagging
 from p2pnode.protocols.rounds.leaders import Leaders
 from p2pnode.protocols.rounds.messages import (
     BYTES,
@@ -81,7 +83,7 @@ START_PATIENCES = 4
 """A new network waits so many times its patience for members that have not started."""
 
 STUCK_S = 5.0
-"""Seconds after which a member gives up a round that its peers have left, if none of them sends its updates."""
+"""Seconds after which a member gives up on peers that have left its round, or its network."""
 
 
 class Rounds:
@@ -119,15 +121,13 @@ class Rounds:
         self._model: Digest | None = None
         self._vouch: RoundMessage | None = None
         self._serial = 0
-        self._end, self._end_decided = plan.steps, True
-        self._removed = False
         self._training = Training.IDLE
-        self._behind = False
-        """Whether the member has given up its round for a later state."""
         self._told: set[RoundEffect] = set()
         self._out: list[RoundEffect] = []
         self._waits = Waits(self.position, lambda timer: self._out.append(timer))
         self._patience = Patience(plan, self.attendance, self._waits)
+        self._lagging = Lagging(self.retention.rounds, self.vouches, self.downloads, self._waits, STUCK_S)
+        self._ending = Ending(party.committee, plan, self.vouches, self._waits, STUCK_S)
         self._leaders = Leaders(party.committee)
         self._serving = Serving(party.committee, plan, self._find)
         self._rules: dict[Phase, tuple[Callable[[float], Cause | None], ...]] = {
@@ -210,7 +210,7 @@ class Rounds:
 
     def ends(self, step: int, *, decided: bool) -> None:
         """Propose nothing from this step on. If that is `decided`, the next network begins there."""
-        self._end, self._end_decided = step, decided
+        self._ending.step, self._ending.decided = step, decided
 
     def take(self, event: RoundEvent, now: float) -> None:
         match event:
@@ -239,7 +239,7 @@ class Rounds:
                 if held is not None and self.plan.has(held[0]):
                     self.vouches.left(peer, *held)
             case Removed():
-                self._removed = True
+                self._ending.removed = True
 
     def _receive(self, sender: PeerId, slot: Slot, body: Body) -> None:
         if not self.plan.has(slot):
@@ -299,7 +299,7 @@ class Rounds:
             self.round = None
             self.attendance.starting.clear()
         self.position, self.state, self._saved, self._model = slot, ready.digest, ready.saved, ready.model
-        self._behind, self._told = False, set()
+        self._told = set()
         self._waits.enter(slot)
         self._patience.enter(now)
         self._serial += 1
@@ -404,11 +404,11 @@ class Rounds:
         self._train(Signal.HURRY)
         if choice.base != self.state or any(self._bases[slot].get(digest) is None for _, digest in choice.updates):
             return None
-        if self._lag > self.retention.rounds and STATE in self.downloads.asking:
-            return None  # else a peer could interrupt the transfer with old rounds
+        if self._lagging.awaits_state(slot):
+            return None
         self.attendance.counted(set(choice.origins) - self._patience.late)
         following = self.plan.after(slot)
-        save = following.step >= min(self._end, self._saved.step + self.retention.unsaved)
+        save = following.step >= min(self._ending.step, self._saved.step + self.retention.unsaved)
         self._change_state(ApplyChoice(slot, choice, save))
         return Cause.COMPLETE
 
@@ -424,19 +424,12 @@ class Rounds:
         return Cause.OVER
 
     def _is_over(self) -> bool:
-        committee, handover = self.party.committee, self.handover
-        if handover.has_begun:
+        ending, connected = self._ending, self.attendance.connected
+        if ending.must_leave(connected):
             return True
-        if not self._removed or 1 + len(self.attendance.connected) >= committee.gather_quorum:
-            self._waits.cancel(Wait.QUORUM)
-        elif self._waits.is_over(Wait.QUORUM, STUCK_S):
-            return True
-        if self.state is None or not self._end_decided or not (self._at_end or self._model is not None):
-            return self._sealing_is_over() and self._end_decided
-        there = self.vouches.holders(self.position, self.state) | handover.moved
-        if not (self._at_end or handover.moved) or not handover.may_begin(there):
-            return self._sealing_is_over()
-        return there >= self.attendance.connected or self._waits.is_over(Wait.HANDOVER, self.plan.patience_s)
+        if self.held is not None and ending.may_hand_over(*self.held):
+            return ending.has_waited(*self.held, connected)
+        return self._sealing_is_over() and ending.decided
 
     def _sealing_is_over(self) -> bool:
         """Sign the final model, once n−f members have its state. Returns whether a quorum has signed one, or cannot."""
@@ -469,22 +462,7 @@ class Rounds:
             return "the node had no state of this network"
         if self._diverged():
             return "the node had another state than its peers. If this recurs, check its hardware and its release"
-        if self.vouches.frontier <= self.position:
-            return None
-        self._behind = self._behind or self._is_left_behind(now)
-        return "the node was too far behind" if self._behind else None
-
-    def _is_left_behind(self, now: float) -> bool:
-        """Whether the peers have forgotten the member's round, or nothing that it lacks of it is on its way.
-
-        A round that they have only just forgotten may still be arriving, and they keep the next one.
-        """
-        coming, forgotten = self.downloads.updates_are_coming(now), self._lag - self.retention.rounds
-        if forgotten > (1 if coming else 0):
-            return True
-        if coming and self._waits.is_over(Wait.DECISION, STUCK_S):
-            self._waits.cancel(Wait.DECISION)
-        return self._waits.is_over(Wait.DECISION, STUCK_S)
+        return "the node was too far behind" if self._lagging.gives_up(self.position, now) else None
 
     def _diverged(self) -> bool:
         if self.round is not None and self.round.choice is not None:
@@ -507,12 +485,7 @@ class Rounds:
 
     @property
     def _at_end(self) -> bool:
-        """Whether the member has reached a step that may belong to the next network."""
-        return self._end <= self.position.step and self._end < self.plan.steps
-
-    @property
-    def _lag(self) -> int:
-        return self.vouches.frontier.step - self.position.step
+        return self._ending.is_reached(self.position)
 
     @property
     def _current(self) -> Round:
