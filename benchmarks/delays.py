@@ -54,6 +54,7 @@ class _SteadyNetwork(RoundNetwork):
     """All honest nodes have a state, all links are equal, and all nodes train for so many seconds."""
 
     _troubles = ("",)
+    _optimizer_models = (2,)  # as Adam's
 
     def __init__(self, sweep: Sweep, training_s: float) -> None:
         super().__init__(sweep.checked().scenario(0), 0)

@@ -15,7 +15,7 @@ from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.errors import ConfigError
 from p2pnode.monitoring.levels import LEVELS
 from p2pnode.testbed.attacks.registry import PARAMETERS, known_attacks
-from p2pnode.testbed.simulation.schedules import SCHEDULES
+from p2pnode.testbed.simulation.schedules import SCHEDULES, TIMELY_SCHEDULE
 from p2pnode.training import registry as tasks
 
 Offer = Callable[[str], Iterable[tuple[str, str]]]
@@ -120,7 +120,7 @@ OFFERS: dict[str, Offer] = {
     "keygen task": _files,
     "attack": _attacks,
     "simulate attack": _simulated_attacks,
-    "schedule": _one_of(["all", *SCHEDULES]),
+    "schedule": _one_of(["all", *SCHEDULES, TIMELY_SCHEDULE]),
     "device": _one_of(["auto", "cpu", "cuda"]),
     "testnet engine": _one_of(
         {"processes": "on loopback", "netns": "a network namespace each", "containers": "a container each"}

@@ -40,6 +40,33 @@ def test_simulation_prints_a_reproducible_json_summary(call):
     assert json.loads(other)["trace_digest"] != result["trace_digest"]
 
 
+def test_members_change_under_consensus(call):
+    options = ("simulate", "--recipe", "consensus", "--attack", "stall", "--schedule", "random", "--seeds", 1, "--json")
+    plain, changed = (json.loads(call(*options, *more)[1]) for more in ((), ("--change", "join")))
+    assert (plain["violations"], changed["violations"]) == (0, 0)
+    assert changed["deliveries"] > 4 * plain["deliveries"]
+
+
+@pytest.mark.usefixtures("no_runs")
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [
+        ("--change join", "jungle-rb has no rounds"),
+        ("--schedule timely", "jungle-rb has no rounds"),
+        ("--parameters 1000", "jungle-rb has no rounds"),
+        ("--colluders near", "adjacent"),
+        ("--recipe consensus --change grow", "raise-f"),
+        ("--recipe consensus --change leave", "one of join, expel, lower-f"),
+        ("--recipe consensus --change all --attack twins", "twins cannot move"),
+        ("--recipe consensus --change all --train", "leave out --train"),
+    ],
+)
+def test_options_of_rounds_are_refused_where_they_cannot_work(call, options, said):
+    code, _, err = call("simulate", *options.split())
+    assert code == 2
+    assert said in " ".join(err.split())
+
+
 def test_simulation_prints_a_table(call):
     code, out, err = call("simulate", "--seeds", 3, "--recipe", "reliable")
     assert (code, err) == (0, "")

@@ -110,7 +110,7 @@ class ChangingNetwork(RoundNetwork):
         self._staying = frozenset(self._members).difference(leaving)
         self._away = aim.choice((None, *sorted(self._staying & self._honest)))
         self.fault_stretch = aim.choice((1, 4, 4 * STOP_MARGIN))
-        self._approved_in = aim.choice((0, 1, self._processes[0].rounds.retention.batch))  # then some are forgotten
+        self._approved_in = aim.choice((0, 1, self._processes[0].rounds.retention.batch))  # then rounds are forgotten
 
     def run(self) -> None:
         """Raises `Violation` unless the next network certifies one model, which continues the old one's."""

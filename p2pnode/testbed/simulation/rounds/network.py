@@ -36,8 +36,9 @@ from p2pnode.protocols.rounds.effects import (
     StateReady,
 )
 from p2pnode.protocols.rounds.handover import Succession
-from p2pnode.protocols.rounds.messages import PREFIX_BYTES, ModelCertificate
+from p2pnode.protocols.rounds.messages import PREFIX_BYTES, Lacks, ModelCertificate, RoundMessage
 from p2pnode.protocols.rounds.plan import CLOSING, OPENING, TRAINING, Plan
+from p2pnode.protocols.rounds.retention import log_room
 from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.storage.partial_transfers import PartialTransfers
@@ -63,8 +64,9 @@ TIMELY = Speeds(0.001, 0.001, timely=True)
 
 SPEEDS = (TIMELY, Speeds(0.1, 0.1), Speeds(0.3, 0.3), Speeds())
 
-STATE_BYTES_PER_PARAMETER = 8
-"""Of a nominal model: its weights and their momentum."""
+PARAMETER_BYTES = 4
+STATE_MODELS = 2
+"""A nominal state has the weights and their momentum."""
 
 HANDSHAKE_MESSAGES = 6
 """Message delays that a new link takes, if a node dials at once."""
@@ -76,6 +78,8 @@ class RoundNetwork(PacedNetwork):
     _first_step = 0
     _troubles: tuple[str, ...] = ("", "", "joins", "errs")
     """What may happen to one honest node."""
+    _optimizer_models: tuple[int, ...] = (0, 2, 3)
+    """Nominal sizes of a member's optimizer, in models. The larger it is, the fewer rounds fit on the member's disk."""
 
     def __init__(
         self,
@@ -164,11 +168,14 @@ class RoundNetwork(PacedNetwork):
         assert isinstance(disk, RoundDisk)
         scenario, recipe, committee = self.scenario, self.scenario.recipe, self.scenario.committee
         replica = self._replica(member, disk)
+        plan = self._nominal_plan(member, replica.plan)
+        if isinstance(replica, LearningReplica):  # `_has_dropped` stands in for the limit of a real log
+            replica.plan = replace(replica.plan, log_bytes=None)
         work = self._work[disk] = RoundWork(replica, disk.log, self._network)
         party = Context(member, committee, self._network, recipe.dtype, length, disk, self._verify)
         partials: PartialTransfers[Any] = PartialTransfers()
         kept = replace(recover(disk.log), unsigned=disk.unsigned)
-        rounds = Rounds(party, self._nominal_plan(replica.plan), replica.position, kept, partials.offset)
+        rounds = Rounds(party, plan, replica.position, kept, partials.offset)
         scores = PeerScores(committee.n, bans_max(committee, recipe), self._ban_s, SCORE_HALF_LIFE_S)
         attacks = [attack for attack in scenario.attacks if attack != "twins" and member not in self._honest]
         engine = RoundEngine(
@@ -186,12 +193,14 @@ class RoundNetwork(PacedNetwork):
     def _succession(self, change: Change) -> Succession:
         return Succession(frozenset(self._members), self.scenario.f)
 
-    def _nominal_plan(self, plan: Plan) -> Plan:
+    def _nominal_plan(self, member: PeerId, plan: Plan) -> Plan:
         parameters, consensus = self.scenario.parameters, self.scenario.recipe.consensus
         if consensus is None or parameters <= LENGTH:
             return plan
         lengths = {**plan.update_bytes, TRAINING: UpdateFormat(consensus.codec, parameters).nbytes}
-        return replace(plan, update_bytes=lengths, state_bytes=STATE_BYTES_PER_PARAMETER * parameters)
+        model, optimizer = PARAMETER_BYTES * parameters, self._stream(f"disk {member}").choice(self._optimizer_models)
+        room = log_room(model, STATE_MODELS * model, optimizer * model)
+        return replace(plan, update_bytes=lengths, state_bytes=STATE_MODELS * model, log_bytes=room)
 
     def _replica(self, member: PeerId, disk: Disk) -> Replica:
         scenario, learner, is_victim = self.scenario, self._learners[disk], member == self._victim
@@ -241,6 +250,8 @@ class RoundNetwork(PacedNetwork):
                 if me in self._honest:
                     self.round_checks.said(me, message)
                 self._send(process, to or (), message, RoundReceived(me, message))
+            case SendUpdate(to, slot, digest) if self._has_dropped(process, slot):
+                self._perform(process, SendRound(RoundMessage(slot, Lacks(digest)), (to,)))
             case SendUpdate():
                 self._serve(process, action, work.sending(action))
             case Throttle(to):
@@ -287,6 +298,15 @@ class RoundNetwork(PacedNetwork):
         checks.bounded(me, process.rounds)
 
     # Vectors.
+
+    def _has_dropped(self, process: Process, slot: Slot) -> bool:
+        """Whether a real log would have deleted this round for room. It keeps those since the last checkpoint."""
+        plan, work = process.rounds.plan, self._work[process.disk]
+        if plan.log_bytes is None or slot.step >= work.replica.saved.step:
+            return False
+        assert isinstance(process.disk, RoundDisk)
+        since = (data for (of, _), data in process.disk.log.durable.items() if of.step >= slot.step)
+        return sum(map(self._nbytes, since)) > plan.log_bytes + plan.state_bytes
 
     def _serve(self, process: Process, answer: SendUpdate | SendState, sent: VectorSend) -> None:
         if process.member in self._honest:

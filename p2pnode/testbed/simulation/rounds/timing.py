@@ -25,7 +25,7 @@ WAVE_S = 1.0
 STATE_HOLDER_S = 4.0
 """Seconds that each may add to the download of a state. In both cases, slow ones may add two transfers."""
 
-PATIENCES = 1.5
+PATIENCES = 1.25
 """Patiences that a Byzantine member may cost in a run, beyond the allowance of each round."""
 
 SERVED_BYTES_PER_S = 500_000

@@ -51,3 +51,19 @@ def test_colluders_know_their_ranks_and_the_length_of_the_run(recipe, nodes, mon
     monkeypatch.setattr(vector_attacks, "Mimic", lambda: lambda one: known.add((one.rank, one.steps)) or -one.honest[0])
     perform(TrialSettings(recipe=recipe, nodes=nodes, byzantine=2, attack="mimic", steps=2).trial())
     assert known == {(0, 2), (1, 2)}
+
+
+def test_update_that_claims_no_steps_is_valid_and_the_model_still_moves(monkeypatch):
+    claims, advance = [], CommonModel.advance
+
+    def record(model, step, updates):
+        before, counted = model.vector.copy(), advance(model, step, updates)
+        claims.append(([model.format.claim(one).steps for one in updates.values()], (model.vector != before).any()))
+        return counted
+
+    monkeypatch.setattr(CommonModel, "advance", record)
+    options = Options(local_steps=1)
+    perform(
+        TrialSettings(recipe="consensus", nodes=4, byzantine=1, attack="zero-steps", steps=1, options=options).trial()
+    )
+    assert claims == [([1, 1, 1, 0], True)] * 4
