@@ -5,31 +5,29 @@ import resource
 import shutil
 import stat
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import Literal, TypeVar
+from typing import TypeVar
 
+from p2pnode.cli.doctor_network import judge
+from p2pnode.cli.finding import Finding, Verdict
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home, load_genesis, load_member
 from p2pnode.config.keys import NodeKey, PassphrasePrompt, no_passphrase
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import P2PNodeError
-from p2pnode.network.connectivity import running, unlinked_pairs
 from p2pnode.network.listener import listen
-from p2pnode.network.probe import ProbeResult, probe_own_address, probe_peers
+from p2pnode.network.survey import survey
 from p2pnode.node.runtime.task_setup import needs_code, site_task
-from p2pnode.protocols.header import NETWORK_BYTES, PeerId
+from p2pnode.protocols.header import NETWORK_BYTES
 from p2pnode.storage.checkpoint import load_checkpoint
+from p2pnode.storage.run_changes import require_resumable
+from p2pnode.storage.runs import Runs
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.training.devices import resolve_devices
 
-Verdict = Literal["good", "note", "bad"]
 Known = TypeVar("Known")
-
-CLOCK_APART_S = 30.0
-"""Larger clock differences make logs hard to compare. Nothing else depends on clocks."""
 
 _BASE_BYTES = 300 * 2**20
 """Memory of a node with a small model, mostly torch."""
@@ -37,24 +35,8 @@ _BASE_BYTES = 300 * 2**20
 _DISK_SPARE_BYTES = 100 * 2**20
 """For logs, evidence and the journal."""
 
-_CONNECT = "open the port of one of them, or give both addresses in an overlay such as WireGuard"
-
 _DESCRIPTORS_SPARE = 64
 _DESCRIPTORS_PER_MEMBER = 4  # two channels of a link, and of its replacement
-
-
-@dataclass(frozen=True, slots=True)
-class Finding:
-    """The result of one check.
-
-    Args:
-        verdict: "good", "note" (the node can run) or "bad" (it cannot, or not with its peers).
-        message: with a remedy for every problem.
-    """
-
-    check: str
-    verdict: Verdict
-    message: str
 
 
 def examine(home: Home, patience_s: float, ask: PassphrasePrompt = no_passphrase) -> list[Finding]:
@@ -110,7 +92,8 @@ class _Examination:
             self._check_room(dimension, len(genesis.members), genesis.resolved_recipe, genesis.training.steps)
         self._check_descriptors(len(genesis.members))
         if found is not None:
-            self._check_peers(genesis, config, *found)
+            seen = survey(home, genesis, config, *found, self._patience_s, runs=self._runs)
+            self.findings += judge(genesis, config, seen)
 
     def _check_task(self, genesis: Genesis, config: NodeConfig) -> int | None:
         """The number of exchanged parameters."""
@@ -193,7 +176,17 @@ class _Examination:
         def unusable(path: Path, why: str) -> None:
             self._find("checkpoint", "note", f"{path}: {why}. The node restarts from the first model, then catches up")
 
-        checkpoint = load_checkpoint(self._home.checkpoint, genesis.first_network, unusable)
+        try:
+            require_resumable(self._home, genesis)
+        except P2PNodeError as error:
+            self._find("run", "bad", str(error))
+            return
+        runs = Runs(self._home)
+        if (run := runs.of(genesis)) is None and any(one.genesis is not None for one in runs.all):
+            self._find("run", "good", "a new one; the home keeps its earlier runs")
+            return
+        files = self._home if run is None else run.files
+        checkpoint = load_checkpoint(files.checkpoint, genesis.first_network, unusable)
         if checkpoint is not None:
             self._find("checkpoint", "good", f"of step {checkpoint.step}")
 
@@ -218,69 +211,6 @@ class _Examination:
         needed = _DESCRIPTORS_PER_MEMBER * n + _DESCRIPTORS_SPARE
         if allowed < needed:
             self._find("limits", "bad", f"{allowed} open files allowed, {needed} needed. Remedy: ulimit -n {needed}")
-
-    def _check_address(self, config: NodeConfig, address: str, me: PeerId, answer: ProbeResult) -> bool:
-        """Whether the node's address in the genesis leads to its port, from this machine."""
-        trouble = None if answer.member == me else answer.trouble or "another member answers"
-        if not self._runs:
-            try:
-                server = listen(config.listen)
-            except OSError:  # `_check_ports` has reported it
-                return True
-            with server:
-                trouble = probe_own_address(server, address, self._patience_s)
-        if trouble is None:
-            self._find("address", "good", f"{address} leads to this node")
-        else:
-            message = (
-                f"{address} does not lead to listen = {config.listen} from here: {trouble}. If peers fare no better, "
-                "the node links only to members with an open port. Remedy: forward the port, or correct `listen`"
-            )
-            self._find("address", "note", message)
-        return trouble is None
-
-    def _check_peers(self, genesis: Genesis, config: NodeConfig, me: PeerId, identity: NodeKey) -> None:
-        members, names = genesis.committee.members, [member.name for member in genesis.members]
-        probed = probe_peers(self._home, genesis, identity, members, self._patience_s)
-        answers = dict(zip(members, probed, strict=True))
-        views = {peer: one.view for peer, one in answers.items() if one.member == peer and one.view is not None}
-        is_open = self._check_address(config, genesis.members[me].address, me, answers.pop(me))
-        closed = running(views) & {peer for peer, one in answers.items() if one.member is None and not one.refused}
-        for peer, answer in answers.items():
-            if peer in closed:
-                message = f"{genesis.members[peer].address}: {answer.trouble}. It runs, and must dial this node itself"
-                self._find(f"peer {names[peer]}", "note", message)
-            else:
-                self.findings.append(_peer_finding(genesis, peer, answer))
-        for a, b in unlinked_pairs(views):
-            message = f"{names[a]} and {names[b]} both run, but have no link. Remedy: unless one is banned or has just "
-            self._find("pairs", "bad" if me in (a, b) else "note", f"{message}started, {_CONNECT}")
-        for peer in () if is_open or me in running(views) else sorted(closed):
-            message = f"{names[me]} and {names[peer]} cannot connect: neither answers at its address from here"
-            self._find("pairs", "bad", f"{message}. Remedy: {_CONNECT}")
-        reached = sum(answer.member is not None for answer in answers.values())
-        quorum = genesis.committee.gather_quorum - 1
-        if reached < quorum:
-            enough = "1 is" if quorum == 1 else f"{quorum} are"
-            self._find("peers", "note", f"{reached} reached; the node starts to learn when {enough} connected")
-
-
-def _peer_finding(genesis: Genesis, peer: PeerId, answer: ProbeResult) -> Finding:
-    """Whether the right member answers at the address, with a similar clock."""
-    member, apart = genesis.members[peer], answer.clock_apart_s
-    check, where = f"peer {member.name}", member.address
-    if answer.refused:
-        remedy = "" if "Remedy: " in answer.trouble else ". Remedy: give both nodes the same genesis"
-        return Finding(check, "bad", f"{where}: {answer.trouble}{remedy}")
-    if answer.member is None:
-        message = f"{where}: {answer.trouble}. It may not run yet. Remedy: else check its address and firewall"
-        return Finding(check, "note", message)
-    if answer.member != peer:
-        other = genesis.members[answer.member].name
-        return Finding(check, "bad", f"{where}: {other} answers. Remedy: correct the address in the genesis")
-    if abs(apart) > CLOCK_APART_S:
-        return Finding(check, "note", f"reached, but its clock differs by {apart:+.0f} s. Remedy: use NTP on both")
-    return Finding(check, "good", f"reached at {where}")
 
 
 def _describe_genesis(genesis: Genesis) -> str:

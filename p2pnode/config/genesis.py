@@ -49,7 +49,7 @@ from p2pnode.config.recipe import (
 )
 from p2pnode.config.recipe_templates import RECIPES, Placement
 from p2pnode.config.relay_url import RELAYS_MAX, RelayText, RelayUrl
-from p2pnode.config.settings import Address, Settings, check
+from p2pnode.config.settings import Address, Settings, check, is_loopback
 from p2pnode.errors import ConfigError
 from p2pnode.formats import CARD
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
@@ -517,6 +517,13 @@ class Genesis(Settings):
         if genesis.training.privacy is not None:
             require_constant_batches(recipe)
         return genesis
+
+
+def loopback_among_remote(genesis: Genesis) -> list[Member]:
+    """The members that only their own machine can reach, if others are elsewhere."""
+    places = [[one.address, *(RelayUrl.parse(url).address for url in one.relays)] for one in genesis.members]
+    local = [all(place is None or is_loopback(place) for place in own) for own in places]
+    return [] if all(local) else [member for member, only in zip(genesis.members, local, strict=True) if only]
 
 
 def require_closing_round(committee: Committee) -> None:

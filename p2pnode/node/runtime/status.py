@@ -321,6 +321,8 @@ class NodeStatus:
                 "peer": self._names[peer],
                 "wire_version": self._mesh.wire_version(peer),
                 "obstacle": self._mesh.obstacle(peer),
+                "relay": self._mesh.relay(peer),
+                "unlinked": self._named(sorted(one for one in self._mesh.unlinked(peer) if one < len(self._names))),
                 "receiving": self._mesh.receiving(peer),
                 **self._mesh.traffic(peer),
                 "vectors": self._vectors[peer],

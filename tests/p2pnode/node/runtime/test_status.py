@@ -43,7 +43,8 @@ class Setting:
         members = [SimpleNamespace(name=f"node{member}") for member in range(4)]
         network = {"network": b"", "first_step": 0, "f": 1, "resolved_recipe": RECIPE, "committee": Committee(4, 1)}
         genesis = SimpleNamespace(members=members, training=SimpleNamespace(steps=2), **network)
-        links = {name: lambda peer: None for name in ("wire_version", "obstacle", "receiving")}
+        links = {name: lambda peer: None for name in ("wire_version", "obstacle", "receiving", "relay")}
+        links["unlinked"] = lambda peer: frozenset()
         mesh = SimpleNamespace(me=0, connected=(), traffic=lambda peer: {}, bytes_sent=0, bytes_received=0, **links)
         faults = SimpleNamespace(snapshot=list, proofs={})
         worker = SimpleNamespace(

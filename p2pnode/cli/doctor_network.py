@@ -1,0 +1,212 @@
+"""Names the causes in a survey of the network, and judges whether this node can be part of a quorum.
+
+A member that has not started is no problem: its port refuses connections, or its relay knows that it is absent. Silence
+is one, since it shows a firewall. Two members can link if either one can be dialled.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+
+from p2pnode.cli.finding import Finding, Verdict
+from p2pnode.config.genesis import Genesis, loopback_among_remote
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.relay_url import RelayUrl
+from p2pnode.network.connectivity import running, unlinked_pairs
+from p2pnode.network.relay.failures import Cause, Failure
+from p2pnode.network.survey import Survey
+from p2pnode.protocols.header import PeerId
+from p2pnode.sitedata.wording import listed
+
+CLOCK_APART_S = 30.0
+"""Larger clock differences make logs hard to compare. Nothing else depends on clocks."""
+
+_CONNECT = "open the port of one of them, or give them a relay"
+_NEW_CARD = "edit the member's card.json, and propose it by `p2pnode members propose --replace`; or make a new genesis"
+
+_NO_WAY_OUT = (Cause.PROXY_NEEDED, Cause.BAD_SETTING)
+
+
+def judge(genesis: Genesis, config: NodeConfig, seen: Survey) -> list[Finding]:
+    """The findings on this site's address and relays, on each peer, and on the quorum."""
+    network = _Network(genesis, seen, relays=config.relay)
+    peers = [network.peer(peer) for peer in seen.answers]
+    quorum = () if any(finding.verdict == "bad" for finding in peers) else network.quorum()  # those come first
+    return [*network.address(config), *network.relays(), *peers, *network.pairs(), *quorum]
+
+
+class _Network:
+    def __init__(self, genesis: Genesis, seen: Survey, *, relays: bool) -> None:
+        self._relays = relays
+        self._genesis, self._seen, self._me = genesis, seen, seen.me
+        self._names = [member.name for member in genesis.members]
+        self._running = running(seen.views) | {peer for peer, one in seen.answers.items() if one.member == peer}
+        self._linked = {frozenset((a, b)) for a, view in seen.views.items() for b in view.linked}
+        self._apart = unlinked_pairs(seen.views)
+        self._loopback = {member.name for member in loopback_among_remote(genesis)}
+        self._hosts = {member.address: PeerId(i) for i, member in enumerate(genesis.members)}
+
+    def address(self, config: NodeConfig) -> Iterator[Finding]:
+        card = self._genesis.members[self._me]
+        address = card.address
+        if card.name in self._loopback:
+            message = f"{card.where} is a loopback address, which the members on other machines cannot reach"
+            yield Finding("address", self._loopback_verdict(self._me), f"{message}. Remedy: {_NEW_CARD}")
+        elif self._seen.own_trouble is not None:
+            message = (
+                f"{address} does not lead to listen = {config.listen} from here: {self._seen.own_trouble}. If peers "
+                "fare no better, its port is closed to them. Remedy: forward the port, or correct `listen`"
+            )
+            yield Finding("address", "note", message)
+        elif address is not None:
+            yield Finding("address", "good", f"{address} leads to this node")
+
+    def relays(self) -> Iterator[Finding]:
+        for relay, failure in self._seen.relays.items():
+            if failure is None:
+                yield Finding("relay", "good", f"{relay} admits this node")
+            elif self._awaits_its_member(failure):
+                host = self._names[self._hosts[relay.address]]
+                yield Finding("relay", "note", f"{failure}. It starts with the node of {host}")
+            else:
+                yield Finding("relay", "note" if self._can_be_dialled(self._me) else "bad", _explained([failure]))
+
+    def peer(self, peer: PeerId) -> Finding:
+        """Whether the right member answers, with a similar clock; or why not."""
+        member, answer = self._genesis.members[peer], self._seen.answers[peer]
+        check, where = f"peer {member.name}", member.where if answer.way is None else answer.way
+        if answer.member == peer:
+            if abs(apart := answer.clock_apart_s) > CLOCK_APART_S:
+                return Finding(
+                    check, "note", f"reached, but its clock differs by {apart:+.0f} s. Remedy: use NTP on both"
+                )
+            if member.address is not None and answer.way is not None and answer.way.relay is not None:
+                return Finding(check, "note", f"reached at {where}; its port {member.address} is closed from here")
+            return Finding(check, "good", f"reached at {where}")
+        if member.name in self._loopback:
+            message = f"{member.where} is a loopback address, so this node dials its own machine. Remedy: {_NEW_CARD}"
+            return Finding(check, self._loopback_verdict(peer), message)
+        if answer.member is not None:
+            return Finding(check, "bad", f"{where}: {self._names[answer.member]} answers. Remedy: {_NEW_CARD}")
+        if peer in self._seen.intercepted:
+            message = (
+                f"{where}: it shows a certificate that is no node's, so a firewall inspects TLS, or another server has "
+                "this port. Remedy: exempt the address from TLS inspection, or give the member a relay"
+            )
+            return Finding(check, "bad", message)
+        trouble = "; ".join(map(str, answer.failures)) or f"{where}: {answer.trouble}"
+        if answer.refused:
+            remedy = "" if "Remedy: " in trouble else ". Remedy: give both nodes the same genesis"
+            return Finding(check, "bad", trouble + remedy)
+        if frozenset((self._me, peer)) in self._linked:
+            return Finding(check, "note", f"{trouble}. It has dialled this node, and is linked")
+        if peer in self._running:
+            return Finding(check, "note", f"{trouble}. It runs, and must dial this node itself")
+        if self._has_not_started(peer):
+            return Finding(
+                check, "note", f"{trouble}. It does not run yet. Remedy: else check its address and firewall"
+            )
+        return Finding(check, "note", _explained(answer.failures) or trouble)
+
+    def pairs(self) -> Iterator[Finding]:
+        names, me = self._names, self._me
+        for a, b in self._apart:
+            message = f"{names[a]} and {names[b]} both run, but have no link. Remedy: unless one is banned or has just "
+            yield Finding("pairs", "bad" if me in (a, b) else "note", f"{message}started, {_CONNECT}")
+        for peer in () if me in self._running else sorted(self._running):
+            if not self._seen.answers[peer].refused and not self._can_be_dialled(peer) and not self._can_be_dialled(me):
+                message = f"{names[me]} and {names[peer]} cannot connect: neither answers at its address from here"
+                yield Finding("pairs", "bad", f"{message}. Remedy: {_CONNECT}")
+
+    def quorum(self) -> Iterator[Finding]:
+        members, needed = self._genesis.committee.members, self._genesis.committee.gather_quorum
+        dialled, apart = {peer for peer in members if self._can_be_dialled(peer)}, {*map(frozenset, self._apart)}
+        hopeless = {peer for peer in self._seen.answers if self._is_cut_off(peer)}
+        heard = set(self._seen.views[self._me].linked) if self._me in self._seen.views else set()
+
+        def can_link(a: PeerId, b: PeerId) -> bool:
+            if (pair := frozenset((a, b))) in self._linked or pair in apart:
+                return pair in self._linked
+            return pair <= heard or (not pair & hopeless and bool(pair & dialled))
+
+        if self._me not in _core(members, can_link, needed):
+            closed = listed([self._names[peer] for peer in members if peer not in dialled - hopeless])
+            why = f"From here, {closed} cannot be dialled" if closed else "Too many pairs have no link"
+            message = f"a step needs {needed} members that link to each other, and this node cannot be among so many"
+            failures = (one for answer in self._seen.answers.values() for one in answer.failures)
+            no_route = any(failure.cause is Cause.PROXY_NEEDED for failure in failures)
+            remedy = (
+                Cause.PROXY_NEEDED.value
+                if no_route
+                else "see the causes above; a site without an open port needs a relay"
+            )
+            yield Finding("quorum", "bad", f"{message}. {why}. Remedy: {remedy}")
+            return
+        reached = heard | {peer for peer, answer in self._seen.answers.items() if answer.member == peer}
+        if len(reached) < needed - 1:
+            enough = "1 is" if needed == 2 else f"{needed - 1} are"
+            yield Finding("peers", "note", f"{len(reached)} reached; the node starts to learn when {enough} connected")
+        yield from self._single_relays(needed)
+
+    def _single_relays(self, needed: int) -> Iterator[Finding]:
+        """The relays without which too few members could be dialled. Of the others, a quorum can have only one."""
+        members = self._genesis.members
+        relays = [{RelayUrl.parse(url).address for url in member.relays} for member in members]
+        for relay in sorted(set().union(*relays)):
+            left = sum(
+                member.address is not None or bool(own - {relay}) for member, own in zip(members, relays, strict=True)
+            )
+            if left + 1 < needed:
+                yield Finding("relay", "note", f"training stops without the relay at {relay}. Remedy: add a second one")
+
+    def _can_be_dialled(self, peer: PeerId) -> bool:
+        """Now, or once it has started."""
+        if peer != self._me:
+            return self._seen.answers[peer].member == peer or self._has_not_started(peer)
+        has_port = self._genesis.members[peer].address is not None and self._names[peer] not in self._loopback
+        return (has_port and self._seen.own_trouble is None) or any(
+            failure is None or self._awaits_its_member(failure) for failure in self._seen.relays.values()
+        )
+
+    def _has_not_started(self, peer: PeerId) -> bool:
+        if peer in self._running:
+            return False
+        return any(
+            failure.cause is Cause.ABSENT
+            or self._awaits_its_member(failure)
+            or (_is_idle_port(failure) and failure.way.relay is None and self._names[peer] not in self._loopback)
+            for failure in self._seen.answers[peer].failures
+        )
+
+    def _awaits_its_member(self, failure: Failure) -> bool:
+        """Whether the failure is that of a member's relay, whose node has not started."""
+        host = self._hosts.get(failure.way.address)
+        if failure.way.relay is None or host is None or host in self._running:
+            return False
+        return self._relays if host == self._me else _is_idle_port(failure)  # few routers lead back to their address
+
+    def _is_cut_off(self, peer: PeerId) -> bool:
+        """Whether even a call of the peer would give no link: it refuses this node, or no packet can reach it."""
+        answer = self._seen.answers[peer]
+        no_route = bool(answer.failures) and all(one.cause in _NO_WAY_OUT for one in answer.failures)
+        return answer.refused or no_route
+
+    def _loopback_verdict(self, member: PeerId) -> Verdict:
+        return "note" if any(member in pair and self._me in pair for pair in self._linked) else "bad"
+
+
+def _core(members: Sequence[PeerId], can_link: Callable[[PeerId, PeerId], bool], size: int) -> set[PeerId]:
+    """A set that contains every group of `size` members that can all link: each of it can link to `size` − 1 of it."""
+    partners = {a: {b for b in members if b != a and can_link(a, b)} for a in members}
+    left = set(members)
+    while few := {member for member in left if len(partners[member] & left) < size - 1}:
+        left -= few
+    return left
+
+
+def _is_idle_port(failure: Failure) -> bool:
+    """Whether nothing listens there. A proxy that may connect reports that by status 502 or 503, and silence by 504."""
+    by_proxy = failure.cause is Cause.PROXY_REFUSES and failure.detail.endswith(("(status 502)", "(status 503)"))
+    return by_proxy or failure.cause is Cause.CLOSED
+
+
+def _explained(failures: Sequence[Failure]) -> str:
+    return ". ".join(f"{failure}. Remedy: {failure.remedy}" for failure in failures)
