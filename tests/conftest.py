@@ -8,6 +8,7 @@ import itertools
 import os
 import signal
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from numpy.random import default_rng
 
 from p2pnode import cli
 from p2pnode.testbed.testnet import provider
+from tests.commands import Commands
 from tests.randomness import seed_global_randomness
 from tests.startup import sitecustomize
 
@@ -69,6 +71,13 @@ def signals_as_before():
     yield
     for number, handler in before.items():
         signal.signal(number, handler)
+
+
+@pytest.fixture(scope="session")
+def forks():
+    """Starts commands that run at the same time; see `Commands.within`."""
+    with closing(Commands()) as forking:
+        yield forking
 
 
 @pytest.fixture

@@ -9,9 +9,11 @@ from p2pnode import __version__
 from p2pnode.cli import (
     evidence,
     experiment,
+    invitations,
     members,
     model,
     network_setup,
+    next_experiment,
     node,
     planning,
     relay,
@@ -37,6 +39,7 @@ for group in (
     planning,
     simulation,
     experiment,
+    invitations,
     network_setup,
     relay,
     node,
@@ -48,6 +51,7 @@ for group in (
 ):
     app.add_typer(group.commands)
 app.add_typer(members.commands, name="members")
+app.add_typer(next_experiment.commands, name="next")
 
 
 def _print_version(wanted: bool) -> None:

@@ -1,16 +1,17 @@
 """Commands to create keys and networks: `keygen`, `seal`, `unseal`, `genesis`, `init`."""
 
-import re
 import shlex
 from itertools import zip_longest
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
 from p2pnode.cli import options, scripts
+from p2pnode.cli.agreement import note_f, note_loopback, print_genesis
 from p2pnode.cli.console import answer, print_result, print_status
-from p2pnode.cli.data_options import Compare, Data, DataPlan, RecipeForData, plan_data
+from p2pnode.cli.data_options import Compare, Data, Decimal, Encoding, RecipeForData
+from p2pnode.cli.founding import Site
 from p2pnode.cli.genesis_options import (
     Exchange,
     Learning,
@@ -19,22 +20,18 @@ from p2pnode.cli.genesis_options import (
     genesis_values,
 )
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import START, Home, NetworkFolder
+from p2pnode.config.home import START, Home, NetworkFolder, load_genesis
 from p2pnode.config.keys import NodeKey
+from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.passphrase import passphrase_prompt
-from p2pnode.config.relay_url import RelayUrl
 from p2pnode.errors import ConfigError
 from p2pnode.node.membership.network_creation import (
-    NO_PORT,
     MemberSpec,
     create_home,
     create_network,
     genesis_from_cards,
+    listen_for,
 )
-from p2pnode.user_code import absolute_reference
-
-if TYPE_CHECKING:
-    from p2pnode.node.runtime.task_setup import TaskSpec
 
 _LOCAL = "127.0.0.1:7000"
 
@@ -64,6 +61,8 @@ def keygen(
     task: options.UserCode = None,
     data_dir: options.DataDir = None,
     table: Annotated[Path | None, typer.Option(help="This site's table, for a network of tables.")] = None,
+    decimal: Decimal = None,
+    encoding: Encoding = None,
     seal: Annotated[bool, typer.Option("--seal", help="Encrypt the key with a passphrase.")] = False,
     passphrase_file: options.PassphraseFile = None,
     as_json: options.AsJson = False,
@@ -79,17 +78,13 @@ def keygen(
 
       p2pnode keygen b --name b --relay wss://relay.example.org:443/TOKEN
     """
-    settings = {"data_dir": None if data_dir is None else str(data_dir.resolve())}
-    if table is not None:  # one in the home moves with it, also into a container
-        file, folder = table.resolve(), home.resolve()
-        settings["table"] = str(file.relative_to(folder) if file.is_relative_to(folder) else file)
-    settings["task"] = None if task is None else absolute_reference(task)
-    relays = list(dict.fromkeys(map(_relay_url, relay or ())))
+    settings = Site(table, None, decimal, encoding, task, data_dir).settings(Home(home))
+    relays = options.relay_urls(relay)
     if address is None and not relays:
         address = _LOCAL
         note = f"only this machine reaches {address}. For peers elsewhere, give --address or --relay"
         print_status("[yellow]note[/]", note)
-    listen = listen or (address and _member_spec(f"{name}={address}", settings).listen) or NO_PORT
+    listen = listen or listen_for(address)
     passphrase = passphrase_prompt(passphrase_file, new=True)() if seal else None
     card = create_home(Home(home), name, address, settings, listen, passphrase, relays)
     text = (
@@ -97,13 +92,6 @@ def keygen(
         f"next        send the card to the other members, and copy their genesis to {Home(home).genesis}"
     )
     print_result({**card.model_dump(), "card": str(Home(home).member_card)}, lambda _: text, as_json=as_json)
-
-
-def _relay_url(text: str) -> str:
-    try:
-        return RelayUrl.parse(text.strip()).text
-    except ValueError as error:
-        raise ConfigError(f"--relay: {error}. Remedy: copy the whole URL that `p2pnode relay` prints") from None
 
 
 @genesis_commands.command(cls=scripts.TakesScript)
@@ -136,7 +124,7 @@ def new(
     if out.exists():
         raise ConfigError(f"{out} exists. Remedy: choose another file; a genesis is never overwritten")
     script = scripts.script_of(context)
-    spec, plan = _task_and_data(script, recipe, exchange, learning, data)
+    spec, plan = scripts.task_and_data(script, recipe, exchange, learning, data)
     values = genesis_values(f, plan.recipe, exchange, learning, spec, plan)
     genesis = genesis_from_cards(cards, values)
     try:
@@ -145,50 +133,29 @@ def new(
         genesis.save(out)
     except OSError as error:
         raise ConfigError(f"{out}: {error.strerror}. Remedy: choose another file") from error
-    _note_of_f(genesis)
-    _print_genesis(genesis, out, as_json=as_json)
+    note_f(genesis)
+    print_genesis(genesis, out, as_json=as_json)
 
 
 @genesis_commands.command()
 def show(
-    file: Annotated[Path, typer.Argument(help="A genesis file.")],
+    file: Annotated[Path, typer.Argument(help="A genesis file, or a home.")],
     as_json: options.AsJson = False,
 ) -> None:
-    """Check a genesis file, and show its network. Nodes connect only if their genesis files are equal."""
-    _print_genesis(Genesis.load(file), file, as_json=as_json)
+    """Check a genesis file, and show its network and all that leaves a site.
 
-
-def _note_of_f(genesis: Genesis) -> None:
-    if not genesis.f and len(genesis.members) > 1:
-        print_status(
-            "[yellow]note[/]",
-            "f = 0: a step needs every node, and one that lies can ruin the model. Five nodes tolerate one by --f 1",
-        )
-
-
-def _print_genesis(genesis: Genesis, file: Path, *, as_json: bool) -> None:
-    names = [member.name for member in genesis.members]
-    found = {"network": genesis.network.hex(), "genesis": str(file), "members": names, "f": genesis.f}
-    text = (
-        f"network  {found['network']}\ngenesis  {file}\n"
-        f"members  {', '.join(names)}; f = {genesis.f}, {genesis.recipe.name}"
-    )
-    if (training := genesis.training).lr_is_step_size:
-        text += (
-            f"\nlr       {training.lr:g} of the first release, as --lr {training.lr * (1 - training.momentum):g} now"
-        )
-    if (schema := genesis.training.data) is not None:
-        found["data"] = schema.model_dump()
-        if schema.target is not None:
-            text += f"\ntable    {schema.target.name!r} from {len(schema.columns)} columns, {schema.model}"
-    model = genesis.training.model
-    if model is not None:
-        found["model"] = model.model_dump()
-        text += (
-            f"\nmodel    {genesis.training.task}, {model.parameters:,} parameters"
-            f"\nstart    {model.start}, as {START} in each home"
-        )
-    print_result(found, lambda _: text, as_json=as_json)
+    Nodes connect only if their networks have the same name.
+    """
+    file = Home(file).genesis if file.is_dir() else file
+    home = Home(file.parent)
+    config = None
+    if file == home.genesis and home.config.exists():
+        try:
+            config = NodeConfig.load(home.config)
+        except ConfigError as error:
+            print_status("[yellow]note[/]", f"this site's own settings are left out: {error}")
+    genesis = Genesis.load(file) if config is None else load_genesis(home, config)
+    print_genesis(genesis, file, config, as_json=as_json)
 
 
 @commands.command()
@@ -242,7 +209,7 @@ def init(
     if genesis_file.exists():
         raise ConfigError(f"{out} already has a genesis. Remedy: choose another folder")
     script = scripts.script_of(context)
-    spec, plan = _task_and_data(script, recipe, exchange, learning, data)
+    spec, plan = scripts.task_and_data(script, recipe, exchange, learning, data)
     values = genesis_values(f, plan.recipe, exchange, learning, spec, plan)
     source, weights = (None, None) if spec is None else (spec.source, spec.start)
     settings = {"data_dir": data_folder(learning.task, learning.data_dir), "task": source, "compare": compare}
@@ -254,7 +221,8 @@ def init(
         table = member.settings.get("table")
         has = f"has a copy of {table}" if table else 'needs table = "FILE" in its node.toml'
         print_status("[bold]home[/]", f"{out / member.name} {has}")
-    _note_of_f(genesis)
+    note_f(genesis)
+    note_loopback(genesis)
     homes = [str(out / member.name) for member in genesis.members]
     start = "p2pnode run HOME" if spec is None or source is not None else "your program with p2pnode.fit(…, home=HOME)"
     start = f"P2PNODE_HOME=HOME {shlex.join(script)}" if script else start
@@ -263,23 +231,8 @@ def init(
     print_result(result, lambda _: text, as_json=as_json)
 
 
-def _task_and_data(
-    script: tuple[str, ...], recipe: str | None, exchange: Exchange, learning: Learning, data: Data
-) -> tuple["TaskSpec | None", DataPlan]:
-    """What a new network trains: the script after `--`, a task, or tables."""
-    if script:
-        recipe = recipe or scripts.RECIPE
-        scripts.refuse_with_script({"table": data.table})
-    spec = scripts.spec_of(script, recipe, exchange, learning)
-    return spec, plan_data(data, learning, recipe, spec)
-
-
 def _member_spec(text: str, settings: dict[str, Any]) -> MemberSpec:
     name, separator, address = text.partition("=")
     if not separator:
         raise ConfigError(f"--address {text}: no name. Remedy: write NAME=HOST:PORT")
-    host, _, port = address.rpartition(":")
-    local = host in ("localhost", "[::1]") or host.startswith("127.")
-    # The address may belong to a router, so listen on every interface, and for a name in both families.
-    everywhere = "0.0.0.0" if re.fullmatch(r"[\d.]+", host) else "[::]"
-    return MemberSpec(name, address, settings, address if local else f"{everywhere}:{port}")
+    return MemberSpec(name, address, settings, listen_for(address))

@@ -11,6 +11,7 @@ from p2pnode.config.consensus import CODECS, GROWN_PATIENCE_S, MOMENTUM_STEPS_MI
 from p2pnode.config.passphrase import VARIABLE
 from p2pnode.config.recipe import BROADCASTS, WIRES
 from p2pnode.config.recipe_templates import RECIPES
+from p2pnode.config.relay_url import RelayUrl
 from p2pnode.errors import ConfigError
 from p2pnode.monitoring.tensorboard import require_tensorboard
 from p2pnode.training.registry import TASKS
@@ -126,6 +127,18 @@ def one_of(option: str, value: str, choices: Iterable[Choice]) -> Choice:
         if choice == value:
             return choice
     raise ConfigError(f"--{option} {value}: no such choice. Remedy: choose one of {', '.join(choices)}")
+
+
+def relay_urls(given: Iterable[str] | None) -> tuple[str, ...]:
+    """The values of `--relay`, each once and in its usual spelling.
+
+    Raises:
+        ConfigError: if one is no relay's URL. The error does not repeat its secret.
+    """
+    try:
+        return tuple(dict.fromkeys(RelayUrl.parse(text.strip()).text for text in given or ()))
+    except ValueError as error:
+        raise ConfigError(f"--relay: {error}. Remedy: copy the whole URL that `p2pnode relay` prints") from None
 
 
 def names(text: str) -> tuple[str, ...]:

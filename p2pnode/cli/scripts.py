@@ -11,6 +11,7 @@ import typer
 from typer.core import TyperCommand
 
 from p2pnode.cli.console import print_status
+from p2pnode.cli.data_options import Data, DataPlan, plan_data
 from p2pnode.cli.genesis_options import Exchange, Learning, task_spec_from_options
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.config.settings import require_known
@@ -60,6 +61,17 @@ class TakesScript(TyperCommand):
 def script_of(context: typer.Context) -> tuple[str, ...]:
     """The command that runs the user's script; empty without one."""
     return tuple(context.meta.get(_KEY, ()))
+
+
+def task_and_data(
+    script: Sequence[str], recipe: str | None, exchange: Exchange, learning: Learning, data: Data
+) -> tuple["TaskSpec | None", DataPlan]:
+    """What a new network trains: the script after `--`, a task, or tables."""
+    if script:
+        recipe = recipe or RECIPE
+        refuse_with_script({"table": data.table})
+    spec = spec_of(script, recipe, exchange, learning)
+    return spec, plan_data(data, learning, recipe, spec)
 
 
 def spec_of(

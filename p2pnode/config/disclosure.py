@@ -52,7 +52,8 @@ def _of_training(genesis: Genesis) -> Iterator[tuple[str, str]]:
 def _of_data(genesis: Genesis) -> Iterator[tuple[str, str]]:
     training, schema = genesis.training, genesis.training.data
     if schema is not None and (schema.columns or schema.classes):
-        scales = ", and each column's centre and scale" * (schema.statistics == "schema")
+        scales = "; the values of columns with few whole numbers" * any(column.codes for column in schema.columns)
+        scales += "; each column's centre and scale" * (schema.statistics == "schema")
         yield "schema", f"From the site that made the genesis: the names of columns, categories and classes{scales}."
     if training.opens:
         text = "Once, the mean and standard deviation of each column of numbers, and which ones are nearly empty here."
@@ -78,5 +79,7 @@ def _to_others(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[st
     if genesis.vectors == "plain":
         yield "no encryption", "Anyone on the network between two members can read their updates."
     yield "traffic", "Relays, proxies and the network see who connects to whom, when, and how many bytes they send."
+    if config is not None and config.relay:
+        yield "relay", "This node also forwards the encrypted traffic between other members."
     if config is not None and not is_loopback(config.admin):
         yield "dashboard", f"Anyone who reaches {config.admin} can read this node's status, scores and metrics."

@@ -15,7 +15,7 @@ from p2pnode.config.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.loop import environment
 
-FILE = "description.json"
+FILE, REFUSAL = "description.json", "refusal.txt"
 
 _SHOWN_LINES = 20
 """Of the output of a script that fails."""
@@ -54,10 +54,30 @@ def describe(command: Sequence[str], variables: Mapping[str, str], steps: int = 
         code = _run(command, {**variables, environment.HOME: folder, environment.PROBE: str(steps)}, home.output)
         if (answer := home.path / FILE).exists():
             return Description(**json.loads(answer.read_bytes())), home.start.read_bytes()
-        output = "\n".join(home.output.read_text(errors="replace").splitlines()[-_SHOWN_LINES:])
+        raise _failure(command, code, home.output)
+
+
+def check_script(command: Sequence[str], offer: Home) -> None:
+    """Run a script until it attaches, and let it check its model and data against the genesis in a scratch folder.
+
+    Raises:
+        ConfigError: if they do not fit, or as `describe`.
+    """
+    answer, refusal = offer.path / FILE, offer.path / REFUSAL
+    for file in (answer, refusal):
+        file.unlink(missing_ok=True)
+    code = _run(command, {environment.HOME: str(offer.path.absolute()), environment.PROBE: "0"}, offer.output)
+    if refusal.exists():
+        raise ConfigError(refusal.read_text())
+    if not answer.exists():
+        raise _failure(command, code, offer.output)
+
+
+def _failure(command: Sequence[str], code: int, output: Path) -> ConfigError:
     if code:
-        raise ConfigError(f"{shlex.join(command)}: it fails with exit code {code}. Remedy: fix it\n{output}")
-    raise ConfigError(
+        lines = "\n".join(output.read_text(errors="replace").splitlines()[-_SHOWN_LINES:])
+        return ConfigError(f"{shlex.join(command)}: it fails with exit code {code}. Remedy: fix it\n{lines}")
+    return ConfigError(
         f"{shlex.join(command)}: it ended without joining. Remedy: put its loop under `with p2pnode.attach(model, "
         "optimizer):`, or give its trainer a P2PNodeCallback"
     )

@@ -3,6 +3,8 @@
 from collections.abc import Mapping
 from typing import Any
 
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home
 from p2pnode.config.recipe_templates import MODEL_RECIPES, RECIPES
 from p2pnode.errors import ConfigError
 
@@ -31,4 +33,15 @@ def require_fit(recipe: str, settings: Mapping[str, Any]) -> None:
         raise ConfigError(
             f"--recipe {recipe}: the node needs gradients for it, and cannot see those of your own loop. Remedy: "
             "create the network with the recipe consensus"
+        )
+
+
+def require_loop_network(genesis: Genesis, home: Home) -> None:
+    """Raise `ConfigError` unless a loop can train in the network of this home."""
+    training = genesis.training
+    require_fit(genesis.recipe.name, {**dict(training), "staleness": genesis.resolved_recipe.staleness})
+    if training.model is None:
+        what = f"is of the built-in task {training.task}"
+        raise ConfigError(
+            f"{home.genesis}: this network {what}. Remedy: create one from the script: p2pnode init … -- python SCRIPT"
         )

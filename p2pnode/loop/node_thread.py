@@ -15,16 +15,15 @@ from pathlib import Path
 
 import uvloop
 
-from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home, load_genesis, load_member
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.passphrase import passphrase_prompt
 from p2pnode.config.settings import split_address
-from p2pnode.errors import ConfigError, P2PNodeError
+from p2pnode.errors import P2PNodeError
 from p2pnode.export.trained_model import save_final
 from p2pnode.json_text import finite
 from p2pnode.loop import environment
-from p2pnode.loop.fitness import require_fit
+from p2pnode.loop.fitness import require_loop_network
 from p2pnode.loop.forks import kept_from_children
 from p2pnode.loop.learner import LoopLearner
 from p2pnode.loop.live_model import LiveModel
@@ -79,7 +78,7 @@ class NodeThread:
         self._home, self._model, self._steps, self._samples, self._console = home, model, steps, samples, console
         self._config = NodeConfig.load(home.config)
         self._genesis = load_genesis(home, self._config)
-        _require_loop_network(self._genesis, home)
+        require_loop_network(self._genesis, home)
         require_data(self._genesis, data)
         self._check_data = None if data is None else partial(data.at_site, personal=model.personal is not None)
         self._testnet = json.loads(os.environ.get(environment.TESTNET, "{}"))
@@ -263,16 +262,6 @@ class NodeThread:
         behaviour = byzantine(self._home, self._testnet["attacks"], self._testnet["liars"], self._ask)
         self._log.warning("this node is Byzantine", attacks=behaviour.attacks)
         return behaviour.tamper
-
-
-def _require_loop_network(genesis: Genesis, home: Home) -> None:
-    training = genesis.training
-    require_fit(genesis.recipe.name, {**dict(training), "staleness": genesis.resolved_recipe.staleness})
-    if training.model is None:
-        what = f"is of the built-in task {training.task}"
-        raise ConfigError(
-            f"{home.genesis}: this network {what}. Remedy: create one from the script: p2pnode init … -- python SCRIPT"
-        )
 
 
 def _stop_all() -> None:

@@ -6,21 +6,26 @@ from collections.abc import Mapping
 from dataclasses import asdict, replace
 from itertools import pairwise
 
-from p2pnode.config.home import Home
+from p2pnode.config.home import Home, load_genesis
+from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.json_text import dump_json
 from p2pnode.loop import shards
-from p2pnode.loop.description import FILE, Description
+from p2pnode.loop.description import FILE, REFUSAL, Description
+from p2pnode.loop.fitness import require_loop_network
 from p2pnode.loop.live_model import LiveModel
 from p2pnode.loop.site import Position, State
 from p2pnode.monitoring.memory import peak_bytes
-from p2pnode.sitedata.loop_data import LoopData
+from p2pnode.node.runtime.task_setup import load_start
+from p2pnode.sitedata.loop_data import LoopData, require_data
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.training import weights
 
 
 class Probe:
     """A `Site` that writes the model's description into a folder, after it has timed some optimizer steps.
+
+    If the folder has a genesis, it checks the model and the data against that.
 
     Args:
         planned: the optimizer steps of the whole script, if known.
@@ -34,10 +39,28 @@ class Probe:
         self._times: list[float] = []
 
     def start(self) -> Position:
-        base = weights.frozen_base(self._module)
-        self._home.start.write_bytes(weights.to_safetensors(self._module, {}, start=True, base=base))
+        if self._home.genesis.exists():
+            self._check()
+        else:
+            base = weights.frozen_base(self._module)
+            self._home.start.write_bytes(weights.to_safetensors(self._module, {}, start=True, base=base))
         self._times.append(time.perf_counter())
         return Position(State.TRAINS, 0, 1, self._timed) if self._timed else self.exchange(trains=False)
+
+    def _check(self) -> None:
+        """Refuse what a node would refuse at its start."""
+        home, personal = self._home, self._description.personal
+        try:
+            config = NodeConfig.load(home.config)
+            genesis = load_genesis(home, config)
+            require_loop_network(genesis, home)
+            require_data(genesis, self._data)
+            load_start(home, genesis, self._module, personal)
+            if self._data is not None:
+                self._data.at_site(home, genesis, config, personal=personal is not None)
+        except ConfigError as error:
+            (home.path / REFUSAL).write_text(str(error))
+            raise
 
     def scaler(self) -> Scaler | None:
         try:

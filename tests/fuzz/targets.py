@@ -46,6 +46,10 @@ from p2pnode.network.compression import FRAME_BYTES_MAX, Compressor
 from p2pnode.network.connectivity import Connectivity
 from p2pnode.network.peer_scores import PeerScores
 from p2pnode.network.rate_limits import PeerRateLimiter, RateLimits
+from p2pnode.node.membership.founding import invitation
+from p2pnode.node.membership.founding import messages as founding
+from p2pnode.node.membership.founding.invitation import Invitation
+from p2pnode.node.membership.founding.roll import Memory, Roll, Seat
 from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified
 from p2pnode.protocols.ballots import Votes
 from p2pnode.protocols.faults import Fault
@@ -70,6 +74,7 @@ from p2pnode.vectors import digest_of
 from tests.p2pnode.config.test_genesis import GENESIS, VALUES, member
 from tests.p2pnode.network.test_channels import HEAD_BYTES, FakeTransport, framed, on_wire
 from tests.p2pnode.network.test_codec import CHOSEN, EVIDENCE, IN_ROUNDS, ONE_OF_EACH
+from tests.p2pnode.node.membership.founding import test_invitation, test_roll
 from tests.p2pnode.node.rounds.certified import test_certificate
 from tests.p2pnode.sitedata import test_description
 from tests.p2pnode.sitedata.tables import test_predictions, test_rows
@@ -343,6 +348,61 @@ def _key_samples():
     return [path.read_bytes(), _bare(path.read_bytes()), sealed, _bare(sealed)[:-16]]
 
 
+# Invitations.
+
+
+def _reads_invitation(data):
+    try:
+        read = Invitation.parse(data.decode(errors="replace"))
+    except ConfigError as error:
+        return _rejected(error)
+    assert Invitation.parse(read.text) == read
+    return True
+
+
+def _as_invitation(data):
+    """With the bytes as the founder's places, and a valid checksum."""
+    content = bytes(53) + data
+    return [f"p2pnode1_a_{invitation._base32(content + invitation._checksum('a', content))}".encode()]
+
+
+def _reads_founding_request(data):
+    try:
+        request = founding.decode(founding.Request, data)
+    except Malformed:
+        return False
+    terms = test_roll.TERMS
+    memory = Memory(terms=terms.digest, seats=(Seat(name="b", secret="01" * 16, expires=1),))
+    founding.encode(Roll(terms, test_roll.FOUNDER, memory, lambda _: None, lambda *_: None).answer(request, 0))
+    return True
+
+
+def _founding_requests():
+    signing = test_roll.KEYS["b"], test_roll.FOUNDER, b"\1" * 16, test_roll.TERMS.digest
+    requests = (
+        founding.Request.signed("offer", *signing),
+        founding.Request.signed("accept", *signing, test_roll.CARDS["b"]),
+    )
+    return [request.model_dump_json().encode() for request in requests]
+
+
+def _reads_founding_reply(data):
+    try:
+        reply = founding.decode(founding.Reply, data)
+        if reply.genesis is not None:
+            test_roll.TERMS.require_kept(Genesis.checked(reply.genesis, "the offer"))
+    except Malformed:
+        return False
+    except ConfigError as error:
+        return _rejected(error)
+    return True
+
+
+def _founding_replies():
+    offer = founding.Reply(genesis=test_roll.TERMS.draft.model_dump(mode="json"), start_bytes=9, start_digest="a" * 64)
+    return [reply.model_dump_json().encode() for reply in (offer, founding.Reply(refusal="used", waiting=("c",)))]
+
+
 # Storage.
 
 
@@ -604,6 +664,11 @@ TARGETS = {
     "update": Target(
         _reads_update, lambda: [form.encode(VECTOR, Claim()).tobytes() for form in _UPDATES], (b"\x80\x7f", b"\xff" * 8)
     ),
+    "invitation": Target(
+        _reads_invitation, lambda: [test_invitation.INVITATION.text.encode()], (b"_", b"\n", b"a"), _as_invitation
+    ),
+    "founding-request": Target(_reads_founding_request, _founding_requests, _JSON),
+    "founding-reply": Target(_reads_founding_reply, _founding_replies, _JSON),
     "genesis": Target(_reads_genesis, _genesis_samples, _JSON),
     "change": Target(_reads_change, _change_samples, _JSON),
     "config": Target(

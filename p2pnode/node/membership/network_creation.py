@@ -1,6 +1,7 @@
 """Creates networks: keys, certificates, a genesis file, and a home folder for each member."""
 
 import json
+import re
 import secrets
 import shutil
 from collections.abc import Mapping, Sequence
@@ -40,6 +41,17 @@ class MemberSpec:
     settings: Mapping[str, Any]
     listen: str | None = None
     relays: Sequence[str] = ()
+
+
+def listen_for(address: str | None) -> str:
+    """Where a member with this address listens by default."""
+    if address is None:
+        return NO_PORT
+    host, _, port = address.rpartition(":")
+    if host in ("localhost", "[::1]") or host.startswith("127."):
+        return address
+    # The address may belong to a router, so listen on every interface, and for a name in both families.
+    return f"0.0.0.0:{port}" if re.fullmatch(r"[\d.]+", host) else f"[::]:{port}"
 
 
 def create_home(
@@ -130,7 +142,7 @@ def genesis_of(values: Mapping[str, Any], members: Sequence[Mapping[str, Any]]) 
     values = {"version": GENESIS.version, **values, "members": members, "deal": secrets.token_hex(32)}
     genesis = Genesis.checked(values, "settings")
     deal = None if genesis.resolved_recipe.circle is None else genesis.deal
-    recipe = genesis.recipe.for_new_network() if genesis.version > 1 else genesis.recipe
+    recipe = genesis.recipe.for_new_network(certify=genesis.certify) if genesis.version > 1 else genesis.recipe
     return genesis.model_copy(update={"deal": deal, "recipe": recipe})
 
 
@@ -195,7 +207,12 @@ def _config(place: MemberSpec) -> str:
     }
     values = {key: value for key, value in entries.items() if value is not None}
     check(NodeConfig, values, f"settings of {place.name}")
-    return "".join(f"{key} = {_toml(value)}\n" for key, value in values.items())
+    return toml_entries(values)
+
+
+def toml_entries(values: Mapping[str, Any]) -> str:
+    """The lines of a `node.toml`, for the values that are not None."""
+    return "".join(f"{key} = {_toml(value)}\n" for key, value in values.items() if value is not None)
 
 
 def _toml(value: object) -> str:

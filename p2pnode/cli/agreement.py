@@ -1,0 +1,177 @@
+"""Shows what a site's owner agrees to: the network, and all that leaves the site."""
+
+import sys
+import textwrap
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from p2pnode.cli.console import people, print_result, print_status
+from p2pnode.config.disclosure import disclosures
+from p2pnode.config.genesis import Genesis, loopback_among_remote
+from p2pnode.config.home import START
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.errors import ConfigError, P2PNodeError
+from p2pnode.node.membership.founding.terms import short_name
+from p2pnode.sitedata.wording import listed
+
+Row = tuple[str, str]
+
+_LABEL_WIDTH, _TOPIC_WIDTH, _WIDTH = 9, 14, 100
+
+_MEMBERS_TRIED = 16
+
+_SHOWN_APART = {"version", "f", "recipe", "training", "members", "deal", "previous", "name", "task", "steps"}
+_SHOWN_APART |= {"local_batch", "momentum", "lr", "lr_decay_every", "model", "data"}
+"""Every other setting of a genesis is listed by its name, also one that a later release adds."""
+
+
+def print_genesis(genesis: Genesis, file: Path, config: NodeConfig | None = None, *, as_json: bool) -> None:
+    """Print all that a genesis says."""
+    rows = [("network", genesis.network.hex()), ("name", short_name(genesis)), ("genesis", str(file))]
+    members, *rest = _terms(genesis)
+    text = f"{as_text([*rows, members, *_addresses(genesis), *rest])}\n\n{_leaving(genesis, config)}"
+    print_result(facts(genesis, file, config), lambda _: text, as_json=as_json)
+    note_loopback(genesis)
+
+
+def print_offer(draft: Genesis, config: NodeConfig, first: Sequence[Row] = ()) -> None:
+    """Print the terms of a network whose members are not all known, to standard error."""
+    text = f"\n{as_text([*first, *_terms(draft)])}\n\n{_leaving(draft, config)}\n"
+    people.print(text, highlight=False, soft_wrap=True)
+
+
+def print_joined(genesis: Genesis, file: Path, config: NodeConfig, run: str, *, as_json: bool) -> None:
+    """Print the members, and the name that they compare."""
+    rows = [
+        *_addresses(genesis),
+        ("name", short_name(genesis)),
+        ("compare", "this name with every other site, by phone or chat. If one differs, do not run."),
+        ("next", run),
+    ]
+    print_result(facts(genesis, file, config) | {"next": run}, lambda _: as_text(rows), as_json=as_json)
+    note_loopback(genesis)
+
+
+def facts(genesis: Genesis, file: Path, config: NodeConfig | None) -> dict[str, Any]:
+    """What `--json` prints of a genesis. It leaves out the secrets of relays."""
+    training = genesis.training.model_dump()
+    return {
+        "network": genesis.network.hex(),
+        "name": short_name(genesis),
+        "genesis": str(file),
+        "members": [member.name for member in genesis.members],
+        "addresses": {member.name: member.where for member in genesis.members},
+        "f": genesis.f,
+        "recipe": genesis.recipe.model_dump(exclude_none=True),
+        "training": {key: value for key, value in training.items() if key not in ("data", "model")},
+        **{key: training[key] for key in ("data", "model") if training.get(key) is not None},
+        "leaves": [asdict(one) for one in disclosures(genesis, config)],
+    }
+
+
+def require_consent(*, given: bool, kept: str) -> None:
+    """Ask the owner, unless the command line has `given` the consent.
+
+    Args:
+        kept: what a refusal leaves as it is.
+
+    Raises:
+        ConfigError: if there is no terminal.
+        P2PNodeError: if the owner declines.
+    """
+    if given:
+        return
+    if sys.stdin is None or not sys.stdin.isatty():
+        raise ConfigError(f"there is no terminal to ask whether you agree. {kept}. Remedy: add --yes if you do")
+    people.print("Do you agree? [y/N] ", end="", highlight=False)
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        raise P2PNodeError(f"you did not agree. {kept}")
+
+
+def note_f(genesis: Genesis) -> None:
+    """Warn of f = 0, and name the members that this recipe needs for f = 1."""
+    n = len(genesis.members)
+    if genesis.f or n == 1:
+        return
+    enough = next((count for count in range(n, n + _MEMBERS_TRIED) if _tolerates_one(genesis, count)), None)
+    remedy = f"{'These ' * (enough == n)}{enough} nodes tolerate one by --f 1"
+    if enough is None:
+        remedy = "With another --recipe or --rule, --f 1 tolerates one"
+    print_status("[yellow]note[/]", f"f = 0: a step needs every node, and one that lies can ruin the model. {remedy}")
+
+
+def note_loopback(genesis: Genesis) -> None:
+    for member in loopback_among_remote(genesis):
+        print_status(
+            "[yellow]note[/]",
+            f"{member.name} has only a loopback address, {member.where}, which members on other machines cannot reach. "
+            "Remedy: give it --address HOST:PORT or --relay URL",
+        )
+
+
+def as_text(rows: Sequence[Row]) -> str:
+    return "\n".join(f"{label:{_LABEL_WIDTH - 1}} {text}" for label, text in rows)
+
+
+def labelled(label: str, lines: Sequence[str]) -> list[Row]:
+    return [("" if i else label, line) for i, line in enumerate(lines)]
+
+
+def _tolerates_one(genesis: Genesis, n: int) -> bool:
+    try:
+        _ = genesis.model_copy(update={"f": 1, "members": genesis.members[:1] * n}).resolved_recipe
+    except ConfigError:
+        return False
+    return True
+
+
+def _addresses(genesis: Genesis) -> list[Row]:
+    width = max(len(member.name) for member in genesis.members)
+    return labelled("sites", [f"{member.name:{width}}  {member.where}" for member in genesis.members])
+
+
+def _terms(genesis: Genesis) -> Iterator[Row]:
+    training, recipe = genesis.training, genesis.resolved_recipe
+    yield "members", f"{', '.join(member.name for member in genesis.members)}; f = {genesis.f}, {recipe.name}"
+    if (schema := training.data) is not None and schema.target is not None:
+        classes = f" ({listed(schema.target.classes)})" if schema.target.classes else ""
+        yield "table", f"{schema.target.name!r}{classes} from {len(schema.columns)} columns, {schema.model}"
+    elif training.model is None:
+        yield "task", training.task
+    if schema is not None and schema.columns:
+        names = ", ".join(column.name for column in schema.columns)
+        yield from labelled("columns", textwrap.wrap(names, _WIDTH - _LABEL_WIDTH, break_on_hyphens=False))
+    if training.model is not None:
+        yield "model", f"{training.task}, {training.model.parameters:,} parameters"
+        yield "start", f"{training.model.start}, as {START} in each home"
+    steps = f"{training.steps:,} {'steps' if recipe.consensus is None else 'rounds'}"
+    steps += f" of {recipe.local_steps} local steps" * (recipe.local_steps > 1)
+    yield "steps", steps + f", from {genesis.first_step:,} on" * (genesis.first_step > 0)
+    decay = f", divided by 2, 3, … every {training.lr_decay_every:,} steps" * (training.lr_decay_every > 0)
+    rate = f"{training.lr:g}"
+    if training.lr_is_step_size:
+        rate += f" of the first release, as --lr {training.lr * (1 - training.momentum):g} now"
+    yield "lr", f"{rate}{decay}; momentum {training.momentum:g}, batches of {training.local_batch:,}"
+    if training.model is not None:
+        yield "", "A script, or a task with an optimizer of its own, uses its own instead."
+    others = {"rule": recipe.exchanges[0].rule}
+    for table in (genesis.recipe, training, genesis):
+        others |= _set_apart(table.model_dump(exclude_defaults=True))
+    settings = ", ".join(f"{key}={value}" for key, value in others.items())
+    yield from labelled("settings", textwrap.wrap(settings, _WIDTH - _LABEL_WIDTH, break_on_hyphens=False))
+
+
+def _set_apart(values: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in values.items() if key not in _SHOWN_APART and value is not None}
+
+
+def _leaving(genesis: Genesis, config: NodeConfig | None) -> str:
+    entries = (
+        textwrap.fill(
+            one.text, _WIDTH, initial_indent=f"  {one.topic:{_TOPIC_WIDTH}}", subsequent_indent=" " * (2 + _TOPIC_WIDTH)
+        )
+        for one in disclosures(genesis, config)
+    )
+    return "\n".join(["No sample and no code is sent. This is all that leaves a site, to the other members:", *entries])

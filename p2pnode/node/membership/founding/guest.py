@@ -1,0 +1,213 @@
+"""A site's side: asks the founder, whom it trusts for nothing but having the key that the site expects."""
+
+import asyncio
+import shutil
+import ssl
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import TypeVar
+
+import blake3
+
+from p2pnode.config.genesis import Genesis, Member
+from p2pnode.config.keys import NodeKey, presented_key
+from p2pnode.config.relay_url import RelayUrl
+from p2pnode.errors import ConfigError, Malformed, P2PNodeError, disk_errors
+from p2pnode.files import write_all
+from p2pnode.network.relay.connect import Route, StreamEnd, connect, streams_of
+from p2pnode.network.relay.failures import Blocked, Cause, Failure, Unreachable
+from p2pnode.node.membership.founding.messages import (
+    ROOM,
+    Kind,
+    OtherVersion,
+    Refusal,
+    Reply,
+    Request,
+    encode,
+    receive,
+)
+from p2pnode.node.membership.founding.terms import Terms
+
+ABSENCE_S = 600.0
+"""A site that has accepted waits so long for a founder that does not answer."""
+
+_RETRY_S = 1.0
+_HOLD_MIN_S = 0.05
+_ANSWER_S = 60.0
+_CHUNK_BYTES = 2**18
+
+_REFUSALS: dict[Refusal, str] = {
+    "unknown": "the founder does not know this invitation, or has replaced it. Remedy: ask for the present one",
+    "used": "this invitation has been used. Remedy: if this site used it, repeat the command with that --home. Else "
+    "tell the founder at once, who replaces it by `p2pnode invite … --renew NAME`",
+    "expired": "this invitation has expired. Remedy: ask the founder for a new one",
+    "changed": "the offer has changed since this site read it. Remedy: repeat the command, to see the new one",
+    "card": "the founder cannot use this site's card: another site has its address or key, or the network cannot be "
+    "relayed. Remedy: give another --address",
+    "version": "the other side runs another release of p2pnode. Remedy: install the same one on both",
+}
+
+Outcome = TypeVar("Outcome")
+
+
+class Refused(ConfigError):
+    """The founder answered, and does not grant the request."""
+
+    def __init__(self, refusal: Refusal) -> None:
+        super().__init__(_REFUSALS[refusal])
+        self.refusal = refusal
+
+
+class NoAnswer(P2PNodeError):
+    """The founder cannot be reached, for these failures. Without any, it was reached but did not answer."""
+
+    def __init__(self, *failures: Failure) -> None:
+        super().__init__("; ".join(map(str, failures)) or "it closes the connection, or is silent")
+        self.failures = failures
+
+    @property
+    def remedy(self) -> str | None:
+        """For an obstacle between the two; None if it seems that the founder just does not listen."""
+        for failure in self.failures:
+            if failure.cause in ((Cause.CLOSED,) if failure.way.relay is None else (Cause.ABSENT, Cause.DECLINED)):
+                return None
+        return "; or ".join(dict.fromkeys(failure.remedy for failure in self.failures)) or None
+
+
+class Guest:
+    """One site's requests to one founder.
+
+    Args:
+        founder, address, relays: the founder's public key, and where it listens.
+        warn: is told when the founder stops answering.
+    """
+
+    def __init__(
+        self,
+        key: NodeKey,
+        secret: bytes,
+        founder: bytes,
+        address: str | None,
+        relays: Sequence[RelayUrl],
+        warn: Callable[[str], None] = lambda _: None,
+    ) -> None:
+        self._key, self._secret, self._founder, self._warn = key, secret, founder, warn
+        self._route = Route(NodeKey.generate(), founder, address, tuple(relays), ROOM)
+        self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self._tls.minimum_version = ssl.TLSVersion.TLSv1_3
+        self._tls.check_hostname, self._tls.verify_mode = False, ssl.CERT_NONE  # `_require_founder` checks the key
+
+    async def offer(self, patience_s: float) -> Terms:
+        """The founder's terms.
+
+        Raises:
+            ConfigError: if the founder refuses, or offers no valid new network.
+            NoAnswer: after `patience_s`.
+        """
+        reply = await self._patiently(lambda: self._ask("offer"), patience_s)
+        draft = Genesis.checked(reply.genesis or {}, "the offer")
+        # A network that continues another one would start from this home's model of it.
+        if draft.previous is not None or draft.version == 1:
+            raise ConfigError("the offer is not of a new network. Remedy: ask for one that p2pnode made")
+        if (reply.start_bytes > 0) != (reply.start_digest is not None) or (
+            reply.start_bytes and draft.training.model is None
+        ):
+            raise ConfigError("the offer's initial weights fit no model. Remedy: ask for an offer that p2pnode made")
+        return Terms(draft, reply.start_bytes, reply.start_digest)
+
+    async def fetch_start(self, terms: Terms, file: Path, patience_s: float, progress: Callable[[int], None]) -> None:
+        """Write the initial weights to a file. Raises as `offer`, also if they do not fit or are not as offered."""
+        if (free := shutil.disk_usage(file.parent).free) < terms.start_bytes:
+            raise ConfigError(
+                f"{file.parent}: the initial weights take {terms.start_bytes:,} bytes, and {free:,} are free. Remedy: "
+                "free disk space"
+            )
+
+        async def fetch() -> str:
+            digest, left = blake3.blake3(), terms.start_bytes
+            async with self._asking("start", terms) as (_, reader):
+                with disk_errors(file):
+                    out = file.open("wb", buffering=0)
+                with out:
+                    while left:
+                        chunk = await asyncio.wait_for(reader.readexactly(min(left, _CHUNK_BYTES)), _ANSWER_S)
+                        with disk_errors(file):
+                            write_all(out.fileno(), chunk)
+                        digest.update(chunk)
+                        left -= len(chunk)
+                        progress(terms.start_bytes - left)
+            return digest.hexdigest()
+
+        if await self._patiently(fetch, patience_s) != terms.start_digest:
+            raise ConfigError("the initial weights are not the offered ones. Remedy: repeat the command")
+
+    async def accept(self, terms: Terms, card: Member | None, waiting: Callable[[Sequence[str]], None]) -> Genesis:
+        """Accept, and wait until all have. The caller must check the genesis. Raises as `offer`, after `ABSENCE_S`."""
+        known: Sequence[str] = ()
+        while (reply := await self._patiently(lambda: self._ask("accept", terms, card), ABSENCE_S)).genesis is None:
+            if reply.waiting != known:
+                waiting(known := reply.waiting)
+            await asyncio.sleep(_HOLD_MIN_S)
+        return Genesis.checked(reply.genesis, "the founder's genesis")
+
+    async def confirm(self, terms: str, *, for_all: bool = False) -> None:
+        """Tell the founder that this site has the genesis, if it still listens.
+
+        Args:
+            terms: their digest.
+            for_all: also wait until the other sites have it.
+        """
+        with suppress(NoAnswer, Refused):
+            while (await self._patiently(lambda: self._ask("confirm", terms), _RETRY_S)).waiting and for_all:
+                await asyncio.sleep(_HOLD_MIN_S)
+
+    async def _patiently(self, attempt: Callable[[], Awaitable[Outcome]], seconds: float) -> Outcome:
+        deadline, warned = None, False
+        while True:
+            try:
+                return await attempt()
+            except NoAnswer as error:
+                deadline = deadline or time.monotonic() + seconds
+                if time.monotonic() >= deadline:
+                    raise
+                if seconds == ABSENCE_S and not warned:
+                    warned = True
+                    self._warn(f"no answer; trying again for {seconds / 60:g} minutes: {error}")
+            await asyncio.sleep(min(_RETRY_S, seconds))
+
+    async def _ask(self, kind: Kind, terms: Terms | str | None = None, card: Member | None = None) -> Reply:
+        async with self._asking(kind, terms, card) as (reply, _):
+            return reply
+
+    @asynccontextmanager
+    async def _asking(
+        self, kind: Kind, terms: Terms | str | None, card: Member | None = None
+    ) -> AsyncIterator[tuple[Reply, asyncio.StreamReader]]:
+        digest = terms.digest if isinstance(terms, Terms) else terms
+        request = Request.signed(kind, self._key, self._founder, self._secret, digest, card)
+        try:
+            reader, writer = streams_of(await connect(self._route, StreamEnd, self._tls, self._require_founder))
+        except Unreachable as error:
+            raise NoAnswer(*error.failures) from error
+        try:
+            writer.write(encode(request))
+            reply = await asyncio.wait_for(receive(Reply, reader), _ANSWER_S)
+            if reply.refusal is not None:
+                raise Refused(reply.refusal)
+            yield reply, reader
+        except OtherVersion as error:
+            raise Refused("version") from error
+        except Malformed as error:
+            raise ConfigError(f"the reply is invalid: {error}") from error
+        except (OSError, EOFError) as error:
+            raise NoAnswer from error
+        finally:
+            writer.transport.abort()
+
+    def _require_founder(self, transport: asyncio.BaseTransport) -> None:
+        """The handshake has proven that the other end has the private key of its certificate."""
+        certificate = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
+        if presented_key(certificate or b"") != self._founder:
+            raise Blocked(Cause.FOREIGN_CERTIFICATE, "it shows the certificate of another key, so nothing was sent")

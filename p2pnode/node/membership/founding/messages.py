@@ -1,0 +1,131 @@
+"""The requests of a site and the founder's replies. Each is JSON after its length in four bytes, big endian.
+
+They travel inside TLS to the founder's key. They hold no code and no paths. A refusal is a word from a fixed list, so
+the founder cannot put instructions on a site's screen.
+"""
+
+import asyncio
+import json
+from typing import Annotated, Any, Literal, TypeVar
+
+from pydantic import Field
+
+from p2pnode.config.genesis import Digest, Member, Name
+from p2pnode.config.keys import NodeKey, SignatureVerifier
+from p2pnode.config.settings import Settings, check
+from p2pnode.errors import ConfigError, Malformed
+from p2pnode.node.membership.founding.invitation import SECRET_BYTES
+from p2pnode.node.membership.founding.terms import START_BYTES_MAX
+from p2pnode.protocols.committee import MEMBERS_MAX
+from p2pnode.protocols.header import PeerId
+from p2pnode.user_files import RECORD_FILE_BYTES_MAX
+
+VERSION = 1
+
+REQUEST_BYTES_MAX = 2**15
+REPLY_BYTES_MAX = RECORD_FILE_BYTES_MAX
+
+MEMBERS_SECRET = bytes(SECRET_BYTES)
+"""Stands for the secret among members, whose keys admit them."""
+
+ROOM = b"founding"
+"""Where the founder listens at a relay, beside any node of the same key."""
+
+_LENGTH_BYTES = 4
+
+Kind = Literal["offer", "start", "accept", "confirm"]
+Refusal = Literal["unknown", "used", "expired", "changed", "card", "version"]
+
+
+class Request(Settings):
+    """What a site asks.
+
+    Args:
+        kind: "start" asks for the bytes of the initial weights, which follow the reply.
+        key, proof: the site's public key, and its signature on `statement`.
+        terms: the digest of the offer that the site means, in all but the request for it.
+        card: with which it accepts.
+    """
+
+    version: int = VERSION
+    kind: Kind
+    secret: Annotated[str, Field(pattern=r"^[0-9a-f]{32}$", repr=False)]
+    key: Digest
+    proof: Annotated[str, Field(pattern=r"^[0-9a-f]{128}$")]
+    terms: Digest | None = None
+    card: Member | None = None
+
+    @classmethod
+    def signed(
+        cls, kind: Kind, site: NodeKey, founder: bytes, secret: bytes, terms: str | None, card: Member | None = None
+    ) -> "Request":
+        proof = site.sign(_statement(founder, secret)).hex()
+        return cls(kind=kind, secret=secret.hex(), key=site.public_key.hex(), proof=proof, terms=terms, card=card)
+
+    def is_signed_for(self, founder: bytes) -> bool:
+        """Whether the sender has the private key. No other founder can use its proof."""
+        statement = _statement(founder, bytes.fromhex(self.secret))
+        return SignatureVerifier([bytes.fromhex(self.key)])(PeerId(0), statement, bytes.fromhex(self.proof))
+
+
+class Reply(Settings):
+    """What the founder answers.
+
+    Args:
+        genesis: the draft of an offer; after an acceptance the final one, once all have accepted.
+        start_bytes, start_digest: of the offer's initial weights.
+        waiting: the sites that have not accepted; after a confirmation, those that have not confirmed.
+    """
+
+    version: int = VERSION
+    refusal: Refusal | None = None
+    genesis: dict[str, Any] | None = None
+    start_bytes: Annotated[int, Field(ge=0, le=START_BYTES_MAX)] = 0
+    start_digest: Digest | None = None
+    waiting: Annotated[tuple[Name, ...], Field(max_length=MEMBERS_MAX, strict=False, fail_fast=True)] = ()
+
+
+Message = TypeVar("Message", Request, Reply)
+
+
+class OtherVersion(Malformed):
+    """The other side runs a release with another version of these messages."""
+
+
+def encode(message: Request | Reply) -> bytes:
+    data = message.model_dump_json().encode()
+    return len(data).to_bytes(_LENGTH_BYTES) + data
+
+
+def decode(kind: type[Message], data: bytes) -> Message:
+    """The message in these bytes, which lack the length.
+
+    Raises:
+        Malformed: if they hold none.
+    """
+    try:
+        values = json.loads(data)
+        if not isinstance(values, dict):
+            raise Malformed("a message is a JSON object")
+        if values.get("version") != VERSION:
+            raise OtherVersion("a message of another release")
+        return check(kind, values, "a message")
+    except (ValueError, RecursionError, ConfigError) as error:
+        raise Malformed(str(error)[:300]) from error
+
+
+async def receive(kind: type[Message], reader: asyncio.StreamReader) -> Message:
+    """Read one message.
+
+    Raises:
+        Malformed: if it is none, or too long.
+        OSError, EOFError: if the connection ends.
+    """
+    length = int.from_bytes(await reader.readexactly(_LENGTH_BYTES))
+    if length > (most := REQUEST_BYTES_MAX if kind is Request else REPLY_BYTES_MAX):
+        raise Malformed(f"a message of {length:,} bytes; the maximum is {most:,}")
+    return decode(kind, await reader.readexactly(length))
+
+
+def _statement(founder: bytes, secret: bytes) -> bytes:
+    return b"p2pnode/founding/v1\0" + founder + secret

@@ -1,0 +1,52 @@
+"""Four hospitals behind NAT, from nothing to two certified models. One reaches the outside only through a proxy."""
+
+import json
+
+import pytest
+
+from p2pnode.config.home import Home
+from p2pnode.storage.runs import Runs
+from tests.consortium import invitations, short_names, write_table
+from tests.nat import Nat, needs_nat
+
+SITES = {"a": 1, "b": 2, "c": 3, "d": 4}
+
+
+@needs_nat
+@pytest.mark.parametrize("meeting", ["relay", "open member"])
+def test_two_commands_at_each_site_give_a_certified_model_and_two_more_the_next(forks, tmp_path, meeting):
+    for name, number in SITES.items():
+        write_table(tmp_path / f"{name}.csv", number)
+    ports = {1: 7000} if meeting == "open member" else {}
+    with Nat(4, open_ports=ports, proxied={4}) as nat, forks.within(tmp_path) as start:
+
+        def at(site, *words):
+            where = SITES.get(site, site)
+            return start(*words, namespace=nat.namespace(where), environment=nat.environment(where))
+
+        def certified_model():
+            for node in [at(name, "run", name) for name in SITES]:
+                node.ends()
+            homes = [Home(tmp_path / name) for name in SITES]
+            results = [json.loads(home.result.read_text()) for home in homes]
+            assert all(result["certified"] for result in results)
+            assert sum(result["accuracy"] for result in results) / 4 > 0.8
+            (model,) = {home.model.read_bytes() for home in homes}
+            return model
+
+        place = f"--address={nat.outside(1)}:7000"
+        if meeting == "relay":
+            relay = at("public", "relay", "relay", f"--listen={nat.PUBLIC}:443")
+            place = "--relay=" + relay.wait_for(r"(ws://\S+/\S+)\s")[1]
+        founder = at("a", "invite", "a", "--site=b,c,d", place, "--f=1", "--table=a.csv", "--target=ill", "--steps=8")
+        sites = [at(name, "join", text, f"--table={name}.csv", "--yes") for name, text in invitations(founder).items()]
+        (first_name,) = short_names(founder, *sites)
+        for doctor in [at(name, "doctor", name, "--patience=1") for name in "abd"]:
+            doctor.ends()
+        first = certified_model()
+
+        proposer = at("c", "next", "propose", "c", "--model=mlp")
+        (second_name,) = short_names(proposer, *[at(name, "next", "approve", name, "--yes") for name in "abd"])
+        assert second_name != first_name
+        assert certified_model() != first
+        assert Runs(Home(tmp_path / "d")).home_of(1).model.read_bytes() == first

@@ -1,0 +1,165 @@
+"""`invite`, `join` and `next` on loopback. `tests/e2e/test_consortium.py` has them behind NAT."""
+
+import json
+import os
+import pty
+import signal
+import sys
+import time
+
+import pytest
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.node.membership.founding.invitation import Invitation
+from tests.consortium import invitations, short_names, write_table
+from tests.loopback import free_ports
+
+TASK = """
+import torch, p2pnode
+from torch import nn
+x = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
+def own(): return nn.Sequential(nn.Linear(4, WIDTH), nn.Linear(WIDTH, 1))
+task = p2pnode.task(own, (x, x[:, :1]), nn.MSELoss())
+"""
+
+SCRIPT = """
+import sys, torch, p2pnode
+model, data = torch.nn.Linear(3, 1), torch.rand(20, 3)
+data[7, 1] = float(sys.argv[1])
+with p2pnode.attach(model, None, data=data):
+    raise AssertionError("a check does not train")
+"""
+
+
+@pytest.fixture
+def start(forks, tmp_path):
+    with forks.within(tmp_path) as starting:
+        yield starting
+
+
+@pytest.fixture
+def port():
+    return f"--address=127.0.0.1:{free_ports(1)[0]}"
+
+
+def test_misfit_and_no_consent_keep_the_invitation_and_the_founder_can_amend_the_schema(start, port, tmp_path):
+    write_table(tmp_path / "a.csv", 1)
+    write_table(tmp_path / "b.csv", 2, wards=("east", "north"))
+    invite = ("invite", "a", "--site=b", port, "--table=a.csv")
+    founder = start(*invite, "--target=ill")
+    join = ("join", invitations(founder)["b"], "--table=b.csv")
+    refused = start(*join, "--yes").ends(2).err
+    assert "north" in refused
+    assert "The invitation stays valid" in refused
+    assert "--table is missing" in start(*join[:2], "--yes").ends(2).err
+    founder.kill(signal.SIGINT)
+    assert founder.code == 130
+    (tmp_path / "schema.toml").write_text(
+        start("schema", "a.csv", "--target=ill").ends().out.replace('"west"', '"west", "north"')
+    )
+    founder = start(*invite, "--schema=schema.toml")
+    assert invitations(founder) == {"b": join[1]}
+    unasked = start(*join).ends(2).err
+    assert "no terminal" in unasked
+    assert "all that leaves a site" in unasked
+    keyboard, terminal = pty.openpty()
+    try:
+        os.write(keyboard, b"\n")
+        assert "you did not agree" in start(*join, stdin=os.ttyname(terminal)).ends(1).err
+        assert not (tmp_path / "b").exists()
+        os.write(keyboard, b"y\n")
+        site = start(*join, stdin=os.ttyname(terminal))
+        (name,) = short_names(site, founder)
+    finally:
+        os.close(keyboard)
+        os.close(terminal)
+    shown = start("genesis", "show", "b").ends().out
+    assert name in shown
+    assert shown[shown.index("No sample") :] in site.err
+    assert Genesis.load(tmp_path / "b/genesis.json").training.data.columns[2].categories == ("east", "west", "north")
+
+
+def test_invitation_works_once_and_killed_commands_can_be_repeated(start, port, tmp_path):
+    invite = ("invite", "a", "--site=b,c", port, "--task=regression")
+    founder = start(*invite)
+    texts = invitations(founder)
+    first = start("join", texts["b"], "--yes")
+    first.wait_for("waiting for c")
+    first.kill()
+    founder.kill()
+    founder = start(*invite)
+    assert invitations(founder) == {"c": texts["c"]}
+    assert "has been used" in start("join", texts["b"], "--yes", "--home=thief").ends(2).err
+    last = start("join", texts["c"], "--yes").ends()
+    assert founder.code is None  # b still lacks the genesis
+    names = short_names(start("join", texts["b"], "--yes"), last, founder)
+    assert names == short_names(start("join", texts["b"]), start(*invite))
+    assert len(names) == 1
+    assert "has been used" in start("join", texts["b"], "--yes", "--home=thief", "--patience=0").ends(2).err
+    assert not (tmp_path / "thief").exists()
+    assert (tmp_path / "a/founding/roll.json").stat().st_mode & 0o077 == 0
+
+
+def test_founder_stops_when_an_invitation_expires(start, port):
+    founder = start("invite", "a", "--site=b", port, "--task=regression", "--expires=0", "--json").ends(1)
+    assert "the invitation of b has expired" in founder.err
+    assert "has expired" in start("join", json.loads(founder.out)["invitations"]["b"], "--patience=0").ends(2).err
+
+
+def test_own_task_gets_the_founders_weights_and_the_next_experiment_keeps_unnamed_options(start, port, tmp_path):
+    for folder, width in (("mine", 3), ("same", 3), ("wider", 5)):
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / "code.py").write_text(TASK.replace("WIDTH", str(width)))
+    founder = start("invite", "a", "--site=b", port, "--task=mine/code.py:task", "--steps=7", "--clip=2", "--wire=int8")
+    join = ("join", invitations(founder)["b"], "--yes", f"--address=127.0.0.1:{free_ports(1)[0]}")
+    assert "nothing is checked" in start(*join[:2]).ends(2).err
+    assert "it is another than the genesis'" in start(*join, "--task=wider/code.py:task").ends(2).err
+    assert len(short_names(start(*join, "--task=same/code.py:task"), founder)) == 1
+    a, b = Home(tmp_path / "a"), Home(tmp_path / "b")
+    assert (weights := a.start.read_bytes()) == b.start.read_bytes()
+    assert not NodeConfig.load(a.config).relay  # no site needs it
+    with b.config.open("a") as file:
+        file.write("threads = 1 # mine\n")
+
+    assert "this very experiment" in start("next", "propose", "b").ends(2).err
+    assert "no member proposes" in start("next", "approve", "a", "--patience=0").ends(1).err
+    proposer = start("next", "propose", "b", "--seed=1", "--lr=0.02")
+    assert "no terminal" in start("next", "approve", "a").ends(2).err
+    assert a.start.read_bytes() == weights
+    approver = start("next", "approve", "a", "--yes")
+    assert len(short_names(approver, proposer)) == 1
+    assert "seed: 0 → 1" in approver.err
+    genesis = Genesis.load(a.genesis)
+    assert (genesis.training.lr, genesis.training.steps, genesis.training.clip) == (0.02, 7, 2)
+    assert genesis.recipe.wire == "int8"
+    assert a.start.read_bytes() == b.start.read_bytes() != weights
+    assert "threads = 1 # mine" in b.config.read_text()
+
+
+def test_script_is_checked_at_the_site_and_its_random_weights_travel(start, port, tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    script = ("--", sys.executable, "train.py")
+    founder = start("invite", "a", "--site=b", port, *script, 3)
+    join = ("join", invitations(founder)["b"], "--yes")
+    refused = start(*join, *script, "nan").ends(2).err
+    assert "refused data: it has NaN" in refused
+    site = start(*join, *script, 3)
+    assert len(short_names(site, founder)) == 1
+    assert f"P2PNODE_HOME=b {sys.executable} train.py 3" in site.out
+    assert (tmp_path / "a/start.safetensors").read_bytes() == (tmp_path / "b/start.safetensors").read_bytes()
+
+
+def test_mistakes_are_refused_before_anything_is_written(rejected, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "src").mkdir()
+    text = Invitation("src", bytes(32), bytes(16), int(time.time()) + 60, "127.0.0.1:1").text
+    assert "mistyped" in rejected("join", text[:-1])
+    assert "is no home" in rejected("join", text)
+    assert "--relay URL" in rejected("invite", "a", "--site=b")
+    assert "--relay: " in rejected("invite", "a", "--site=b", "--relay=http://x")
+    assert "share the name" in rejected("invite", "a", "--site=a", "--address=127.0.0.1:1")
+    assert "--site St_Anna: " in rejected("invite", "a", "--site=St_Anna", "--address=127.0.0.1:1")
+    assert "n ≥ 4f+1" in rejected("invite", "a", "--site=b", "--address=127.0.0.1:1", "--f=1")
+    assert [path.name for path in tmp_path.rglob("*")] == ["src"]

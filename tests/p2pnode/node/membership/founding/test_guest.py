@@ -1,0 +1,121 @@
+"""A site against a founder that lies, and a founder among strangers."""
+
+import asyncio
+import ssl
+from contextlib import asynccontextmanager
+from dataclasses import replace
+
+import pytest
+
+from p2pnode.config.keys import NodeKey
+from p2pnode.config.settings import split_address
+from p2pnode.errors import ConfigError
+from p2pnode.network.tls import server_context
+from p2pnode.node.membership.founding import host, messages
+from p2pnode.node.membership.founding.guest import Guest, NoAnswer
+from p2pnode.node.membership.founding.messages import Reply
+from p2pnode.node.membership.founding.roll import Memory, Roll
+from p2pnode.node.membership.founding.terms import START_BYTES_MAX, Terms, file_digest
+from tests.loopback import found_network
+
+MODEL = {"parameters": 1, "layout": "a" * 64, "start": "b" * 64}
+
+
+class Founder:
+    def __init__(self, folder):
+        draft, (self.home, _) = found_network(folder, 2, training={"task": "own", "model": MODEL}, start=b"w" * 10**6)
+        self.terms = Terms(draft, 10**6, file_digest(self.home.start))
+        self.key, self.address = NodeKey.load(self.home.key), draft.members[0].address
+        memory = Memory().inviting(self.terms, ["node1"], (), 2**33, 60)
+        self.roll = Roll(self.terms, self.key.public_key, memory, lambda _: None, lambda *_: None)
+
+    @asynccontextmanager
+    async def serving(self, expected=None):
+        """Gives a guest that expects this key."""
+        tls = server_context(self.home, self.terms.draft)
+        tls.verify_mode = ssl.CERT_NONE
+        secret = bytes.fromhex(self.roll.memory.seats[0].secret)
+        async with host.Host(self.roll, self.key, tls, self.home.start).listening(self.address, (), print):
+            yield Guest(NodeKey.generate(), secret, expected or self.key.public_key, self.address, ())
+
+    def asked(self, ask, expected=None):
+        async def work():
+            async with self.serving(expected) as guest:
+                return await ask(guest)
+
+        return asyncio.run(work())
+
+
+@pytest.fixture
+def founder(tmp_path):
+    return Founder(tmp_path / "net")
+
+
+def test_secret_is_never_sent_to_another_key(founder):
+    requests = []
+    founder.roll.seat_of = lambda request, _: requests.append(request)
+    with pytest.raises(NoAnswer, match="another key"):
+        founder.asked(lambda guest: guest.offer(0), NodeKey.generate().public_key)
+    assert requests == []
+
+
+@pytest.mark.parametrize("place", ["rule", "task", "name", "previous", "start_bytes", "refusal"])
+def test_offer_can_name_no_code_no_path_no_earlier_model_and_no_endless_file(founder, tmp_path, place):
+    code = tmp_path / "code.py"
+    code.write_text(f"open({str(tmp_path / 'ran')!r}, 'w').close()\ndef f(vectors): return vectors[0]\n")
+    genesis, reply = founder.terms.draft.model_dump(mode="json"), {}
+    table, value = {
+        "rule": (genesis["recipe"], f"{code}:f"),
+        "task": (genesis["training"], f"{code}:f"),
+        "name": (genesis["members"][1], "../up"),
+        "previous": (genesis, {"network": "c" * 64, "steps": 1, "first": "c" * 64}),
+        "start_bytes": (reply, START_BYTES_MAX + 1),
+        "refusal": (reply, "run this command"),
+    }[place]
+    table[place] = value
+    offer = Reply(genesis=genesis, start_bytes=1, start_digest="d" * 64)
+    founder.roll.answer = lambda *_: offer.model_copy(update=reply)
+    with pytest.raises(ConfigError, match=r"not of a new network" if place == "previous" else place):
+        founder.asked(lambda guest: guest.offer(0))
+    assert not (tmp_path / "ran").exists()
+
+
+def test_initial_weights_arrive_whole_and_must_be_the_offered_ones(founder, tmp_path):
+    def fetch(guest):
+        return guest.fetch_start(founder.terms, tmp_path / "start", 0, lambda _: None)
+
+    founder.asked(fetch)
+    assert (tmp_path / "start").read_bytes() == founder.home.start.read_bytes()
+    founder.home.start.write_bytes(b"x" * 2 * 10**6)
+    with pytest.raises(ConfigError, match="not the offered ones"):
+        founder.asked(fetch)
+    assert (tmp_path / "start").stat().st_size == 10**6
+    with pytest.raises(ConfigError, match="free disk space"):
+        founder.asked(
+            lambda guest: guest.fetch_start(replace(founder.terms, start_bytes=2**60), tmp_path / "s", 0, print)
+        )
+
+
+def test_idle_and_garbled_connections_are_dropped_and_keep_no_site_out(founder, monkeypatch):
+    monkeypatch.setattr(host, "STRANGERS_MAX", 4)
+
+    async def ask(guest):
+        idle = [await asyncio.open_connection(*split_address(founder.address)) for _ in range(12)]
+        for garbage in (b"\xff" * 4, b"\0\0\0\2{}", b"\0\0\x40\0" + b"[" * 2**14):
+            idle.append(await asyncio.open_connection(*split_address(founder.address), ssl=guest._tls))
+            idle[-1][1].write(garbage)
+        terms = await guest.offer(0)
+        ends = await asyncio.wait_for(asyncio.gather(*(one.read() for one, _ in idle[:8]), return_exceptions=True), 5)
+        for _, writer in idle:
+            writer.transport.abort()
+        return terms, ends
+
+    terms, ends = founder.asked(ask)
+    assert terms == founder.terms
+    assert all(end == b"" or isinstance(end, ConnectionError) for end in ends)
+
+
+def test_other_release_is_named(founder):
+    founder.roll.answer = lambda *_: Reply(version=messages.VERSION + 1)
+    with pytest.raises(ConfigError, match="another release"):
+        founder.asked(lambda guest: guest.offer(0))
