@@ -18,6 +18,7 @@ from benchmarks import (  # noqa: F401  registers its commands
     own_optimizer,
     poisons,
     pretrained,
+    relay,
     rounds,
     rules,
     scale,

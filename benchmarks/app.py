@@ -63,6 +63,10 @@ def main() -> None:
 
     scripts/bench link                         vectors over a link, compared with a bare socket
 
+    scripts/bench relay                        a relay's throughput beside socat's, and its memory
+
+    scripts/bench relayed-rounds               rounds through a relay, compared with direct links
+
     scripts/bench round --data-dir data/mnist  steps per second, compared with plain averaging
 
     scripts/bench trace --out step.json        one step of all nodes, to open in https://ui.perfetto.dev

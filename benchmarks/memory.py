@@ -19,6 +19,11 @@ def peak() -> int:
     return _field("self/status", "VmHWM")
 
 
+def peak_of(pid: int) -> int:
+    """Peak memory in bytes of another process. Needs Linux."""
+    return _field(f"{pid}/status", "VmHWM")
+
+
 def libraries() -> int:
     """Bytes of library code and tables, which the kernel shares between processes. Needs Linux."""
     return _field("self/status", "RssFile")
