@@ -16,16 +16,27 @@ from p2pnode.network.relay.server import Relay, new_token
 class MeddlingRelay(Relay):
     """Forwards what `meddle(data, sink)` returns instead of each message: pairs of a sink and bytes.
 
-    `carried` counts the bytes that came for each sink.
+    `carried` counts the bytes that came for each sink. `of_vectors` has the sinks of each link's second stream.
     """
 
     def __init__(self, *arguments, **options):
         super().__init__(*arguments, **options)
         self.meddle = lambda data, sink: [(sink, data)]
-        self.carried = {}
+        self.carried, self.of_vectors, self._pairs = {}, set(), {}
+
+    async def _call(self, end, request):
+        if (pair := (request.key, request.target)) in self._pairs.values():
+            self.of_vectors.add(end.websocket)
+        self._pairs[end] = pair
+        try:
+            await super()._call(end, request)
+        finally:
+            del self._pairs[end]
 
     async def _forward(self, source, sink):
         relay, websocket = self, sink.websocket
+        if source.websocket in self.of_vectors:
+            self.of_vectors.add(websocket)
 
         class Meddled:
             close = websocket.close
@@ -42,11 +53,11 @@ class MeddlingRelay(Relay):
 
 
 @asynccontextmanager
-async def relaying(kind=Relay, tls=None, port=0, token=None, **options):
-    """A relay on loopback, with its `url` and the `task` that serves it."""
-    server, token = socket.create_server(("127.0.0.1", port), backlog=1024), token or new_token()
+async def relaying(kind=Relay, tls=None, host="127.0.0.1", port=0, token=None, **options):
+    """A relay, with its `url` and the `task` that serves it."""
+    server, token = socket.create_server((host, port), backlog=1024), token or new_token()
     relay = kind(token, tls, **options)
-    relay.url = RelayUrl(f"127.0.0.1:{server.getsockname()[1]}", token, tls is not None)
+    relay.url = RelayUrl(f"{host}:{server.getsockname()[1]}", token, tls is not None)
     relay.task = asyncio.create_task(relay.serve(server))
     try:
         await asyncio.sleep(0)

@@ -31,3 +31,12 @@ def test_pods_use_a_loaded_image_keep_the_mode_of_keys_and_do_not_exit():
         node[one]["periodSeconds"] * node[one]["failureThreshold"] for one in ("startupProbe", "livenessProbe")
     )
     assert life >= start, "a change of members builds the node again"
+
+
+def test_services_of_the_relay_keep_its_url_and_log_no_token():
+    (relay,) = yaml.safe_load((ROOT / "compose.relay.yaml").read_text())["services"].values()
+    assert relay["command"][1].startswith(relay["volumes"][0].partition(":")[2])
+    assert "--hide-token" in relay["command"]
+    unit = (ROOT / "deploy/systemd/p2pnode-relay.service").read_text()
+    assert "StateDirectory=p2pnode-relay\n" in unit
+    assert "relay /var/lib/p2pnode-relay --hide-token" in unit

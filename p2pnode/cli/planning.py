@@ -11,6 +11,7 @@ from p2pnode.cli import options, scripts, tables
 from p2pnode.cli.console import print_result, print_status
 from p2pnode.cli.data_options import RecipeForData
 from p2pnode.cli.genesis_options import Exchange, Learning, data_folder, genesis_values, task_spec_from_options
+from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
 
 LISTS = ("rules", "attacks", "recipes", "tasks")
@@ -53,6 +54,10 @@ def plan(
             "default: all nodes on this machine, as in `testnet`."
         ),
     ] = None,
+    genesis: Annotated[
+        Path | None,
+        typer.Option(help="Take the number of nodes and f from this genesis, and name the relays that it depends on."),
+    ] = None,
     as_json: options.AsJson = False,
 ) -> None:
     """Estimate what a network tolerates and costs: guarantees, bytes, memory, disk and time per step.
@@ -74,6 +79,19 @@ def plan(
     from p2pnode.testbed.planning.cost_model import bits_per_second
     from p2pnode.testbed.planning.plan import plan
 
+    relays: list[str] = []
+    if genesis is not None:
+        from p2pnode.network.routes import sole_relays
+
+        for name in ("nodes", "byzantine"):
+            if (source := context.get_parameter_source(name)) is not None and source.name != "DEFAULT":
+                raise ConfigError(f"--{name}: the genesis sets it. Remedy: leave it out")
+        network = Genesis.load(genesis)
+        nodes, byzantine, recipe = len(network.members), network.f, recipe or network.recipe.name
+        relays = [str(relay) for relay in sole_relays(network)]
+        print_status(
+            "[bold]genesis[/]", f"{nodes} nodes, f = {byzantine}, {recipe}; the training is that of the options"
+        )
     rate = None if link is None else bits_per_second(link)
     exchange = Exchange(
         rule,
@@ -100,7 +118,10 @@ def plan(
     values = genesis_values(byzantine, recipe, exchange, learning, spec)
     print_status("measuring", "this machine")
     estimate = plan(values, nodes, None if folder is None else Path(folder), rate, own, len(spec.start) if spec else 0)
+    estimate["sole_relays"] = relays
     print_result(compat.with_former_plan_keys(estimate), lambda _: tables.forecast(estimate), as_json=as_json)
+    for relay in relays:
+        print_status("[yellow]note[/]", f"the network stops if the relay {relay} does. Remedy: add a second relay")
 
 
 @commands.command("list")

@@ -92,6 +92,9 @@ class Machines:
         float | None, typer.Option(min=0, help="One-way delay of each node's link in ms; needs --engine netns.")
     ] = None
     image: Annotated[str | None, typer.Option(help="Container image; default: p2pnode.")] = None
+    relay: Annotated[bool, typer.Option("--relay", help="Run all links through one relay, as behind firewalls.")] = (
+        False
+    )
 
 
 @dataclass(frozen=True)
@@ -134,6 +137,8 @@ def run_testnet(
 
       p2pnode testnet --page
 
+      p2pnode testnet --relay
+
       p2pnode testnet --task mnist --data-dir data/mnist --recipe monna --alpha 1
 
       p2pnode testnet --task examples/own_cnn.py:task --nodes 5
@@ -149,7 +154,11 @@ def run_testnet(
     if script := scripts.script_of(context):
         unused = {"table": data.table, "poisoned_share": committee.poisoned_share, "evaluations": evaluations}
         scripts.refuse_with_script(unused | {"compare": compare})
-    plan = replace(_plan(out, committee, recipe, exchange, learning, data, stall, tensorboard, script), compare=compare)
+    plan = replace(
+        _plan(out, committee, recipe, exchange, learning, data, stall, tensorboard, script),
+        compare=compare,
+        relay=machines.relay,
+    )
     plan = plan if evaluations is None else replace(plan, evaluations=evaluations)
     if machines.engine == "containers":
         _check_containers(plan, learning.task)
@@ -255,6 +264,7 @@ def _check_containers(plan: "TestnetConfig", task: str) -> None:
         (plan.source and f"task {task}", "your code is not in the image"),
         (any(map(is_code_reference, plan.attacks)) and "attack", "your code is not in the image"),
         (own_rule_file(plan.values["recipe"]["rule"]) and "rule", "your code is not in the image"),
+        (plan.relay and "relay", "containers cannot reach a relay on this machine"),
         (plan.tensorboard and "tensorboard", "containers write to their homes only"),
     ):
         if option:
@@ -314,8 +324,10 @@ def _run(
 
     import uvloop
 
+    from p2pnode.network.relay.service import load_url
     from p2pnode.testbed.testnet.dashboard import TestnetDashboard
     from p2pnode.testbed.testnet.perturbed_testnet import PerturbedTestnet
+    from p2pnode.testbed.testnet.relaying import FOLDER
     from p2pnode.testbed.testnet.supervision import describe_stop
     from p2pnode.testbed.testnet.testnet import NodeView, Testnet
 
@@ -359,5 +371,7 @@ def _run(
     except asyncio.CancelledError:
         resume = f"The script with P2PNODE_HOME={plan.out}/NODE" if plan.script else f"`p2pnode run {plan.out}/NODE`"
         again = f"{resume} continues each; the same command begins anew"
+        if plan.relay and (url := load_url(plan.out / FOLDER)) is not None:
+            again += f". The nodes need `p2pnode relay {plan.out / FOLDER} --listen {url.address}`"
         print_status("[yellow]interrupted[/]", f"{describe_stop(nodes, plan.out)}. {again}")
         raise typer.Exit(EXIT_INTERRUPTED) from None

@@ -16,6 +16,7 @@ from typing import Any, ClassVar, Self
 from pydantic import Field, model_validator
 
 from p2pnode.config.genesis import Digest, Genesis, Member, Name, PreviousEpoch
+from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings import Settings, check
 from p2pnode.errors import ConfigError
 from p2pnode.formats import CHANGE
@@ -264,8 +265,31 @@ def _members(genesis: Genesis, change: ChangeDocument) -> list[dict[str, Any]]:
     for card in change.add:
         if card.name in present:
             raise ConfigError(f"{card.name}: is a member. Remedy: replace it, or give the new one another name")
-    cards = present | {card.name: card for card in (*change.replace, *change.add)}
+    known = _known_relays(genesis)
+    cards = present | {
+        card.name: card.with_relays(lambda relay: known.get(relay.text, relay).text)
+        for card in (*change.replace, *change.add)
+    }
     return [card.model_dump() for name, card in cards.items() if name not in change.remove]
+
+
+def _known_relays(genesis: Genesis) -> dict[str, RelayUrl]:
+    """The relays of the members, by their URLs without tokens."""
+    return {relay.hidden: relay for member in genesis.members for relay in map(RelayUrl.parse, member.relays)}
+
+
+def without_known_tokens(genesis: Genesis, change: ChangeDocument) -> ChangeDocument:
+    """The change without the tokens that the members have already; `next_genesis` puts them back.
+
+    A model's certificate contains every decided change, and anyone may get it.
+    """
+    known = _known_relays(genesis)
+
+    def shown(relay: RelayUrl) -> str:
+        return relay.hidden if known.get(relay.hidden) == relay else relay.text
+
+    lists = {name: tuple(card.with_relays(shown) for card in getattr(change, name)) for name in ("add", "replace")}
+    return change.model_copy(update=lists)
 
 
 def require_new_addresses(genesis: Genesis, change: ChangeDocument) -> None:

@@ -6,7 +6,7 @@ hash leaves out addresses and relays, so that a member can move.
 
 import json
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
@@ -108,6 +108,10 @@ class Member(Settings):
     def where(self) -> str:
         """Its address and relays, without their secrets."""
         return ", ".join(filter(None, (self.address, *(f"relay {RelayUrl.parse(url)}" for url in self.relays))))
+
+    def with_relays(self, rewrite: Callable[[RelayUrl], str]) -> Self:
+        """This card with each relay's URL rewritten."""
+        return self.model_copy(update={"relays": tuple(rewrite(RelayUrl.parse(url)) for url in self.relays)})
 
     @property
     def card_text(self) -> str:
@@ -467,6 +471,12 @@ class Genesis(Settings):
     def text(self) -> str:
         """The content of its file."""
         return self.model_dump_json(indent=2) + "\n"
+
+    @property
+    def public(self) -> Self:
+        """The same network without the relays' tokens, for those who only verify its proofs and models."""
+        members = tuple(member.with_relays(lambda relay: relay.hidden) for member in self.members)
+        return self.model_copy(update={"members": members})
 
     def save(self, path: Path) -> None:
         path.write_text(self.text)

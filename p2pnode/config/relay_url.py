@@ -17,6 +17,9 @@ CONNECTIONS_MAX = 512
 TOKEN = r"[A-Za-z0-9_-]{22,64}"
 """At least 128 bits in base64url."""
 
+HIDDEN = "hidden-hidden-hidden-hidden"
+"""Stands for a token in what others may see."""
+
 _URL = re.compile(rf"(wss?)://([A-Za-z0-9._-]{{1,253}}|\[[0-9A-Fa-f:.]{{2,45}}\])(?::([0-9]{{1,5}}))?/({TOKEN})")
 _ADDRESS: TypeAdapter[str] = TypeAdapter(Address)
 
@@ -56,6 +59,11 @@ class RelayUrl:
     def text(self) -> str:
         """The whole URL, with its secret."""
         return f"{self}/{self.token}"
+
+    @property
+    def hidden(self) -> str:
+        """The URL with `HIDDEN` for its token."""
+        return f"{self}/{HIDDEN}"
 
 
 def _is_url(text: str) -> str:

@@ -10,13 +10,15 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from p2pnode.network.relay.outbound import OPENED
+
 _running: dict[Path, Collection[int]] = {}
 """The lock file and the ports of each node of this process."""
 
 
 @contextmanager
 def kept_from_children(lock: Path, ports: Collection[int]) -> Iterator[None]:
-    """Inside, a forked child drops the lock file, and each TCP socket that has one of these ports at either end."""
+    """Inside, a forked child drops the lock file, the sockets that the node dialed, and those with these ports."""
     _running[lock] = ports
     try:
         yield
@@ -27,10 +29,11 @@ def kept_from_children(lock: Path, ports: Collection[int]) -> Iterator[None]:
 def _drop_in_child() -> None:
     if not _running:
         return
+    dialed = {connection.fileno() for connection in OPENED}
     with Path(os.devnull).open("rb") as nothing:
         for fd in [int(path.name) for path in Path("/dev/fd").iterdir()]:
             with suppress(OSError):
-                if _belongs_to_a_node(fd):
+                if fd in dialed or _belongs_to_a_node(fd):
                     os.dup2(nothing.fileno(), fd, inheritable=False)  # its object may still close this number
     _running.clear()
 

@@ -23,6 +23,22 @@ _OFFER = re.compile(rf"(wss?) ({TOKEN})".encode())
 _LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "127.0.0.1"}
 
 
+def sole_relays(genesis: Genesis) -> list[RelayUrl]:
+    """The relays on the cards without which no n−f members can all link to each other.
+
+    Members with neither an address nor a second relay lose their links to each other. A member's relay fails with it.
+    """
+    cards = [(member.address, {RelayUrl.parse(url) for url in member.relays}) for member in genesis.members]
+    relays = {str(relay): relay for _, listed in cards for relay in listed}
+    sole = []
+    for name, relay in sorted(relays.items()):
+        stranded = sum(address is None and set(map(str, listed)) == {name} for address, listed in cards)
+        hosts = sum(address == relay.address for address, _ in cards)
+        if stranded > 1 and stranded - 1 + hosts > genesis.f:
+            sole.append(relay)
+    return sole
+
+
 class Routes:
     """Chooses the ways to each peer. After a relayed link has ended, the next attempt leaves its relay out."""
 

@@ -71,6 +71,7 @@ from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
 from p2pnode.updates.payload import Claim, UpdateFormat
 from p2pnode.vectors import digest_of
+from tests.fuzz import relays
 from tests.p2pnode.config.test_genesis import GENESIS, VALUES, member
 from tests.p2pnode.network.test_channels import HEAD_BYTES, FakeTransport, framed, on_wire
 from tests.p2pnode.network.test_codec import CHOSEN, EVIDENCE, IN_ROUNDS, ONE_OF_EACH
@@ -194,7 +195,15 @@ def _received_messages(stream, sizes):
 def _reads_vector_channel(data, compression=False):
     stream, sizes = _pieces(data)
     transport = FakeTransport()
-    channel = VectorChannel(_Receiver(), PLENTY, MESSAGE_BYTES_MAX, PartialTransfers(), 0, compression=compression)
+    channel = VectorChannel(
+        _Receiver(),
+        PLENTY,
+        MESSAGE_BYTES_MAX,
+        PartialTransfers(),
+        0,
+        compression=compression,
+        on_beat=(lambda *_: None) if compression else None,
+    )
     channel.connection_made(transport)
     while stream and transport.reading and channel.open:
         room = channel.get_buffer(-1)
@@ -217,7 +226,8 @@ def _compressed_streams():
     steps = [step for step, verdict in enumerate(Admission) if verdict in (Admission.TAKE, Admission.DISCARD)]
     frame = Compressor().frame(VECTOR.data)
     heads = [struct.pack(">QBHQQ32s", step, 1, 2, VECTOR.nbytes, 2**63, digest_of(VECTOR)) for step in steps]
-    return [bytes([size] * _SIZES) + b"".join(head + frame for head in heads) for size in (0, 3, 200)]
+    beat = struct.pack(">QBHQQ32s", 1000, 0, 0, 5, 2**64 - 1, b"")
+    return [bytes([size] * _SIZES) + b"".join(beat + head + frame for head in heads) for size in (0, 3, 200)]
 
 
 def _control_streams():
@@ -650,6 +660,11 @@ TARGETS = {
     "control-channel": Target(_reads_control_channel, _control_streams, (*_FRAMES, *_MSGPACK)),
     "vector-channel": Target(_reads_vector_channel, _vector_streams, (b"\0" * 7 + b"\x10", b"\xff" * 8)),
     "compressed": Target(lambda data: _reads_vector_channel(data, True), _compressed_streams, (b"\x28\xb5\x2f\xfd",)),
+    "relay-request": Target(relays.reads_request, relays.requests, (b"\0" * 32, b"\xff"), relays.proven),
+    "relay-url": Target(relays.reads_url, lambda: relays.URLS, relays.URL_WORDS),
+    "relay-port": Target(relays.reads_first_bytes, lambda: [b"GET /", b"\x16\3\1\0\x09\x08http/1.1"], (b"\xff",)),
+    "proxy-url": Target(relays.reads_proxy, lambda: [b"http://user:secret@proxy:3128"], relays.URL_WORDS),
+    "proxy-answer": Target(relays.reads_tunnel, lambda: [b"HTTP/1.1 200 OK\r\n\r\n"], relays.HEAD_WORDS),
     "connectivity": Target(_reads_connectivity, lambda: [b'{"linked":[1,2],"apart":[[1,2]]}'], _JSON),
     "table": Target(_accepted(_read_table), _table_samples, (b'"', b",", b";", b"\n", b"1.234", b"1e999", b"\xff\xfe")),
     "schema": Target(_accepted(load_schema), lambda: [schema_text(test_rows.SCHEMA).encode()], _TOML),

@@ -31,7 +31,7 @@ from p2pnode.network.relay.greeting import (
     Wish,
     place_of,
 )
-from p2pnode.network.relay.outbound import open_socket, proxy_for, trusted_roots
+from p2pnode.network.relay.outbound import OPENED, open_socket, proxy_for, trusted_roots
 
 _WebSocket: TypeAlias = "aiohttp.ClientWebSocketResponse[Any]"
 
@@ -218,6 +218,7 @@ async def _stream(
     async with AsyncExitStack() as opened:
         websocket = await opened.enter_async_context(_granted(relay, identity, wish, room, target, seconds))
         near, far = socket.socketpair()
+        OPENED.update((near, far))
         near.setblocking(False)
         far.setblocking(False)
         opened.enter_context(far)

@@ -15,6 +15,7 @@ from functools import lru_cache, partial
 from ipaddress import ip_address, ip_network
 from typing import Self
 from urllib.parse import unquote_to_bytes, urlsplit
+from weakref import WeakSet
 
 from p2pnode.config.settings import split_address
 from p2pnode.network.addresses import try_addresses
@@ -22,6 +23,9 @@ from p2pnode.network.relay.failures import Blocked, Cause, Way, failure_of
 
 ALPN = "http/1.1"
 """Offered to a `wss://` relay. Links offer none, so one port can tell them apart."""
+
+OPENED: WeakSet[socket.socket] = WeakSet()
+"""The sockets that this package has opened. A forked child must drop them, or closed links would stay open."""
 
 _ROOT_FILES = ("SSL_CERT_FILE", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE")
 _ANSWER_BYTES_MAX = 16 * 1024
@@ -96,7 +100,7 @@ def _setting(name: str) -> str:
 async def open_direct(ip: str, port: int) -> socket.socket:
     """A connected socket that does not block."""
     family, kind, _, _, target = socket.getaddrinfo(ip, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)[0]
-    connection = socket.socket(family, kind)
+    OPENED.add(connection := socket.socket(family, kind))
     try:
         connection.setblocking(False)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

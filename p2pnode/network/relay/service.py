@@ -48,7 +48,7 @@ async def run_relay(
     """
     tls = None if certificate is None else relay_context(*certificate)
     earlier = load_url(folder)
-    _allow_descriptors(connections_max)
+    allow_descriptors(connections_max)
     try:
         server = listen(listen_at)
     except OSError as error:
@@ -59,15 +59,20 @@ async def run_relay(
             public = f"{host}:{server.getsockname()[1]}"
         url = _url_of(public, new_token() if earlier is None else earlier.token, secure=tls is not None)
         if url != earlier:
-            with disk_errors(folder):
-                folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            replace_file(folder / URL_FILE, lambda fd: write_all(fd, f"{url.text}\n".encode()))
+            save_url(folder, url)
         serving = asyncio.create_task(Relay(url.token, tls, connections_max, metrics=True).serve(server))
         for number in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(number, serving.cancel)
         ready(url)
         with suppress(asyncio.CancelledError):
             await serving
+
+
+def save_url(folder: Path, url: RelayUrl) -> None:
+    """Write the URL, for its owner alone. Raises `DiskError` if the disk fails."""
+    with disk_errors(folder):
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    replace_file(folder / URL_FILE, lambda fd: write_all(fd, f"{url.text}\n".encode()))
 
 
 def load_url(folder: Path) -> RelayUrl | None:
@@ -130,7 +135,8 @@ def _own_host() -> str:
     return str(max(ips, key=lambda ip: ip.is_global)) if ips else socket.gethostname()
 
 
-def _allow_descriptors(connections_max: int) -> None:
+def allow_descriptors(connections_max: int) -> None:
+    """Raise this process' limit of open files for a relay, or raise `ConfigError`."""
     needed = connections_max + WAITING_MAX + _SPARE_DESCRIPTORS
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != resource.RLIM_INFINITY and soft < needed:
@@ -138,6 +144,6 @@ def _allow_descriptors(connections_max: int) -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
         except (ValueError, OSError) as error:
             raise ConfigError(
-                f"--connections {connections_max}: it needs {needed} open files, and {hard} are allowed. Remedy: "
+                f"a relay of {connections_max} connections needs {needed} open files, and {hard} are allowed. Remedy: "
                 "choose fewer, or raise the limit"
             ) from error

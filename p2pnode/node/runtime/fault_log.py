@@ -95,7 +95,7 @@ class FaultLog:
     def _save_proof(self, peer: PeerId, proof: Equivocation) -> None:
         path = self._proof_file(peer)
         make_folder(path.parent)
-        replace_file(self._genesis_file(peer), lambda fd: write_all(fd, self._genesis.text.encode()))
+        replace_file(self._genesis_file(peer), lambda fd: write_all(fd, self._genesis.public.text.encode()))
         replace_file(path, lambda fd: write_all(fd, encode_evidence(proof)))
 
     def _verify_command(self, peer: PeerId) -> list[str]:

@@ -96,6 +96,10 @@ class NetnsProvider(ProcessProvider):
             run_tool(["ip", "link", "del", self._port(host)], check=False)
         run_tool(["ip", "link", "del", self._bridge], check=False)
 
+    @property
+    def host(self) -> str:
+        return f"{self._network}.254"
+
     def address(self, host: int) -> str:
         """The IPv4 address of a host."""
         return f"{self._network}.{host + 1}"
@@ -147,7 +151,7 @@ class NetnsProvider(ProcessProvider):
 
     def _make(self) -> None:
         run_tool(["ip", "link", "add", self._bridge, "type", "bridge"])
-        run_tool(["ip", "address", "add", f"{self._network}.254/24", "dev", self._bridge])
+        run_tool(["ip", "address", "add", f"{self.host}/24", "dev", self._bridge])
         run_tool(["ip", "link", "set", self._bridge, "up"])
         self._netem = self._delay_s > 0 and _has_netem(self._bridge)
         for host in range(self._count):

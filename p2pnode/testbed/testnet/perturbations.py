@@ -177,7 +177,8 @@ def _mistakes(one: Perturbation, net: TestnetTopology, byzantine: set[str]) -> I
     if (one.kind == "slow") != (one.megabits is not None):
         yield "megabits", "only kind slow has a rate, and it needs one. Remedy: write it there, or leave it out here"
     if one.kind not in net.faults:
-        yield "kind", f"--engine {net.engine} cannot inject {one.kind}. Remedy: use --engine netns"
+        remedy = "leave out --relay" if net.engine == "netns" and "slow" in net.faults else "use --engine netns"
+        yield "kind", f"--engine {net.engine} cannot inject {one.kind}. Remedy: {remedy}"
     if one.kind == "partition" and len(one.nodes) == len(net.names):
         yield "nodes", "the other side is empty. Remedy: list the nodes of one side only"
     if one.kind == "liar" and (count := len(byzantine | set(one.nodes))) > net.f:

@@ -228,6 +228,8 @@ def topology(plan: TestnetConfig, engine: str) -> TestnetTopology:
     names = tuple(f"node{i}" for i in range(plan.nodes))
     honest, steps = plan.nodes - plan.byzantine, plan.values["training"]["steps"]
     faults = _PROVIDERS[engine].faults
+    if plan.relay:  # these drop packets between nodes, and relayed ones exchange none
+        faults = tuple(kind for kind in faults if kind not in ("disconnect", "partition"))
     return TestnetTopology(names[:honest], names[honest:], plan.values["f"], steps, engine, faults)
 
 

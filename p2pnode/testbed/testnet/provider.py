@@ -92,6 +92,11 @@ class Provider(ABC):
     preloads: ClassVar[bool] = True
     """Whether nodes share the memory of a process that loaded torch and the data."""
 
+    @property
+    def host(self) -> str:
+        """The IP address at which the nodes reach this machine."""
+        return "127.0.0.1"
+
     def __enter__(self) -> Self:
         return self
 

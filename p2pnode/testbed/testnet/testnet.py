@@ -12,7 +12,7 @@ import statistics
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
 from itertools import cycle
 from pathlib import Path
@@ -25,12 +25,15 @@ from safetensors.numpy import load_file
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home, NetworkFolder
 from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.relay_url import RelayUrl
 from p2pnode.errors import ConfigError
 from p2pnode.json_text import dump_json
+from p2pnode.network.relay.service import save_url
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, create_network
 from p2pnode.testbed.attacks.registry import PoisonTarget, has_backdoor, poison_attack
 from p2pnode.testbed.testnet.processes import ProcessProvider
 from p2pnode.testbed.testnet.provider import NodeView, Provider, TestnetFailed, free_ports
+from p2pnode.testbed.testnet.relaying import FOLDER, relaying
 from p2pnode.testbed.testnet.scripts import script_notes, script_order
 from p2pnode.testbed.testnet.supervision import BUSY_STALLS, work_of
 
@@ -74,6 +77,7 @@ class TestnetConfig:
         sites: the settings of each honest node's table. Byzantine nodes train on these tables too, in turn.
         compare: as in `NodeConfig`.
         script: the command of the user's script, which each member runs; empty for plain nodes.
+        relay: whether all links run through one relay.
     """
 
     out: Path
@@ -95,6 +99,7 @@ class TestnetConfig:
     compare: bool | None = None
     script: tuple[str, ...] = ()
     poison_target: PoisonTarget = "ascent"
+    relay: bool = False
 
 
 Watcher = Callable[[list[NodeView]], None]
@@ -124,6 +129,7 @@ class Testnet:
             for i in range(plan.nodes)
         ]
         self.genesis: Genesis | None = None
+        self._relay: RelayUrl | None = None
         self._fork_server: asyncio.subprocess.Process | None = None
         self._moved = (0, 0.0)
         """Steps and gradients of all honest nodes, and when that number last changed."""
@@ -140,8 +146,11 @@ class Testnet:
             TestnetFailed: if honest nodes failed or stalled.
             ConfigError: if a setting or a data file is wrong, or no theorem covers the recipe.
         """
-        self._create()
-        async with self._forking() as reports:
+        async with AsyncExitStack() as running:
+            if self.plan.relay:
+                self._relay = await running.enter_async_context(relaying(self.plan.provider.host, self.plan.nodes))
+            self._create()
+            reports = await running.enter_async_context(self._forking())
             if self.plan.provider.preloads and not self.plan.script:
                 await self._preload(reports)
             for node in self.nodes:
@@ -169,9 +178,9 @@ class Testnet:
     def _create(self) -> None:
         plan = self.plan
         # Reject wrong settings before an earlier run is moved.
-        build_genesis(
-            [MemberSpec(node.name, f"127.0.0.1:{i + 1}", {}) for i, node in enumerate(self.nodes)], plan.values
-        )
+        relays = () if self._relay is None else (self._relay.text,)
+        drafts = [MemberSpec(node.name, f"127.0.0.1:{i + 1}", {}, relays=relays) for i, node in enumerate(self.nodes)]
+        build_genesis(drafts, plan.values)
         steps = int(plan.values["training"]["steps"])
         settings = {
             "data_dir": plan.data_dir,
@@ -187,20 +196,26 @@ class Testnet:
                 plan.provider.place(self.nodes, settings), self.nodes, cycle(plan.sites or [{}])
             )
         ]
+        if relays:
+            members = [replace(member, address=None, relays=relays) for member in members]
         archive_previous_run(plan.out)
         self.genesis = create_network(plan.out, members, plan.values, plan.start)
+        if self._relay is not None:
+            save_url(plan.out / FOLDER, self._relay)
 
     # Processes.
 
     @asynccontextmanager
     async def _forking(self) -> AsyncIterator[asyncio.StreamReader]:
         """Run the fork server. It ends every node when its standard input ends, so also when this process is killed."""
+        exempt = os.environ.get("no_proxy") or os.environ.get("NO_PROXY", "")
         self._fork_server = await asyncio.create_subprocess_exec(
             sys.executable,
             "-m",
             "p2pnode.testbed.testnet.fork_server",
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
+            env=os.environ | {"no_proxy": f"{exempt},{self.plan.provider.host}/24".lstrip(",")},
             start_new_session=True,  # Ctrl-C reaches only this process, which then stops the nodes cleanly
         )
         assert self._fork_server.stdout is not None
@@ -347,7 +362,8 @@ class Testnet:
         first = max(result["first_step_at"] for result in results)
         last = max(result["last_step_at"] for result in results)
         recipe, steps = self.genesis.resolved_recipe, self.genesis.training.steps
-        timed = steps - Genesis.load(finished[0].home.genesis).first_step  # the network may have changed
+        latest = max(results, key=lambda result: result["first_step_at"])  # perhaps a member that joined
+        timed = latest["steps"] + latest["skipped"]
         return {
             "nodes": self.plan.nodes,
             "byzantine": self.plan.byzantine,
@@ -365,6 +381,7 @@ class Testnet:
             ],
             "task": self.genesis.training.task,
             "attack": ",".join(self.plan.attacks) if self.plan.byzantine else None,
+            "relay": self._relay and str(self._relay),
             "seed": self.genesis.seed,
             "steps": steps,
             "seconds": round(time.time() - self._began, 2),
