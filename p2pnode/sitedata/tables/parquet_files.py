@@ -17,8 +17,9 @@ _BATCH_ROWS_MAX = 2**16
 def read_parquet(path: Path) -> Cells:
     about = parquet.read_metadata(path)
     fields = about.schema.to_arrow_schema()
+    rows = sum(about.row_group(i).num_rows for i in range(about.num_row_groups))  # some writers state a wrong total
     require_at_most(path, len(fields), COLUMNS_MAX, "columns")
-    require_at_most(path, len(fields) * about.num_rows, CELLS_MAX, "cells")
+    require_at_most(path, len(fields) * rows, CELLS_MAX, "cells")
     leaves = iter(range(about.num_columns))
     names, columns, opaque, unpacked = [], [], {}, 0
     for field in fields:
@@ -31,16 +32,16 @@ def read_parquet(path: Path) -> Cells:
             for part, size in _parts(path, about, own[0]):
                 require_at_most(path, unpacked := unpacked + size, BYTES_MAX, "unpacked bytes")
                 try:
-                    parts.append(_as_cells(part))
+                    parts.append(_as_cells(_in_hexadecimal(part) if field.type == pa.uuid() else part))
                 except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
                     content = f"values of the type {tidy(str(field.type)[:60])}"
                     break
         if content is not None:
             opaque[name_key(names[-1])] = content
-        columns.append(pa.concat_arrays(parts) if parts and content is None else pa.repeat("", about.num_rows))
-        if len(columns[-1]) != about.num_rows:
-            raise pa.ArrowInvalid(f"column {names[-1]!r} has {len(columns[-1]):,} of {about.num_rows:,} rows")
-    return Cells(path, names, columns, np.arange(about.num_rows) + 1, opaque=opaque)
+        columns.append(pa.concat_arrays(parts) if parts and content is None else pa.repeat("", rows))
+        if len(columns[-1]) != rows:
+            raise pa.ArrowInvalid(f"column {names[-1]!r} has {len(columns[-1]):,} of {rows:,} rows")
+    return Cells(path, names, columns, np.arange(rows) + 1, opaque=opaque)
 
 
 def _stored(kind: pa.DataType) -> pa.DataType:
@@ -76,6 +77,11 @@ def _parts(path: Path, about: parquet.FileMetaData, leaf: int) -> Iterator[tuple
                 yield part, pc.sum(pc.binary_length(part.dictionary).take(part.indices)).as_py() or 0
             else:
                 yield part, part.nbytes
+
+
+def _in_hexadecimal(identifiers: pa.Array) -> pa.Array:
+    """They may be the patients'."""
+    return pa.array([one and f"0x{one.hex()}" for one in identifiers.to_pylist()], pa.string())
 
 
 def _as_cells(part: pa.Array) -> pa.Array:

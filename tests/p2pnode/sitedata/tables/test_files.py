@@ -39,7 +39,8 @@ def test_parquet_columns_of_other_types_spoil_no_other_one(tmp_path):
     }
     parquet.write_table(pa.table({**odd, "a.b": [7, 8]}), path := tmp_path / "a")
     assert (column(path, "a.b"), column(path, "price"), column(path, "half")) == (["7", "8"], *[[1.5, None]] * 2)
-    for name in ("scan", "key", "visits"):
+    assert len(set(column(path, "key"))) == 2
+    for name in ("scan", "visits"):
         with pytest.raises(ConfigError, match=f"column '{name}': it holds"):
             column(path, name)
 
