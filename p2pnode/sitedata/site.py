@@ -207,7 +207,7 @@ class Site:
             yield
             return
         agreed, reports = self.opening.scaler, [site.opening.propose() for site in sites if site.opening is not None]
-        self.opening.rescale(Scaler.of_result(statistics.combine(reports, 0)))
+        self.opening.rescale(Scaler.of_result(self.opening.combine(reports, 0)))
         try:
             yield
         finally:
@@ -246,6 +246,10 @@ class Site:
                 self.warn(log, f"no comparison with training alone: {error}")
         if comparison is not None and self.genesis.training.privacy is None:  # training alone adds no noise
             log.info("compared", verdict=comparison.summary)
+            if (calibration := comparison.calibration) is not None:
+                log.info("calibration", of=calibration.of, **asdict(calibration.overall), guessing=comparison.guessing)
+            for advice in comparison.advice:
+                log.warning("result", advice=advice)
         return {"samples": self.counts, "data_notes": tuple(self.notes), "comparison": comparison}
 
     def _surprises(self) -> list[str]:

@@ -78,7 +78,7 @@ function drawJoining(into, worth) {
 
   function calibration({ calibration: found }, whole) {
     if (!found) return [];
-    const slope = found.slope === null ? "" : ` The slope is ${found.slope.toFixed(2)}; below 1 the predictions are too extreme.`;
+    const slope = found.slope === null ? "" : ` The slope is ${found.slope.toFixed(2)}; 1 is right, and less means too extreme predictions.`;
     const line = element("p", `Calibration of ${found.of}: ${shown(found.overall.predicted)} predicted, ${shown(found.overall.observed)} observed.${slope}`, "note");
     if (!whole || found.groups.length < 2) return [line];
     const pair = element("div", undefined, "pair");

@@ -36,6 +36,12 @@ _DATES = (
     r"|^[A-Za-z]{3,9} [0-9]{1,2}, [0-9]{4}$"
 )
 
+_FULL_NAME = r"^(\p{Lu}\p{Ll}+|\p{Lu}\.),? (\p{Lu}\. )?\p{Lu}[\pL'-]*\p{Ll}$"
+_CODED = re.compile(
+    r"(.* )?(type|category|class|group|race|ethnicity|region|state|country|site|cent(er|re)|hospital|clinic|ward"
+    r"|department|diagnosis|icd ?[0-9]*|drg|occupation|status|insurance|id|code)"
+)
+
 _MANY = 20
 _SURE_ROWS = 50
 """From so many rows on, a counter is left out. A shorter one gets a note."""
@@ -70,6 +76,8 @@ def why_no_feature(survey: Survey, *, is_group: bool) -> str | None:
             return (
                 "by its name it holds names or free text, which all members would see; --categories keeps common values"
             )
+        if _are_full_names(survey):
+            return "its values look like people's names, which all members would see; --categories keeps common ones"
         return None
     if "year" in words:
         return None
@@ -78,6 +86,22 @@ def why_no_feature(survey: Survey, *, is_group: bool) -> str | None:
     ):
         return f"it looks like {kind}. If it is a measurement, add it to the schema"
     return None
+
+
+def _are_full_names(survey: Survey) -> bool:
+    """Categories of two capitalised words, such as "North East", mostly share some."""
+    if not 5 <= survey.different <= 5 * FEW or survey.share_matching(_FULL_NAME) < 0.8:
+        return False
+    words = [word for text in survey.categories.values() for word in text.split()]
+    return len(set(words)) > 0.7 * len(words) or survey.different > FEW
+
+
+def may_be_codes(survey: Survey, found: Numbers) -> bool:
+    """Whether these different numbers of a column may stand for categories without an order."""
+    if len(found) < 3 or (found % 1).any():
+        return False
+    few = len(found) <= FEW and found[0] >= 0 and found[-1] <= FEW + 2
+    return bool(few or (len(found) <= 10 * FEW and _CODED.fullmatch(_words(survey.name))))
 
 
 def doubt(survey: Survey) -> str | None:
@@ -90,8 +114,8 @@ def doubt(survey: Survey) -> str | None:
         kind = "a date"
     elif survey.share_matching(r"^0[0-9]+$") > 0.02 or _words(survey.name).endswith(" code"):
         kind = "a code"
-    elif np.median(numbers) >= 10**4 and survey.different > 0.98 * len(numbers) >= _MANY and _is_even(numbers):
-        kind = kind or "an identifier"
+    elif np.median(numbers) >= 10**4 and survey.different > 0.98 * len(numbers) >= _MANY:
+        kind = kind or ("an identifier" if _is_even(numbers) or _have_digits(numbers, 6) else None)
     elif kind is None and _numbers_patients(survey):
         return (
             f"column {survey.name!r} counts as a quantity, but may number patients with several rows. If so, add "
@@ -120,7 +144,7 @@ def _numbering(survey: Survey) -> str | None:
     parts = [numbers[sites == site] for site in np.unique(sites)]
     if any(len(np.unique(part)) < 0.98 * len(part) for part in parts):
         return None
-    if numbers.min() >= 10**7 and len(f"{numbers.min():.0f}") == len(f"{numbers.max():.0f}"):
+    if _have_digits(numbers, 8):
         return "an identifier, a phone number or a time stamp"
     # Measurements in so narrow a range would have so many equal pairs.
     pairs = sum(len(part) ** 2 / (4 * np.subtract(*np.percentile(part, [75, 25])) + 2) for part in parts)
@@ -128,6 +152,11 @@ def _numbering(survey: Survey) -> str | None:
     if pairs > 8 + 10 * repeats or all((np.diff(part) > 0).all() and _is_even(part) for part in parts):
         return "a row counter or an identifier"
     return None
+
+
+def _have_digits(numbers: Numbers, least: int) -> bool:
+    """Whether all are equally long, and have at least so many digits."""
+    return bool(numbers.min() >= 10 ** (least - 1) and len(f"{numbers.min():.0f}") == len(f"{numbers.max():.0f}"))
 
 
 def _is_even(numbers: Numbers) -> bool:
@@ -140,7 +169,7 @@ def _is_even(numbers: Numbers) -> bool:
 def _is_dense(numbers: Numbers) -> bool:
     """Whether they are whole numbers that fill most of their range, or long ones."""
     found = np.unique(numbers[~np.isnan(numbers)])
-    return len(found) > 1 and not (found % 1).any() and bool(np.median(np.diff(found)) == 1 or found[0] >= 10**4)
+    return len(found) > 1 and not (found % 1).any() and bool(np.median(np.diff(found)) == 1 or _have_digits(found, 6))
 
 
 def find_patients(surveys: Sequence[Survey], categorical: Collection[str]) -> Survey | None:
@@ -161,9 +190,10 @@ def find_patients(surveys: Sequence[Survey], categorical: Collection[str]) -> Su
         rows, count = len(units), len(sizes)
         if count == rows:
             continue
+        coarse = sizes.max() > min(1000, rows / 10) or (survey.are_numbers and survey.different < _MANY)
         if names_patients(survey.name):
             found.append((3, count, survey))
-        elif name_key(survey.name) in categorical or survey.different < _MANY or sizes.max() > min(1000, rows / 10):
+        elif name_key(survey.name) in categorical or coarse:
             continue
         elif rows - count >= max(_MANY, rows / 10) and _determined(survey, surveys) >= 2 - _names_rows(survey.name):
             found.append((1 + (not survey.are_numbers or _is_dense(survey.numbers)), count, survey))
@@ -176,7 +206,8 @@ def find_patients(surveys: Sequence[Survey], categorical: Collection[str]) -> Su
 def _determined(key: Survey, surveys: Sequence[Survey]) -> int:
     """How many columns are constant where this one is, and are no mere recoding of it.
 
-    Labels alone count as one: a diagnosis also determines its chapter and its specialty.
+    Labels alone count as one: a diagnosis also determines its chapter and its specialty. For a column of text, one
+    measurement counts as two, as the text may be names.
     """
     units = key.units
     order = np.argsort(units, kind="stable")
@@ -192,6 +223,8 @@ def _determined(key: Survey, surveys: Sequence[Survey]) -> int:
             continue
         if not (key.are_numbers and _follows(key.numbers[firsts], survey, firsts)):
             found.append(survey.are_numbers and survey.different > FEW)
+    if any(found) and not key.are_numbers:
+        return max(2, len(found))
     return len(found) if any(found) or (key.are_numbers and _is_dense(key.numbers)) else min(1, len(found))
 
 

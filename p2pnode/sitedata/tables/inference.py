@@ -78,7 +78,12 @@ def infer_schema(paths: Sequence[Path], hints: Hints) -> tuple[DataSchema, list[
         reasons = "".join(f"{note}\n" for note in guess.notes[: 2 * FEW])
         raise ConfigError(f"{reasons}{paths[0]}: no column to learn from. Remedy: add columns of numbers or categories")
     values = {"target": target, "columns": columns, "header": hints.header, "group": guess.group}
-    return check(DataSchema, values, paths[0]), guess.notes + pitfalls.of_quantities(columns)
+    if guess.coded:
+        guess.notes.append(
+            f"the whole numbers in {listed(guess.coded)} count as quantities. If they are codes without an order, add "
+            "--categories with these columns"
+        )
+    return check(DataSchema, values, paths[0]), guess.notes
 
 
 class _Guess:
@@ -88,6 +93,7 @@ class _Guess:
         self._files = files
         self._chosen, self._ignored = ({name_key(name) for name in one} for one in (hints.categories, hints.ignore))
         self.notes = [f"{one.cells.path}: left out a column without a name" for one in files if "" in one.cells.names]
+        self.coded: list[str] = []
         self._surveys = {}
         for key, name in names.items():
             try:
@@ -137,7 +143,7 @@ class _Guess:
         elif survey.are_numbers and not chosen and len(column.categories) > 2:
             self.notes.append(
                 f"the target {name!r} has {len(column.categories)} whole numbers, taken as classes. For two classes "
-                f"write --target '{name}>{np.nanmin(survey.read(Column(name=name, **entries))):g}'; for a regression "
+                f"write --target '{name}>{column.categories[0]}'; for a regression "
                 "remove its categories from the schema"
             )
         return column
@@ -159,7 +165,8 @@ class _Guess:
                 )
         column = self._numbers(survey) if survey.are_numbers and key not in self._chosen else self._categories(survey)
         cells = survey.read(column)
-        if len(column.classes) != 1 and np.isnan(cells).any():  # a lone category is its own indicator
+        # A lone category is its own indicator.
+        if len(column.classes) != 1 and np.isnan(cells[~np.isnan(self._truth)]).any():
             column = column.model_copy(update={"indicator": True})
         doubts = (
             pitfalls.differing_codes(survey, column, cells)
@@ -185,8 +192,9 @@ class _Guess:
         shared = sharing.shared_values(survey, self._patients)
         if 2 * sum(survey.rows_of(key).sum() for key in shared) <= survey.filled.sum():
             return (
-                f"it looks like free text. The schema, which all members see, lists only short values that at least "
-                f"{PATIENTS_MIN} patients have. To use the column, recode it as a few categories"
+                "most of its values are rare or personal, as in free text. The schema, which all members see, lists "
+                f"only short values that at least {PATIENTS_MIN} patients have. "
+                "To use the column, recode it as a few categories"
             )
         return None
 
@@ -194,6 +202,8 @@ class _Guess:
         entries = self._readings(survey)
         cells = survey.read(Column(name=survey.name, **entries))
         found = np.unique(cells[~np.isnan(cells)])
+        if identifiers.may_be_codes(survey, found) and not entries["zero"]:
+            self.coded.append(survey.name)
         if 1 < len(found) <= _CODES_MAX and np.isin(found, range(10)).all():
             entries["codes"] = tuple(map(int, found))
         return Column(name=survey.name, **entries)

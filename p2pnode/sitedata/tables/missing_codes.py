@@ -29,7 +29,10 @@ def find_codes(cells: Numbers) -> tuple[list[float], list[float]]:
 
     A code is a number of a fixed list at one end of the column. It is sure if a wide gap parts it from the others.
     """
-    values, counts = np.unique(cells[~np.isnan(cells)], return_counts=True)
+    cells = cells[~np.isnan(cells)]
+    if not len(cells) or (cells.max() not in _HIGH and -cells.min() not in {0, *_LOW}):  # spares the sorting
+        return [], []
+    values, counts = np.unique(cells, return_counts=True)
     low = _run(-values, _LOW)
     high = _run(values[::-1], _HIGH)
     sure: list[float] = []
@@ -68,7 +71,7 @@ def _verdict(others: Numbers, counts: np.ndarray, codes: Numbers, rows: int, *, 
     if negative and others[-1] <= 0:  # no other value is negative
         if (gap >= 2 and several) or gap > max(2, 3 * deviation):
             return "sure"
-        scale = len(others) <= len(codes) + 1 and (rows > counts.sum() / 4 or len(codes) > 1)  # such as -1, 0 and 1
+        scale = len(codes) > 1 or (len(others) <= 2 and rows > counts.sum() / 4)  # such as -1, 0 and 1
         return "doubtful" if (several and not scale) or gap > max(1, 1.5 * deviation) else None
     if len(others) <= 11 and widest == 1:  # a short scale
         return None if gap < 3 else "sure" if several or codes[0] > 9 else "doubtful"

@@ -1,6 +1,5 @@
 """Notes on columns that are read as written, but may not mean what a model takes them to mean."""
 
-from collections.abc import Sequence
 from itertools import combinations
 
 import numpy as np
@@ -14,16 +13,6 @@ from p2pnode.sitedata.wording import listed
 _ROWS_MIN = 20
 _CHANCE = 1e-9
 """A pattern that is less likely by chance is real, however many columns there are."""
-
-
-def of_quantities(columns: Sequence[Column]) -> list[str]:
-    """One note for all columns of few whole numbers."""
-    if not (names := [column.name for column in columns if len(column.codes) > 2]):
-        return []
-    return [
-        f"few whole numbers count as quantities in {listed(names)}. If they are codes without an order, add "
-        "--categories with these columns"
-    ]
 
 
 def _by_file(survey: Survey, cells: Numbers) -> list[tuple[str, Numbers]]:
@@ -48,7 +37,8 @@ def differing_codes(survey: Survey, column: Column, cells: Numbers) -> str | Non
             only[0] * their_counts.sum() / max(1, counts.sum()),
             only[1] * counts.sum() / max(1, their_counts.sum()),
         )
-        if min(len(ones), len(others)) > 1 and min(*only, *expected) >= 5:
+        shifted = survey.are_numbers and np.array_equal(np.diff(ones), np.diff(others)) and max(expected) >= FEW
+        if min(len(ones), len(others)) > 1 and (shifted or min(*only, *expected) >= 5):
             aliases = "list `aliases` in the schema, or " if column.categories and not {*ones} & {*others} else ""
             return (
                 f"column {column.name!r}: {one} has {shown(ones)}, but {other} has {shown(others)}. If they mean the "

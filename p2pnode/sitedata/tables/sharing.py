@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from p2pnode.config.data_schema import DataSchema, value_key
+from p2pnode.config.data_schema import OTHER, DataSchema, value_key
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.survey import Survey
 from p2pnode.sitedata.tables.values import NO_NUMBER, Values
@@ -21,7 +21,7 @@ from p2pnode.sitedata.wording import listed
 PATIENTS_MIN = 5
 LENGTH_MAX = 80
 
-PLAIN = NO_NUMBER | {*"0123456789", "-1", "+", "yes", "no", "y", "n", "true", "false", "f", "m", "female", "male"}
+PLAIN = NO_NUMBER | {*"0123456789", *"+x", "-1", "yes", "no", "y", "n", "true", "false", "f", "m", "female", "male"}
 """Keys of the values that may always enter."""
 
 _PERSONAL = re.compile(r"\b(Mrs?|Ms|Miss|Dr|Prof|Herr|Frau|Mme)(\. ?| )[^\W\d_a-z]|\w@\w+\.\w|^(?=.*\D).*[0-9]{7}")
@@ -38,7 +38,7 @@ def shared_values(survey: Survey, patients: Survey | None) -> set[str]:
     return {
         key
         for key, text in survey.categories.items()
-        if key in PLAIN or (len(text) <= LENGTH_MAX and not _PERSONAL.search(text) and is_common(key))
+        if key in PLAIN or (len(text) <= LENGTH_MAX and not _PERSONAL.search(text) and text != OTHER and is_common(key))
     }
 
 

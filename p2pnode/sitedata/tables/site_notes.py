@@ -23,8 +23,9 @@ def of_table(values: Values, schema: DataSchema, rows: Numbers) -> Iterator[str]
     """Notes that begin with the file's path. `rows` has the schema's columns, then the target."""
     assert schema.target is not None
     path, features = values.cells.path, list(zip(schema.columns, rows.T, strict=False))
+    labelled = ~np.isnan(rows[:, -1])
     for column, cells in (*features, (schema.target, rows[:, -1])):
-        for code in () if column.classes else chain(*find_codes(cells[~np.isnan(rows[:, -1])])):
+        for code in () if column.classes else chain(*find_codes(cells[labelled])):
             yield (
                 f"{path}: {written(code)} lies far from the other values of {column.name!r}. If it means no value, "
                 f'empty these cells, or write missing = ["{written(code)}"] in the schema'
@@ -33,7 +34,7 @@ def of_table(values: Values, schema: DataSchema, rows: Numbers) -> Iterator[str]
     if empty := [column.name for column, cells in features if np.isnan(cells).mean() > 0.5]:
         yield f"{path}: most cells are empty in {listed(empty)}"
     plain = [(column, cells) for column, cells in features if not (column.categories or column.indicator)]
-    if unmarked := [column.name for column, cells in plain if np.isnan(cells).mean() > 0.05]:
+    if unmarked := [column.name for column, cells in plain if np.isnan(cells[labelled]).mean() > 0.05]:
         yield (
             f"{path}: the model takes an empty cell in {listed(unmarked)} for a typical value. If being empty says "
             "something, write indicator = true in the schema"

@@ -170,9 +170,12 @@ class TableTask(SiteTask):
         if not calibration.biased:
             return []
         mean, form = calibration.overall, ".1%" if self.classes else ".4g"
+        genesis = self.site.genesis
+        alike = genesis.training.average_samples is None and len(genesis.members) > 1
         return [
             f"the model puts {calibration.of} at {mean.predicted:{form}} on average, but the test rows have "
             f"{mean.observed:{form}}. Remedy: adjust it to a site's patients by `p2pnode predict --calibrate TABLE`"
+            + (". If the sites differ in size, --average-samples makes them count by their rows" if alike else "")
         ]
 
 

@@ -88,6 +88,7 @@ def test_rare_or_personal_values_enter_no_schema(tables, secrets, hints):
     [
         ("x", among([""], "Secret refused", "son Secret called", "HIV", "moved")),
         ("x", among([""], "Secret " * 50, "called twice")),
+        ("x", among(["Ann Secret", "Bob Miller", "Cem Yilmaz", "Dora Novak", "E. Rossi"])),
         ("surgeon", among(["Secret", "Other Secret"])),
         ("Last Name", among([f"Secret{i}" for i in range(20)])),
     ],
@@ -204,6 +205,7 @@ def test_codes_with_letters_are_categories(tables):
     ("name", "one", "other", "words"),
     [
         ("x", COIN, COIN + 1, "recode one file"),
+        ("x", among([0], 1, 1), among([1], 2, 2), "recode one file"),
         ("x", SCALE, SCALE - 1, "recode one file"),
         ("x", among(["m", "f"]), among(["m", "w"]), "recode one file"),
         ("x", COIN, among([1, ""]), "is 1 or empty in"),
@@ -264,6 +266,11 @@ def test_rows_of_a_patient_stay_on_one_side(tables, name, identifiers):
     assert 20 < len(table.test) < 80
     assert not {*map(tuple, table.train[:, :2])} & {*map(tuple, table.test[:, :2])}
     assert set(np.unique(table.patients, return_counts=True)[1]) == {4}
+
+
+def test_names_that_repeat_with_an_age_are_patients_and_no_categories(tables):
+    found = tables.infer({"x": [f"secret {i % 15}" for i in range(N)], "age": np.resize(AGE[:15], N)})
+    assert (found.schema.group, [*found.columns]) == ("x", ["age"])
 
 
 def test_patients_on_both_sides_get_a_note(tables):
