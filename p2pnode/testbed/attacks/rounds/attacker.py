@@ -5,6 +5,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from math import inf
 from random import Random
+from typing import cast
 
 import numpy as np
 
@@ -28,7 +29,7 @@ from p2pnode.protocols.signed_echo import SignedEchoBroadcast
 from p2pnode.protocols.votes import Commit, Decision, Prepare, Renewal, Wish
 from p2pnode.testbed.attacks.forged_messages import Sign, UnrestrictedSigner, echo_of
 from p2pnode.testbed.attacks.rounds.ballots import FalseVotes
-from p2pnode.testbed.attacks.rounds.delays import Delays, LinkAction
+from p2pnode.testbed.attacks.rounds.delays import Delays
 from p2pnode.testbed.attacks.rounds.updates import FalseUpdates
 
 _RECORDED_MAX = 128
@@ -95,7 +96,7 @@ class RoundAttacker:
                     self._answer(sender, message.body)
         self._rounds.take(event, now)
 
-    def proceed(self, now: float) -> list[RoundEffect | LinkAction]:
+    def proceed(self, now: float) -> list[RoundEffect]:
         self._now = now
         if self._rounds.position != self._slot:
             self._begin(self._rounds.position)
@@ -105,7 +106,7 @@ class RoundAttacker:
             self._rounds.take(self._store(job.slot, job.base, self._updates.compute(job.slot, honest)), now)
             self._tamper(self._rounds.proceed(now))
         out, self._out = self._out, []
-        return self._delays.tamper(out, now)
+        return cast(list[RoundEffect], self._delays.tamper(out, now))  # the engine hands a `LinkAction` on as it is
 
     def _answer(self, sender: PeerId, body: Body) -> None:
         if isinstance(body, Proposal) and sender in self._colluders and self._slot.step >= self._equivocates_from:

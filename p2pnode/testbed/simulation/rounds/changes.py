@@ -20,6 +20,7 @@ from p2pnode.protocols.rounds.handover import Succession, staying_min
 from p2pnode.protocols.rounds.messages import RoundMessage, Vouch
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.protocols.rounds.sequence import STUCK_S
+from p2pnode.testbed.attacks.rounds.delays import LinkAction
 from p2pnode.testbed.simulation.computers import CommittedModel
 from p2pnode.testbed.simulation.cost import Cost, fault_free_cost
 from p2pnode.testbed.simulation.invariants import Violation
@@ -174,7 +175,7 @@ class ChangingNetwork(RoundNetwork):
                 self._memories[process.member] = action.memory
         super()._make_durable(process, actions)
 
-    def _perform(self, process: Process, action: Action) -> None:
+    def _perform(self, process: Process, action: Action | LinkAction) -> None:
         me = process.member
         match action:
             case SendChange(message, to):

@@ -43,7 +43,7 @@ from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.testbed.attacks.byzantine_node import round_attacker
-from p2pnode.testbed.attacks.rounds.delays import HangUp, Throttle
+from p2pnode.testbed.attacks.rounds.delays import HangUp, LinkAction, Throttle
 from p2pnode.testbed.simulation.computers import COMPUTE_S, CommittedModel
 from p2pnode.testbed.simulation.learners import LENGTH, ComputeConfig, SimulatedTrainer
 from p2pnode.testbed.simulation.links import Delivery, SteadyDelays
@@ -243,7 +243,7 @@ class RoundNetwork(PacedNetwork):
             self.round_checks.decided(me, kept.slot, kept.record.decision.change)
             self.costs.decided(kept.slot, self.now)
 
-    def _perform(self, process: Process, action: Action) -> None:
+    def _perform(self, process: Process, action: Action | LinkAction) -> None:
         me, work = process.member, self._work[process.disk]
         match action:
             case SendRound(message, to):
