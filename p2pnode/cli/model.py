@@ -56,7 +56,10 @@ def export(
 @commands.command()
 def verify_model(
     file: Annotated[Path, typer.Argument(help="A safetensors file or a folder from `export`.")],
-    genesis: Annotated[Path, typer.Option(help="The network's genesis, from before or after changes of members.")],
+    genesis: Annotated[
+        Path,
+        typer.Option(help="The network's newest genesis. An earlier one also trusts keys that were replaced since."),
+    ],
     certificate: Annotated[
         Path | None, typer.Option(help="Any member's; default: the one that `export` wrote.")
     ] = None,
@@ -85,7 +88,8 @@ def verify_model(
         text += f"\nwithout  {', '.join(found.absent[:3])}{more}: signed, but the loader must take them from {source}"
     if found.unsigned_files:
         text += f"\nunsigned {', '.join(found.unsigned_files)}: check these as you would the model's code"
-    print_result(asdict(found), lambda _: text + _uncovered(found.uncovered), as_json=as_json)
+    trusted = f"\nkeys     those of {genesis}; if any was replaced since, check again with the newest genesis"
+    print_result(asdict(found), lambda _: text + _uncovered(found.uncovered) + trusted, as_json=as_json)
 
 
 def _uncovered(names: list[str]) -> str:
