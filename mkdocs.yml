@@ -45,6 +45,7 @@ nav:
       - how-to/containers.md
       - how-to/monitoring.md
       - how-to/membership.md
+      - how-to/runs.md
       - how-to/upgrade.md
       - how-to/attack.md
       - how-to/own-attack.md

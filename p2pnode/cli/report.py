@@ -71,7 +71,8 @@ def _site(home: Home) -> dict[str, Any]:
     result = RESULTS.content(read_json(home.result, RESULTS_BYTES_MAX, "make it readable"), home.result)
     if not isinstance(result.get("comparison"), dict):
         raise ConfigError(
-            f"{home.result}: no comparison. Remedy: set compare = true in {home.config}, and run it again"
+            f"{home.result}: no comparison. Remedy: set compare = true in {Home(home.path).config}, and run it again "
+            "with this run's genesis"
         )
     return {"measure": result["comparison"].get("measure"), "sites": [result], "all": None}
 

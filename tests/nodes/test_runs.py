@@ -1,16 +1,21 @@
 """A home keeps every run: real nodes, with one genesis after another."""
 
 import asyncio
+import copy
 import json
 import shutil
 
 import pytest
+import torch
 import uvloop
+from torch import nn
 
+import p2pnode
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
 from p2pnode.storage.runs import Runs
 from tests.loopback import found_network, until
+from tests.loops import Loop, a_model, homes_for
 from tests.old_homes import leave_files
 from tests.running_nodes import make, run_all, run_homes
 
@@ -87,6 +92,14 @@ def test_consensus_that_all_left_within_a_round_resumes_after_another_run(tmp_pa
     assert [(result.steps, result.certified) for result in run(homes)] == [(12, True)] * 2
 
 
+def test_site_that_deleted_a_run_rejoins_its_peers(tmp_path, call):
+    _, homes = found_network(tmp_path, 4, 1, steps=5, recipe=CONSENSUS)
+    stop_at(homes, 2)
+    assert call("runs", homes[3].path, "--delete", 1, "--rejoin")[0] == 0
+    assert [result.certified for result in run(homes)] == [True] * 4
+    assert not any(list(home.evidence.glob("*")) for home in homes)
+
+
 def test_no_deletion_refunds_privacy(tmp_path, call):
     first, (home,) = found_network(tmp_path, 1, steps=2, training={"task": "digits", "privacy": 4.0})
     run([home])
@@ -144,3 +157,31 @@ def test_model_that_an_earlier_release_left_beside_the_next_checkpoint_exports(t
     with pytest.raises(ConfigError, match=r"overwritten its checkpoint. Remedy: take its model by .* --run 1"):
         make(home)
     assert exported(home) == one
+
+
+@pytest.mark.parametrize("way", ["fit", "attach"])
+def test_scripts_begin_each_run_with_its_own_weights(tmp_path, exported, way):
+    models = [a_model(), nn.Sequential(nn.Linear(4, 1))]
+    (home,), (other,) = (homes_for(model, tmp_path / str(place), rounds=2) for place, model in enumerate(models))
+    first, x = Genesis.load(home.genesis), torch.randn(32, 4)
+
+    def train(model):
+        if way == "attach":
+            Loop(model).run(home)
+        else:
+            p2pnode.fit(
+                copy.deepcopy(model),
+                (x, x.sum(1, keepdim=True)),
+                nn.MSELoss(),
+                home.path,
+                metric=lambda y, wanted: -(y - wanted).abs().mean(),
+            )
+        return exported(home)
+
+    one = train(models[0])
+    give([home], first, training=Genesis.load(other.genesis).training.model_dump())
+    shutil.copyfile(other.start, home.start)
+    assert exported(home, "--run", 1) == one
+    two = train(models[1])
+    give([home], first)
+    assert train(models[0]) == one != two == exported(home, "--run", 2)

@@ -61,7 +61,7 @@ class Totals(BaseModel, frozen=True, allow_inf_nan=False):
         )
 
 
-class _Saved(BaseModel):
+class _Saved(BaseModel, allow_inf_nan=False):
     network: str
     last: tuple[int, int, int] = (-1, 0, 0)
     aggregated: dict[str, NonNegativeInt] = {}
