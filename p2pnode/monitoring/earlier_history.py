@@ -25,7 +25,8 @@ class _Exchange(BaseModel):
     def among(self, members: Sequence[str], names: Sequence[str]) -> ExchangeSnapshot | None:
         """With the indices of `names` in place of those of `members`; None if all that it aggregated have left."""
         distance, excluded = np.full((2, len(names)), np.nan)
-        aggregated, late, places = set(), set(), {name: PeerId(place) for place, name in enumerate(names)}
+        aggregated, late = set[PeerId](), set[PeerId]()
+        places = {name: PeerId(place) for place, name in enumerate(names)}
         for index, (name, *numbers) in enumerate(zip(members, self.distance, self.excluded, strict=True)):
             if (peer := places.get(name)) is not None and index not in self.absent:
                 distance[peer], excluded[peer] = (np.nan if number is None else number for number in numbers)
@@ -66,7 +67,7 @@ def read_history(path: Path, names: Sequence[str]) -> tuple[list[Step], list[dic
         earlier = _History.model_validate(compat.upgrade_history(values))
         steps = []
         for one in earlier.steps:
-            views = (exchange and exchange.among(earlier.members, names) for exchange in one.exchanges)
+            views = (None if each is None else each.among(earlier.members, names) for each in one.exchanges)
             kept = {index: view for index, view in enumerate(views) if view is not None}
             steps.append(Step(one.step, one.time, one.loss, one.seconds, kept))
     except (ValidationError, AttributeError, KeyError, TypeError, ValueError) as error:

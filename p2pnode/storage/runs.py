@@ -137,7 +137,8 @@ class Runs:
             ConfigError: if the home has no such run, or it did not finish at that step.
         """
         given = genesis_in(self.home.genesis)
-        run = self.numbered(number) if number is not None else given and self.of(given)
+        of_genesis = None if given is None else self.of(given)
+        run = of_genesis if number is None else self.numbered(number)
         if run is None:
             if given is not None and any(not other.entry.deleted for other in self.all):
                 raise ConfigError(f"{self.home.genesis}: its run has not begun. Remedy: {self._choose('--run')}")

@@ -71,7 +71,7 @@ from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
 from p2pnode.updates.payload import Claim, UpdateFormat
 from p2pnode.vectors import digest_of
-from tests.fuzz import relays
+from tests.fuzz import relays, run_files
 from tests.p2pnode.config.test_genesis import GENESIS, VALUES, member
 from tests.p2pnode.network.test_channels import HEAD_BYTES, FakeTransport, framed, on_wire
 from tests.p2pnode.network.test_codec import CHOSEN, EVIDENCE, IN_ROUNDS, ONE_OF_EACH
@@ -674,6 +674,9 @@ TARGETS = {
     "model-certificate": Target(
         _reads_model_certificate, lambda: [test_certificate.CERTIFICATE.model_dump_json().encode()], _JSON
     ),
+    "runs": Target(_accepted(run_files.read_index), run_files.samples(run_files.INDEX), _JSON),
+    "tally": Target(_accepted(run_files.read_tally), run_files.samples(run_files.TALLY), _JSON),
+    "history": Target(_accepted(run_files.read_history), run_files.samples(run_files.HISTORY), _JSON),
     "base-files": Target(_accepted(BaseFiles.load), lambda: [_BASE_FILES], _JSON),
     "description": Target(_reads_description, lambda: [test_description.OTHER], _JSON),
     "update": Target(

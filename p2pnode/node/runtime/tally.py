@@ -154,7 +154,7 @@ class Tally:
     def _saved(self) -> _Saved:
         return _Saved.model_construct(
             network=self._network,
-            last=tuple(self._last),
+            last=(self._last.step, self._last.exchange, self._last.sub_round),
             aggregated=self.aggregated,
             included=self.included,
             totals=self.totals,
