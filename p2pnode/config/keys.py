@@ -308,6 +308,17 @@ def presented_key(der: bytes) -> bytes | None:
     return key.public_bytes_raw() if isinstance(key, Ed25519PublicKey) else None
 
 
+def certified_hosts(pem: bytes) -> list[str]:
+    """The DNS names and IP addresses of a server's certificate chain, as in URLs and without wildcards."""
+    try:
+        extensions = x509.load_pem_x509_certificates(pem)[0].extensions
+        names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except (ValueError, x509.ExtensionNotFound):
+        return []
+    ips = (f"[{ip}]" if ip.version == 6 else str(ip) for ip in names.get_values_for_type(x509.IPAddress))
+    return [*(name for name in names.get_values_for_type(x509.DNSName) if "*" not in name), *ips]
+
+
 def _common_name(name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
 

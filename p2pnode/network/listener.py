@@ -158,9 +158,8 @@ class Listener:
         for relay in self._routes.own:
             if relay not in self.relays:
                 self.relays[relay] = None
-                accept, welcome, report = (
-                    partial(each, relay) for each in (self._relayed, self._welcome, self._report)
-                )
+                accept, welcome = partial(self._relayed, relay), partial(self._welcome, relay)
+                report = partial(self._report, relay)
                 routes, seconds = self._routes, self._config.handshake_s
                 self._spawn(listen_at(relay, routes.identity, accept, routes.room, welcome, report, seconds))
 

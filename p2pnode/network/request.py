@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from p2pnode.errors import LinkError
 from p2pnode.network.codec import MESSAGE_BYTES_MAX
 from p2pnode.network.relay.connect import Route, StreamEnd, connect, streams_of
-from p2pnode.network.relay.failures import Unreachable, Way, failure_of
+from p2pnode.network.relay.failures import Failure, Unreachable, Way, failure_of
 
 _FOUND = re.compile(rb"HTTP/1.1 200 .*\r\nContent-Length: ([0-9]{1,9})\r\n", re.DOTALL)
 
@@ -44,7 +44,8 @@ async def get(
     Raises:
         Unreachable: if there is no answer.
     """
-    ways, failures = route.ways(), []
+    ways = route.ways()
+    failures: list[Failure] = []
     while ways:
         try:
             connection = await connect(route, StreamEnd, tls, check, seconds, ways)

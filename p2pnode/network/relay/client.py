@@ -64,7 +64,7 @@ def way_through(relay: RelayUrl) -> Way:
     proxy = None
     with suppress(Blocked):
         proxy = None if relay.local else proxy_for(relay.address)
-    return Way(relay.address, relay, proxy and proxy.address)
+    return Way(relay.address, relay, None if proxy is None else proxy.address)
 
 
 async def call(relay: RelayUrl, identity: NodeKey, key: bytes, room: bytes, seconds: float) -> socket.socket:

@@ -11,8 +11,7 @@ from contextlib import suppress
 from ipaddress import IPv4Address
 from pathlib import Path
 
-from cryptography import x509
-
+from p2pnode.config.keys import certified_hosts
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings import split_address
 from p2pnode.errors import ConfigError, LinkError, disk_errors
@@ -110,18 +109,8 @@ def _public_host(listen_at: str, certificate: Path | None, earlier: RelayUrl | N
     host = listen_at.rpartition(":")[0]
     if split_address(listen_at)[0] in ("0.0.0.0", "::"):
         host = _own_host() if earlier is None else earlier.address.rpartition(":")[0]
-    names = [] if certificate is None else _certified_names(certificate)
+    names = [] if certificate is None else certified_hosts(certificate.read_bytes())
     return host if host in names or not names else names[0]
-
-
-def _certified_names(certificate: Path) -> list[str]:
-    try:
-        extensions = x509.load_pem_x509_certificates(certificate.read_bytes())[0].extensions
-        names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (ValueError, x509.ExtensionNotFound):
-        return []
-    ips = (f"[{ip}]" if ip.version == 6 else str(ip) for ip in names.get_values_for_type(x509.IPAddress))
-    return [*(name for name in names.get_values_for_type(x509.DNSName) if "*" not in name), *ips]
 
 
 def _own_host() -> str:
