@@ -41,10 +41,11 @@ async def test_members_without_addresses_exchange_messages_vectors_and_requests(
         a, b, c = members = members_behind(tmp_path, 3, relay)
         async with running(a, b):
             await linked(a, b)
-            send(a, b, 1)
-            b.mesh.broadcast(Done())
+            a.greet, b.greet = lambda *_: send(a, b, 1), lambda *_: b.mesh.broadcast(Done())
+            a.greet()
+            b.greet()
             await until(lambda: a.messages and b.vectors, "both")
-            assert b.vectors == [(0, digest_of(vector(1)), vector(1).tobytes())]
+            assert set(b.vectors) == {(0, digest_of(vector(1)), vector(1).tobytes())}
             assert b.progress[0][:2] == b.vectors[0][:2]
             assert 0 < b.progress[0][2] < vector(1).nbytes
             assert (await a.mesh.ask_for_vouch(b.me), a.mesh.relay(b.me)) == (b"of 1", str(relay.url))
@@ -98,6 +99,7 @@ async def test_one_setting_lets_a_member_relay_at_its_own_port(tmp_path, monkeyp
         await linked(*members)
         relay = f"{'wss' if secure else 'ws'}://{genesis.members[1].address}"
         assert (a.mesh.relay(c.me), a.mesh.relay(b.me)) == (relay, None)
+        a.greet = lambda *_: send(a, c, 1)  # as a node does: an attempt that crossed may replace the link
         send(a, c, 1)
         await until(lambda: c.vectors, "the vector")
 
