@@ -25,6 +25,7 @@ from p2pnode.storage.checkpoint import load_checkpoint
 from p2pnode.storage.run_changes import require_resumable
 from p2pnode.storage.runs import Runs
 from p2pnode.storage.signer import DurableSigner
+from p2pnode.testbed.planning.footprint import footprint
 from p2pnode.training.devices import resolve_devices
 
 Known = TypeVar("Known")
@@ -196,6 +197,8 @@ class _Examination:
         retained = 1 + recipe.retained_steps
         own, others = retained + 1, retained * (n - 1) if recipe.total else 0
         disk = 4 * model + (own + others) * recipe.slots(steps) * vector + _DISK_SPARE_BYTES
+        if recipe.consensus is not None:
+            disk = footprint(recipe, n, steps, parameters, model, 2 * model).disk_peak_bytes + _DISK_SPARE_BYTES
         memory = 4 * model + 2 * n * vector + _BASE_BYTES
         free = shutil.disk_usage(self._home.path).free
         problem = f"{_mib(free)} free, {_mib(disk)} needed. Remedy: free disk space" if free < disk else None

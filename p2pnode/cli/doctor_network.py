@@ -102,7 +102,7 @@ class _Network:
             return Finding(check, "note", f"{trouble}. It runs, and must dial this node itself")
         if self._has_not_started(peer):
             return Finding(
-                check, "note", f"{trouble}. It does not run yet. Remedy: else check its address and firewall"
+                check, "note", f"{trouble}. It does not run yet. Remedy: if it does, run `doctor` there"
             )
         return Finding(check, "note", _explained(answer.failures) or trouble)
 

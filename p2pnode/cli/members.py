@@ -24,6 +24,7 @@ from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
 from p2pnode.storage import proposals as files
 from p2pnode.storage.checkpoint import load_checkpoint
+from p2pnode.storage.runs import Runs
 
 commands = typer.Typer(help="Change the members, f or the schedule while the network learns.", no_args_is_help=True)
 
@@ -38,6 +39,7 @@ class _Network:
 
     Args:
         name: the home's member.
+        run: the home with the files of this network's run; None if it has not begun.
         state: what the node wrote; None if it never did.
         wanted: the changes that the owner approves, by hash.
     """
@@ -45,6 +47,7 @@ class _Network:
     home: Home
     name: str
     genesis: Genesis
+    run: Home | None
     state: files.Proposals | None
     wanted: dict[bytes, ChangeDocument]
 
@@ -67,8 +70,8 @@ class _Network:
         Raises:
             ConfigError: if it is not, or it gives a finished run no more steps, with nothing written.
         """
-        if self.home.result.exists() and not extends(self.genesis, change):
-            last = load_checkpoint(self.home.checkpoint, self.genesis.first_network)
+        if self.run is not None and self.run.result.exists() and not extends(self.genesis, change):
+            last = load_checkpoint(self.run.checkpoint, self.genesis.first_network)
             if last is not None and last.step >= self.genesis.training.steps:
                 raise ConfigError(
                     f"home {self.home.path}: the run has finished, so this would have no effect. Remedy: propose "
@@ -84,7 +87,9 @@ def _open(folder: Path) -> _Network:
     config = NodeConfig.load(home.config)
     genesis = load_genesis(home, config)
     wanted = files.approved(home, lambda path, why: print_status("[yellow]note[/]", f"left out: {why}"))
-    return _Network(home, config.name, genesis, files.load_proposals(home), wanted)
+    run = Runs(home).of(genesis)
+    kept = None if run is None else run.files
+    return _Network(home, config.name, genesis, kept, None if kept is None else files.load_proposals(kept), wanted)
 
 
 @commands.command()

@@ -36,7 +36,7 @@ commands = typer.Typer(help="Begin the next experiment among the same members.",
 Options = TypeVar("Options", Exchange, Learning)
 
 _SCHEDULE = ("steps", "local_batch", "momentum", "lr", "lr_decay_every")
-"""Their defaults follow the task and the recipe, so they stay only while both do."""
+"""Their defaults follow the task, the model and the recipe, so they stay only while these do."""
 
 
 @commands.command(cls=scripts.TakesScript)
@@ -78,7 +78,7 @@ def propose(
             learning, data = _present_task(applicant.home, present, config, learning, data, Path(folder))
         spec, plan = _task_and_data(applicant.home, config, script, recipe, exchange, learning, data)
         values = genesis_values(present.f if f is None else f, plan.recipe, exchange, learning, spec, plan)
-        if same_task and recipe == present.recipe.name:
+        if same_task and recipe == present.recipe.name and "model" not in given:
             values["training"] |= {key: value for key, value in _schedule(present).items() if key not in given}
         draft = genesis_of(values, [member.model_dump() for member in present.members])
         terms = founding.stage_terms(applicant, draft, spec, learning)

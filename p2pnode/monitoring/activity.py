@@ -70,7 +70,7 @@ def causes_of_waiting(status: Mapping[str, Any]) -> dict[str, str]:
         if (peer := link["peer"]) in status.get("banned", ()):
             absent[peer] = "this node has banned it"
         elif peer not in status["connected"]:
-            absent[peer] = f"no link: {link.get('obstacle') or 'no attempt has ended yet'}"
+            absent[peer] = f"no link: {link.get('obstacle') or 'no answer so far'}"
         elif unlinked := [name for name in link.get("unlinked", ()) if name in status["connected"]]:
             absent[peer] = f"it has no link to {', '.join(unlinked)}. Remedy: give them an open port or a relay"
         elif peer in status["waiting_for"]:
