@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterator, Sequence
 from p2pnode.cli.finding import Finding, Verdict
 from p2pnode.config.genesis import Genesis, loopback_among_remote
 from p2pnode.config.node_config import NodeConfig
-from p2pnode.config.relay_url import RelayUrl
 from p2pnode.network.connectivity import running, unlinked_pairs
 from p2pnode.network.relay.failures import Cause, Failure
+from p2pnode.network.routes import sole_relays
 from p2pnode.network.survey import Survey
 from p2pnode.protocols.header import PeerId
 from p2pnode.sitedata.wording import listed
@@ -101,9 +101,7 @@ class _Network:
         if peer in self._running:
             return Finding(check, "note", f"{trouble}. It runs, and must dial this node itself")
         if self._has_not_started(peer):
-            return Finding(
-                check, "note", f"{trouble}. It does not run yet. Remedy: if it does, run `doctor` there"
-            )
+            return Finding(check, "note", f"{trouble}. It does not run yet. Remedy: if it does, run `doctor` there")
         return Finding(check, "note", _explained(answer.failures) or trouble)
 
     def pairs(self) -> Iterator[Finding]:
@@ -144,18 +142,10 @@ class _Network:
         if len(reached) < needed - 1:
             enough = "1 is" if needed == 2 else f"{needed - 1} are"
             yield Finding("peers", "note", f"{len(reached)} reached; the node starts to learn when {enough} connected")
-        yield from self._single_relays(needed)
-
-    def _single_relays(self, needed: int) -> Iterator[Finding]:
-        """The relays without which too few members could be dialled. Of the others, a quorum can have only one."""
-        members = self._genesis.members
-        relays = [{RelayUrl.parse(url).address for url in member.relays} for member in members]
-        for relay in sorted(set().union(*relays)):
-            left = sum(
-                member.address is not None or bool(own - {relay}) for member, own in zip(members, relays, strict=True)
+        for relay in sole_relays(self._genesis):
+            yield Finding(
+                "relay", "note", f"training stops without the relay at {relay.address}. Remedy: add a second one"
             )
-            if left + 1 < needed:
-                yield Finding("relay", "note", f"training stops without the relay at {relay}. Remedy: add a second one")
 
     def _can_be_dialled(self, peer: PeerId) -> bool:
         """Now, or once it has started."""

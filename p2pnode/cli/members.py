@@ -15,7 +15,15 @@ import typer
 from p2pnode.cli import options
 from p2pnode.cli.console import print_result, print_status
 from p2pnode.cli.tables import ID_DIGITS
-from p2pnode.config.changes import ChangeDocument, describe, extends, handover_risk, next_genesis, require_new_addresses
+from p2pnode.config.changes import (
+    ChangeDocument,
+    describe,
+    extends,
+    handover_risk,
+    next_genesis,
+    require_new_addresses,
+    without_known_tokens,
+)
 from p2pnode.config.genesis import Genesis, Member, Training
 from p2pnode.config.home import Home, load_genesis
 from p2pnode.config.node_config import NodeConfig
@@ -236,6 +244,7 @@ def _total(steps: str, network: _Network) -> int:
 def _propose(network: _Network, values: dict[str, Any], *, as_json: bool) -> None:
     change = check(ChangeDocument, {"network": network.genesis.network.hex(), **values}, "the change")
     require_new_addresses(network.genesis, change)
+    change = without_known_tokens(network.genesis, change)
     network.approve(change)
     _print_approved("proposed", network, change, as_json=as_json)
 
