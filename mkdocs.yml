@@ -32,6 +32,7 @@ nav:
       - tutorials/own-loop.md
       - tutorials/own-model.md
       - tutorials/hospitals.md
+      - tutorials/consortium.md
       - tutorials/five-machines.md
   - How to:
       - how-to/choose-a-recipe.md
