@@ -43,6 +43,9 @@ def test_two_commands_at_each_site_give_a_certified_model_and_two_more_the_next(
         (first_name,) = short_names(founder, *sites)
         for doctor in [at(name, "doctor", name, "--patience=1") for name in "abd"]:
             doctor.ends()
+        for name in SITES:  # training alone, for comparison, would take most of the test's time
+            with Home(tmp_path / name).config.open("a") as settings:
+                settings.write("compare = false\n")
         first = certified_model()
 
         proposer = at("c", "next", "propose", "c", "--model=mlp")
