@@ -1,4 +1,4 @@
-"""The command line. Each module defines a group of commands, in the order of `--help`."""
+"""The command line. Each module defines some commands, and `help_panels` arranges them."""
 
 import sys
 from typing import Annotated
@@ -24,11 +24,13 @@ from p2pnode.cli import (
     testnet,
 )
 from p2pnode.cli.console import print_status
+from p2pnode.cli.help_panels import PanelledGroup
 from p2pnode.errors import EXIT_FAILED, EXIT_SETTINGS, ConfigError, P2PNodeError
 
 __all__ = ["app", "run"]
 
 app = typer.Typer(
+    cls=PanelledGroup,
     help="Decentralized machine learning that tolerates Byzantine nodes.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
