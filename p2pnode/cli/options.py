@@ -38,9 +38,9 @@ SubRounds = Annotated[
     int | None, typer.Option(help="Sub-rounds per exchange; default: enough to halve the disagreement.")
 ]
 LocalSteps = Annotated[
-    int | None, typer.Option(help="Gradient steps between two exchanges; default: 10 in consensus, else mostly 1.")
+    int | None, typer.Option(help="Gradient steps in a round, between two exchanges; default: 10 in consensus, else mostly 1.")
 ]
-Wire = Annotated[str | None, typer.Option(help=f"Number format of sent vectors: {', '.join(WIRES)}; default: float32.")]
+Wire = Annotated[str | None, typer.Option(help=f"Number format of vectors in the asynchronous recipes: {', '.join(WIRES)}; default: float32.")]
 Staleness = Annotated[
     int | None, typer.Option(help="1: compute the next gradient while models are exchanged; default: 0, afterwards.")
 ]
@@ -53,8 +53,8 @@ Circle = Annotated[
 Patience = Annotated[
     float | None,
     typer.Option(
-        help=f"Seconds that a step waits for slow nodes; default: 0, in consensus {PATIENCE_S:g}. There, "
-        f"{PATIENCE_S:g} or more grow to twice what the others took, up to {GROWN_PATIENCE_S:g}."
+        help=f"Seconds that a round waits for slow nodes; default: {PATIENCE_S:g} in consensus, else 0. In consensus, "
+        f"values from {PATIENCE_S:g} on grow with the length of a round, up to {GROWN_PATIENCE_S:g}."
     ),
 ]
 Codec = Annotated[
@@ -84,9 +84,9 @@ Alpha = Annotated[
 ]
 Steps = Annotated[
     int | None,
-    typer.Option(help="Steps, or rounds, of the network, each of --local-steps gradients; default: the task's."),
+    typer.Option(help="Rounds of the network, each of --local-steps gradient steps; default: the task's."),
 ]
-LocalBatch = Annotated[int | None, typer.Option(help="Samples per step and node; default: the task's.")]
+LocalBatch = Annotated[int | None, typer.Option(help="Samples in each gradient step of a node; default: the task's.")]
 Momentum = Annotated[float | None, typer.Option(help="β in m ← βm + (1−β)g; default: the task's.")]
 Lr = Annotated[float | None, typer.Option(help="Learning rate; default: the task's.")]
 LrDecayEvery = Annotated[
