@@ -26,7 +26,7 @@ _EXPLODED = 1e4
 _ROUNDING, _ROUNDING_AT_RANDOM = 2.0**-22, 2.0**-10
 """The relative error of a block: from a rule that averages equal models, and from int8, which may move a few codes."""
 
-_FACTORS = np.sqrt(np.linspace(1, 4, BLOCK))
+_FACTORS: NDArray[np.float64] = np.sqrt(np.linspace(1, 4, BLOCK))
 """The changes of a softmax layer add up to zero, so a plain sum would not show them."""
 
 
@@ -49,7 +49,7 @@ class InitialModel:
         """Those of each chunk, (blocks, BLOCK)."""
         rounded = from_wire(to_wire(vector, self._dtype, Slot(0)))  # as the first step sends it
         for chunk in chunks(len(rounded)):
-            yield np.pad(rounded[chunk], (0, -chunk.stop % BLOCK)).reshape(-1, BLOCK) * _FACTORS
+            yield np.pad(rounded[chunk].astype(np.float64), (0, -chunk.stop % BLOCK)).reshape(-1, BLOCK) * _FACTORS
 
 
 def has_exploded(vector: Vector) -> bool:

@@ -37,7 +37,7 @@ def pooled_statistics(rows: Sequence[Vector], f: int, revision: int = REVISION) 
     """
     sites = [np.split(row, 2) for row in rows]
     if revision > 1:
-        sites = [(mean, variance) for mean, variance in sites if np.isfinite([mean, variance]).all()]
+        sites = [site for site in sites if np.isfinite(site).all()]
         if not sites:
             return np.full(len(rows[0]), np.nan, np.float32)
     centre = trimmed_mean([mean for mean, _ in sites], f)
