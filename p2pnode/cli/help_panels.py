@@ -7,28 +7,28 @@ from typer.core import TyperGroup
 
 COMMANDS = {
     "Try it on one machine": "testnet plan list",
-    "Set up a network": "invite join relay keygen init genesis schema members",
+    "Set up a network": "invite join next relay keygen init genesis schema members",
     "Run a node": "run doctor status top",
-    "Use the results": "runs report evaluate export predict verify-model verify-evidence",
+    "Use the results": "runs report evaluate export predict coefficients verify-model verify-evidence",
     "Look after a home": "seal unseal move unpack replay",
     "Study attacks and rules": "simulate experiment taggants",
 }
 
 OPTIONS = {
     "Usual options": "out address nodes byzantine f attack recipe task data-dir steps seed seeds json",
-    "Tables": "table target model test-table schema columns ignore categories decimal compare",
+    "Tables": "table target model test-table schema columns ignore categories group decimal encoding compare",
     "Other data": "alpha classes standardize",
     "Training": "local-steps local-batch lr momentum lr-decay-every start clip average-samples proximal",
     "Privacy": "privacy delta clip-samples",
     "Defence": "rule patience expel certify",
     "Rounds of consensus": "codec outer-lr outer-momentum",
-    "Steps of the asynchronous recipes": "broadcast sub-rounds gather redundancy placement wire staleness slices circle",
+    "Asynchronous recipes": "broadcast sub-rounds gather redundancy placement wire staleness slices circle",
     "Links and processes": "relay link link-mbit link-delay vectors engine image device",
     "Watching": "page evaluations tensorboard stall show",
     "More attacks and faults": "poisoned-share poison-target perturb perturb-seed schedule colluders beyond-the-bound",
     "Simulation": "train first-seed parameters real-signatures",
 }
-"""An option that only one command has may be missing here. It then stays among the usual ones."""
+"""An option that is missing here comes first among the usual ones."""
 
 OPTIONS_IN_ONE_PANEL = 15
 """A command with no more options lists them as it defines them."""

@@ -38,9 +38,13 @@ SubRounds = Annotated[
     int | None, typer.Option(help="Sub-rounds per exchange; default: enough to halve the disagreement.")
 ]
 LocalSteps = Annotated[
-    int | None, typer.Option(help="Gradient steps in a round, between two exchanges; default: 10 in consensus, else mostly 1.")
+    int | None,
+    typer.Option(help="Gradient steps in a round, between two exchanges; default: 10 in consensus, else mostly 1."),
 ]
-Wire = Annotated[str | None, typer.Option(help=f"Number format of vectors in the asynchronous recipes: {', '.join(WIRES)}; default: float32.")]
+Wire = Annotated[
+    str | None,
+    typer.Option(help=f"Number format of vectors in the asynchronous recipes: {', '.join(WIRES)}; default: float32."),
+]
 Staleness = Annotated[
     int | None, typer.Option(help="1: compute the next gradient while models are exchanged; default: 0, afterwards.")
 ]

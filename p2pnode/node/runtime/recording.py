@@ -112,7 +112,7 @@ def record(
 ) -> None:
     """Write all inputs of a core that is about to run to a file."""
     file = path.open("w", buffering=1)  # a line at a time, so that a crash loses nothing but the last one
-    _write(file, FORMAT, json.loads(genesis.model_dump_json()), to_json(start))
+    _write(file, FORMAT, json.loads(genesis.public.model_dump_json()), to_json(start))
 
     def watch(owner: Any, name: str, method: str) -> None:  # noqa: ANN401
         call: Callable[..., Any] = getattr(owner, method)

@@ -1,0 +1,23 @@
+"""`--help` shows the usual commands and options first."""
+
+import typer
+
+from p2pnode.cli import app
+from p2pnode.cli.help_panels import COMMANDS, OPTIONS
+
+TOP = typer.main.get_command(app)
+
+
+def test_every_command_has_a_panel():
+    assert list(TOP.commands) == " ".join(COMMANDS.values()).split()
+
+
+def test_every_option_of_a_testnet_has_a_panel():
+    options = {one.opts[0].removeprefix("--") for one in TOP.commands["testnet"].params}
+    assert options - set(" ".join(OPTIONS.values()).split()) == set()
+
+
+def test_help_of_a_testnet_begins_with_the_usual_options(call):
+    code, text, _ = call("testnet", "--help")
+    places = [text.index(f"─ {panel} ") for panel in ("Usual options", "Tables", "More attacks and faults")]
+    assert (code, places) == (0, sorted(places))
