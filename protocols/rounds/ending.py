@@ -9,6 +9,10 @@ from p2pnode.protocols.rounds.peers import Vouches
 from p2pnode.protocols.rounds.plan import Plan
 from p2pnode.protocols.rounds.waits import Waits
 
+REMOVED_STAYS_S = 60.0
+"""A removed member may be the only one with the decision, and its peers cannot ask it once it has gone. So it stays
+until they have left, for so many seconds at most."""
+
 
 class Ending:
     """What one member knows of the end of its network. Once removed, it waits `stuck_s` seconds for a quorum."""
@@ -44,8 +48,10 @@ class Ending:
         is_last = self.is_reached(position) or (position == self._plan.final and bool(handover.moved))
         return self.decided and is_last and handover.may_begin(self._holders(position, state))
 
-    def has_waited(self, position: Slot, state: Digest, connected: AbstractSet[PeerId]) -> bool:
+    def has_waited(self, me: PeerId, position: Slot, state: Digest, connected: AbstractSet[PeerId]) -> bool:
         """Whether all peers hold that state, or the others have had their patience."""
+        if me not in self._vouches.handover.next.staying:
+            return self._waits.is_over(Wait.HANDOVER, REMOVED_STAYS_S)
         return self._holders(position, state) >= connected or self._waits.is_over(Wait.HANDOVER, self._plan.patience_s)
 
     def _holders(self, position: Slot, state: Digest) -> set[PeerId]:

@@ -428,7 +428,7 @@ class Rounds:
         if ending.must_leave(connected):
             return True
         if self.held is not None and ending.may_hand_over(*self.held):
-            return ending.has_waited(*self.held, connected)
+            return ending.has_waited(self.party.me, *self.held, connected)
         return self._sealing_is_over() and ending.decided
 
     def _sealing_is_over(self) -> bool:
