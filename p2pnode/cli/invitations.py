@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from p2pnode.cli import founding, options, scripts
-from p2pnode.cli.agreement import note_f, print_offer, require_consent
+from p2pnode.cli.agreement import Row, note_f, print_offer, require_consent
 from p2pnode.cli.console import answer, print_status
 from p2pnode.cli.data_options import Data, RecipeForData
 from p2pnode.cli.founding import Site
@@ -30,6 +30,7 @@ from p2pnode.node.membership.founding.invitation import NAME, Invitation
 from p2pnode.node.membership.founding.roll import Memory
 from p2pnode.node.membership.founding.terms import Terms
 from p2pnode.node.membership.network_creation import genesis_of, listen_for
+from p2pnode.storage.run_files import genesis_in
 
 if TYPE_CHECKING:
     from p2pnode.node.membership.founding.guest import Guest
@@ -181,6 +182,7 @@ def join(
         asyncio.run(guest.confirm(receipt.terms))
         founding.report(applicant, genesis, script, as_json=as_json)
         return
+    replaced = _replaced(applicant.home, ticket, named=home is not None)
     terms = _offer(guest, ticket, patience)
     founder, place = _founder_and_place(terms.draft, ticket)
     inherited = place.relays if node.address is None or founder.relays else ()  # else the founder would relay
@@ -197,11 +199,8 @@ def join(
                 f"{error}\n{_STILL_VALID}. If the network must change, tell {founder.name}, who repeats "
                 "`p2pnode invite` with other options or an edited --schema"
             ) from error
-        print_offer(
-            terms.draft,
-            config,
-            [("founder", f"{founder.name}, {founder.where}"), ("you", f"{card.name}, {card.where}")],
-        )
+        rows = [("founder", f"{founder.name}, {founder.where}"), ("you", f"{card.name}, {card.where}"), *replaced]
+        print_offer(terms.draft, config, rows)
         require_consent(given=yes, kept=_STILL_VALID)
         node.enrol(applicant, card, settings)
         genesis = founding.accept(guest, terms, card)
@@ -256,6 +255,25 @@ def _default_home(name: str) -> Home:
     if home.path.exists() and not (home.config.exists() or home.founding.exists()):
         raise ConfigError(f"{name} exists here, and is no home. Remedy: name the home by --home FOLDER")
     return home
+
+
+def _replaced(home: Home, ticket: Invitation, *, named: bool) -> list[Row]:
+    """Tells of the network that the home would leave. Only the owner can choose a home of which the founder is no peer.
+
+    Raises:
+        ConfigError: if it is such a home, and the owner has not `named` it.
+    """
+    if not home.genesis.exists():
+        return []
+    present = genesis_in(home.genesis)
+    members = () if present is None else present.members
+    if not named and all(member.public_key != ticket.founder.hex() for member in members):
+        raise ConfigError(
+            f"{home.path} is the home of another network. {_STILL_VALID}. Remedy: name a new home by --home FOLDER; or "
+            f"give --home {home.path} to leave that network, and bring the home's key and data into this one"
+        )
+    which = "the network" if present is None else f"the network of {', '.join(member.name for member in members)}"
+    return [("replaces", f"{which} in {home.path}, whose key and settings stay")]
 
 
 def _offer(guest: "Guest", ticket: Invitation, patience_s: float) -> Terms:

@@ -102,6 +102,17 @@ def test_invitation_works_once_and_killed_commands_can_be_repeated(start, port, 
     assert (tmp_path / "a/founding/roll.json").stat().st_mode & 0o077 == 0
 
 
+def test_founder_cannot_choose_the_home_of_another_network(start, port, tmp_path):
+    founder = start("invite", "a", "--site=b", port, "--task=regression")
+    short_names(start("join", invitations(founder)["b"], "--yes"), founder)
+    first = (tmp_path / "b/genesis.json").read_text()
+    founder = start("invite", "x", "--site=b", port, "--task=regression")
+    join = ("join", invitations(founder)["b"], "--yes")
+    assert "b is the home of another network" in start(*join).ends(2).err
+    assert (tmp_path / "b/genesis.json").read_text() == first
+    assert "replaces the network of a, b in b" in start(*join, "--home=b").ends().err
+
+
 def test_founder_stops_when_an_invitation_expires(start, port):
     founder = start("invite", "a", "--site=b", port, "--task=regression", "--expires=0", "--json").ends(1)
     assert "the invitation of b has expired" in founder.err
