@@ -69,7 +69,8 @@ def require_resumable(home: Home, genesis: Genesis) -> None:
     """Check that the node can take part in the run of this genesis. It changes nothing.
 
     Raises:
-        ConfigError: if the node has signed in this run and its files are gone, or `node.toml` is set for another run.
+        ConfigError: if the node has signed in this run and its files are gone, the run has gone past this genesis, or
+            `node.toml` is set for another run.
     """
     _require_resumable(Runs(home), genesis)
 
@@ -149,10 +150,13 @@ def _migrated(home: Home) -> Runs:
 
 def _require_resumable(runs: Runs, genesis: Genesis) -> None:
     home, run = runs.home, runs.of(genesis)
-    gone = bool(runs.all) if run is None else run.entry.deleted or run.entry.overwritten
+    gone = bool(runs.all) if run is None else run.entry.deleted or run.entry.overwritten or _is_missing(run)
     if gone and _has_signed(home, genesis):
-        deleted = run is not None and run.entry.deleted
-        cause = "its files were deleted" if deleted else "a later run has overwritten its checkpoint"
+        cause = "a later run has overwritten its checkpoint"
+        if run is not None and run.entry.deleted:
+            cause = "its files were deleted"
+        elif run is not None and not run.entry.overwritten:
+            cause = f"its files are missing from {run.folder}"
         export = ""
         if run is not None and run.files.model.exists():
             export = f"take its model by `p2pnode export {home.path} FILE --run {run.number}`; "
@@ -161,6 +165,8 @@ def _require_resumable(runs: Runs, genesis: Genesis) -> None:
             f"{export}to repeat the experiment, make a genesis with another --seed; if the peers still train, take "
             f"their model by `p2pnode runs {home.path} --rejoin`"
         )
+    if run is not None:
+        _require_not_outrun(run, genesis)
     if run is None or run.present or gone or not run.kept.config.exists():
         return
     then, now = NodeConfig.load(run.kept.config), NodeConfig.load(home.config)
@@ -170,6 +176,26 @@ def _require_resumable(runs: Runs, genesis: Genesis) -> None:
                 f'{home.config}: run {run.number} had {name} = "{value}". Remedy: set that again; or, if the file has '
                 f"moved, correct it in {run.kept.config}, too"
             )
+
+
+def _is_missing(run: Run) -> bool:
+    """Whether its folder was removed by hand. A node copies its settings there before it signs."""
+    return not (run.present or run.at_top or run.kept.config.exists() or files_in(run.folder))
+
+
+def _require_not_outrun(run: Run, genesis: Genesis) -> None:
+    """Only the decisions lead from an older genesis to the last one, and a genesis copied from a peer brings none."""
+    home, last = run.home, genesis_in(run.kept.genesis)
+    if last is None or last.previous is None or last.first_step <= genesis.first_step:
+        return
+    decided = {path.name for folder in (run.files.changes, run.kept.changes) for path in folder.glob("*")}
+    step, steps = step_of(run.files.checkpoint) or 0, genesis.training.steps
+    if step > steps and not {genesis.network.hex(), last.previous.network} <= decided:
+        raise ConfigError(
+            f"{home.genesis}: it ends at step {steps}, but run {run.number} went on to step {step} with a later "
+            f"genesis. Remedy: copy {run.kept.genesis} over it. `p2pnode export {home.path} FILE --run {run.number} "
+            f"--step {steps}` gives the earlier model, if this node finished it"
+        )
 
 
 def _has_signed(home: Home, genesis: Genesis) -> bool:

@@ -1,5 +1,7 @@
 """What changes with the run, and what stays with the site."""
 
+import shutil
+
 import pytest
 
 from p2pnode.config.changes import ChangeDocument, next_genesis
@@ -106,6 +108,36 @@ def test_genesis_with_more_steps_from_a_peer_keeps_the_certified_model(site):
     ]
     with pytest.raises(ConfigError, match=r"--step 7: run 1 did not finish at this step. Remedy: choose one of 6"):
         runs.home_of(step=7)
+
+
+@pytest.mark.parametrize("left", [False, True], ids=["present run", "earlier run"])
+def test_older_genesis_is_refused_if_no_decision_leads_to_the_last(site, left):
+    first, home = site
+    run(home, first)
+    run(home, later := next_genesis(first, ChangeDocument(network=first.network.hex(), steps=9), 6))
+    if left:
+        run(home, variant(first, 2))
+    with pytest.raises(ConfigError, match=r"run 1 went on to step 9 .* Remedy: copy .*runs/1/genesis.json"):
+        run_changes.take_up(home, first)
+    assert Runs(home).numbered(1).genesis == later
+    run_changes.take_up(home, later)
+    home.changes.mkdir()
+    (home.changes / first.network.hex()).touch()
+    run_changes.take_up(home, first)
+
+
+def test_run_whose_folder_was_removed_is_refused_until_it_is_back(site, tmp_path):
+    first, home = site
+    files = run(home, first)
+    run(home, variant(first, 2))
+    shutil.move(home.runs / "1", tmp_path / "archive")
+    first.save(home.genesis)
+    with pytest.raises(ConfigError, match=r"its files are missing from .*runs/1. Remedy"):
+        run_changes.take_up(home, first)
+    assert Runs(home).present.number == 2
+    shutil.copytree(tmp_path / "archive", home.runs / "1", dirs_exist_ok=True)
+    run_changes.take_up(home, first)
+    assert contents(home)[1] == files
 
 
 def test_moved_home_has_all_runs(site, tmp_path):
