@@ -96,11 +96,7 @@ def continue_run(home: Home, genesis: Genesis, following: Genesis) -> None:
     """Let the present run go on in the next network. If it had finished, its folder keeps that model and result."""
     run = Runs(home).present
     assert run is not None
-    _keep_end(run, genesis)
-    went_on = (step_of(home.checkpoint) or 0) > following.first_step  # the owner has put an older genesis back
-    if following.training.steps > following.first_step and not went_on:
-        with disk_errors(home.result):
-            home.result.unlink(missing_ok=True)  # it would mark the run as finished
+    _reopen(run, genesis, following)
     _keep_genesis(run, following)
 
 
@@ -222,7 +218,7 @@ def _take_up(runs: Runs, genesis: Genesis, note: Callable[[str], object]) -> Run
     if before is None or not entry.is_of(before):
         _keep_genesis(run, genesis)
     elif genesis.previous is not None and before.network != genesis.network and before.first_step <= genesis.first_step:
-        _keep_end(run, before)  # the owner has copied the genesis that follows from a peer
+        _reopen(run, before, genesis)  # the owner has copied the genesis that follows from a peer
     _restore_start(run, genesis, note)
     return run
 
@@ -261,6 +257,16 @@ def _start_digest(genesis: Genesis | None) -> str | None:
 def _keep_genesis(run: Run, genesis: Genesis) -> None:
     if genesis_in(run.kept.genesis) != genesis:
         write(run.home, run.kept.genesis, genesis.text)
+
+
+def _reopen(run: Run, genesis: Genesis, following: Genesis) -> None:
+    """Keep what the present run has finished with. If the next network has steps left, the run is unfinished again."""
+    home = run.home
+    _keep_end(run, genesis)
+    went_on = (step_of(home.checkpoint) or 0) > following.first_step  # the owner has put an older genesis back
+    if following.training.steps > following.first_step and not went_on:
+        with disk_errors(home.result):
+            home.result.unlink(missing_ok=True)  # it would mark the run as finished
 
 
 def _keep_end(run: Run, genesis: Genesis) -> None:

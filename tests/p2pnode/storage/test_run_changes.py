@@ -140,6 +140,15 @@ def test_run_whose_folder_was_removed_is_refused_until_it_is_back(site, tmp_path
     assert contents(home)[1] == files
 
 
+def test_run_with_more_steps_from_a_peer_is_unfinished_again(site):
+    first, home = site
+    files = run(home, first)
+    run(home, later := next_genesis(first, ChangeDocument(network=first.network.hex(), steps=9), 6), step=7)
+    run(home, variant(first, 2))
+    assert run_changes.paused_networks(home) == {later.network}
+    assert Runs(home).home_of(1, step=6).result.read_bytes() == files["result.json"]
+
+
 def test_moved_home_has_all_runs(site, tmp_path):
     first, home = site
     wanted = {1: run(home, first), 2: run(home, variant(first, 2))}
