@@ -66,11 +66,12 @@ def _share_methods(cls: type) -> None:
             for name, other in (pair, pair[::-1]):
                 if name in vars(cls) and other not in vars(cls):
                     setattr(cls, other, vars(cls)[name])
-    for subclass in type.__subclasses__(cls):
+    subclasses: list[type] = type.__subclasses__(cls)
+    for subclass in subclasses:
         _share_methods(subclass)
 
 
-def _share_in_subclass(cls: Any, **keywords: object) -> None:  # noqa: ANN401
+def _share_in_subclass(cls: Any, /, **keywords: object) -> None:  # noqa: ANN401
     super(Protocol, cls).__init_subclass__(**keywords)
     _share_methods(cls)
 

@@ -72,7 +72,7 @@ class Discovery:
         """
         if self._config.discovery == "none":
             return
-        from zeroconf import IPVersion, ServiceInfo, get_all_addresses
+        from zeroconf import IPVersion, ServiceInfo, get_all_addresses  # type: ignore[attr-defined]
         from zeroconf.asyncio import AsyncServiceBrowser, AsyncZeroconf
 
         host, port = split_address(self._config.listen)

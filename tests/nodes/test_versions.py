@@ -29,7 +29,7 @@ def test_nodes_of_two_versions_learn_together_and_refuse_one_without_a_common_ve
     async def work():
         runs = [asyncio.create_task(node.run()) for node in nodes]
         await until(lambda: all(apart.mesh.obstacle(peer) for peer in range(4)), "the refusals")
-        before = cores[0].protocol.position.step
+        before = cores[0].engine.position.step
         await until(lambda: min(core.engine.position.step for core in cores) > before + 3, "they learn")
         links = [{link["peer"]: link for link in node.status()["links"]} for node in nodes]
         for node in nodes:

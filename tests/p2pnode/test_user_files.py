@@ -77,7 +77,7 @@ def test_packed_home_takes_no_more_disk_than_its_file(call, tmp_path):
     ("text", "cause", "lines"),
     [
         ('{"f": 0, ' + json.dumps(VALUES)[1:], "'f' appears 2 times", 1),
-        (json.dumps(changed("members", [{}] * 20_000)), "members.0.name", 4),
+        (json.dumps(changed("members", [{}] * 20_000)), "members.0.name", 3),
         (json.dumps(VALUES | {f"\n{key}": 0 for key in range(50)}), "and 40 more", 11),
         (json.dumps(changed("training.task", "a\x1b[31m\nb")), "cannot be shown", 1),
         (json.dumps(changed("members.0.name", "Clinic_A")), "lower-case", 1),
