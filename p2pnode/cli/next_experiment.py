@@ -56,7 +56,8 @@ def propose(
 ) -> None:
     """Propose the next experiment, and wait until every other site has approved it. Any member can propose.
 
-    Options that you leave out stay as they are in the present experiment. Each home keeps its earlier runs.
+    Options that you leave out stay as they are in the present experiment. With a script, or another task, model or
+    recipe, the steps, batch and rates take their defaults again. Each home keeps its earlier runs.
 
     Examples:
 

@@ -4,6 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TypeAlias
+from weakref import WeakKeyDictionary
 
 import numpy as np
 
@@ -55,6 +56,9 @@ class Step:
 OnStep: TypeAlias = Callable[[Step], object]
 """Called after every step, in the worker's thread. An exception that it raises ends the run."""
 
+_INITIAL_MODELS: WeakKeyDictionary[Learner, InitialModel] = WeakKeyDictionary()
+"""A new learner has the initial weights. That of a loop outlives a change of the network, and has trained ones then."""
+
 
 class Worker(ABC):
     """Runs a node's computations on its learner, in the worker's thread.
@@ -99,10 +103,10 @@ class Worker(ABC):
         self._steps = genesis.training.steps
         self._config = config
         self._recipe = genesis.resolved_recipe
-        self._initial: InitialModel | None = None
-        if not genesis.first_step:  # after a change of the network, a loop's model is no longer the initial one
+        if trainer not in _INITIAL_MODELS:
             start = trainer.state(copied=False)["model"] if isinstance(trainer, Trainer) else trainer.vector
-            self._initial = InitialModel(start.numpy(), self._recipe)
+            _INITIAL_MODELS[trainer] = InitialModel(start.numpy(), self._recipe)
+        self._initial = _INITIAL_MODELS[trainer]
         own_state = isinstance(trainer, Trainer) or bool(trainer.local_state())
         self._timer = CheckpointTimer(config, replayed=self._recipe.consensus is not None and not own_state)
         self._phases = phases
@@ -173,7 +177,7 @@ class Worker(ABC):
         evaluation = self._evaluate(self._steps, None)
         self.work.reject(weights_failure(self.trainer))
         self.work.reject(None if evaluation is None else loss_failure(evaluation.loss))
-        if self._initial is not None and self.model_step and self._initial.matches(self.exchanged_model):
+        if self.model_step and self._initial.matches(self.exchanged_model):
             self.work.reject(UNTRAINED)
 
     def _evaluate(self, steps: int, samples: int | None) -> Evaluation | None:
