@@ -88,7 +88,8 @@ class Certificate(Settings):
             if network not in self.changes:
                 raise NotCertified(
                     f"the certificate is of network {self.network[:8]}, and shows no way there from {network[:8]}. "
-                    "Remedy: name the genesis with which the model's network finished"
+                    "Remedy: name the genesis with which the model's network finished. A home has that of an earlier "
+                    "run in runs/N/genesis.json"
                 )
             try:
                 genesis = successor(genesis, decision_of(bytes.fromhex(self.changes[network])))
