@@ -93,7 +93,7 @@ def test_run_that_discards_its_steps_fails_also_when_it_is_started_again(tmp_pat
 
 
 def test_testnet_fails_if_more_than_f_nodes_skipped_most_steps():
-    away = {"name": "a", "failure": "skipped", "discarded": 0}
+    away = {"name": "a", "failure": "skipped", "skipped": 9, "discarded": 0}
     assert failed_runs([away, {}, {}, {}, {}], 1) == []
     assert failed_runs([away | {"certified": False}, {}, {}, {}, {}], 1)
     assert failed_runs([away, away, {}, {}, {}], 1) == ["a: skipped"] * 2

@@ -166,7 +166,7 @@ const Draw = (() => {
       const onTime = percent(peer.onTime) + (peer.counted === null ? "" : ` (${percent(peer.counted)})`);
       return [name, state, onTime, times(peer.ratio), percent(peer.excluded), remarks.join(", ") || "–"];
     });
-    table(into, ["peer", "state", "on time lately (whole run)", "distance", "excluded", "remarks"], rows, [1, 5]);
+    table(into, ["peer", "state", "on time (in all)", "distance", "excluded", "remarks"], rows, [1, 5]);
   }
 
   // Late peers.

@@ -393,7 +393,7 @@ def test_other_broadcasts_of_a_byzantine_origin_may_reach_some(kind):
 
 def keeping(agreements=0, deferred=0, vectors=0):
     protocol = SimpleNamespace(memory_use=(agreements, deferred))
-    return SimpleNamespace(member=PeerId(0), core=SimpleNamespace(protocol=protocol, vectors=range(vectors)))
+    return SimpleNamespace(member=PeerId(0), steps=SimpleNamespace(protocol=protocol, vectors=range(vectors)))
 
 
 def test_memory_bound_depends_on_n_and_retained_steps():
