@@ -35,6 +35,7 @@ nav:
       - tutorials/consortium.md
       - tutorials/five-machines.md
   - How to:
+      - how-to/install.md
       - how-to/choose-a-recipe.md
       - how-to/unequal-sites.md
       - how-to/site-data.md
