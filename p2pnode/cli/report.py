@@ -13,14 +13,16 @@ from typing import Any
 
 from p2pnode import compat
 from p2pnode.cli.runs import chosen_run, refuse_choice
+from p2pnode.cli.site_report import read_results, site_report
 from p2pnode.config.home import Home, NetworkFolder
 from p2pnode.errors import ConfigError
-from p2pnode.formats import RESULTS
 from p2pnode.json_text import dump_json
 from p2pnode.monitoring.dashboard import ASSETS, plotly_file
 from p2pnode.testbed.experiments.results import FILE, Record, records_in
 from p2pnode.testbed.experiments.summary import Spread
-from p2pnode.user_files import RESULTS_BYTES_MAX, read_bytes, read_json
+from p2pnode.user_files import RESULTS_BYTES_MAX, read_bytes
+
+_SCRIPTS = ("draw.js", "joining.js", "site.js", "report.js")
 
 _ACROSS = "attack"
 """The setting for the columns, if it varies."""
@@ -58,7 +60,7 @@ def _load(folder: Path, home: Home) -> dict[str, Any]:
     if (folder / FILE).exists():
         return {"kind": "experiment", "title": folder.name, **_experiment(folder / FILE)}
     if home.result.exists():
-        return {"kind": "site", "title": folder.resolve().name, "joining": _site(home)}
+        return {"kind": "site", **site_report(home)}
     if home.config.exists():
         raise ConfigError(f"{home.result}: missing, as this run has not finished. Remedy: run the node to its end")
     raise ConfigError(
@@ -67,19 +69,9 @@ def _load(folder: Path, home: Home) -> dict[str, Any]:
     )
 
 
-def _site(home: Home) -> dict[str, Any]:
-    result = RESULTS.content(read_json(home.result, RESULTS_BYTES_MAX, "make it readable"), home.result)
-    if not isinstance(result.get("comparison"), dict):
-        raise ConfigError(
-            f"{home.result}: no comparison. Remedy: set compare = true in {Home(home.path).config}, and run it again "
-            "with this run's genesis"
-        )
-    return {"measure": result["comparison"].get("measure"), "sites": [result], "all": None}
-
-
 def _testnet(folder: Path) -> dict[str, Any]:
     def read(file: Path) -> dict[str, Any]:
-        return RESULTS.content(read_json(file, RESULTS_BYTES_MAX, "make it readable", "run the testnet again"), file)
+        return read_results(file, "run the testnet again")
 
     summary = read(NetworkFolder(folder).summary)
     histories = {node["name"]: Home(folder / node["name"]).history for node in summary["honest"]}
@@ -163,10 +155,7 @@ def _pair(spread: Spread | None) -> tuple[float, float | None] | None:
 def _page(data: Mapping[str, Any]) -> str:
     """The HTML with all data and scripts, and a policy that allows only these scripts."""
     scripts = filter(None, [plotly_file()])
-    texts = [
-        file.read_text(encoding="utf-8")
-        for file in (*scripts, ASSETS / "draw.js", ASSETS / "joining.js", ASSETS / "report.js")
-    ]
+    texts = [file.read_text(encoding="utf-8") for file in (*scripts, *(ASSETS / name for name in _SCRIPTS))]
     hashes = " ".join(f"'sha256-{base64.b64encode(sha256(text.encode()).digest()).decode()}'" for text in texts)
     page = (ASSETS / "index.html").read_text(encoding="utf-8")
     parts = {

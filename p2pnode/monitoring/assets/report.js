@@ -1,4 +1,4 @@
-// Draws the report of a testnet or an experiment.
+// Draws the report of a testnet, an experiment or a site.
 "use strict";
 
 (() => {
@@ -82,11 +82,12 @@
   function draw() {
     if (data.kind === "testnet") testnet();
     else if (data.kind === "experiment") experiment();
+    else drawSite(data.title, data.site);
   }
 
   document.title = `${data.title}: p2pnode report`;
   at("title").textContent = data.title;
-  for (const part of document.querySelectorAll("[data-for]")) part.hidden = !part.dataset.for.split(" ").includes(data.kind);
+  for (const part of document.querySelectorAll("[data-for]")) part.hidden = !part.dataset.for.split(" ").includes(data.site ? "run" : data.kind);
   drawJoining(at("joining"), data.joining ?? data.summary?.joining);
   at("observer").addEventListener("change", observed);
   at("exchange").addEventListener("change", observed);

@@ -21,6 +21,7 @@ from p2pnode.monitoring.activity import reminding
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer, TimedSigner, timed
+from p2pnode.monitoring.run_warnings import OPENED
 from p2pnode.node.assembly import CoreStart, RoundsStart, assemble
 from p2pnode.node.events import Action
 from p2pnode.node.membership.decisions import latest_genesis, load_memory
@@ -213,6 +214,7 @@ def open_run(home: Home, config: NodeConfig, log: Log) -> Genesis:
         DiskError: if the disk fails.
     """
     genesis = load_genesis(home, config)
+    log.info(OPENED, network=genesis.first_network.hex())
     take_up(home, genesis, lambda text: log.warning("files kept", reason=text))
     return latest_genesis(home, genesis)
 

@@ -1,0 +1,182 @@
+"""Gathers the content of a site's report: what its owner would show a superior.
+
+The report leaves the site's machine, so it names no folder of it.
+"""
+
+import re
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import asdict
+from datetime import UTC, datetime
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+from p2pnode import compat
+from p2pnode.config.disclosure import disclosures
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home, load_genesis
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.errors import P2PNodeError, disk_errors
+from p2pnode.formats import RESULTS
+from p2pnode.monitoring.log import read_log
+from p2pnode.monitoring.run_warnings import RunWarning, warnings_of
+from p2pnode.node.membership.founding.terms import short_name
+from p2pnode.user_files import RESULTS_BYTES_MAX, read_json
+
+_KEY_DIGITS = 16
+
+_FOLDERS = re.compile(
+    r"""(?<![^\s'"`(=])  # at the start of a word
+    (?: (?:~|\.{0,2})/ (?:[^\s/'"`]+/)* (?=[\w.])
+      | (?:[^\s/'"`:(]+/)+ (?=[^\s/]+\.[A-Za-z]) )""",
+    re.VERBOSE,
+)
+"""The folders of a path in a sentence. A relative path is told from `and/or` by the suffix of its file."""
+
+
+def read_results(file: Path, remedy: str = "run the node again") -> dict[str, Any]:
+    return RESULTS.content(read_json(file, RESULTS_BYTES_MAX, "make it readable", remedy), file)
+
+
+def site_report(home: Home) -> dict[str, Any]:
+    """The data of the report on a finished run. A part is None if the home has no files for it.
+
+    Raises:
+        ConfigError: if a file is damaged.
+    """
+    result = {compat.FIELDS["Result"].get(key, key): value for key, value in read_results(home.result).items()}
+    config = NodeConfig.load(home.config) if home.config.exists() else None
+    plain = _without_folders(home, config)
+    history = compat.upgrade_history(read_results(home.history)) if home.history.exists() else None
+    report = {"title": result["name"], "joining": _joining(result, plain), "site": None}
+    if home.genesis.exists():
+        genesis = load_genesis(home, config)
+        certificate = _certificate(home, genesis, plain)
+        report["joining"] = _joining({**result, "data_notes": ()}, plain)  # they are among the warnings
+        report["site"] = {
+            **_setting(genesis, plain),
+            **_outcome(result, plain),
+            "members": _members(genesis, result, history),
+            "curves": None if history is None else _curves(history),
+            **_warnings(home, genesis, result, plain),
+            "certificate": certificate,
+            "leaves": [asdict(one) for one in disclosures(genesis, config)],
+        }
+    return report
+
+
+def _without_folders(home: Home, config: NodeConfig | None) -> Callable[[str], str]:
+    """Shortens each path in a text to its last name. The folders that the home names may have spaces."""
+    named = () if config is None else (config.table, config.test_table, config.task, config.data_dir)
+    files = [home.config, *(home.path / name for name in named if name)]
+    known = {str(folder) for file in files for each in (file, file.resolve()) for folder in each.parents}
+    spaced = sorted((folder for folder in known if " " in folder), key=len, reverse=True)
+
+    def plain(text: str) -> str:
+        for folder in spaced:
+            text = text.replace(f"{folder}/", "/")
+        return _FOLDERS.sub("", text)
+
+    return plain
+
+
+def _joining(result: Mapping[str, Any], plain: Callable[[str], str]) -> dict[str, Any] | None:
+    if not isinstance(comparison := result.get("comparison"), dict):
+        return None
+    site = {
+        "name": result["name"],
+        "samples": result["samples"],
+        "comparison": comparison | {"advice": [plain(line) for line in comparison.get("advice") or ()]},
+        "data_notes": [plain(note) for note in result["data_notes"]],
+    }
+    return {"measure": comparison.get("measure"), "sites": [site], "all": None}
+
+
+def _setting(genesis: Genesis, plain: Callable[[str], str]) -> dict[str, Any]:
+    training, recipe = genesis.training, genesis.resolved_recipe
+    target = None if training.data is None else training.data.target
+    return {
+        "network": short_name(genesis),
+        "task": plain(training.task) if target is None else f"predicting {target.name} from a table",
+        "recipe": recipe.name,
+        "rule": recipe.exchanges[0].rule,
+        "f": genesis.f,
+        "unit": "step" if recipe.consensus is None else "round",
+        "steps": training.steps,
+        "local_steps": recipe.local_steps,
+    }
+
+
+def _outcome(result: Mapping[str, Any], plain: Callable[[str], str]) -> dict[str, Any]:
+    failure = result.get("failure")
+    return {
+        "began": _date(result.get("first_step_at")),
+        "ended": _date(result.get("last_step_at")),
+        "failure": None if failure is None else plain(failure),
+        **{
+            key: result.get(key)
+            for key in ("accuracy", "loss", "metrics", "samples", "privacy", "bytes_sent", "scores")
+        },
+    }
+
+
+def _date(seconds: float | None) -> str | None:
+    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M UTC") if seconds else None
+
+
+def _members(genesis: Genesis, result: Mapping[str, Any], history: Mapping[str, Any] | None) -> list[dict[str, Any]]:
+    """The present members, and then those that left during the run."""
+    keys = {member.name: member.public_key[:_KEY_DIGITS] for member in genesis.members}
+    counted, weights = result.get("aggregated", {}), {} if history is None else _weights(history)
+    return [
+        {"name": name, "key": keys.get(name), "counted": counted.get(name, 0), "weight": weights.get(name)}
+        for name in {**keys, **counted}
+    ]
+
+
+def _weights(history: Mapping[str, Any]) -> dict[str, float]:
+    """The mean share of each member's vectors that the rule kept, over the steps in the history."""
+    views = [view for step in history["steps"] if (view := step["exchanges"][0]) is not None]
+    kept = {
+        name: [1 - view["excluded"][place] for view in views if view["excluded"][place] is not None]
+        for place, name in enumerate(history["members"])
+    }
+    return {name: fmean(shares) for name, shares in kept.items() if shares}
+
+
+def _curves(history: Mapping[str, Any]) -> dict[str, list[tuple[int, float]]]:
+    def points(records: Iterable[Mapping[str, Any]], what: str, later: int = 0) -> list[tuple[int, float]]:
+        return [(one["step"] + later, one[what]) for one in records if one[what] is not None]
+
+    return {
+        "loss": points(history["measured"], "loss"),
+        "accuracy": points(history["measured"], "accuracy"),
+        "batches": points(history["steps"], "loss", 1),
+    }
+
+
+def _warnings(home: Home, genesis: Genesis, result: Mapping[str, Any], plain: Callable[[str], str]) -> dict[str, Any]:
+    with disk_errors(home.log):
+        networks = {genesis.network.hex(), genesis.first_network.hex(), *(file.name for file in home.changes.glob("*"))}
+        logged = warnings_of(read_log(home.log), networks)
+    kept = [("data", note) for note in result.get("data_notes", ())]  # the result outlasts the log
+    kept += [("little weight", text) for text in [result.get("used_by_peers", {}).get("warning")] if text]
+    known = {one.text for one in logged.found} | {result.get("failure")}
+    found = [one for one in logged.found if one.text != result.get("failure")]
+    found += [RunWarning(event, text, None) for event, text in kept if text not in known]
+    return {"warnings": [asdict(one) | {"text": plain(one.text)} for one in found], "all_warnings": logged.whole}
+
+
+def _certificate(home: Home, genesis: Genesis, plain: Callable[[str], str]) -> dict[str, Any] | None:
+    """It is checked against the home's model now, so that the report does not vouch for a changed file."""
+    if not genesis.ends_certified:
+        return None
+    if not home.model_certificate.exists():
+        return {"problem": "no quorum of the members signed this site's model"}
+    from p2pnode.node.rounds.certified.certificate import verify_model  # it loads torch
+
+    try:
+        found = verify_model(home.model, genesis, home.model_certificate)
+    except P2PNodeError as error:
+        return {"problem": plain(str(error))}
+    return {"problem": None, "digest": found.digest, "signers": found.signers, "own": found.uncovered}

@@ -1,0 +1,47 @@
+import json
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from p2pnode.monitoring.run_warnings import OPENED, WARNINGS_MAX, RunWarning, warnings_of
+
+
+def start(network, model_step=0):
+    return [
+        {"event": OPENED, "network": network},
+        {"event": "node starts", "network": network, "model_step": model_step},
+    ]
+
+
+def warning(reason, **more):
+    return {"event": "odd", "level": "warning", "reason": reason, **more}
+
+
+def read(events, *networks):
+    return warnings_of(map(json.dumps, events), networks)
+
+
+def test_run_gets_its_own_warnings_also_when_the_home_went_back_to_it():
+    opened, started = start("a")
+    events = [opened, warning("before the start"), started, warning("twice", step=3, peer="b")]
+    events += [*start("other"), warning("not ours"), *start("a", 5), warning("twice", step=7, peer="b")]
+    found = read(events, "a")
+    assert found.found == [RunWarning("odd", "before the start", None), RunWarning("odd", "b: twice", 3, 2)]
+    assert found.whole
+    assert [one.text for one in read(events, "other").found] == ["not ours"]
+
+
+def test_rotated_or_crowded_log_is_not_called_whole():
+    assert not read([warning("whose?"), *start("a", 5)], "a").whole
+    crowded = read([*start("a"), *(warning(str(i)) for i in range(WARNINGS_MAX + 1))], "a")
+    assert (len(crowded.found), crowded.whole) == (WARNINGS_MAX, False)
+
+
+VALUES = st.none() | st.integers() | st.sampled_from(["a", "warning", OPENED]) | st.lists(st.integers(), max_size=1)
+EVENTS = st.dictionaries(st.sampled_from(["event", "level", "network", "step", "reason"]), VALUES)
+
+
+@given(st.lists(st.text(max_size=5) | EVENTS.map(json.dumps), max_size=5))
+def test_damaged_lines_hide_no_other_warning(lines):
+    whole = [json.dumps(event) for event in (*start("a"), warning("kept"))]
+    assert RunWarning("odd", "kept", None) in warnings_of([*lines, *whole], ["a"]).found
