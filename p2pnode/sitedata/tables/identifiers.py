@@ -27,7 +27,8 @@ _IDENTIFIER = re.compile(
 _PERSONAL = re.compile(
     r"(.* )?((first|last|given|family|maiden|sur|vor|nach) ?name|initials|e ?mail|address|street|next of kin)( .*)?"
     r"|(.* )?(doctor|physician|surgeon|nurse|clinician|consultant|examiner|operator|contact|author|arzt)( name)?"
-    r"|(.* )?(comments?|notes?|remarks?|free ?text|kommentar|bemerkung(en)?)( [0-9]+| text)?|.+ed by"
+    r"|(.* )?(comments?|notes?|remarks?|free ?text|kommentar|bemerkung(en)?)( [0-9]+| text)?"
+    r"|(.+ed|(.* )?(seen|done|taken|given|written|drawn|read|made|sent)) by"
 )
 _DATED = re.compile(r"(.* )?(date|datum|dob|timestamp)( .*)?")
 _DATES = (
@@ -94,6 +95,17 @@ def _are_full_names(survey: Survey) -> bool:
         return False
     words = [word for text in survey.categories.values() for word in text.split()]
     return len(set(words)) > 0.7 * len(words) or survey.different > FEW
+
+
+def doubt_of_names(survey: Survey, categories: Collection[str]) -> str | None:
+    """A note on listed categories that look like people's names, but are too few to tell."""
+    words = [word for text in categories for word in text.split()]
+    if len(categories) < 2 or len(set(words)) < len(words) or survey.share_matching(_FULL_NAME) < 0.8:
+        return None
+    return (
+        f"column {survey.name!r}: all members will see its values, which may be people's names. If they are, add "
+        f"--ignore {survey.name!r}"
+    )
 
 
 def may_be_codes(survey: Survey, found: Numbers) -> bool:

@@ -172,7 +172,7 @@ class _Guess:
             pitfalls.differing_codes(survey, column, cells)
             or pitfalls.differing_meaning(survey, column, cells, self._target, self._truth),
             pitfalls.leak(column, cells, self._target, self._truth),
-            None if column.categories else identifiers.doubt(survey),
+            identifiers.doubt_of_names(survey, column.categories) if column.categories else identifiers.doubt(survey),
         )
         self.notes += filter(None, doubts)
         return column

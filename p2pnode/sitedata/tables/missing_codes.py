@@ -7,6 +7,7 @@ from p2pnode.sitedata.statistics import Numbers
 NO_VALUE = frozenset(
     {"nd", "n.d.", "n/d", "nk", "unk", "k.a.", "refused", "declined", "pending", "don't know", "#div/0!", "#value!"}
     | {f"not {word}" for word in ("done", "measured", "recorded", "available", "applicable", "known", "tested")}
+    | {f".{letter}" for letter in "abcdefghijklmnopqrstuvwxyz_"}  # of Stata and SAS
 )
 """Words that stand for a missing number, besides those that every schema knows."""
 

@@ -189,6 +189,18 @@ def test_none_among_counts_and_empty_flags_are_zero(tables):
     assert found.columns["stent"].categories == ("x",)
 
 
+def test_missing_codes_of_stata_and_sas_are_missing(tables):
+    found = tables.infer({"mass": among(MASS, ".a", ".B", "._")})
+    assert np.isnan(found.read("mass")[:4]).tolist() == [True, True, True, False]
+
+
+def test_a_few_names_are_left_out_or_get_a_note(tables):
+    names = among(["Anna Weber", "Tom Fischer", "Li Chen"])
+    found = tables.infer({"mass": among(MASS), "seen_by": names, "lead": names})
+    assert "seen_by" not in found.columns
+    assert "column 'lead': all members will see its values" in found.notes
+
+
 def test_none_among_measurements_is_missing(tables):
     found = tables.infer({"mass": among(MASS, "None")})
     assert np.isnan(found.read("mass")[0])
