@@ -57,6 +57,7 @@ nav:
   - Reference:
       - reference/commands.md
       - reference/python.md
+      - reference/fit.md
       - reference/recipes.md
       - reference/guarantees.md
       - reference/rules.md

@@ -55,4 +55,4 @@ if __name__ == "__main__":
         CNN(), loader, cross_entropy, home=sys.argv[1], test=digits(test=True), shared=True,
         on_step=lambda taken: print(f"step {taken.step} of {taken.of}: loss {taken.loss:.3f}"),
     )  # fmt: skip
-    print(f"accuracy {fitted.accuracy}, evidence against Byzantine nodes: {len(fitted.evidence)} files")
+    print(f"accuracy {fitted.accuracy:.3f}, evidence against Byzantine nodes: {len(fitted.evidence)} files")

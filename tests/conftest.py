@@ -26,7 +26,7 @@ os.environ["PYTHONPATH"] = os.pathsep.join(
     filter(None, (os.environ.get("PYTHONPATH"), str(Path(sitecustomize.__file__).parent)))
 )
 
-LONGEST = ("test_ray_engine.py", "simulation/test_rounds.py", "nodes/test_reconfiguration.py")
+LONGEST = ("test_tutorials.py", "test_ray_engine.py", "simulation/test_rounds.py", "nodes/test_reconfiguration.py")
 """Files with a test that takes very long. Begun late, it would leave the other processes idle at the end."""
 
 settings.register_profile("explore", settings.get_profile("ci"), derandomize=False)

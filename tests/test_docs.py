@@ -29,7 +29,7 @@ MARKDOWN = MarkdownIt("commonmark").enable("table")
 COMMAND = re.compile(r"(?:\S*/)?(?:p2pnode|scripts/(?P<script>\w+))")
 """One of the project's programs, with any path before it."""
 
-BEFORE = re.compile(r"sudo|nice|-n|\d+|[A-Z0-9_]+=.*")
+BEFORE = re.compile(r"\$|sudo|nice|-n|\d+|[A-Z0-9_]+=.*")
 """Words that may precede it."""
 
 SEPARATORS = re.compile(r"&&|[|;>()]")

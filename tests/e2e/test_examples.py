@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.testbed.testnet.testnet import free_ports
 from tests.own_code import modules_as_before  # noqa: F401  a fixture
 
 ROOT = Path(__file__).parents[2]
@@ -50,17 +49,6 @@ def test_own_model_learns_despite_an_own_attack(tmp_path):
     log = [json.loads(line) for line in (tmp_path / "net" / "node4" / "log.jsonl").open()]
     assert [line["attacks"] for line in log if line["event"] == "this node is Byzantine"] == [attack]
     assert not [line for line in log if line["level"] == "error"]
-
-
-@pytest.mark.usefixtures("modules_as_before")
-def test_own_code_runs_a_node(tmp_path, call):
-    address = f"a=127.0.0.1:{free_ports(1)[0]}"
-    task = ROOT / "examples/own_cnn.py:CNN"
-    assert call("init", tmp_path / "net", "--task", task, "--steps", 10, "--address", address)[0] == 0
-    *steps, result = run("examples/own_cnn.py", tmp_path / "net" / "a").splitlines()
-    assert [line.split(":")[0] for line in steps] == [f"step {step} of 10" for step in range(1, 11)]
-    accuracy = re.match(r"accuracy ([0-9.]+),", result)
-    assert float(accuracy[1]) > 0.2, "guessing gives 0.1"
 
 
 class WithoutDocstrings(ast.NodeTransformer):

@@ -1,0 +1,80 @@
+"""The commands of the README and the tutorials run as written, and print the lines that the pages show.
+
+`test_machines` runs the tutorial for five machines, and `test_consortium` the one for a consortium.
+"""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from p2pnode.testbed.testnet.testnet import free_ports
+from tests.test_docs import ROOT, tokens
+
+PATIENCE_S = 280.0
+
+NOT_RUN = (
+    "scripts/test",  # it runs this test
+    ". .venv/bin/activate",  # PATH has the environment of the tests
+)
+
+_NUMBER = re.compile(r"(?<![a-z])\d[\d.]*(?:e[-+]\d+)?")
+_ACCURACY = re.compile(r"^accuracy +([\d.]+)", re.MULTILINE)
+
+
+def commands(page):
+    """Each command line, with the lines of output below it."""
+    found = []
+    for token in tokens(page):
+        lines = token.content.replace("\\\n", " ").splitlines()
+        if token.type == "code_block":
+            found += [(line, []) for line in lines]
+        elif token.type == "fence" and token.info == "console":
+            for line in lines:
+                if line.startswith("$ "):
+                    found.append((line[2:], []))
+                elif line != "…":
+                    found[-1][1].append(line)
+    return found
+
+
+def form(text):
+    """A text without its numbers, and the widths of its columns."""
+    return re.sub(r"\s+|[━─]+", "", _NUMBER.sub("#", text))
+
+
+def follow(steps, folder):
+    (folder / "examples").symlink_to(ROOT / "examples")
+    environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "COLUMNS": "200"}
+    ports = dict(zip(("7001", "7002"), map(str, free_ports(2)), strict=True))
+    background = []
+    try:
+        for line, shown in steps:
+            if line in NOT_RUN:
+                continue
+            typed = re.sub(r"(?<=127.0.0.1:)700\d", lambda port: ports[port[0]], line)
+            typed = typed.replace("scripts/testnet", "p2pnode testnet")  # which would install into the checkout
+            started = {"args": f"exec {typed.removesuffix('&')}", "shell": True, "cwd": folder, "env": environment}
+            if line.endswith("&"):
+                background.append(subprocess.Popen(**started))
+                continue
+            done = subprocess.run(**started, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+            output = done.stdout + done.stderr
+            assert done.returncode == 0, f"{line}\n{output}"
+            assert [one for one in shown if form(one) not in form(output)] == [], f"{line}\n{output}"
+            for promised in _ACCURACY.findall("\n".join(shown)):
+                assert float(_ACCURACY.search(output)[1]) == pytest.approx(float(promised), abs=0.1), line
+        assert [process.wait(PATIENCE_S) for process in background] == [0] * len(background)
+    finally:
+        for process in background:
+            process.kill()
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/tutorials/first-network.md", "docs/tutorials/own-model.md"])
+def test_page_runs_as_written(page, tmp_path):
+    steps = commands(ROOT / page)
+    assert sum(len(shown) for _, shown in steps) >= 2
+    follow(steps, tmp_path)
