@@ -27,7 +27,7 @@ PATIENCE_S, GROWN_PATIENCE_S = 5.0, 600.0
 UNSTATED_RULE = "huber-mean"
 """The rule of a genesis that names none. A new genesis names the recipe's default."""
 
-REVISION = 2
+REVISION = 3
 """Of what all members compute in rounds. A new genesis states it, and one that does not has revision 1.
 
 Since revision 2, f members can neither stop a round by abstaining (`p2pnode.updates.rule.counted`), nor shrink the

@@ -163,7 +163,7 @@ class RecipeSettings(Settings):
         codec: how consensus encodes an update.
         outer_lr: the rate of the step that consensus takes along the aggregate of the updates.
         outer_momentum: the Nesterov momentum of that step.
-        revision: of the computation in rounds; by default 1. A new genesis with rounds has 2, which resists more lies.
+        revision: of the computation in rounds; by default 1. A new genesis with rounds has 3.
     """
 
     name: str = Field("trimmed", description=f"choose one of {', '.join(RECIPES)}")
