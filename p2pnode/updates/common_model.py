@@ -11,18 +11,19 @@ site did alone.
 """
 
 import math
-from collections.abc import Mapping
-from typing import NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple, TypeAlias
 
 import numpy as np
 
 from p2pnode.aggregation.registry import find
+from p2pnode.aggregation.reproducible import Array
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.protocols.header import PeerId
 from p2pnode.updates import kernels
 from p2pnode.updates.codecs.codec import Bytes
-from p2pnode.updates.payload import UpdateFormat
+from p2pnode.updates.payload import Claim, UpdateFormat
 from p2pnode.updates.rule import Aggregate, capped_weights, counted
 from p2pnode.vectors import Vector
 
@@ -32,6 +33,10 @@ outlasts a round, as the two together make the model oscillate."""
 
 LAST_RATE = 0.3
 """With momentum, the rate falls linearly towards this share of itself in the second half of a run."""
+
+Direction: TypeAlias = Iterable[tuple[slice, Vector]]
+"""A round's aggregate: each of `kernels.chunks`, and its numbers in a new float32 array of whole blocks, zero beyond
+the model. The outer step overwrites these arrays, and may iterate twice."""
 
 
 class Contribution(NamedTuple):
@@ -70,18 +75,35 @@ class CommonModel:
         Nothing changes if too few took a local step; see `counted`. Honest members that abstain send zeros.
         """
         claims = {member: self.format.claim(update) for member, update in updates.items()}
-        active = {member: claim.steps > 0 for member, claim in claims.items()}
-        if not (members := counted(active, self._f, self._settings.revision)):
+        if not (members := self.counted(claims)):
             return {}
-        average = self._average_samples
-        samples = [1 if average is None else claims[member].samples or math.ceil(average) for member in members]
         with kernels.ieee_arithmetic():
-            prior = capped_weights(samples, self._f)
+            prior = self.prior([claims[member] for member in members])
             aggregate = Aggregate(self.format, [updates[member] for member in members], self._rule, self._f, prior)
-            self._move(aggregate, np.float32(self.rate(step)))
+        self.move(step, aggregate, aggregate.usual_length)
         shares = [share if math.isfinite(share) else None for share in aggregate.shares.tolist()]
         used = zip(members, map(Contribution, shares, aggregate.distances.tolist()), strict=True)
         return {member: contribution for member, contribution in used if claims[member].steps}
+
+    def counted(self, claims: Mapping[PeerId, Claim]) -> list[PeerId]:
+        """The members whose updates go into a round's aggregate; none if too few took a local step."""
+        active = {member: claim.steps > 0 for member, claim in claims.items()}
+        return counted(active, self._f, self._settings.revision)
+
+    def prior(self, claims: Sequence[Claim]) -> Array:
+        """The weights of the counted members in a plain mean, of sum 1."""
+        average = self._average_samples
+        samples = [1 if average is None else claim.samples or math.ceil(average) for claim in claims]
+        return capped_weights(samples, self._f)
+
+    def move(self, step: int, direction: Direction, usual_length: float) -> None:
+        """Take the outer step of a round. It needs no single update, so these may be masked.
+
+        Args:
+            usual_length: the median length of the counted updates.
+        """
+        with kernels.ieee_arithmetic():
+            self._move(direction, usual_length, np.float32(self.rate(step)))
 
     def rate(self, step: int) -> float:
         """The outer rate of a round."""
@@ -90,11 +112,11 @@ class CommonModel:
         left = min(1.0, 2 * (self._steps - step) / self._steps)
         return self._settings.outer_lr * (LAST_RATE + (1 - LAST_RATE) * left)
 
-    def _move(self, aggregate: Aggregate, rate: np.float32) -> None:
+    def _move(self, aggregate: Direction, usual_length: float, rate: np.float32) -> None:
         beta = inherited = self._settings.outer_momentum
         if beta:
             length = math.sqrt(kernels.inner_products(self.momentum[None])[0, 0])
-            if length > (reach := self._reach * aggregate.usual_length):
+            if length > (reach := self._reach * usual_length):
                 inherited *= reach / length
         for chunk, direction in aggregate:
             if beta:
