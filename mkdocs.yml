@@ -62,6 +62,7 @@ nav:
       - reference/guarantees.md
       - reference/rules.md
       - reference/models.md
+      - reference/secure-aggregation.md
       - reference/wire.md
       - reference/files.md
       - benchmarks.md
