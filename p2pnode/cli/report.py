@@ -22,7 +22,7 @@ from p2pnode.testbed.experiments.results import FILE, Record, records_in
 from p2pnode.testbed.experiments.summary import Spread
 from p2pnode.user_files import RESULTS_BYTES_MAX, read_bytes
 
-_SCRIPTS = ("draw.js", "joining.js", "site.js", "report.js")
+_SCRIPTS = ("draw.js", "joining.js", "scores.js", "site.js", "report.js")
 
 _ACROSS = "attack"
 """The setting for the columns, if it varies."""
@@ -159,7 +159,8 @@ def _page(data: Mapping[str, Any]) -> str:
     hashes = " ".join(f"'sha256-{base64.b64encode(sha256(text.encode()).digest()).decode()}'" for text in texts)
     page = (ASSETS / "index.html").read_text(encoding="utf-8")
     parts = {
-        "SECTIONS": page[page.index('  <section aria-labelledby="distance-heading">') : page.index("</main>")],
+        "SECTIONS": page[page.index(_section("distance")) : page.index("</main>")],
+        "SCORES": page[page.index(_section("scores")) : page.index(_section("course"))],
         "POLICY": f"default-src 'none'; script-src {hashes}; style-src 'unsafe-inline'; img-src data: blob:",
         "STYLE": (ASSETS / "page.css").read_text(encoding="utf-8"),
         "DATA": dump_json(data).replace("<", "\\u003c"),  # no text can end the script element
@@ -167,3 +168,7 @@ def _page(data: Mapping[str, Any]) -> str:
     }
     frame = (ASSETS / "report.html").read_text(encoding="utf-8")
     return re.sub(r"@([A-Z]+)@", lambda found: parts[found[1]], frame)
+
+
+def _section(name: str) -> str:
+    return f'  <section aria-labelledby="{name}-heading"'

@@ -160,6 +160,7 @@ def _warnings(home: Home, genesis: Genesis, result: Mapping[str, Any], plain: Ca
         networks = {genesis.network.hex(), genesis.first_network.hex(), *(file.name for file in home.changes.glob("*"))}
         logged = warnings_of(read_log(home.log), networks)
     kept = [("data", note) for note in result.get("data_notes", ())]  # the result outlasts the log
+    kept += [(one["kind"], one["text"]) for one in result.get("verdicts", ())]
     kept += [("little weight", text) for text in [result.get("used_by_peers", {}).get("warning")] if text]
     known = {one.text for one in logged.found} | {result.get("failure")}
     found = [one for one in logged.found if one.text != result.get("failure")]

@@ -311,12 +311,12 @@ const Draw = (() => {
     });
   }
 
-  // series: name, points [step, value], faint for context, marked for few points.
+  // series: name, points [step, value], faint for context, strong for a summary, marked for few points.
   function curves(into, series, what, more = {}, legend = series.length > 1, unit = "step") {
-    const traces = series.map(({ name, points, faint, marked }, i) => ({
+    const traces = series.map(({ name, points, faint, strong, marked }, i) => ({
       type: "scatter", name: plain(name), x: points.map((point) => point[0]), y: points.map((point) => point[1]),
       mode: marked ? "lines+markers" : "lines", opacity: faint ? 0.55 : 1,
-      line: { color: faint ? colour("--soft") : lines()[i % lines().length], width: faint ? 1.2 : 2, dash: i < lines().length ? "solid" : "dot" },
+      line: { color: faint ? colour("--soft") : strong ? colour("--ink") : lines()[i % lines().length], width: faint ? 1.2 : strong ? 3 : 2, dash: strong || i < lines().length ? "solid" : "dot" },
       marker: { size: 5 }, hovertext: points.map((point) => `${plain(name)}, ${unit} ${point[0]}: ${number(point[1], 4)}`), hoverinfo: "text",
     }));
     plot(into, traces, { xaxis: { title: { text: unit }, rangemode: "tozero" }, yaxis: { title: { text: plain(what) }, ...more }, showlegend: legend });

@@ -6,6 +6,7 @@
   const HISTORY_MS = 1000;
   const TIMEOUT_MS = 4000;
   const REPEAT_MS = 10000; // a peer that is late again sooner is not read out again
+  const PACE_STEPS = 30;
   const at = (id) => document.getElementById(id);
 
   let nodes = []; // name, honest, exit, silent, status, and the time of that answer
@@ -95,6 +96,17 @@
     return whole ? `${status.phase}, ${Draw.percent(done / whole)} received` : status.phase;
   }
 
+  // By the median of the latest steps, so that a restart or one long wait does not count.
+  function timeLeft(status) {
+    if (status.step >= status.steps) return "none";
+    const steps = observed() ? Draw.stepsOf(observed(), PACE_STEPS) : [];
+    const paces = steps.slice(1).map((step, i) => (step.time - steps[i].time) / (step.step - steps[i].step)).sort((one, other) => one - other);
+    if (!paces.length) return "unknown";
+    const seconds = (status.steps - status.step) * paces[paces.length >> 1];
+    const [length, unit] = [[86400, "days"], [3600, "h"], [60, "min"]].find(([each]) => seconds >= 2 * each) ?? [1, "s"];
+    return `about ${Math.round(seconds / length)} ${unit}`;
+  }
+
   function drawNow(status, late) {
     const waiting = late.length ? `${late.map((row) => row.peer).join(", ")} late. ` : "";
     document.title = `${waiting}${status.name}: step ${status.step} of ${status.steps}`;
@@ -105,6 +117,7 @@
     at("progress").textContent = `step ${status.step} of ${status.steps}`;
     Draw.list(at("now"), [
       ["step", `${status.step} of ${status.steps}`],
+      ["time left", timeLeft(status)],
       ["phase", phaseOf(status)],
       ["waiting for", status.waiting_for.join(", ") || "none"],
       ["connected", `${status.connected.length} peers`],
@@ -176,6 +189,7 @@
   // Each plot blocks the page for some 100 ms, so they are drawn one at a time.
   const PIECES = [
     () => drawMembers(observer().status),
+    (from) => drawScores(at("scores"), from.about.scores, from.about.name, from.about.members),
     (from) => drawLoss(from),
     (from) => drawAccuracy(from),
     (...shown) => Draw.heatSection("distance", ...shown),

@@ -54,6 +54,7 @@
     at("choices").hidden = false;
     for (const kind of ["distance", "excluded"]) Draw.heatSection(kind, from, exchange, 0);
     Draw.timeSection(from, 0);
+    drawScores(at("scores"), from.about.scores, from.about.name, from.about.members);
   }
 
   // An experiment.

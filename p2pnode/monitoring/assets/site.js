@@ -78,5 +78,6 @@ function drawSite(name, site) {
     Draw.table(at("leaves"), ["what", "in detail"], site.leaves.map((one) => [one.topic, one.text]), [1]);
   }
 
+  drawScores(at("scores"), site.scores, name, site.members.map((member) => member.name));
   for (const part of [summary, warnings, curves, members, certified, leaves]) part();
 }
