@@ -70,6 +70,7 @@ nav:
       - explanation/architecture.md
       - explanation/protocols.md
       - explanation/threat-model.md
+      - explanation/data-protection.md
       - explanation/limits.md
       - explanation/cost.md
       - explanation/comparison.md
