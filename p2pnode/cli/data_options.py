@@ -1,5 +1,6 @@
 """The options that describe the sites' data: tables, their schema, and common statistics."""
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
 from pathlib import Path
@@ -38,7 +39,7 @@ RecipeForData = Annotated[
     str | None,
     typer.Option(
         help=f"Protocol and aggregation of a step: {', '.join(RECIPES)}. Default: trimmed; consensus for scripts, "
-        "tables and --standardize."
+        "tables, --standardize and --balance."
     ),
 ]
 
@@ -90,6 +91,7 @@ class DataPlan:
     Args:
         sites: for each table, entries for the `node.toml` of its site. Files are `Path`s.
         rows: for each table, its training rows.
+        class_counts: the training rows of each class in all tables.
     """
 
     recipe: str
@@ -97,6 +99,7 @@ class DataPlan:
     sites: Sequence[dict[str, Any]] = field(default_factory=list)
     rows: Sequence[int] = ()
     private: bool = False
+    class_counts: Sequence[int] = ()
 
     @property
     def defaults(self) -> TaskDefaults | None:
@@ -152,7 +155,8 @@ def plan_data(data: Data, learning: "Learning", recipe: str | None, spec: "TaskS
         if spec is None:
             _refuse(data, ("schema", "columns", "classes", "standardize"), "it is for tables and your own --task")
         schema = _own_schema(data, schema or (spec.schema if spec and learning.privacy is None else None))
-        plan = DataPlan(recipe or ("consensus" if schema and schema.statistics == "agreed" else "trimmed"), schema)
+        agrees = learning.balance or (schema is not None and schema.statistics == "agreed")
+        plan = DataPlan(recipe or ("consensus" if agrees else "trimmed"), schema)
     if plan.schema is not None and (plan.schema.columns or plan.schema.classes or plan.schema.statistics):
         print_status("[bold]shared[/]", disclosure(plan.schema))
     return plan
@@ -196,13 +200,14 @@ def check_tables(schema: DataSchema, data: Data) -> list[bytes]:
     return _checked_tables(schema, data)[0]
 
 
-def _checked_tables(schema: DataSchema, data: Data) -> tuple[list[bytes], list[int]]:
-    """The statistics and the number of training rows of each table."""
+def _checked_tables(schema: DataSchema, data: Data) -> tuple[list[bytes], list[int], list[int]]:
+    """The statistics and the number of training rows of each table, and the training rows of each class in all."""
     from p2pnode.sitedata.statistics import report
     from p2pnode.sitedata.tables.rows import load_table, quantities, target_of
     from p2pnode.sitedata.tables.sharing import of_enough_rows
 
     target, reports, sizes = target_of(schema), [], []
+    counts_of = Counter[float]()
     print_status("[bold]target[/]", f"{target.name!r}: {listed(target.classes) or 'a number'}")
     for kind, having in (("numbers", False), ("categories", True)):
         if found := [one.name for one in schema.columns if bool(one.categories) == having]:
@@ -216,7 +221,8 @@ def _checked_tables(schema: DataSchema, data: Data) -> tuple[list[bytes], list[i
             print_status("[yellow]note[/]", note)
         reports.append(report([of_enough_rows(cells) for cells in quantities(table.train, schema)]))
         sizes.append(len(table.train))
-    return reports, sizes
+        counts_of.update(table.train[:, -1].tolist() if target.classes else ())
+    return reports, sizes, [counts_of[number] for number in range(len(target.classes))] if sizes else []
 
 
 def _note_rare_values(schema: DataSchema, data: Data) -> None:
@@ -247,7 +253,7 @@ def _plan_tables(data: Data, learning: "Learning", recipe: str, schema: DataSche
             'with `p2pnode schema`, and put in statistics = "schema" and public categories, centres and scales'
         )
     schema = (schema or inferred_schema(data.table or [], data)).with_model(data.model)
-    reports, sizes = _checked_tables(schema, data)
+    reports, sizes, class_counts = _checked_tables(schema, data)
     if data.schema is not None:
         _note_rare_values(schema, data)
     values = schema.model_dump()
@@ -265,7 +271,7 @@ def _plan_tables(data: Data, learning: "Learning", recipe: str, schema: DataSche
         for path, test in _files(data)
     ]
     checked = check(DataSchema, values, data.schema or "settings")
-    return DataPlan(recipe, checked, sites, sizes, private=learning.privacy is not None)
+    return DataPlan(recipe, checked, sites, sizes, private=learning.privacy is not None, class_counts=class_counts)
 
 
 def _fix_statistics(values: dict[str, Any], schema: DataSchema, reports: Sequence[bytes]) -> None:

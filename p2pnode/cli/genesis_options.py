@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from p2pnode.aggregation import registry as rules
-from p2pnode.cli import options
+from p2pnode.cli import balance_options, options
 from p2pnode.cli.console import print_status
 from p2pnode.cli.data_options import DataPlan
 from p2pnode.config.recipe import require_own_steps, require_preconditioner
@@ -79,6 +79,8 @@ class Learning:
     certify: options.Certify = False
     seed: Annotated[int, typer.Option(help="Seed of the initial model, data split and batches.")] = 0
     start: Annotated[Path | None, typer.Option(help="Initial weights, a safetensors file; default: random.")] = None
+    balance: balance_options.Balance = False
+    class_shares: balance_options.ClassShares = None
 
 
 def flatten_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -148,6 +150,7 @@ def genesis_values(
             "delta": learning.delta,
             "average_samples": data.average_samples(learning, f, exchange.rule),
             "proximal": learning.proximal,
+            **balance_options.balance_values(learning, data, consensus=named is not None and bool(named.consensus)),
             "model": None if spec is None else spec.model,
             **({} if data.schema is None else {"data": data.schema.model_dump()}),
         },

@@ -17,7 +17,7 @@ COMMANDS = {
 OPTIONS = {
     "Usual options": "out address nodes byzantine f attack recipe task data-dir steps seed seeds json",
     "Tables": "table target model test-table schema columns ignore categories group decimal encoding compare",
-    "Other data": "alpha classes standardize",
+    "Other data": "alpha balance class-shares classes standardize",
     "Training": "local-steps local-batch lr momentum lr-decay-every start clip average-samples proximal",
     "Privacy": "privacy delta clip-samples",
     "Defence": "rule patience expel certify",

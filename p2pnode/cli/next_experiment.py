@@ -72,6 +72,8 @@ def propose(
     recipe = recipe or (None if fresh else present.recipe.name)
     if not fresh:
         kept = {**dict(present), **dict(present.training)}
+        if not same_task or "balance" in given or recipe != present.recipe.name:
+            del kept["class_shares"]  # their default follows the task and the recipe
         learning = _keeping(learning, kept, given | {"task", *_SCHEDULE})
         exchange = _keeping(exchange, dict(present.recipe), given) if recipe == present.recipe.name else exchange
     with applicant.held(), TemporaryDirectory(dir=applicant.home.founding) as folder:

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from p2pnode import compat
-from p2pnode.cli import options, scripts, tables
+from p2pnode.cli import balance_options, options, scripts, tables
 from p2pnode.cli.console import print_result, print_status
 from p2pnode.cli.data_options import RecipeForData
 from p2pnode.cli.genesis_options import Exchange, Learning, data_folder, genesis_values, task_spec_from_options
@@ -58,6 +58,7 @@ def plan(
         Path | None,
         typer.Option(help="Take the number of nodes and f from this genesis, and name the relays that it depends on."),
     ] = None,
+    balance: balance_options.Balance = False,
     as_json: options.AsJson = False,
 ) -> None:
     """Estimate what a network tolerates and costs: guarantees, bytes, memory, disk and time per step.
@@ -106,10 +107,10 @@ def plan(
         outer_momentum=outer_momentum,
     )
     learning = Learning(task, data_dir, steps=steps, local_batch=local_batch, momentum=momentum, vectors=vectors)
-    learning = replace(learning, privacy=privacy, delta=delta, certify=certify)
+    learning = replace(learning, privacy=privacy, delta=delta, certify=certify, balance=balance)
     folder = data_folder(task, data_dir)
     script = scripts.script_of(context)
-    recipe = recipe or (scripts.RECIPE if script else "trimmed")
+    recipe = recipe or (scripts.RECIPE if script or balance else "trimmed")
     spec, own = (
         scripts.script_spec(script, recipe, exchange, learning, nodes, _TIMED_STEPS, colocated=link is None)
         if script

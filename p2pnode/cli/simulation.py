@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pnode.cli import options, tables
+from p2pnode.cli import balance_options, options, tables
 from p2pnode.cli.console import answer, people, print_result
 from p2pnode.cli.genesis_options import Exchange, data_folder, flatten_options
 from p2pnode.cli.options import names
@@ -101,6 +101,7 @@ class Training:
     privacy: options.Privacy = None
     delta: options.Delta = None
     device: Annotated[str, typer.Option(help="Device for training: cpu, cuda, cuda:INDEX or auto.")] = "cpu"
+    balance: balance_options.Balance = False
 
 
 @commands.command()
@@ -150,7 +151,7 @@ def _sweep(committee: Committee, exchange: Exchange, runs: Runs, training: Train
         Sweep,
     )
 
-    settings = asdict(training)
+    settings = asdict(training) | {"balance": training.balance or None}
     train, task, data_dir, device = (settings.pop(name) for name in ("train", "task", "data_dir", "device"))
     unused = [name.replace("_", "-") for name, value in settings.items() if value is not None]
     if unused and not train:

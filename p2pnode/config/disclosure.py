@@ -6,6 +6,7 @@
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from p2pnode.config.class_shares import AGREED
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import is_loopback
@@ -58,6 +59,10 @@ def _of_data(genesis: Genesis) -> Iterator[tuple[str, str]]:
     if training.opens:
         text = "Once, the mean and standard deviation of each column of numbers, and which ones are nearly empty here."
         yield "statistics", text
+    if training.class_shares == AGREED:
+        yield "labels", "Once, the exact number of this site's training samples of each class, readable by all members."
+    elif isinstance(training.class_shares, tuple):
+        yield "labels", "From the site that made the genesis: the shares of the classes that it states."
     if training.model is not None and (schema is None or schema.target is None):
         text = "With your own code, the names of the data's columns"
         if training.privacy is None:

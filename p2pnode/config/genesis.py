@@ -23,6 +23,7 @@ from pydantic import (
 )
 
 from p2pnode import user_files
+from p2pnode.config import class_shares as shares
 from p2pnode.config import genesis_versions as versions
 from p2pnode.config.circles import CIRCLE_MIN
 from p2pnode.config.consensus import (
@@ -269,6 +270,9 @@ class Training(Settings):
             twice as long, and members with fewer shorter ones. In consensus their updates get weights instead. By
             default all members count alike.
         proximal: FedProx's μ: how strongly local steps draw the model back to where they began. By default not at all.
+        balance: whether each site corrects its draws and its loss for its skew of labels.
+        class_shares: for which shares of the classes the balanced model's probabilities hold: a number for each class,
+            `equal`, or `agreed` from the sites' counts. By default those of a data set that all share, else equal.
         model: fingerprint of your own model; left out for a built-in task.
         data: what every site's data must look like, and how they are scaled; by default the genesis does not say.
     """
@@ -290,6 +294,8 @@ class Training(Settings):
     )
     average_samples: Annotated[float, Field(gt=0)] | None = None
     proximal: Annotated[float, Field(gt=0)] | None = None
+    balance: bool = Field(False, exclude_if=lambda wanted: not wanted)  # earlier releases refuse these two keys
+    class_shares: shares.ClassShares | None = Field(None, description=shares.REMEDY, exclude_if=lambda one: one is None)
     model: ModelFingerprint | None = None
     data: DataSchema | None = None
 
@@ -304,6 +310,10 @@ class Training(Settings):
     def opens(self) -> bool:
         """Whether the members agree on statistics of their data in a round before training."""
         return self.data is not None and self.data.statistics == "agreed"
+
+    def require_balance(self) -> None:
+        """Raise `ConfigError` unless `balance` fits the other settings."""
+        shares.require_balance(self.class_shares, balance=self.balance, private=self.privacy is not None)
 
     @property
     def step_size(self) -> float:
@@ -522,6 +532,9 @@ class Genesis(Settings):
             )
         if genesis.certify:
             require_closing_round(genesis.committee)
+        genesis.training.require_balance()
+        if genesis.training.class_shares == shares.AGREED:
+            shares.require_agreement(recipe.name, consensus=recipe.consensus is not None)
         if genesis.training.opens:
             _require_opening_round(genesis)
         if genesis.training.privacy is not None:

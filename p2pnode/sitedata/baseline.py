@@ -34,7 +34,7 @@ def train_alone(
         rows,
         genesis.seed,
         0,
-        training.model_copy(update={**dict.fromkeys(unset), "local_batch": batch}),
+        training.model_copy(update={**dict.fromkeys(unset), "local_batch": batch, "balance": False}),
         replace(LOCAL_SGD, local_steps=recipe.local_steps),
         config.device,
         autocast=config.autocast,

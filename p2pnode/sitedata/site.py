@@ -194,6 +194,7 @@ class Site:
         self.notes = [*notes, *self._surprises()]
         self.show: Callable[[str], object] = lambda _: None
         self.compare: Callable[[], Comparison | None] | None = None
+        self._log: Log | None = None
 
     @property
     def scaler(self) -> Scaler | None:
@@ -216,13 +217,20 @@ class Site:
     def begin(self, log: Log) -> None:
         """Report the data, and remember them. The log of a private run has nothing that depends on single samples."""
         log.info("samples", **asdict(self.counts))
-        notes, self.notes = self.notes, []
+        notes, self.notes, self._log = self.notes, [], log
         for note in notes if self.genesis.training.privacy is None else ():
             self.warn(log, note)
         if self.opening is not None:
             self.opening.warn = partial(self.warn, log)
         if self._digest:
             _record(self.home, self.genesis, samples=self.counts.has, digest=self._digest)
+
+    def note(self, note: str) -> None:
+        """Tell the owner, now or when the node begins."""
+        if self._log is None:
+            self.notes.append(note)
+        else:
+            self.warn(self._log, note)
 
     def warn(self, log: Log, note: str) -> None:
         self.notes.append(note)

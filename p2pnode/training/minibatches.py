@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -10,8 +10,10 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from p2pnode.config.class_shares import EQUAL
 from p2pnode.config.genesis import Training
 from p2pnode.errors import ConfigError
+from p2pnode.training.balance import Balance, Shares, counts_of, require_classes
 from p2pnode.training.batches import Batch, channels_last, moved
 from p2pnode.training.custom.read_ahead import ReadAhead
 from p2pnode.training.partition import Stream, batch, growing_batch_size
@@ -56,6 +58,12 @@ class MiniBatches:
             raise ConfigError(
                 "data: its sampler gives weight 0 to all of this node's samples. Remedy: leave such samples out"
             )
+        self._balance, self.loss = None, task.loss
+        """The loss in training."""
+        if schedule.balance:
+            schedule.require_balance()
+            self._balance = Balance(require_classes(task.train)[indices], _shares(task, schedule), self._weights)
+            self._weights, self.loss = self._balance.weights, self._balance.adjusted(task.loss)
         self._task = task
         self._indices = indices
         self._seed = seed
@@ -70,6 +78,10 @@ class MiniBatches:
         """The samples that may be read outside a noisy sum."""
         self._train_ahead: ReadAhead | None = None
         self._test_ahead: ReadAhead | None = None
+
+    def balancing(self) -> AbstractContextManager[None]:
+        """Inside, the task's own loss is the one in training, even if the model computes it."""
+        return nullcontext() if self._balance is None else self._balance.adjusting()
 
     def start_workers(self, home: Path | None, warn: Callable[[str], None]) -> None:
         """From now until `close`, read in the workers that the user's loaders ask for."""
@@ -141,3 +153,15 @@ class MiniBatches:
 
     def _placed(self, taken: tuple[Batch, Batch]) -> tuple[Batch, Batch]:
         return self.features(taken[0]), moved(taken[1], self._device)
+
+
+def _shares(task: Task, schedule: Training) -> Shares:
+    """See `Training.class_shares`. A simulation has no opening round, but all its nodes share the data."""
+    if isinstance(schedule.class_shares, tuple):
+        return schedule.class_shares
+    if schedule.class_shares == EQUAL:
+        return None
+    if task.class_shares is not None or not task.shared:
+        return task.class_shares
+    whole = tuple(counts_of(require_classes(task.train)).tolist())
+    return lambda: whole

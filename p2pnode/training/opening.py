@@ -1,6 +1,7 @@
 """What a network agrees on in a round before training, such as the statistics that scale its data."""
 
 from collections.abc import Sequence
+from itertools import accumulate, pairwise
 from typing import Protocol
 
 
@@ -23,3 +24,30 @@ class Opening(Protocol):
 
     def apply(self, result: bytes) -> None:
         """Use the result. A node calls this before its first local step, in every process; a repeat changes nothing."""
+
+
+class Joined:
+    """Several openings in one round: their payloads and their results follow each other."""
+
+    def __init__(self, parts: Sequence[Opening]) -> None:
+        self.parts = tuple(parts)
+        self.length, self.result_length = sum(one.length for one in parts), sum(one.result_length for one in parts)
+
+    def propose(self) -> bytes:
+        return b"".join(part.propose() for part in self.parts)
+
+    def combine(self, payloads: Sequence[bytes], f: int) -> bytes:
+        places = zip(self.parts, _slices([part.length for part in self.parts]), strict=True)
+        return b"".join(part.combine([payload[place] for payload in payloads], f) for part, place in places)
+
+    def apply(self, result: bytes) -> None:
+        for part, place in zip(self.parts, _slices([part.result_length for part in self.parts]), strict=True):
+            part.apply(result[place])
+
+
+def joined(first: Opening | None, second: Opening) -> Opening:
+    return second if first is None else Joined((first, second))
+
+
+def _slices(lengths: Sequence[int]) -> list[slice]:
+    return [slice(*ends) for ends in pairwise(accumulate(lengths, initial=0))]

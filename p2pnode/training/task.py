@@ -42,6 +42,7 @@ class Task:
             module holds the present parameters. None: the batch as it is.
         personal: the part of the model that each node keeps to itself; see `exchanged_parameters`. None: no part.
         penalty: θ, (d,) → the gradient of a penalty on the weights, which is added after clipping. None: there is none.
+        class_shares: returns the network's counts of the classes, if its members agree on them; see `balance`.
     """
 
     name: str
@@ -57,6 +58,7 @@ class Task:
     personal: str | None = None
     tamper: Tamper | None = None
     penalty: Callable[[Tensor], Tensor] | None = None
+    class_shares: Callable[[], tuple[float, ...]] | None = None
 
     def part(self, node: int, nodes: int, seed: int, alpha: float | None) -> Tensor:
         """The indices of one node's training samples; see `partition`.

@@ -169,7 +169,7 @@ class Trainer:
         if self._copies:
             raise ConfigError("device: clip_samples computes gradients on one device. Remedy: name a single one")
         parts, private = self._micro_batches, self.private
-        return SampleGradients(self._model, self._task.loss, norm, parts, private, autocast=self._autocast)
+        return SampleGradients(self._model, self._batches.loss, norm, parts, private, autocast=self._autocast)
 
     def require_mean_loss(self) -> None:
         """Check that the loss of a batch is the mean of its samples' own, where their gradients are clipped.
@@ -213,8 +213,8 @@ class Trainer:
     @property
     def computes_alone(self) -> bool:
         """Whether no batch for several trainers has its gradients: they are those of single samples, or of samples that
-        an attack makes for its model."""
-        return self._samples is not None or self._task.tamper is not None
+        an attack makes for its model, or of a loss that is balanced for its node."""
+        return self._samples is not None or self._task.tamper is not None or self._schedule.balance
 
     @property
     def norm_layers(self) -> list[nn.Module]:
@@ -579,7 +579,7 @@ class Trainer:
             yield self._loss(rows(features, part), rows(labels, part)) * (len(part) / len(samples))
 
     def _loss(self, features: Batch, labels: Batch) -> Tensor:
-        with torch.autocast(self._device.type, torch.bfloat16, enabled=self._autocast):
+        with torch.autocast(self._device.type, torch.bfloat16, enabled=self._autocast), self._batches.balancing():
             return self._task.loss(self._outputs(features), labels)
 
     def _outputs(self, features: Batch) -> Any:  # noqa: ANN401  as the model returns them

@@ -20,6 +20,7 @@ from p2pnode.config.genesis import Genesis, ModelFingerprint
 from p2pnode.config.home import Home, member_index
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError
+from p2pnode.sitedata.label_skew import with_balance
 from p2pnode.sitedata.own_data import at_site, schema_of
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.training import weights
@@ -141,11 +142,11 @@ def site_task(
 
         if given is not None or config.task is not None:
             raise ConfigError(f"task: {home.genesis} is of tables, without code. Remedy: p2pnode run {home.path}")
-        return table_task(home, genesis, config)
+        return with_balance(table_task(home, genesis, config))
     if config.table is not None:
         raise ConfigError(f"table: {home.genesis} is not of tables. Remedy: create it with --table or --schema")
     me = member_index(home, genesis, config.name) if me is None else me
-    return at_site(resolve_task(home, genesis, config, given), home, genesis, config, me)
+    return with_balance(at_site(resolve_task(home, genesis, config, given), home, genesis, config, me))
 
 
 def start_replaces_trained(home: Home, module: nn.Module) -> bool:

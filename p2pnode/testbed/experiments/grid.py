@@ -145,6 +145,7 @@ class TrialSettings(Settings):
         clip_samples: the same for the gradient of each sample, before their mean is taken.
         privacy: ε of differential privacy for each sample of a node, over the whole run; omitted, there is none.
         delta: its δ.
+        balance: whether each node corrects its draws and its loss for its skew of labels.
         device: for training.
         data_dir: the folder of the task's data files.
         evaluate_every: steps between two points of the curve; by default the curve has 20.
@@ -178,6 +179,7 @@ class TrialSettings(Settings):
     )
     privacy: Annotated[float, Field(gt=0, le=1000)] | None = Field(None, description="choose ε, above 0")
     delta: Annotated[float, Field(gt=0, lt=1)] | None = Field(None, description="choose δ, below 1 / samples")
+    balance: bool = Field(False, description="choose true or false")
     device: str = Field("cpu", description="choose cpu, or cuda, or cuda:1")
     data_dir: str | None = Field(None, description="name the folder of the task's files")
     evaluate_every: Annotated[int, Field(ge=1)] | None = Field(None, description="choose a number of steps, from 1")
@@ -214,6 +216,7 @@ class TrialSettings(Settings):
                 "f": f,
                 "rule": None if self.rule is None else _canonical_rule(self.rule),
                 "steps": steps,
+                "balance": self.balance or None,  # so that earlier trials keep their keys
                 "data_dir": None if self.data_dir is None else Path(self.data_dir).resolve(),
                 "evaluate_every": self.evaluate_every or max(1, steps // CURVE_POINTS),
             }

@@ -121,12 +121,15 @@ def training_settings(task: str, recipe: str, steps: int, **chosen: float | None
 
     defaults = defaults_of(task)
     values = defaults.schedule(RECIPES.get(recipe), {**chosen, "steps": steps})
-    return check(Training, {"task": defaults.name, **values}, "training")
+    training = check(Training, {"task": defaults.name, **values}, "training")
+    training.require_balance()
+    return training
 
 
 def _options(train: Training) -> list[str]:
     chosen = train.model_dump(exclude={"steps", "task"}, exclude_none=True)
-    return [argument for name, value in chosen.items() for argument in (f"--{name.replace('_', '-')}", str(value))]
+    flags = ["--balance"] if chosen.pop("balance", False) else []
+    return flags + [word for name, value in chosen.items() for word in (f"--{name.replace('_', '-')}", str(value))]
 
 
 def one_broadcast(kind: str) -> Recipe:

@@ -68,6 +68,7 @@ class Trial:
     evaluate_every: int = 0
     evaluate_samples: int | None = None
     beyond_the_bound: bool = False
+    balance: bool | None = None
 
     def training(self) -> Training:
         """The training settings, with all defaults applied.
@@ -77,7 +78,7 @@ class Trial:
         """
         chosen = {"alpha": self.alpha, "local_batch": self.local_batch, "momentum": self.momentum, "lr": self.lr}
         chosen |= {"lr_decay_every": self.lr_decay_every, "clip": self.clip, "clip_samples": self.clip_samples}
-        chosen |= {"privacy": self.privacy, "delta": self.delta}
+        chosen |= {"privacy": self.privacy, "delta": self.delta, "balance": self.balance}
         return training_settings(self.task, self.recipe, self.steps, **chosen)
 
     def sweep(self) -> Sweep:

@@ -1,0 +1,51 @@
+"""The options that correct the sites' training for their skew of labels."""
+
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from p2pnode.cli.console import print_status
+from p2pnode.config import class_shares
+from p2pnode.errors import ConfigError
+
+if TYPE_CHECKING:
+    from p2pnode.cli.data_options import DataPlan
+    from p2pnode.cli.genesis_options import Learning
+
+Balance = Annotated[
+    bool, typer.Option(help="Each site corrects its draws and its loss for its skew of labels, so attacks cost less.")
+]
+ClassShares = Annotated[
+    str | None,
+    typer.Option(
+        help="True shares of the classes for --balance, such as 0.98,0.02, or equal; then no site sends its counts. "
+        "Default: agreed in consensus, else those of the data at hand."
+    ),
+]
+
+
+def balance_values(learning: "Learning", data: "DataPlan", *, consensus: bool) -> dict[str, Any]:
+    """The entries of the genesis' table `training`.
+
+    Raises:
+        ConfigError: if the task is known to have no classes, or another number of them.
+    """
+    shares = class_shares.parse(learning.class_shares)
+    if not learning.balance:
+        return {"class_shares": shares}  # the genesis refuses them
+    target = None if data.schema is None else data.schema.target
+    if learning.task == "regression" or (target is not None and not target.classes):
+        raise ConfigError("--balance: the target is a number, not a class. Remedy: leave the option out")
+    classes = () if data.schema is None else data.schema.classes if target is None else target.classes
+    if isinstance(shares, tuple) and classes and len(shares) != len(classes):
+        raise ConfigError(
+            f"--class-shares: {len(shares)} numbers for {len(classes)} classes. Remedy: give one for each, in the "
+            "order of the schema"
+        )
+    if shares is None and consensus:
+        shares = class_shares.AGREED
+    elif shares is None and data.class_counts and learning.privacy is None:
+        counts = [count or 0.5 for count in data.class_counts]
+        shares = tuple(float(f"{count / sum(counts):.2g}") for count in counts)
+        print_status("[bold]shared[/]", f"the shares of the classes in these tables: {', '.join(map(str, shares))}")
+    return {"balance": True, "class_shares": shares}

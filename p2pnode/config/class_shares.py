@@ -1,0 +1,57 @@
+"""The setting `class_shares`: for which shares of the classes a network with `balance` trains."""
+
+from typing import Annotated, Final, Literal, TypeAlias
+
+from pydantic import Field
+
+from p2pnode.errors import ConfigError
+
+CLASSES_MAX = 4096
+
+AGREED: Final = "agreed"
+EQUAL: Final = "equal"
+
+ClassShares: TypeAlias = (
+    Literal["agreed", "equal"]
+    | Annotated[
+        tuple[Annotated[float, Field(gt=0, le=1e15)], ...], Field(min_length=2, max_length=CLASSES_MAX, strict=False)
+    ]
+)
+
+REMEDY = f"write {AGREED}, {EQUAL}, or a number above 0 for each class, such as 0.98,0.02"
+
+
+def parse(given: ClassShares | str | None) -> ClassShares | None:
+    """The setting of an option's value.
+
+    Raises:
+        ConfigError: if it is none.
+    """
+    if not isinstance(given, str):
+        return given
+    if given in (AGREED, EQUAL):
+        return AGREED if given == AGREED else EQUAL
+    try:
+        return tuple(map(float, given.split(",")))
+    except ValueError:
+        raise ConfigError(f"--class-shares {given}: not a list of numbers. Remedy: {REMEDY}") from None
+
+
+def require_balance(shares: ClassShares | None, *, balance: bool, private: bool) -> None:
+    """Raise `ConfigError` unless these settings fit together."""
+    if shares is not None and not balance:
+        raise ConfigError("class_shares: only a balanced run uses them. Remedy: add --balance, or leave them out")
+    if balance and private:
+        raise ConfigError(
+            "balance: a site's draws and its loss would depend on its exact counts of labels, which the noise of "
+            "privacy does not cover. Remedy: leave out --balance or --privacy"
+        )
+
+
+def require_agreement(recipe: str, *, consensus: bool) -> None:
+    """Raise `ConfigError` unless the nodes of this recipe can agree on the shares."""
+    if not consensus:
+        raise ConfigError(
+            f"class_shares: nodes of {recipe} cannot agree on them. Remedy: choose --recipe consensus, or state them, "
+            "as in --class-shares 0.98,0.02"
+        )

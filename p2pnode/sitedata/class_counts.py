@@ -1,0 +1,94 @@
+"""The network's counts of the classes, which the members add up in the opening round; see `training.balance`.
+
+With f = 0 the result is the exact sum. Otherwise two limits keep f liars from choosing it:
+
+- No site counts for more samples than the (f+1)-th largest.
+- No site's share of a class exceeds the (f+1)-th largest by much more than the other sites differ. Where sites are
+  alike, that is little. Where they are unlike, each report counts in full, as trimming would erase most classes.
+  A class that at most f sites have counts in full, too.
+
+Shares are compared by their square roots, whose sampling error is the same for rare and common classes. No float is
+summed, so every machine computes the same bits.
+"""
+
+from collections.abc import Callable, Sequence
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pnode.config.class_shares import CLASSES_MAX
+
+COUNT = np.dtype("<u4")
+"""Of a report, for each class."""
+
+_SUM = np.dtype("<u8")
+
+_SPREADS = 2.0
+"""How far a site may be above the (f+1)-th largest, in distances of the (f+1)-th farthest site from the median."""
+
+_LIMITED = 0.5
+"""A site is told if the network counts less than this part of its samples of a class."""
+
+
+def report(counts: Sequence[float]) -> bytes:
+    padded = np.zeros(CLASSES_MAX, COUNT)
+    padded[: len(counts)] = np.minimum(counts, np.iinfo(COUNT).max)
+    return padded.tobytes()
+
+
+def combine(payloads: Sequence[bytes], f: int) -> bytes:
+    """The common counts. The payloads are equally long, and up to f of them may hold any bytes."""
+    counts = np.array([np.frombuffer(payload, COUNT) for payload in payloads], np.int64)
+    sizes = counts.sum(1)
+    if f and len(counts) > f:
+        roots = np.sqrt(counts / np.maximum(sizes, 1)[:, None])
+        median = np.sort(roots, axis=0)[len(roots) // 2]
+        spread, usual = _after(f, np.abs(roots - median).max(1)), _after(f, roots)
+        roots = np.where(usual > 0, np.minimum(roots, usual + _SPREADS * spread), roots)
+        sizes = np.minimum(sizes, _after(f, sizes))[:, None]
+        counts = np.ceil(roots * roots * sizes - 1e-6).astype(np.int64)
+        cut = np.maximum(sizes - counts.sum(1, keepdims=True), 0)
+        counts += (cut * median * median).astype(np.int64)  # what was cut counts as the median site's samples
+    return counts.sum(0).astype(_SUM).tobytes()
+
+
+def _after(f: int, values: NDArray[np.generic]) -> NDArray[np.float64]:
+    """The (f+1)-th largest along the first axis: an honest site's, or smaller than one."""
+    return np.asarray(np.sort(values, axis=0)[-1 - f], np.float64)
+
+
+class CommonCounts:
+    """A site's part in the opening round; see `p2pnode.training.opening`.
+
+    Args:
+        counts: the site's training samples of each class. They stand for the network's until the round is over.
+    """
+
+    def __init__(self, counts: Sequence[float], warn: Callable[[str], None]) -> None:
+        self._own = self._common = tuple(counts)
+        self._warn = warn
+        self.length, self.result_length = CLASSES_MAX * COUNT.itemsize, CLASSES_MAX * _SUM.itemsize
+
+    def shares(self) -> tuple[float, ...]:
+        """See `p2pnode.training.balance.Shares`."""
+        return self._common
+
+    def propose(self) -> bytes:
+        return report(self._own)
+
+    def combine(self, payloads: Sequence[bytes], f: int) -> bytes:
+        return combine(payloads, f)
+
+    def apply(self, result: bytes) -> None:
+        common = tuple(map(float, np.trim_zeros(np.frombuffer(result, _SUM), "b").tolist())) or self._own
+        if common == self._common:
+            return
+        self._common = common
+        for number, (own, counted) in enumerate(zip(self._own, (*common, *[0] * len(self._own)), strict=False)):
+            if counted < _LIMITED * own:
+                self._warn(
+                    f"this site has {own:,.0f} samples of class {number}, but the network counts {counted:,.0f} in "
+                    "all: it limits a report that is far from the others, and omits a late one. Probabilities are for "
+                    "the shares that it counts. Remedy: state the true ones by --class-shares"
+                )
+                return

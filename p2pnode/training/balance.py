@@ -1,0 +1,215 @@
+"""Corrects a site's draws and its loss for its skew of labels, so that all sites train towards the same model.
+
+A site with n_c samples of class c draws that class in proportion to √n_c; call these shares q. In training only, it
+adds log(q_c / π_c) to the logits, where π are the shares of the classes in the whole network. By Bayes' rule, the best
+logits are then those for π at every site. So the model needs no correction afterwards, and honest updates lie closer
+together, which leaves an attacker less room.
+
+q has a floor. Without one, a site would never say that a sample is not of a class that it lacks.
+
+Source: logit adjustment (arXiv 2007.07314), at each site as in FedLC (arXiv 2209.00189).
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, TypeAlias
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+from torch.overrides import TorchFunctionMode
+
+from p2pnode.config.class_shares import CLASSES_MAX
+from p2pnode.errors import ConfigError
+from p2pnode.training.samples import Samples
+from p2pnode.training.scoring import BatchLoss
+
+Shares: TypeAlias = tuple[float, ...] | Callable[[], tuple[float, ...]] | None
+"""Numbers in proportion to the network's samples: stated, one for each class; or a cheap function that returns those
+counted so far. None: equal shares."""
+
+_FLOOR, _FLOOR_PER_CLASS = 0.3, 0.03
+"""The floor of q, relative to that of a site with the network's shares. It lowers the probability of a class that many
+sites lack. So it is smaller with few classes, where a site that lacks one has little to say."""
+
+_UNREPORTED = 0.1
+"""The share of a class that only this site knows of, relative to its share here."""
+
+_LEAVE_OUT = "or leave balance out"
+
+
+def classes_in(labels: Tensor) -> Tensor | None:
+    """The class of each sample, (N,) int64, negative for none. None if the labels are not one class for each sample.
+
+    Args:
+        labels: (N,) or (N, 1) whole numbers of any dtype, or (N, K) one-hot rows.
+    """
+    labels = labels.detach().cpu()
+    if labels.dim() == 2 and labels.shape[1] > 1:
+        one_hot = ((labels == 0) | (labels == 1)).all() and (labels.sum(1) == 1).all()
+        return labels.byte().argmax(1) if one_hot and labels.shape[1] <= CLASSES_MAX else None
+    if labels.dim() not in (1, 2) or not labels.numel():
+        return None
+    classes = labels.flatten().long()
+    return classes if (classes == labels.flatten()).all() and 0 <= classes.max() < CLASSES_MAX else None
+
+
+def require_classes(labels: Tensor | Samples) -> Tensor:
+    """As `classes_in`.
+
+    Raises:
+        ConfigError: if the labels are not classes.
+    """
+    try:
+        classes = classes_in(labels.labels if isinstance(labels, Samples) else labels)
+    except ConfigError:
+        classes = None
+    if classes is None:
+        raise ConfigError(
+            f"balance: the labels are not one class for each sample, numbered from 0 to at most {CLASSES_MAX - 1}. "
+            f"Remedy: give such labels, as the last part of a sample or as its 'labels', {_LEAVE_OUT}"
+        )
+    return classes
+
+
+def counts_of(classes: Tensor, weights: Tensor | None = None) -> Tensor:
+    """The number of samples of each class, or the sum of their weights; float64."""
+    known = classes >= 0
+    return classes[known].bincount(None if weights is None else weights[known].double(), minlength=1).double()
+
+
+class Balance:
+    """One site's correction.
+
+    Args:
+        classes: (s,) from `require_classes`.
+        shares: π.
+        weights: (s,) ≥ 0, those of the user's own sampler. They keep their proportions within each class.
+
+    Attributes:
+        counts: the site's samples of each class.
+        weights: (s,) float64, how often to draw each sample, relative to the others. 0 for one without a class.
+    """
+
+    def __init__(self, classes: Tensor, shares: Shares = None, weights: Tensor | None = None) -> None:
+        self.counts, self._roots = counts_of(classes), counts_of(classes, weights).sqrt()
+        if not self._roots.any():
+            raise ConfigError(f"balance: none of this site's samples has a class. Remedy: label them, {_LEAVE_OUT}")
+        own = (classes >= 0).double() * (1 if weights is None else weights)
+        self.weights = torch.where(own > 0, own / self._roots[classes.clamp(min=0)], 0)
+        self.shares = shares
+        self._last: tuple[object, Tensor] | None = None
+
+    def shift(self, classes: int, device: torch.device | None = None) -> Tensor:
+        """What training adds to the logits of so many classes: (classes,) float32.
+
+        Raises:
+            ConfigError: if the labels or the stated shares do not fit that number.
+        """
+        key = self.shares() if callable(self.shares) else self.shares, classes, device
+        if self._last is None or self._last[0] != key:
+            self._last = key, self._shift(key[0], classes).to(device, torch.float32)
+        return self._last[1]
+
+    def _shift(self, shares: Sequence[float] | None, classes: int) -> Tensor:
+        if len(self.counts) > classes:
+            raise ConfigError(
+                f"balance: the model has outputs for {classes} classes, but a label is {len(self.counts) - 1}. "
+                "Remedy: number the classes from 0"
+            )
+        if shares is not None and not callable(self.shares) and len(shares) != classes:
+            raise ConfigError(
+                f"class_shares: {len(shares)} numbers, but the model has outputs for {classes} classes. Remedy: give "
+                "one for each class"
+            )
+        given = torch.ones(classes) if shares is None else torch.tensor(shares[:classes])  # a liar may report more
+        common, own, drawn = (
+            functional.pad(one.double() / (one.sum() or 1), (0, classes - len(one)))
+            for one in (given, self.counts, self._roots)
+        )
+        common = torch.where(common > 0, common, _UNREPORTED * own)
+        floor = min(_FLOOR, _FLOOR_PER_CLASS * classes) * common.sqrt() / common.sqrt().sum()
+        return torch.where(common > 0, torch.maximum(drawn, floor) / common, 1).log()
+
+    def adjust(self, logits: Tensor) -> Tensor:
+        """The logits for the loss, in training: (batch, classes); or (batch,) or (batch, 1) for two classes."""
+        if logits.dim() > 1 and logits.shape[-1] > 1:
+            return logits + self.shift(logits.shape[-1], logits.device)
+        negative, positive = self.shift(2, logits.device)
+        return logits + (positive - negative)
+
+    @contextmanager
+    def adjusting(self) -> Iterator[None]:
+        """Inside, torch's losses of classes see adjusted logits, whether the user's loss or the model calls them.
+
+        Raises:
+            ConfigError: if none is called, or they are called for different numbers of classes.
+        """
+        with _Adjusting(self.adjust) as mode:
+            yield
+        if not mode.shapes:
+            raise ConfigError(
+                "balance: the loss does not show where the logits are. Remedy: let it call cross_entropy, nll_loss or "
+                f"a binary_cross_entropy of torch, {_LEAVE_OUT}"
+            )
+        if len(mode.shapes) > 1 or len(next(iter(mode.shapes))) > 1:
+            raise ConfigError(
+                "balance: the loss classifies several things in each sample, but the labels give one class. Remedy: "
+                f"use p2pnode.balance(labels).adjust on the right logits in your own loop, {_LEAVE_OUT}"
+            )
+
+    def adjusted(self, loss: BatchLoss) -> BatchLoss:
+        """This loss on adjusted logits."""
+
+        def balanced(outputs: Any, labels: Any) -> Tensor:  # noqa: ANN401
+            with self.adjusting():
+                return loss(outputs, labels)
+
+        return balanced
+
+
+class _Adjusting(TorchFunctionMode):
+    """Adjusts the first argument of torch's losses of classes. `shapes` are those of one sample's outputs."""
+
+    def __init__(self, adjust: Callable[[Tensor], Tensor]) -> None:
+        super().__init__()
+        self.shapes: set[tuple[int, ...]] = set()
+        self._adjust = adjust
+
+    def __torch_function__(
+        self,
+        function: Callable[..., Any],
+        types: object,
+        args: tuple[Any, ...] = (),
+        kwargs: dict[str, Any] | None = None,
+    ) -> object:
+        if (form := _FORMS.get(function)) is not None:
+            self.shapes.add(tuple(size for size in args[0].shape[1:] if size > 1))
+            if args[0].dim() <= 2:
+                args = (form(args[0], self._adjust), *args[1:])
+        return function(*args, **(kwargs or {}))
+
+
+def _of_probabilities(probabilities: Tensor, adjust: Callable[[Tensor], Tensor]) -> Tensor:
+    """As through the logits, which are infinite for 0 and 1."""
+    if probabilities.dim() > 1 and probabilities.shape[-1] > 1:
+        return _of_one_logit(probabilities, adjust)
+    raised = probabilities * adjust(probabilities.new_zeros(())).exp()
+    return raised / (raised + (1 - probabilities))
+
+
+def _of_one_logit(logits: Tensor, adjust: Callable[[Tensor], Tensor]) -> Tensor:
+    if logits.dim() > 1 and logits.shape[-1] > 1:
+        raise ConfigError(
+            "balance: the loss treats each of several outputs as a class of its own. Remedy: use cross_entropy, "
+            + _LEAVE_OUT
+        )
+    return adjust(logits)
+
+
+_FORMS: dict[object, Callable[[Tensor, Callable[[Tensor], Tensor]], Tensor]] = {
+    functional.cross_entropy: lambda logits, adjust: adjust(logits),
+    functional.nll_loss: lambda logs, adjust: adjust(logs).log_softmax(-1),
+    functional.binary_cross_entropy_with_logits: _of_one_logit,
+    functional.binary_cross_entropy: _of_probabilities,
+}
