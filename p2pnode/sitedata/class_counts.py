@@ -44,11 +44,12 @@ def combine(payloads: Sequence[bytes], f: int) -> bytes:
         roots = np.sqrt(counts / np.maximum(sizes, 1)[:, None])
         median = np.sort(roots, axis=0)[len(roots) // 2]
         spread, usual = _after(f, np.abs(roots - median).max(1)), _after(f, roots)
-        roots = np.where(usual > 0, np.minimum(roots, usual + _SPREADS * spread), roots)
+        above = (usual > 0) & (roots > usual + _SPREADS * spread)
+        roots = np.where(above, usual + _SPREADS * spread, roots)
         sizes = np.minimum(sizes, _after(f, sizes))[:, None]
         counts = np.ceil(roots * roots * sizes - 1e-6).astype(np.int64)
         cut = np.maximum(sizes - counts.sum(1, keepdims=True), 0)
-        counts += (cut * median * median).astype(np.int64)  # what was cut counts as the median site's samples
+        counts += (cut * median * median * ~above).astype(np.int64)  # the other classes fill the report up again
     return counts.sum(0).astype(_SUM).tobytes()
 
 
