@@ -1,0 +1,134 @@
+"""Opens the sum of a round's decided payloads, from the pieces R_T.
+
+Call this for one set of payloads in a round, and only after the decision. Pieces for a second set, and even their
+digests, reveal the difference.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+
+import numpy as np
+from blake3 import blake3
+from numpy.typing import NDArray
+
+from p2pnode.masking import votes
+from p2pnode.masking.kernels import CHUNK
+from p2pnode.masking.payload import Payload
+from p2pnode.masking.scheme import LOW_BYTES, VOTES, Scheme, chunks
+from p2pnode.masking.seeds import Mask, Seeds
+from p2pnode.updates.codecs.codec import Bytes
+from p2pnode.updates.kernels import ieee_arithmetic
+from p2pnode.vectors import Vector
+
+
+def summed(scheme: Scheme, decided: Mapping[int, Payload]) -> dict[int, Payload]:
+    """S, by origin: the decided payloads whose origins trained, or none if a sum would not hide them."""
+    trained = {origin: decided[origin] for origin in sorted(decided) if decided[origin].trained}
+    return trained if len(trained) >= scheme.least_summed else {}
+
+
+def piece(payloads: Mapping[int, Payload], seeds: Mapping[int, Seeds], index: int) -> Bytes:
+    """R_T for the set with this index. `payloads` is from `summed`; `seeds` has that set's seed of each origin."""
+    out = np.empty(_scheme_of(payloads).update.stop, np.uint32)
+    for chunk, words in _chunks_of_piece(payloads, seeds, index):
+        out[chunk] = words
+    return out.view(np.uint8)
+
+
+@dataclass(frozen=True, eq=False)
+class Sum:
+    """What a round opens.
+
+    Args:
+        count: the number of updates in it.
+        histogram: the sum of their votes.
+        integers: (d,), the sum of their rounded entries.
+    """
+
+    scheme: Scheme
+    count: int
+    histogram: list[int] = field(repr=False)
+    integers: NDArray[np.int32]
+
+    @property
+    def median(self) -> float:
+        """μ, the usual length of this round's updates."""
+        return votes.median(self.histogram, self.count, self.scheme.f)
+
+    @property
+    def next_bound(self) -> float:
+        """β for the next round. Without Byzantine members, it is so wide that it seldom clips."""
+        return self.median if self.scheme.f else 2 * votes.ranked(self.histogram, 1)
+
+    def mean(self, bound: float) -> Vector:
+        """The aggregate, (d,), of a round with the bound β. It has the same bits on every machine."""
+        factor = max(bound, self.median) / (self.scheme.radius * max(self.count, 2 * self.scheme.f + 1))
+        with ieee_arithmetic():
+            return np.multiply(self.integers, factor, out=np.empty(len(self.integers), np.float32), dtype=np.float64)
+
+
+class Opening:
+    """Σ y and the pieces so far, modulo 2³², for payloads from `summed`.
+
+    Attributes:
+        missing: the sets whose pieces are still to be added.
+    """
+
+    def __init__(self, payloads: Mapping[int, Payload]) -> None:
+        self._payloads, self._scheme = payloads, _scheme_of(payloads)
+        self.missing = set(range(len(self._scheme.sets)))
+        self._total = np.zeros(self._scheme.update.stop, np.uint32)
+        for payload in payloads.values():
+            self._total += payload.data[self._scheme.layout.low][: self._scheme.piece_bytes].view(np.uint32)
+
+    def add_own(self, seeds: Mapping[int, Seeds], indices: Iterable[int]) -> dict[int, bytes]:
+        """Compute and add the pieces of these missing sets, without keeping them. Returns their BLAKE3 digests."""
+        digests = {}
+        for index in list(indices):
+            parts, digest = _chunks_of_piece(self._payloads, seeds, index), blake3()
+            self.missing.remove(index)
+            for chunk, words in parts:
+                digest.update(words.view(np.uint8).data)
+                self._total[chunk] += words
+            digests[index] = digest.digest()
+        return digests
+
+    def add(self, index: int, fetched: Bytes) -> None:
+        """Add the piece of a missing set. f+1 members must have vouched for its digest."""
+        assert fetched.shape == (self._scheme.piece_bytes,)
+        self.missing.remove(index)
+        self._total += fetched.view(np.uint32)
+
+    def result(self) -> Sum:
+        assert not self.missing
+        total = self._total.view(np.int32)
+        return Sum(self._scheme, len(self._payloads), total[:VOTES].tolist(), total[VOTES:])
+
+
+def _scheme_of(payloads: Mapping[int, Payload]) -> Scheme:
+    """Raises ValueError unless the payloads may be added up."""
+    places = {payload.place._replace(origin=0) for payload in payloads.values()}
+    if len(places) == 1 and all(payload.place.origin == origin for origin, payload in payloads.items()):
+        scheme = next(iter(payloads.values())).scheme
+        if len(summed(scheme, payloads)) == len(payloads):
+            return scheme
+    raise ValueError("a sum needs one round's payloads of enough members that trained")
+
+
+def _chunks_of_piece(
+    payloads: Mapping[int, Payload], seeds: Mapping[int, Seeds], index: int
+) -> Iterator[tuple[slice, NDArray[np.uint32]]]:
+    """Each chunk of R_T, which overwrites the last. A missing seed raises at once, before any chunk."""
+    first, *others = (Mask(seeds[origin][index], each.place, index).low() for origin, each in payloads.items())
+    memory = np.empty((2, LOW_BYTES * CHUNK), np.uint8)
+
+    def added(chunk: slice) -> tuple[slice, NDArray[np.uint32]]:
+        total, term = memory[:, : LOW_BYTES * (chunk.stop - chunk.start)]
+        words, term_words = total.view(np.uint32), term.view(np.uint32)
+        first.fill(total)
+        for stream in others:
+            stream.fill(term)
+            words += term_words
+        return chunk, words
+
+    return map(added, chunks(slice(0, _scheme_of(payloads).update.stop), CHUNK))

@@ -1,0 +1,51 @@
+"""Turns an update into the integers x: its vote, its clipped and rounded entries, and the slack."""
+
+import math
+import os
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pnode.masking import votes
+from p2pnode.masking.kernels import CHUNK, round_at_random
+from p2pnode.masking.scheme import KEY_BYTES, USUAL_ENTRY, Scheme, chunks
+from p2pnode.masking.seeds import Random, Stream
+from p2pnode.updates.kernels import BLOCK, inner_products
+from p2pnode.vectors import Vector
+
+
+def rounded(scheme: Scheme, vector: Vector, bound: float, random: Random = os.urandom) -> NDArray[np.int32]:
+    """x, for an update (d,) that its origin has weighted already, and the bound β of the common state.
+
+    Raises:
+        ValueError: if the update has NaN or infinity.
+    """
+    assert vector.shape == (scheme.length,)
+    whole = scheme.length - scheme.length % BLOCK
+    body, tail = np.ascontiguousarray(vector[:whole], np.float32), np.zeros(BLOCK, np.float32)
+    tail[: scheme.length - whole] = vector[whole:]
+    length = math.sqrt(sum(inner_products(each[None])[0, 0] for each in (body, tail) if len(each)))
+    if not math.isfinite(length):
+        raise ValueError("an update with NaN or infinity cannot be masked")
+
+    reach = scheme.radius - scheme.radius // USUAL_ENTRY  # rounding adds less than √d
+    factor = reach / max(length, bound) if length else 0.0
+    x = np.zeros(scheme.entries, np.int32)
+    x[votes.step_of(length)] = 1
+    stream, dither = Stream(random(KEY_BYTES)), np.empty(2 * CHUNK, np.uint8)
+    rest, position = scheme.radius**2, scheme.update.start
+    for values in (*(body[chunk] for chunk in chunks(slice(0, whole), CHUNK)), tail):
+        stream.fill(dither[: 2 * len(values)])
+        rest -= round_at_random(values, factor, dither, x[position : position + len(values)])
+        position += len(values)
+    _fill(x[scheme.update.stop :], rest)
+    return x
+
+
+def _fill(slack: NDArray[np.int32], squared_length: int) -> None:
+    """Write integers of this squared length into zeros."""
+    position = 0
+    while squared_length:
+        slack[position] = root = math.isqrt(squared_length)
+        squared_length -= root * root
+        position += 1
