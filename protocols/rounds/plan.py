@@ -12,10 +12,10 @@ TRAINING = 1
 """The round of a step."""
 
 CLOSING = 2
-"""The round after the last step, `Slot(steps, CLOSING)`."""
+"""The round after the last step, `Slot(steps, CLOSING)`. Further closing rounds have the next numbers."""
 
 FINAL = 3
-"""No round: `Slot(steps, FINAL)` names the last state, whose model a quorum signs."""
+"""No round: `Slot(steps, FINAL)` names the last state, whose model a quorum signs. It moves behind further rounds."""
 
 ROUND_MEMBERS_MAX = 128
 """Largest network with rounds. A leader's offer has n lists of n members, and must fit into a message."""
@@ -60,7 +60,7 @@ class Plan:
 
     @property
     def final(self) -> Slot:
-        return Slot(self.steps, FINAL)
+        return Slot(self.steps, max(FINAL, max(self.update_bytes) + 1))
 
     def at(self, step: int) -> Slot:
         """The round that follows so many steps."""
@@ -70,8 +70,12 @@ class Plan:
 
     def after(self, slot: Slot) -> Slot:
         """The round that follows this one."""
-        return self.final if slot.exchange >= CLOSING else self.at(slot.step + (slot.exchange == TRAINING))
+        if slot.exchange < CLOSING:
+            return self.at(slot.step + (slot.exchange == TRAINING))
+        return Slot(self.steps, slot.exchange + 1) if slot.exchange + 1 in self.update_bytes else self.final
 
     def has(self, slot: Slot) -> bool:
         """Whether the slot names a state of this network."""
+        if slot.exchange > CLOSING and slot.exchange in self.update_bytes:
+            return slot == Slot(self.steps, slot.exchange)
         return slot >= self.first and slot in (self.first, self.at(slot.step), self.final)

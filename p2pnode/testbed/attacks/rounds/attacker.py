@@ -87,9 +87,9 @@ class RoundAttacker:
             return
         match event:
             case UpdateKept(slot, digest, bytes(base), True) if self._updates.strategy(slot) is not None:
-                event = self._store(slot, base, self._updates.compute(slot, {self._me: digest}))
+                event = self._store(slot, base, self._updates.compute(slot, {self._me: digest}), digest)
             case UpdateKept(slot, digest, bytes(base), True) if self._attacks & {"false-base", "zero-steps"}:
-                event = self._store(slot, base, self._updates.read(slot, digest))
+                event = self._store(slot, base, self._updates.read(slot, digest), digest)
             case RoundReceived(sender, message):
                 self._recorded.append(message)
                 if message.slot == self._slot:
@@ -193,6 +193,7 @@ class RoundAttacker:
             current, slot = self._rounds.round, self._slot
             assert current is not None
             other = self._updates.opposite(slot, self._updates.read(slot, first.signed.header.digest))
+            other = self._updates.completed(slot, other)
             party = replace(current.party, signer=UnrestrictedSigner(self._sign))
             self._second = SignedEchoBroadcast(party, slot, self._me)
             self._second.start(self._hold(current.ballots.base or bytes(DIGEST_BYTES), other))
@@ -207,11 +208,12 @@ class RoundAttacker:
                 for old in self._random.sample(list(self._recorded), min(_REPLAYED, len(self._recorded))):
                     self._send(old.body, [peer], old.slot if self._toss() else None)
 
-    def _store(self, slot: Slot, base: Digest, update: Payload) -> UpdateKept:
+    def _store(self, slot: Slot, base: Digest, update: Payload, own: Digest | None = None) -> UpdateKept:
         """Make this the node's own update. Its core does not learn of a false base."""
         named = base[::-1] if "false-base" in self._attacks else base
         if "zero-steps" in self._attacks:
             update = self._updates.without_steps(slot, update)
+        update = self._updates.completed(slot, update, own)
         return replace(self._work.store(own_update(slot, named, update)), base=base)
 
     def _hold(self, prefix: bytes, data: Payload) -> Digest:

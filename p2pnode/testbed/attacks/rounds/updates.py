@@ -89,7 +89,18 @@ class FalseUpdates:
         return update
 
     def read(self, slot: Slot, digest: Digest) -> Payload:
-        return self._work.log.read(slot, digest)[PREFIX_BYTES:]
+        """An update; of a training round, without the trailer of scores."""
+        update = self._work.log.read(slot, digest)[PREFIX_BYTES:]
+        return update[: self._format.nbytes] if slot.exchange == TRAINING else update
+
+    def completed(self, slot: Slot, update: Payload, own: Digest | None = None) -> Payload:
+        """With the trailer of the node's `own` update, or an empty one."""
+        if slot.exchange != TRAINING:
+            return update
+        trailer = np.zeros(self._rounds.plan.update_bytes[TRAINING] - self._format.nbytes, np.uint8)
+        if own is not None and len(trailer):
+            trailer = self._work.log.read(slot, own)[-len(trailer) :]
+        return np.concatenate([update, trailer])
 
     @property
     def _format(self) -> UpdateFormat:
