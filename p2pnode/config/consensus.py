@@ -31,7 +31,8 @@ REVISION = 3
 """Of what all members compute in rounds. A new genesis states it, and one that does not has revision 1.
 
 Since revision 2, f members can neither stop a round by abstaining (`p2pnode.updates.rule.counted`), nor shrink the
-scale of a column or a running variance, nor take a constant buffer out of the certificate.
+scale of a column or a running variance, nor take a constant buffer out of the certificate. Since revision 3,
+the outer step is plain averaging where momentum would do harm (`p2pnode.updates.outer_step`).
 """
 
 PATIENCE_MAX_S = 86400.0

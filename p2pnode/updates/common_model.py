@@ -1,20 +1,8 @@
-"""The model that all honest nodes share, and the outer step that moves it.
-
-For the aggregate g of a round's updates, the step is Nesterov's, as in DiLoCo (arXiv 2311.08105):
-
-    m ← β·shortened(m) + g        θ ← θ + rate·(g + β·m)
-
-Where sites differ, or a member pulls against them, their updates nearly cancel. Only a long momentum then makes
-progress. Where sites agree, the same momentum would multiply the user's learning rate by 1/(1−β), and diverge. So the
-momentum is shortened to a share of a usual update's length: by default, the model moves less than twice as far as a
-site did alone.
-"""
+"""The model that all honest nodes share, and how a round's updates move it."""
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple, TypeAlias
-
-import numpy as np
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from p2pnode.aggregation.registry import find
 from p2pnode.aggregation.reproducible import Array
@@ -23,20 +11,10 @@ from p2pnode.config.recipe import Recipe
 from p2pnode.protocols.header import PeerId
 from p2pnode.updates import kernels
 from p2pnode.updates.codecs.codec import Bytes
+from p2pnode.updates.outer_step import Direction, OuterStep
 from p2pnode.updates.payload import Claim, UpdateFormat
 from p2pnode.updates.rule import Aggregate, capped_weights, counted
 from p2pnode.vectors import Vector
-
-MOMENTUM_REACH = 0.8
-"""The longest momentum that a round inherits, in median lengths of its updates. It is less where the local momentum
-outlasts a round, as the two together make the model oscillate."""
-
-LAST_RATE = 0.3
-"""With momentum, the rate falls linearly towards this share of itself in the second half of a run."""
-
-Direction: TypeAlias = Iterable[tuple[slice, Vector]]
-"""A round's aggregate: each of `kernels.chunks`, and its numbers in a new float32 array of whole blocks, zero beyond
-the model. The outer step overwrites these arrays, and may iterate twice."""
 
 
 class Contribution(NamedTuple):
@@ -64,10 +42,11 @@ class CommonModel:
         self._settings = recipe.consensus
         self._rule = find(recipe.exchanges[0].rule)
         self._f, self._steps, self._average_samples = f, training.steps, training.average_samples
-        self._reach = MOMENTUM_REACH * min(1.0, recipe.local_steps * (1 - training.momentum))
+        memory = recipe.local_steps * (1 - training.momentum)
+        self._outer = OuterStep(self._settings, len(vector), training.steps, memory)
         self.format = UpdateFormat(self._settings.codec, len(vector))
         self.vector = vector
-        self.momentum = np.zeros(kernels.padded(len(vector)) if self._settings.outer_momentum else 0, np.float32)
+        self.momentum = self._outer.momentum
 
     def advance(self, step: int, updates: Mapping[PeerId, Bytes]) -> dict[PeerId, Contribution]:
         """Take the outer step of a round with these valid updates. Returns the members that counted.
@@ -103,22 +82,4 @@ class CommonModel:
             usual_length: the median length of the counted updates.
         """
         with kernels.ieee_arithmetic():
-            self._move(direction, usual_length, np.float32(self.rate(step)))
-
-    def rate(self, step: int) -> float:
-        """The outer rate of a round."""
-        if not self._settings.outer_momentum:
-            return self._settings.outer_lr
-        left = min(1.0, 2 * (self._steps - step) / self._steps)
-        return self._settings.outer_lr * (LAST_RATE + (1 - LAST_RATE) * left)
-
-    def _move(self, aggregate: Direction, usual_length: float, rate: np.float32) -> None:
-        beta = inherited = self._settings.outer_momentum
-        if beta:
-            length = math.sqrt(kernels.inner_products(self.momentum[None])[0, 0])
-            if length > (reach := self._reach * usual_length):
-                inherited *= reach / length
-        for chunk, direction in aggregate:
-            if beta:
-                kernels.nesterov(self.momentum[chunk.start :][: len(direction)], direction, inherited, beta)
-            self.vector[chunk] += np.multiply(direction, rate, out=direction)[: chunk.stop - chunk.start]
+            self._outer.take(self.vector, step, direction, usual_length)

@@ -57,7 +57,9 @@ def digest_of_rounds():
 def digest_of_groups():
     digest, training = blake3.blake3(), Training(steps=4, local_batch=1, momentum=0.9, lr=1.0)
     for n, f in ((7, 2), (40, 13)):
-        model = CommonModel(np.zeros(200, np.float32), build_recipe("consensus", Committee(n, f)), training, f)
+        recipe = build_recipe("consensus", Committee(n, f))
+        recipe = replace(recipe, consensus=replace(recipe.consensus, revision=2))
+        model = CommonModel(np.zeros(200, np.float32), recipe, training, f)
         rows = np.frombuffer(digest.digest(200 * n), np.int8).reshape(n, -1).astype(np.float32)
         rows[:f] += rows[-1]
         used = model.advance(0, {i: model.format.encode(row, Claim()) for i, row in enumerate(rows)})

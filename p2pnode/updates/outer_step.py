@@ -1,0 +1,112 @@
+"""The outer step, which moves the common model along the aggregate of a round's updates.
+
+For the aggregate g, the step is Nesterov's, as in DiLoCo (arXiv 2311.08105):
+
+    m ← β·shortened(m) + g        θ ← θ + rate·(g + β·m)
+
+Where sites differ, or a member pulls against them, their updates nearly cancel. Only a long momentum then makes
+progress. Where sites agree, the same momentum would multiply the user's learning rate by 1/(1−β), and diverge. So the
+momentum is shortened to a share of a usual update's length: by default, the model moves less than twice as far as a
+site did alone.
+
+Momentum takes every change for a gradient step, but solvers converge, and scripts prune, clamp, freeze and load
+weights. So since revision 3 the step is plain averaging, θ ← θ + g, in these cases:
+
+- In the last round. The final model is then an average of the sites' models, and keeps their convex constraints.
+- In a jump: the first round, or an aggregate much longer than the momentum. The momentum then starts anew.
+- For a weight that the sites left unchanged or set to zero. It loses its momentum.
+"""
+
+import math
+from collections.abc import Iterable
+from typing import TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pnode.config.consensus import Consensus
+from p2pnode.updates import kernels
+from p2pnode.vectors import Vector
+
+MOMENTUM_REACH = 0.8
+"""The longest momentum that a round inherits, in median lengths of its updates. It is less where the local momentum
+outlasts a round, as the two together make the model oscillate."""
+
+LAST_RATE = 0.3
+"""With momentum, the rate falls linearly towards this share of itself in the second half of a run."""
+
+JUMP = 3.0
+"""An aggregate of more than so many lengths of the momentum is a jump. Gradient steps change their length slowly."""
+
+ZEROED = np.float32(1 / 64)
+"""A weight was set to zero if the aggregate leaves at most this share of it. That allows for rounding to bfloat16."""
+
+Direction: TypeAlias = Iterable[tuple[slice, Vector]]
+"""A round's aggregate: each of `kernels.chunks`, and its numbers in a new float32 array of whole blocks, zero beyond
+the model. The outer step overwrites these arrays, and may iterate twice."""
+
+
+class OuterStep:
+    """The momentum of a model of `length` parameters, in a run of `steps` rounds.
+
+    Args:
+        memory: the local steps of a round, divided by those that the local momentum spans.
+    """
+
+    def __init__(self, settings: Consensus, length: int, steps: int, memory: float) -> None:
+        self._settings, self._steps = settings, steps
+        self._reach = MOMENTUM_REACH * min(1.0, memory)
+        self.momentum = np.zeros(kernels.padded(length) if settings.outer_momentum else 0, np.float32)
+
+    def take(self, vector: Vector, step: int, direction: Direction, usual_length: float) -> None:
+        """Move θ, (d,), in place. It needs `kernels.ieee_arithmetic`."""
+        settings = self._settings
+        if not settings.outer_momentum:
+            _add(vector, direction, settings.outer_lr)
+            return
+        length = _length([self.momentum])
+        if settings.revision >= 3 and (step in (0, self._steps - 1) or _jumps(direction, length, usual_length)):
+            _add(vector, direction, 1.0)
+            self.momentum.fill(0)
+        else:
+            self._nesterov(vector, step, direction, length, usual_length)
+
+    def _nesterov(self, vector: Vector, step: int, direction: Direction, length: float, usual_length: float) -> None:
+        settings = self._settings
+        beta = inherited = settings.outer_momentum
+        if length > (reach := self._reach * usual_length):
+            inherited *= reach / length
+        left = min(1.0, 2 * (self._steps - step) / self._steps)
+        rate = np.float32(settings.outer_lr * (LAST_RATE + (1 - LAST_RATE) * left))
+        for chunk, padded in direction:
+            weights, momentum = vector[chunk], self.momentum[chunk.start :][: len(padded)]
+            change = padded[: len(weights)]
+            places, values = self._written(weights, change)
+            kernels.nesterov(momentum, padded, inherited, beta)
+            weights += np.multiply(change, rate, out=change)
+            weights[places], momentum[places] = values, 0
+
+    def _written(self, weights: Vector, change: Vector) -> tuple[NDArray[np.intp], Vector]:
+        """The places of the weights that the sites left unchanged or set to zero, and their values."""
+        if self._settings.revision < 3:
+            return np.empty(0, np.intp), np.empty(0, np.float32)
+        zeroed = np.abs(weights + change) <= ZEROED * np.abs(weights)
+        # The sparse codec sends a zero for most weights that changed.
+        places = np.flatnonzero(zeroed if self._settings.codec == "sparse" else zeroed | (change == 0))
+        return places, np.where(zeroed[places], np.float32(0), weights[places])
+
+
+def _add(vector: Vector, direction: Direction, rate: float) -> None:
+    for chunk, padded in direction:
+        vector[chunk] += np.multiply(padded, np.float32(rate), out=padded)[: chunk.stop - chunk.start]
+
+
+def _jumps(direction: Direction, momentum_length: float, usual_length: float) -> bool:
+    """Whether the sites agree on a jump. Updates that cancel make none, so a member cannot keep the momentum empty."""
+    if not 0 < JUMP * momentum_length < usual_length:  # it spares a pass
+        return False
+    return _length(padded for _, padded in direction) > max(JUMP * momentum_length, usual_length / 2)
+
+
+def _length(parts: Iterable[Vector]) -> float:
+    return math.sqrt(math.fsum(kernels.inner_products(part[None])[0, 0] for part in parts))
