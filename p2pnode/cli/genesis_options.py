@@ -13,6 +13,7 @@ from p2pnode.aggregation import registry as rules
 from p2pnode.cli import balance_options, options
 from p2pnode.cli.console import print_status
 from p2pnode.cli.data_options import DataPlan
+from p2pnode.cli.round_defaults import with_round_defaults
 from p2pnode.config.recipe import require_own_steps, require_preconditioner
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.errors import ConfigError
@@ -128,11 +129,14 @@ def genesis_values(
         _check_own_optimiser(recipe, chosen, learning.task)
     if spec is not None and spec.personal is not None:
         require_own_steps(recipe, "personal")
+    if named is not None and named.consensus:
+        exchanged = with_round_defaults(exchanged, defaults.parameters, spec, data.schema)
     if named is not None and named.preconditioned:
         parameters, personal = (
             (defaults.parameters, None) if spec is None else (spec.model["parameters"], spec.personal)
         )
         require_preconditioner(parameters, personal, learning.clip_samples or learning.privacy)
+    spreads = spec is not None and spec.planned and learning.steps is None and named is not None and named.consensus
     return {
         "seed": learning.seed,
         "f": f,
@@ -151,6 +155,7 @@ def genesis_values(
             "average_samples": data.average_samples(learning, f, exchange.rule),
             "proximal": learning.proximal,
             **balance_options.balance_values(learning, data, consensus=named is not None and bool(named.consensus)),
+            **({"loop_rounds": defaults.steps} if spreads else {}),
             "model": None if spec is None else spec.model,
             **({} if data.schema is None else {"data": data.schema.model_dump()}),
         },

@@ -63,7 +63,10 @@ Patience = Annotated[
 ]
 Codec = Annotated[
     str | None,
-    typer.Option(help=f"Encoding of updates in consensus: {', '.join(CODECS)}; default: {Consensus().codec}."),
+    typer.Option(
+        help=f"Encoding of updates in consensus: {', '.join(CODECS)}; default: {Consensus().codec}, and float32 for "
+        "small models."
+    ),
 ]
 OuterLr = Annotated[
     float | None,

@@ -234,6 +234,9 @@ class RecipeSettings(Settings):
         return replace(recipe, consensus=replace(recipe.consensus, revision=self.revision or 1))
 
 
+MEANINGS_MAX, MEANING_LENGTH_MAX = 48, 250
+
+
 class ModelFingerprint(Settings):
     """Every member's model before the first step; see `p2pnode.training.weights.Fingerprint`.
 
@@ -241,11 +244,16 @@ class ModelFingerprint(Settings):
         parameters: elements of an exchanged vector.
         layout: digest of the names, shapes and dtypes of all weights, and of which are exchanged.
         start: digest of the initial weights.
+        meaning: settings that sites must share beside the weights, such as the labels of a Hugging Face model.
     """
 
     parameters: Annotated[int, Field(ge=1)]
     layout: Digest
     start: Digest
+    meaning: Annotated[
+        tuple[Annotated[str, Field(pattern=r"^[ -~]+$", max_length=MEANING_LENGTH_MAX)], ...],
+        Field(max_length=MEANINGS_MAX, strict=False, exclude_if=lambda lines: not lines),
+    ] = ()
 
 
 class Training(Settings):
@@ -273,6 +281,8 @@ class Training(Settings):
         balance: whether each site corrects its draws and its loss for its skew of labels.
         class_shares: for which shares of the classes the balanced model's probabilities hold: a number for each class,
             `equal`, or `agreed` from the sites' counts. By default those of a data set that all share, else equal.
+        loop_rounds: the rounds that the creator's script needed. While `steps` equals it, each site spreads the steps
+            that its own script plans over the rounds. By default all sites take the same number of local steps.
         model: fingerprint of your own model; left out for a built-in task.
         data: what every site's data must look like, and how they are scaled; by default the genesis does not say.
     """
@@ -296,6 +306,7 @@ class Training(Settings):
     proximal: Annotated[float, Field(gt=0)] | None = None
     balance: bool = Field(False, exclude_if=lambda wanted: not wanted)  # earlier releases refuse these two keys
     class_shares: shares.ClassShares | None = Field(None, description=shares.REMEDY, exclude_if=lambda one: one is None)
+    loop_rounds: Annotated[int, Field(ge=1, le=10**9)] | None = Field(None, exclude_if=lambda rounds: rounds is None)
     model: ModelFingerprint | None = None
     data: DataSchema | None = None
 

@@ -33,6 +33,7 @@ class Description:
         sharded: whether it split its data by `--alpha`.
         step_seconds: of an optimizer step, with its data; None if it took none.
         peak_bytes: the memory of its process.
+        opponents: whether separate optimizers train parts of the model.
     """
 
     model: dict[str, Any]
@@ -41,6 +42,7 @@ class Description:
     sharded: bool
     step_seconds: float | None = None
     peak_bytes: int = 0
+    opponents: bool = False
 
 
 def describe(command: Sequence[str], variables: Mapping[str, str], steps: int = 0) -> tuple[Description, bytes]:

@@ -27,6 +27,7 @@ from p2pnode.loop.fitness import require_loop_network
 from p2pnode.loop.forks import kept_from_children
 from p2pnode.loop.learner import LoopLearner
 from p2pnode.loop.live_model import LiveModel
+from p2pnode.loop.pace import Pace
 from p2pnode.loop.progress import Progress
 from p2pnode.loop.signals import exit_on_signals
 from p2pnode.loop.site import Position, State
@@ -90,6 +91,7 @@ class NodeThread:
         self._failure: BaseException | None = None
         self._completed = self._counted = self._expected = 0
         self._warned: set[str] = set()
+        self._pace: Pace | None = None
 
     def start(self) -> Position:
         home, config, module = self._home, self._config, self._model.module
@@ -121,7 +123,7 @@ class NodeThread:
         self._thread.start()
         position = self.exchange(trains=True)
         progress.starting = False
-        self._expected = min(self._steps or 0, (position.rounds - position.round) * position.local_steps)
+        self._expected = min(self._steps or 0, self._steps_left(position))
         for text in self._surprises(position):
             self.warn(text)
         return position
@@ -141,6 +143,8 @@ class NodeThread:
                 "and takes the final model. Remedy: train until network.finished, or give the network fewer --steps"
             )
         if learner.serve(trains=trains):
+            if self._pace is not None:
+                learner.local_steps = self._pace.local_steps(learner.round, self._counted)
             return Position(State.TRAINS, learner.round, self._genesis.training.steps, learner.local_steps)
         self._thread.join()
         self._conclude()
@@ -191,9 +195,13 @@ class NodeThread:
             self.warn(f"the members removed this site after round {self._completed}. The model is that round's")
         self.result.require_success()
 
+    def _steps_left(self, position: Position) -> int:
+        fixed = (position.rounds - position.round) * position.local_steps
+        return fixed if self._pace is None else self._pace.left(position.round)
+
     def _surprises(self, position: Position) -> Iterator[str]:
         """What the script or `node.toml` has set up, and this run will not do."""
-        left = (position.rounds - position.round) * position.local_steps
+        left = self._steps_left(position)
         if position.state == State.FINISHED:
             yield notices.FINISHED
         elif self._steps is not None and self._steps > left:
@@ -237,6 +245,7 @@ class NodeThread:
         )
         self._genesis = load_genesis(self._home, self._config)
         self._learner.local_steps = self._config.local_steps or self._genesis.resolved_recipe.local_steps
+        self._pace = Pace.of(self._genesis, self._config, self._steps)
         loop = asyncio.get_running_loop()
         self._stop_node = lambda: loop.call_soon_threadsafe(node.stop)
         if self._stopping:

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError, NonFinite, ShapeMismatch, TrainingError
 from p2pnode.training.normalisation import kept_in_evaluation, norm_layers
+from p2pnode.training.personal import is_personal, require_parts
 
 _SWAPPED_AT_ONCE = 2**20
 
@@ -264,23 +265,25 @@ def exchanged_parameters(module: nn.Module, personal: str | None) -> dict[str, n
     """The parameters that nodes exchange by name, in order, tied ones once: all trainable ones but the personal.
 
     Args:
-        personal: name of a layer or a parameter whose trainable parameters stay at each node. None: all are exchanged.
+        personal: the part that stays at each node; see `p2pnode.training.personal`. None: all are exchanged.
 
     Raises:
-        ConfigError: if no trainable parameter is personal, none is exchanged, or one is both.
+        ConfigError: if nothing that trains is personal, no parameter is exchanged, or one is both.
         TrainingError: as in `trainable_parameters`.
     """
     trainable = trainable_parameters(module)
     if personal is None:
         return trainable
+    require_parts(module, personal)
     within: set[nn.Parameter] = set()
     elsewhere: set[nn.Parameter] = set()
     for name, parameter in module.named_parameters(remove_duplicate=False):
         if parameter.requires_grad:
-            (within if f"{name}.".startswith(f"{personal}.") else elsewhere).add(parameter)
-    if not within or not elsewhere:
+            (within if is_personal(name, personal) else elsewhere).add(parameter)
+    statistics = any(is_personal(name, personal) for name, _ in module.named_buffers())
+    if not (within or statistics) or not elsewhere:
         raise ConfigError(
-            f"personal = {personal!r}: {'all' if within else 'none'} of the trainable parameters are in it. Remedy: "
+            f"personal = {personal!r}: {'none' if elsewhere else 'all'} of the trainable parameters are in it. Remedy: "
             f"name a part of the model, such as {next(reversed(trainable)).rpartition('.')[0] or 'head'}"
         )
     if within & elsewhere:

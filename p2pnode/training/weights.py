@@ -24,7 +24,9 @@ from p2pnode.errors import ConfigError
 from p2pnode.files import replace_file, write_all
 from p2pnode.formats import Format
 from p2pnode.training.flat_model import exchanged_parameters
+from p2pnode.training.meaning import meaning
 from p2pnode.training.normalisation import norm_layers
+from p2pnode.training.personal import frees_outputs, is_personal
 
 _DOMAIN = b"p2pnode/weights/v1\0"
 
@@ -54,11 +56,13 @@ class Fingerprint:
         parameters: d, the length of the exchanged vector.
         layout: hex digest of the names, shapes and dtypes of all weights, and of which ones are exchanged.
         start: hex digest of the initial values, without running statistics, which differ by node.
+        meaning: see `p2pnode.training.meaning`.
     """
 
     parameters: int
     layout: str
     start: str
+    meaning: tuple[str, ...] = ()
 
 
 def fingerprint(module: nn.Module, personal: str | None = None) -> Fingerprint:
@@ -69,8 +73,12 @@ def fingerprint(module: nn.Module, personal: str | None = None) -> Fingerprint:
         if name not in running:
             layout.update(f"{plain_name(name)!r} {tensor.dtype} {tuple(tensor.shape)} {name in exchanged}\n".encode())
             start.update(_bytes(tensor))
+    if personal is not None and "," in personal:  # a single name says as much by its parameters
+        kept = sorted(plain_name(name) for name in running if is_personal(name, personal))
+        layout.update("".join(f"{name!r} is personal\n" for name in kept).encode())
     parameters = sum(parameter.numel() for parameter in exchanged.values())
-    return Fingerprint(parameters, layout.hexdigest(), start.hexdigest())
+    settings = meaning(module, outputs=not frees_outputs(module, personal))
+    return Fingerprint(parameters, layout.hexdigest(), start.hexdigest(), settings)
 
 
 def frozen_base(module: nn.Module) -> set[str]:
@@ -264,7 +272,7 @@ def load_weights(module: nn.Module, weights: Mapping[str, Tensor], source: str |
         if names:
             more = f" and {len(names) - 1} more" if names[1:] else ""
             raise ConfigError(f"{source}: {problem} {names[0]}{more}. Remedy: give this model's weights")
-    with torch.no_grad():
+    with torch.inference_mode():  # metrics may hold tensors that were made in it
         for name, tensor in weights.items():
             wanted[name].copy_(tensor)
         for name, tensor in constants.items():
@@ -303,4 +311,9 @@ def _running(module: nn.Module) -> set[str]:
 
 
 def _bytes(tensor: Tensor) -> memoryview:
+    if tensor.is_meta:
+        raise ConfigError(
+            "model: some weights are on the meta device, as after offloading, so the node cannot read them. Remedy: "
+            "load the whole model, without a device_map that offloads"
+        )
     return tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data

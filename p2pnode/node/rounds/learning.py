@@ -76,7 +76,7 @@ class LearningReplica:
         self._residual = np.zeros(learner.length, np.float32)
         self._weighted = training.average_samples is not None
         self._f, self._network = f, network
-        self._local_steps = local_steps or recipe.local_steps
+        self._fixed_steps = local_steps or recipe.local_steps
         self._store, self._discarded = store, discarded
         self._parts = {kind: part for kind, part in ((OPENING, opening), (CLOSING, closing)) if part is not None}
         self._results = {kind: np.zeros(part.result_length, np.uint8) for kind, part in self._parts.items()}
@@ -89,6 +89,11 @@ class LearningReplica:
         self.plan = Plan(first_step, training.steps, lengths, state_bytes, *patience, log_bytes)
         self.position = self.saved = Slot(0, min(lengths))
         self._unsaved = True
+
+    @property
+    def _local_steps(self) -> int:
+        """Of this round. A training loop sets its own pace."""
+        return getattr(self.learner, "local_steps", self._fixed_steps)
 
     def is_valid(self, slot: Slot, update: Payload) -> bool:
         return slot.exchange != TRAINING or self.model.format.is_valid(update)

@@ -25,6 +25,7 @@ from p2pnode.sitedata.own_data import at_site, schema_of
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.training import weights
 from p2pnode.training.custom.notices import seem_trained
+from p2pnode.training.meaning import require_same_meaning
 from p2pnode.training.preconditioning import trainer_class
 from p2pnode.training.privacy import PrivateSums
 from p2pnode.training.registry import TaskDefaults, known
@@ -46,6 +47,8 @@ class TaskSpec:
         own_optimiser: whether it replaces SGD with the genesis' momentum and lr.
         personal: the part of the model that is not exchanged; None if all is.
         schema: what the task's data say of every site's, if its code has loaded them.
+        planned: whether its default steps follow from those that a script plans.
+        opponents: whether separate optimizers train parts of the model.
     """
 
     defaults: TaskDefaults
@@ -55,6 +58,8 @@ class TaskSpec:
     own_optimiser: bool = False
     personal: str | None = None
     schema: DataSchema | None = None
+    planned: bool = False
+    opponents: bool = False
 
 
 @user_code_errors()
@@ -158,7 +163,7 @@ def load_start(home: Home, genesis: Genesis, module: nn.Module, personal: str | 
     """Give a module the network's initial weights, and return it.
 
     Raises:
-        ConfigError: if its layout, its frozen base or the initial weights differ from the genesis.
+        ConfigError: if its layout, its meaning, its frozen base or the initial weights differ from the genesis.
     """
     model = genesis.training.model
     if model is not None:
@@ -244,3 +249,4 @@ def _require_layout(own_model: weights.Fingerprint, model: ModelFingerprint, hom
             f"model: it is another than the genesis': {what}. Remedy: use the code of the genesis' creator, with the "
             "same personal=, or create a genesis for this model"
         )
+    require_same_meaning(own_model.meaning, model.meaning)
