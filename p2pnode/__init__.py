@@ -1,6 +1,7 @@
 """Decentralized machine learning that tolerates Byzantine nodes.
 
-`attach` runs a node beside your own training loop; `shard` splits its data in a testnet.
+`attach` runs a node beside your own training loop; `shard` splits its data in a testnet, and `balance`
+corrects it for skewed labels.
 `fit` and `fit_async` train your own model with the peers of a home. `task` defines a task for the command line.
 `goodhart` tells whether a measure still stands for its goal, and `compare` whether joining was worth it.
 Torch is imported on first use.
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
     from p2pnode.api import Fitted as Fitted
     from p2pnode.api import fit as fit
     from p2pnode.api import fit_async as fit_async
+    from p2pnode.loop.balancing import balance as balance
     from p2pnode.loop.network import Network as Network
     from p2pnode.loop.network import attach as attach
     from p2pnode.loop.shards import shard as shard
@@ -34,6 +36,7 @@ _EXPORTS = {
     "Network": "p2pnode.loop.network",
     "Step": "p2pnode.node.steps.step_worker",
     "attach": "p2pnode.loop.network",
+    "balance": "p2pnode.loop.balancing",
     "compare": "p2pnode.sitedata.comparison",
     "fit": "p2pnode.api",
     "fit_async": "p2pnode.api",
@@ -49,6 +52,7 @@ __all__ = [
     "Step",
     "__version__",
     "attach",
+    "balance",
     "compare",
     "fit",
     "fit_async",

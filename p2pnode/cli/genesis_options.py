@@ -154,7 +154,9 @@ def genesis_values(
             "delta": learning.delta,
             "average_samples": data.average_samples(learning, f, exchange.rule),
             "proximal": learning.proximal,
-            **balance_options.balance_values(learning, data, consensus=named is not None and bool(named.consensus)),
+            **balance_options.balance_values(
+                learning, spec, data, consensus=named is not None and bool(named.consensus)
+            ),
             **({"loop_rounds": defaults.steps} if spreads else {}),
             "model": None if spec is None else spec.model,
             **({} if data.schema is None else {"data": data.schema.model_dump()}),

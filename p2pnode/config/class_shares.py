@@ -20,6 +20,11 @@ ClassShares: TypeAlias = (
 
 REMEDY = f"write {AGREED}, {EQUAL}, or a number above 0 for each class, such as 0.98,0.02"
 
+IN_THE_SCRIPT = (
+    "the node cannot change the draws and the loss of your loop. Remedy: before attach, write `sampler, loss = "
+    "p2pnode.balance(labels)`, and train with both"
+)
+
 
 def parse(given: ClassShares | str | None) -> ClassShares | None:
     """The setting of an option's value.

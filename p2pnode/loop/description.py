@@ -33,6 +33,7 @@ class Description:
         sharded: whether it split its data by `--alpha`.
         step_seconds: of an optimizer step, with its data; None if it took none.
         peak_bytes: the memory of its process.
+        balanced: whether it called `p2pnode.balance`.
         opponents: whether separate optimizers train parts of the model.
     """
 
@@ -42,6 +43,7 @@ class Description:
     sharded: bool
     step_seconds: float | None = None
     peak_bytes: int = 0
+    balanced: bool = False
     opponents: bool = False
 
 

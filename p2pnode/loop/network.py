@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 
 from p2pnode.config.home import Home
 from p2pnode.errors import EXIT_GOOD, ConfigError, P2PNodeError
-from p2pnode.loop import environment
+from p2pnode.loop import balancing, environment
 from p2pnode.loop.live_model import LiveModel
 from p2pnode.loop.node_thread import NodeThread
 from p2pnode.loop.probe import Probe
@@ -207,6 +207,7 @@ class Network:
             cleanup.callback(self._ranks.close)
             self._advance(lambda site: site.start(), whole=True)
             self._share_scaler(self._ranks)
+            balancing.share(self._ranks)
             if self._optimizer is not None:
                 cleanup.enter_context(after_each_step(self._optimizer, partial(self._count_step, [self._optimizer])))
             self._cleanup = cleanup.pop_all()
@@ -268,6 +269,8 @@ class Network:
         for optimizer in optimizers:
             for text in notices.of_optimizer(optimizer):
                 self.warn(text)
+        for text in balancing.unused():
+            self.warn(text)
         own = checksum(self._model.exchanged)
         if ranks.numbers(own) != [own]:
             logging.getLogger("p2pnode").warning(

@@ -22,7 +22,7 @@ from p2pnode.config.settings import split_address
 from p2pnode.errors import P2PNodeError
 from p2pnode.export.trained_model import save_final
 from p2pnode.json_text import finite
-from p2pnode.loop import environment
+from p2pnode.loop import balancing, environment
 from p2pnode.loop.fitness import require_loop_network
 from p2pnode.loop.forks import kept_from_children
 from p2pnode.loop.learner import LoopLearner
@@ -81,6 +81,7 @@ class NodeThread:
         self._genesis = load_genesis(home, self._config)
         require_loop_network(self._genesis, home)
         require_data(self._genesis, data)
+        self._opening = partial(balancing.join, balancing.require_active(self._genesis), warn=self.warn)
         self._check_data = None if data is None else partial(data.at_site, personal=model.personal is not None)
         self._testnet = json.loads(os.environ.get(environment.TESTNET, "{}"))
         self._ask = passphrase_prompt()
@@ -241,7 +242,13 @@ class NodeThread:
     async def _run_in_network(self) -> bool:
         """Returns whether another network follows."""
         node = build_node(
-            self._home, self._log, self._tamper(), ask=self._ask, learner=self._learner, check_data=self._check_data
+            self._home,
+            self._log,
+            self._tamper(),
+            ask=self._ask,
+            learner=self._learner,
+            check_data=self._check_data,
+            opens=self._opening,
         )
         self._genesis = load_genesis(self._home, self._config)
         self._learner.local_steps = self._config.local_steps or self._genesis.resolved_recipe.local_steps

@@ -2,18 +2,27 @@
 
 from dataclasses import replace
 
+import torch
 from torch import Tensor
 
 from p2pnode.config.class_shares import AGREED
+from p2pnode.config.genesis import Genesis
+from p2pnode.errors import ConfigError
 from p2pnode.sitedata.class_counts import CommonCounts
-from p2pnode.sitedata.site import Site
 from p2pnode.sitedata.site_task import SiteTask
-from p2pnode.training.balance import counts_of, require_classes
+from p2pnode.training.balance import classes_in, counts_of, require_classes
 from p2pnode.training.opening import joined
+from p2pnode.training.samples import Samples
+
+_SKEWED = 0.35
+"""The share of a site's samples that would have to change their class to make all classes equally frequent."""
+
+_SAMPLES_A_CLASS = 10
+"""With fewer on average, chance alone makes labels look skewed."""
 
 EQUAL_SHARES = (
     "balance: the network does not know the shares of the classes, so the model's probabilities are for equal ones. "
-    "Remedy: create it with --recipe consensus, or with --class-shares"
+    "Remedy: create it with --balance and --recipe consensus, or with --class-shares"
 )
 
 
@@ -24,6 +33,8 @@ def with_balance(task: SiteTask) -> SiteTask:
         ConfigError: if the network balances, and the labels are not classes.
     """
     training = task.site.genesis.training
+    if not task.shared:
+        task.site.notes += skew_notes(task.site.genesis, task.train, len(task.classes))
     if not training.balance:
         return task
     classes = require_classes(task.train)[task.rows]
@@ -31,9 +42,37 @@ def with_balance(task: SiteTask) -> SiteTask:
         task.site.notes.append(EQUAL_SHARES)
     if training.class_shares != AGREED:
         return task
-    counts = common_counts(task.site, counts_of(classes))
+    counts = CommonCounts(counts_of(classes).tolist(), task.site.note)
     return replace(task, opening=joined(task.opening, counts), class_shares=counts.shares)
 
 
-def common_counts(site: Site, counts: Tensor) -> CommonCounts:
-    return CommonCounts(counts.tolist(), site.note)
+def skew_notes(genesis: Genesis, samples: Samples, classes: int = 0) -> list[str]:
+    """A note if a site's own labels are far from equally frequent. It reads no sample: labels must be in a tensor or
+    in the data set's `targets`. A private run has no note, as it depends on single samples.
+
+    Args:
+        classes: how many the network has, if known.
+    """
+    if genesis.training.balance or genesis.training.privacy is not None or len(genesis.members) == 1:
+        return []
+    found = None if (labels := _known_labels(samples)) is None else classes_in(labels)
+    if found is None:
+        return []
+    counts = counts_of(found)
+    classes, size = max(classes, len(counts), 2), float(counts.sum())
+    if size < _SAMPLES_A_CLASS * classes or (counts / size - 1 / classes).clamp(min=0).sum() < _SKEWED:
+        return []
+    return [
+        f"this site's labels are skewed: its commonest of {classes} classes has {counts.max() / size:.0%} of the "
+        "samples. If other sites have other shares, an attacker costs more accuracy. Remedy: create the network with "
+        "--balance; a script calls p2pnode.balance(labels)"
+    ]
+
+
+def _known_labels(samples: Samples) -> Tensor | None:
+    try:
+        if samples.tensors is not None:
+            return samples.labels
+        return torch.as_tensor(getattr(samples.source, "targets", ()))
+    except (ConfigError, TypeError, ValueError, RuntimeError):
+        return None

@@ -12,6 +12,7 @@ Source: logit adjustment (arXiv 2007.07314), at each site as in FedLC (arXiv 220
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any, TypeAlias
 
 import torch
@@ -36,6 +37,8 @@ _UNREPORTED = 0.1
 """The share of a class that only this site knows of, relative to its share here."""
 
 _LEAVE_OUT = "or leave balance out"
+
+_inside = ContextVar("inside", default=False)
 
 
 def classes_in(labels: Tensor) -> Tensor | None:
@@ -100,13 +103,21 @@ class Balance:
         self.shares = shares
         self._last: tuple[object, Tensor] | None = None
 
+    @property
+    def was_used(self) -> bool:
+        """Whether any logits have been adjusted."""
+        return self._last is not None
+
+    def present_shares(self) -> tuple[float, ...] | None:
+        return self.shares() if callable(self.shares) else self.shares
+
     def shift(self, classes: int, device: torch.device | None = None) -> Tensor:
         """What training adds to the logits of so many classes: (classes,) float32.
 
         Raises:
             ConfigError: if the labels or the stated shares do not fit that number.
         """
-        key = self.shares() if callable(self.shares) else self.shares, classes, device
+        key = self.present_shares(), classes, device
         if self._last is None or self._last[0] != key:
             self._last = key, self._shift(key[0], classes).to(device, torch.float32)
         return self._last[1]
@@ -143,10 +154,19 @@ class Balance:
         """Inside, torch's losses of classes see adjusted logits, whether the user's loss or the model calls them.
 
         Raises:
-            ConfigError: if none is called, or they are called for different numbers of classes.
+            ConfigError: if none is called, or for different numbers of classes; or if the loss is balanced already.
         """
-        with _Adjusting(self.adjust) as mode:
-            yield
+        if _inside.get():
+            raise ConfigError(
+                "balance: the node balances this task, and so does its loss. Remedy: leave out p2pnode.balance, which "
+                "is for your own loop"
+            )
+        token = _inside.set(True)
+        try:
+            with _Adjusting(self.adjust) as mode:
+                yield
+        finally:
+            _inside.reset(token)
         if not mode.shapes:
             raise ConfigError(
                 "balance: the loss does not show where the logits are. Remedy: let it call cross_entropy, nll_loss or "
@@ -155,7 +175,7 @@ class Balance:
         if len(mode.shapes) > 1 or len(next(iter(mode.shapes))) > 1:
             raise ConfigError(
                 "balance: the loss classifies several things in each sample, but the labels give one class. Remedy: "
-                f"use p2pnode.balance(labels).adjust on the right logits in your own loop, {_LEAVE_OUT}"
+                f"in your own loop, adjust the right logits by p2pnode.balance(labels).loss.adjust, {_LEAVE_OUT}"
             )
 
     def adjusted(self, loss: BatchLoss) -> BatchLoss:

@@ -45,8 +45,8 @@ class Joined:
             part.apply(result[place])
 
 
-def joined(first: Opening | None, second: Opening) -> Opening:
-    return second if first is None else Joined((first, second))
+def joined(first: Opening | None, second: Opening | None) -> Opening | None:
+    return (first or second) if first is None or second is None else Joined((first, second))
 
 
 def _slices(lengths: Sequence[int]) -> list[slice]:

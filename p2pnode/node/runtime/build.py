@@ -51,7 +51,7 @@ from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.spill_file import SpillFile
 from p2pnode.storage.vector_store import VectorStore
 from p2pnode.training.learner import Learner
-from p2pnode.training.opening import Opening
+from p2pnode.training.opening import Opening, joined
 from p2pnode.training.privacy import PrivateSums
 from p2pnode.training.rehearsal import rehearse
 from p2pnode.training.task import Task
@@ -93,6 +93,7 @@ def build_node(
     on_step: OnStep | None = None,
     learner: Learner | None = None,
     check_data: Callable[[Home, Genesis, NodeConfig], Site] | None = None,
+    opens: Callable[[Genesis], Opening | None] = lambda _: None,
 ) -> NodeRuntime:
     """The node of a home, ready to run.
 
@@ -106,6 +107,7 @@ def build_node(
         on_step: called after every step.
         learner: trains in place of the built-in trainer, from the network's initial weights. It needs no task.
         check_data: checks the data of that learner, if they are known.
+        opens: gives what else that learner takes into the opening round.
 
     Raises:
         ConfigError: if anything in the home is wrong or missing.
@@ -136,7 +138,7 @@ def build_node(
     def build_and_rehearse() -> tuple[Learner, Site | None, Opening | None]:
         if learner is not None:
             checked = None if check_data is None else check_data(home, genesis, config)
-            return learner, checked, None if checked is None else checked.opening
+            return learner, checked, joined(None if checked is None else checked.opening, opens(genesis))
         return _built_in_learner(home, genesis, config, me, task, prepare, private, stopped.is_set, stages.append, log)
 
     worker_thread = ThreadPoolExecutor(1, thread_name_prefix="worker")

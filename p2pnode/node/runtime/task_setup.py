@@ -47,6 +47,7 @@ class TaskSpec:
         own_optimiser: whether it replaces SGD with the genesis' momentum and lr.
         personal: the part of the model that is not exchanged; None if all is.
         schema: what the task's data say of every site's, if its code has loaded them.
+        balanced: whether a script corrects for skewed labels; None for a task, which the node can correct.
         planned: whether its default steps follow from those that a script plans.
         opponents: whether separate optimizers train parts of the model.
     """
@@ -58,6 +59,7 @@ class TaskSpec:
     own_optimiser: bool = False
     personal: str | None = None
     schema: DataSchema | None = None
+    balanced: bool | None = None
     planned: bool = False
     opponents: bool = False
 

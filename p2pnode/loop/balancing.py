@@ -1,0 +1,146 @@
+"""`p2pnode.balance`: the sampler and the loss with which a script corrects for its site's skew of labels."""
+
+import os
+import threading
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn import functional
+from torch.utils.data import WeightedRandomSampler
+
+from p2pnode.config.class_shares import AGREED, CLASSES_MAX, IN_THE_SCRIPT
+from p2pnode.config.genesis import Genesis
+from p2pnode.errors import ConfigError
+from p2pnode.loop.ranks import Ranks
+from p2pnode.sitedata.class_counts import CommonCounts
+from p2pnode.sitedata.label_skew import EQUAL_SHARES
+from p2pnode.training.balance import Balance, require_classes
+from p2pnode.training.opening import Opening
+from p2pnode.training.scoring import BatchLoss
+
+_last = threading.local()
+
+
+class BalancedLoss:
+    """A site's loss for training. Without gradients, as in an evaluation, it is the plain loss."""
+
+    def __init__(self, correction: Balance, loss: BatchLoss | None) -> None:
+        self._correction, self._loss = correction, loss or _of_logits
+
+    def __call__(self, outputs: Any, labels: Tensor, num_items_in_batch: Tensor | int | None = None) -> Tensor:  # noqa: ANN401
+        """The mean loss of a batch. `transformers.Trainer` gives the last argument, the samples of a whole step."""
+        loss = (self._correction.adjusted(self._loss) if torch.is_grad_enabled() else self._loss)(outputs, labels)
+        return loss if num_items_in_batch is None else loss * len(labels) / num_items_in_batch
+
+    def adjust(self, logits: Tensor) -> Tensor:
+        """The logits for a loss that you write yourself, in training only: (batch, classes), or one logit a sample."""
+        return self._correction.adjust(logits)
+
+
+class Balanced(NamedTuple):
+    """What `balance` returns.
+
+    Args:
+        sampler: for a `DataLoader`. It draws with replacement, and each rank of `torchrun` draws its own samples.
+        loss: (outputs, labels) → the mean loss. It also serves as `compute_loss_func` of `transformers.Trainer`.
+    """
+
+    sampler: WeightedRandomSampler
+    loss: BalancedLoss
+
+
+def balance(
+    labels: Sequence[Any] | np.ndarray | Tensor, loss: BatchLoss | None = None, *, draws: int | None = None
+) -> Balanced:
+    """Correct your own loop for this site's skew of labels: `sampler, loss = p2pnode.balance(labels)`.
+
+    Call it before `attach`, and train with both. The model's plain outputs are then calibrated for the shares of the
+    classes in the whole network; see `--class-shares`.
+
+    Args:
+        labels: the class of each of this site's training samples, numbered from 0, in the order of its data set.
+        loss: your own, which calls one of torch's losses of classes. None: the cross-entropy of the logits, or of one.
+        draws: samples in one pass over the sampler. None: as many as there are labels.
+
+    Raises:
+        ConfigError: if the labels are not classes.
+    """
+    if draws is not None and (not isinstance(draws, int) or draws < 1):
+        raise ConfigError(f"draws = {draws!r}: not a positive integer. Remedy: give one, or leave it out")
+    try:
+        numbers = labels if isinstance(labels, Tensor) else torch.from_numpy(np.array(labels, np.float64))
+    except (TypeError, ValueError):
+        raise ConfigError(
+            "labels: not numbers. Remedy: number the classes from 0, by one list of names for all sites"
+        ) from None
+    correction = Balance(require_classes(numbers))
+    _last.call = weakref.ref(correction)
+    seed = np.random.SeedSequence([torch.initial_seed(), int(os.environ.get("RANK", 0))]).generate_state(1)
+    weights: Any = correction.weights
+    sampler = WeightedRandomSampler(
+        weights, draws or len(weights), generator=torch.Generator().manual_seed(int(seed[0]))
+    )
+    return Balanced(sampler, BalancedLoss(correction, loss))
+
+
+def _of_logits(outputs: Any, labels: Tensor) -> Tensor:  # noqa: ANN401  as the model returns them
+    logits = outputs["logits"] if isinstance(outputs, Mapping) else outputs
+    if logits.dim() > 1 and logits.shape[1] > 1:
+        return functional.cross_entropy(logits, labels)
+    return functional.binary_cross_entropy_with_logits(logits, labels.view_as(logits).float())
+
+
+def active() -> Balance | None:
+    """The correction of this thread's last call of `balance`, while the script keeps its loss."""
+    found: Balance | None = getattr(_last, "call", lambda: None)()
+    return found
+
+
+def require_active(genesis: Genesis) -> Balance | None:
+    """As `active`.
+
+    Raises:
+        ConfigError: if the network balances, and the script does not.
+    """
+    if genesis.training.balance and active() is None:
+        raise ConfigError(f"balance: the network corrects for skewed labels, but {IN_THE_SCRIPT}")
+    return active()
+
+
+def join(correction: Balance | None, genesis: Genesis, warn: Callable[[str], None]) -> Opening | None:
+    """Give the script's loss the shares of this network. Returns its part in the opening round, if they are agreed."""
+    if correction is None:
+        return None
+    shares = genesis.training.class_shares
+    if shares == AGREED:
+        counts = CommonCounts(correction.counts.tolist(), warn)
+        correction.shares = counts.shares
+        return counts
+    if shares is None:
+        warn(EQUAL_SHARES)
+    correction.shares = shares if isinstance(shares, tuple) else None
+    return None
+
+
+def share(ranks: Ranks) -> None:
+    """Give all ranks the shares of rank 0, whose node knows them."""
+    correction = active()
+    if not ranks.several or not ranks.numbers(correction is not None)[0]:
+        return
+    own = () if correction is None else correction.present_shares() or ()
+    shared = functional.pad(torch.tensor(own, dtype=torch.float64, device="cpu"), (0, CLASSES_MAX - len(own)))
+    ranks.tensors([shared])
+    if correction is not None and not ranks.leads and shared.any():
+        common = tuple(shared[: int(shared.nonzero().max()) + 1].tolist())
+        correction.shares = lambda: common
+
+
+def unused() -> list[str]:
+    """A warning if the script has trained without the loss that it asked for."""
+    if (correction := active()) is None or correction.was_used:
+        return []
+    return ["balance: the loop does not use its loss, so the model learns wrong shares. Remedy: train with that loss"]

@@ -1,0 +1,70 @@
+"""A script's sampler and loss follow the shares of the classes in its network."""
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional
+
+import p2pnode
+from p2pnode.errors import ConfigError
+from tests.loops import homes_for, results, started, warnings_of
+
+AGREED = {"balance": True, "class_shares": "agreed"}
+
+
+def train(home, positives, *, balanced=True):
+    """The risk that a model without features learns at a site with 200 samples."""
+    labels, model = (torch.arange(200) < positives).long(), nn.Linear(1, 1)
+    sampler, loss = p2pnode.balance(labels, draws=2000)
+    optimizer = torch.optim.SGD(model.parameters(), lr=2.0)
+    with p2pnode.attach(model, optimizer, home.path) as network:
+        while not network.finished:
+            drawn = labels[list(sampler)]
+            outputs = model(torch.ones(len(drawn), 1))
+            (loss(outputs, drawn) if balanced else outputs.mean()).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    return model(torch.ones(1)).sigmoid().item()
+
+
+def test_unlike_sites_learn_the_risk_of_all(tmp_path):
+    homes = homes_for(nn.Linear(1, 1), tmp_path, 3, rounds=8, training=AGREED, outer_momentum=0.0)
+    risks = results([started(train, home, positives) for home, positives in zip(homes, (0, 2, 10), strict=True)])
+    assert risks == pytest.approx([0.02] * 3, rel=0.12)
+    assert not any(map(warnings_of, homes))
+
+
+def test_unknown_shares_and_an_unused_loss_are_reported(tmp_path):
+    [home] = homes_for(nn.Linear(1, 1), tmp_path, rounds=1)
+    train(home, 10, balanced=False)
+    equal, unused = warnings_of(home)
+    assert "probabilities are for equal ones" in equal
+    assert "does not use its loss" in unused
+
+
+def test_balanced_network_refuses_a_script_that_does_not_balance(tmp_path):
+    model = nn.Linear(1, 1)
+    [home] = homes_for(model, tmp_path, training=AGREED)
+    with pytest.raises(ConfigError, match=r"p2pnode\.balance\(labels\)"):
+        results([started(p2pnode.attach(model, None, home.path).__enter__)])
+
+
+def test_loss_is_plain_in_evaluation_and_scaled_for_accumulation():
+    labels, logits = torch.tensor([0, 0, 0, 1]), torch.zeros(4, 2)
+    loss = p2pnode.balance(labels.tolist()).loss
+    assert loss({"logits": logits}, labels, 8) == functional.cross_entropy(loss.adjust(logits), labels) / 2
+    assert loss(logits, labels) < functional.cross_entropy(logits, labels)
+    with torch.no_grad():
+        assert loss(logits, labels) == functional.cross_entropy(logits, labels)
+
+
+def test_ranks_draw_different_samples(monkeypatch):
+    first = list(p2pnode.balance([0, 1] * 50).sampler)
+    monkeypatch.setenv("RANK", "1")
+    assert list(p2pnode.balance([0, 1] * 50).sampler) != first
+
+
+@pytest.mark.parametrize("labels", [["cat", "dog"], [], [0.5], [[1, 1], [0, 0]]])
+def test_labels_must_be_numbered_classes(labels):
+    with pytest.raises(ConfigError, match="Remedy"):
+        p2pnode.balance(labels)
