@@ -8,6 +8,7 @@ import pyarrow as pa
 
 from p2pnode.config.data_schema import name_key
 from p2pnode.sitedata.statistics import Numbers
+from p2pnode.sitedata.tables import people
 from p2pnode.sitedata.tables.sharing import PLAIN
 from p2pnode.sitedata.tables.survey import DATE, FEW, Survey
 
@@ -28,16 +29,24 @@ _PERSONAL = re.compile(
     r"(.* )?((first|last|given|family|maiden|sur|vor|nach) ?name|initials|e ?mail|address|street|next of kin)( .*)?"
     r"|(.* )?(doctor|physician|surgeon|nurse|clinician|consultant|examiner|operator|contact|author|arzt)( name)?"
     r"|(.* )?(comments?|notes?|remarks?|free ?text|kommentar|bemerkung(en)?)( [0-9]+| text)?"
+    r"|(.* )?(specify|please (describe|explain)|oth(er)? (te?xt|spec|desc))( .*)?"
     r"|(.+ed|(.* )?(seen|done|taken|given|written|drawn|read|made|sent)) by"
 )
-_DATED = re.compile(r"(.* )?(date|datum|dob|timestamp)( .*)?")
+_DATED = re.compile(r"(.* )?(date|datum|dob|timestamp|dt)( .*)?|.*(dt[cm]?|dat|datum|datetime)|.*(?<!candi)date")
 _DATES = (
     rf"{DATE}|^(19|20)[0-9]{{2}}(0[1-9]|1[0-2])(0[1-9]|[12][0-9]|3[01])([0-9]{{4,6}})?$"
     r"|^[0-9]{1,2}[- ]?[A-Za-z]{3,9}[- ]?[0-9]{4}$|^[0-9]{1,2}-[A-Za-z]{3}-[0-9]{2}$"
     r"|^[A-Za-z]{3,9} [0-9]{1,2}, [0-9]{4}$"
 )
 
-_FULL_NAME = r"^(\p{Lu}\p{Ll}+|\p{Lu}\.),? (\p{Lu}\. )?\p{Lu}[\pL'-]*\p{Ll}$"
+_DAYS = (10_000, 50_000)
+"""The days since 1900 (Excel), 1960 (SAS, Stata) or 1970 (R) of recent dates."""
+
+_SECONDS = ((9e8, 2.5e9), (1.3e10, 1.45e10), (9e11, 2.5e12))
+"""Recent times in seconds since 1960 or 1970, in seconds since 1582 (SPSS), and in milliseconds."""
+
+_DAY = 86_400
+
 _CODED = re.compile(
     r"(.* )?(type|category|class|group|race|ethnicity|region|state|country|site|cent(er|re)|hospital|clinic|ward"
     r"|department|diagnosis|icd ?[0-9]*|drg|occupation|status|insurance|id|code)"
@@ -69,7 +78,9 @@ def why_no_feature(survey: Survey, *, is_group: bool) -> str | None:
         return "it groups the rows of a patient"
     if many and _names_rows(survey.name):
         return "it looks like an identifier. If it is a measurement, rename it"
-    if survey.share_matching(_DATES) > (0.95 if survey.are_numbers else 0.5):
+    if survey.share_matching(_DATES) > (0.95 if survey.are_numbers else 0.5) or (
+        survey.are_numbers and _are_stored_dates(survey)
+    ):
         return "it has dates; make numbers of them, such as an age"
     if not survey.are_numbers:
         personal = names_patients(survey.name) or _PERSONAL.fullmatch(words)
@@ -77,7 +88,7 @@ def why_no_feature(survey: Survey, *, is_group: bool) -> str | None:
             return (
                 "by its name it holds names or free text, which all members would see; --categories keeps common values"
             )
-        if _are_full_names(survey):
+        if people.are_full_names(survey):
             return "its values look like people's names, which all members would see; --categories keeps common ones"
         return None
     if "year" in words:
@@ -89,23 +100,22 @@ def why_no_feature(survey: Survey, *, is_group: bool) -> str | None:
     return None
 
 
-def _are_full_names(survey: Survey) -> bool:
-    """Categories of two capitalised words, such as "North East", mostly share some."""
-    if not 5 <= survey.different <= 5 * FEW or survey.share_matching(_FULL_NAME) < 0.8:
+def _counts_time(survey: Survey) -> bool:
+    """Whether the numbers lie close together where programs store recent dates. Few measurements do."""
+    numbers = survey.numbers[~np.isnan(survey.numbers)]
+    if survey.different <= FEW or not len(numbers):
         return False
-    words = [word for text in survey.categories.values() for word in text.split()]
-    return len(set(words)) > 0.7 * len(words) or survey.different > FEW
+    low, high = np.percentile(numbers, [2, 98])
+    return any(first <= low and high <= min(last, 1.5 * low) for first, last in (_DAYS, *_SECONDS))
 
 
-def doubt_of_names(survey: Survey, categories: Collection[str]) -> str | None:
-    """A note on listed categories that look like people's names, but are too few to tell."""
-    words = [word for text in categories for word in text.split()]
-    if len(categories) < 2 or len(set(words)) < len(words) or survey.share_matching(_FULL_NAME) < 0.8:
-        return None
-    return (
-        f"column {survey.name!r}: all members will see its values, which may be people's names. If they are, add "
-        f"--ignore {survey.name!r}"
-    )
+def _are_stored_dates(survey: Survey) -> bool:
+    """Whether the numbers are whole days in seconds, or both their range and their name suggest dates."""
+    if survey.different <= FEW:
+        return False
+    numbers = survey.numbers[~np.isnan(survey.numbers)]
+    midnights = len(numbers) > 0 and np.median(np.abs(numbers)) > 1000 * _DAY and not (numbers % _DAY).any()
+    return bool(midnights or (_DATED.fullmatch(_words(survey.name)) and _counts_time(survey)))
 
 
 def may_be_codes(survey: Survey, found: Numbers) -> bool:
@@ -119,10 +129,11 @@ def may_be_codes(survey: Survey, found: Numbers) -> bool:
 def doubt(survey: Survey) -> str | None:
     """A note on a column of numbers that stays a feature, but may be none."""
     numbers = survey.numbers[~np.isnan(survey.numbers)]
-    if survey.different <= FEW or not len(numbers) or (numbers % 1).any():
+    dated = _counts_time(survey)
+    if survey.different <= FEW or not len(numbers) or ((numbers % 1).any() and not dated):
         return None
     kind = _numbering(survey) if len(numbers) >= _MANY else None
-    if _DATED.fullmatch(_words(survey.name)):
+    if _DATED.fullmatch(_words(survey.name)) or (dated and kind is None):
         kind = "a date"
     elif survey.share_matching(r"^0[0-9]+$") > 0.02 or _words(survey.name).endswith(" code"):
         kind = "a code"

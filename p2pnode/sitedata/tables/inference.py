@@ -12,7 +12,7 @@ import numpy as np
 from p2pnode.config.data_schema import CLASSES_MAX, Column, DataSchema, name_key, value_key
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
-from p2pnode.sitedata.tables import identifiers, pitfalls, sharing
+from p2pnode.sitedata.tables import identifiers, people, pitfalls, sharing
 from p2pnode.sitedata.tables.files import read_cells
 from p2pnode.sitedata.tables.missing_codes import NO_VALUE, find_codes, written
 from p2pnode.sitedata.tables.sharing import PATIENTS_MIN
@@ -172,7 +172,8 @@ class _Guess:
             pitfalls.differing_codes(survey, column, cells)
             or pitfalls.differing_meaning(survey, column, cells, self._target, self._truth),
             pitfalls.leak(column, cells, self._target, self._truth),
-            identifiers.doubt_of_names(survey, column.categories) if column.categories else identifiers.doubt(survey),
+            pitfalls.ticked_options(survey, column),
+            people.doubt(survey, column.categories) if column.categories else identifiers.doubt(survey),
         )
         self.notes += filter(None, doubts)
         return column

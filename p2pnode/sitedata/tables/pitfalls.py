@@ -20,6 +20,16 @@ def _by_file(survey: Survey, cells: Numbers) -> list[tuple[str, Numbers]]:
     return [(str(file.cells.path), cells[sites == i]) for i, file in enumerate(survey.files)]
 
 
+def ticked_options(survey: Survey, column: Column) -> str | None:
+    """If the categories are combinations of the options of a question."""
+    if not column.categories or not survey.are_options:
+        return None
+    return (
+        f"column {column.name!r} seems to list ticked options, so each combination counts as a category. A column of 0 "
+        "and 1 for each option is better. If the cells are decimals, remove its categories from the schema"
+    )
+
+
 def differing_codes(survey: Survey, column: Column, cells: Numbers) -> str | None:
     """If each of two files often has a code that the other one lacks."""
     if len(survey.files) < 2 or (not column.classes and (survey.different > FEW + 2 or np.nansum(cells % 1))):

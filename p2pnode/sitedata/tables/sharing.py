@@ -1,8 +1,8 @@
 """The rule by which a value of a table may enter an inferred schema, which all members see.
 
-A value may enter if at least `PATIENTS_MIN` patients have it, it is short, and it shows no title of a person, address
-for mail or long number. Without a column that identifies patients, each row counts as one. Digits and the words of
-fixed lists, such as "yes" and "unknown", may always enter: they describe nobody.
+A value may enter if at least `PATIENTS_MIN` patients have it, it is short, and it shows no title of a person, full name
+within a phrase, address for mail or long number. Without a column that identifies patients, each row counts as one.
+Digits and the words of fixed lists, such as "yes" and "unknown", may always enter: they describe nobody.
 
 What still leaks: the names of the columns, and that at least so many patients have each listed value.
 """
@@ -14,6 +14,7 @@ import numpy as np
 
 from p2pnode.config.data_schema import OTHER, DataSchema, value_key
 from p2pnode.sitedata.statistics import Numbers
+from p2pnode.sitedata.tables.people import mentions_somebody
 from p2pnode.sitedata.tables.survey import Survey
 from p2pnode.sitedata.tables.values import NO_NUMBER, Values
 from p2pnode.sitedata.wording import listed
@@ -35,11 +36,11 @@ def shared_values(survey: Survey, patients: Survey | None) -> set[str]:
         rows = survey.rows_of(key)
         return bool((rows.sum() if units is None else len(np.unique(units[rows]))) >= PATIENTS_MIN)
 
-    return {
-        key
-        for key, text in survey.categories.items()
-        if key in PLAIN or (len(text) <= LENGTH_MAX and not _PERSONAL.search(text) and text != OTHER and is_common(key))
-    }
+    return {key for key, text in survey.categories.items() if key in PLAIN or (_is_label(text) and is_common(key))}
+
+
+def _is_label(text: str) -> bool:
+    return len(text) <= LENGTH_MAX and text != OTHER and not _PERSONAL.search(text) and not mentions_somebody(text)
 
 
 def of_enough_rows(cells: Numbers) -> Numbers:

@@ -1,5 +1,6 @@
 """One column of several tables, before a schema says how to read it."""
 
+import re
 from collections.abc import Sequence
 from functools import cached_property
 
@@ -19,6 +20,7 @@ FEW = 10
 DATE = r"^[0-9]{1,4}[-./][0-9]{1,2}[-./][0-9]{1,4}([ T].*)?$"
 
 _WITH_UNIT = r"^([<>≤≥~$€£('=\x22-]|[A-Z]{3}\s)*\s*[0-9][0-9.,]*[\s\xa0]*[\pL%€$£°/)\x22-]{0,6}$"
+_OPTIONS = r"^[0-9]{1,2}( ?[,;|] ?[0-9]{1,2})*$"
 _CODES_MAX = 20
 _REPEATED = 3
 """A text among few numbers that so many rows have is a code, and no typing error."""
@@ -71,8 +73,27 @@ class Survey:
         return are_numbers(self.texts, "point") | are_numbers(self.texts, "comma")
 
     @cached_property
+    def are_options(self) -> bool:
+        """Whether cells such as "1,3" list the ticked options of a question, and are no decimals.
+
+        The options of a cell rise, and those after a comma also come first in other cells.
+        """
+        texts = self.texts.filter(~are_among(self.texts, NO_NUMBER | NO_VALUE))
+        if not len(texts) or not matching(texts, _OPTIONS).all():
+            return False
+        if self._counts[matching(self.texts, "[,;|]")].sum() < max(_REPEATED, self.filled.sum() / 20):
+            return False  # a few decimals among whole numbers
+        cells = [[*map(int, re.findall("[0-9]+", text))] for text in texts.to_pylist()]
+        later = {option for cell in cells for option in cell[1:]}
+        if later <= {5, 25, 50, 75} or any(cell != sorted(set(cell)) for cell in cells):  # such as halves
+            return False
+        return 2 * len(later & {cell[0] for cell in cells}) >= len(later)
+
+    @cached_property
     def are_numbers(self) -> bool:
         """Whether numbers are meant. A typing error or a unit must be refused, not become a category."""
+        if self.are_options:
+            return False
         numbers, meant = self._numeric, ~are_among(self.texts, NO_NUMBER | NO_VALUE)
         texts = meant & ~numbers & ~matching(self.texts, r"(?i)^(no|nil|[<>≤≥].*)$")
         few = self.different <= _CODES_MAX and not (numbers & matching(self.texts, r"[.,][0-9]*[1-9]")).any()

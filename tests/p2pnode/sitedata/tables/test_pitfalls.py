@@ -75,6 +75,8 @@ def test_ordinary_columns_get_no_note(tables):
         ["Secret refused", "Secret called", "word Secret " * 30],
         ["ask Dr. Secret"] * 9,
         ["Secret@example.org"] * 9,
+        ["consent via Maria Secret"] * 9,
+        ["Jane Secret called"] * 9,
     ],
 )
 def test_rare_or_personal_values_enter_no_schema(tables, secrets, hints):
@@ -89,6 +91,8 @@ def test_rare_or_personal_values_enter_no_schema(tables, secrets, hints):
         ("x", among([""], "Secret refused", "son Secret called", "HIV", "moved")),
         ("x", among([""], "Secret " * 50, "called twice")),
         ("x", among(["Ann Secret", "Bob Miller", "Cem Yilmaz", "Dora Novak", "E. Rossi"])),
+        ("x", among(["Secret, C.", "Rossi G.", "O'Neil, TJ", "NOVAK, DORA", "Jan de Vries", "Other"])),
+        ("If other, specify", among(["Secret", "declined", ""])),
         ("surgeon", among(["Secret", "Other Secret"])),
         ("Last Name", among([f"Secret{i}" for i in range(20)])),
     ],
@@ -129,6 +133,8 @@ def test_other_takes_rare_values_but_not_another_spelling_of_all(tables):
         ("reach", LONG * 800 + 2 * 10**9),
         ("seen", 20200101 + AGE % 28 + 100 * SCALE),
         ("zip_code", 8000 + AGE),
+        ("RANDDT", 21000 + 9 * AGE),
+        ("entry", (159000 + 9 * AGE) * 86400),
     ],
 )
 def test_counters_identifiers_and_dates_of_digits_are_left_out(tables, name, cells):
@@ -141,6 +147,8 @@ def test_counters_identifiers_and_dates_of_digits_are_left_out(tables, name, cel
     [
         (LONG, "an identifier"),
         ([f"{age:03}" for age in AGE[::-1]], "a code"),
+        (21000 + 9 * AGE, "a date"),
+        (43000.25 + 9 * AGE, "a date"),
         (SCALE, "--categories"),
         (np.arange(N) // 4 + 1, "--group"),
     ],
@@ -195,10 +203,53 @@ def test_missing_codes_of_stata_and_sas_are_missing(tables):
 
 
 def test_a_few_names_are_left_out_or_get_a_note(tables):
-    names = among(["Anna Weber", "Tom Fischer", "Li Chen"])
+    names = among(["Anna Weber", "Mohammed Khan", "Alfred Chen"])
     found = tables.infer({"mass": among(MASS), "seen_by": names, "lead": names})
     assert "seen_by" not in found.columns
     assert "column 'lead': all members will see its values" in found.notes
+
+
+@pytest.mark.parametrize(
+    "labels",
+    [
+        ["Never Smoked", "Current Smoker"],
+        ["Private Insurance", "Self Pay", "Medicare Advantage", "Workers Compensation", "Not Insured"],
+        ["Single", "Married", "Divorced", "Widowed", "Separated"],
+        ["Vitamin D", "Hepatitis B"],
+        ["Epstein Barr virus", "sent to Nursing Home", "Black or African American", "Head and Neck Tumour"],
+    ],
+)
+def test_capitalised_labels_are_no_names(tables, labels):
+    found = tables.infer({"x": among(labels)})
+    assert (found.notes, {*found.columns["x"].classes}) == ("", {*labels})
+
+
+@pytest.mark.parametrize(
+    "sites", [[["Meyer", "Patel"], ["Dubois", "Moreau"]], [["Meyer", "Patel", "Dubois", "McKay", "Rossi"]]]
+)
+def test_surnames_get_a_note_if_there_are_several_or_each_site_has_its_own(tables, sites):
+    assert "may be people's names" in tables.infer(*({"x": among(names)} for names in sites)).notes
+
+
+@pytest.mark.parametrize(
+    ("cells", "options"),
+    [
+        (["1", "2", "3", "1,2", "1,3", "2,3"], True),
+        (["1", "2", "1,2"], True),
+        ([*range(1, 9)] * 12 + ["2,3"], False),
+        (["1", "1,5", "2", "2,5", "5"], False),
+        (["0,7", "0,8", "0,9", "1", "1,2"], False),
+        (["1", "1,1", "1,2", "2", "2,1"], False),
+    ],
+)
+def test_ticked_options_are_told_from_decimals(tables, cells, options):
+    found = tables.infer({"x": among(cells)})
+    assert (len(found.columns["x"].categories), "ticked options" in found.notes) == (options * len(cells), options)
+
+
+def test_missing_codes_of_spss_and_redcap_are_missing(tables):
+    found = tables.infer({"mass": among(MASS, "#NULL!", "NASK")})
+    assert np.isnan(found.read("mass")[:3]).tolist() == [True, True, False]
 
 
 def test_none_among_measurements_is_missing(tables):
