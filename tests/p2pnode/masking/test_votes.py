@@ -1,0 +1,35 @@
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from p2pnode.masking.scheme import VOTES
+from p2pnode.masking.votes import length_of, median, step_of
+
+STEPS = st.integers(0, 6) | st.integers(0, VOTES - 1)
+
+
+def histogram(votes):
+    counts = [0] * VOTES
+    for step, sign in votes:
+        counts[step] += sign
+    return counts
+
+
+def test_each_step_is_its_own_nearest_and_the_ends_take_the_rest():
+    assert [step_of(length_of(step)) for step in range(VOTES)] == list(range(VOTES))
+    assert [step_of(length) for length in (0, 1e-45, 1, 1e40)] == [0, 1, 640, VOTES - 1]
+    assert length_of(648) == 2**0.5
+
+
+def test_median_of_honest_votes():
+    assert median(histogram((step, 1) for step in (1, 2, 3, 4, 5)), 5, 1) == length_of(3)
+    assert median(histogram((step, 1) for step in (1, 2, 3, 4)), 4, 1) == length_of(3)
+
+
+@pytest.mark.hypothesis
+@given(st.lists(STEPS, min_size=1, max_size=6), st.lists(st.tuples(STEPS, st.sampled_from([-1, 1])), max_size=3))
+def test_false_votes_keep_the_median_among_the_honest_ones(honest, false):
+    for f in range(len(false), 4):
+        found = median(histogram([*((step, 1) for step in honest), *false]), len(honest) + len(false), f)
+        assert found <= length_of(max(honest))
+        assert len(honest) <= f or found >= length_of(min(honest))
