@@ -59,8 +59,8 @@ class Rows:
         return sum(total << _LIMB_BITS * (i + j) + (i != j) for (i, j), total in sums)
 
     def _bound(self, kernel: Callable[[], Kernel], *more: NDArray[Any]) -> Callable[[int], object]:
-        addresses = [array.ctypes.data for array in (self.low, self.high, self._shape, *more)]
-        return partial(kernel().bind(addresses, ()), self._count)
+        arrays: list[NDArray[Any]] = [self.low, self.high, self._shape, *more]
+        return partial(kernel().bind([array.ctypes.data for array in arrays], ()), self._count)
 
 
 def round_at_random(values: Vector, factor: float, dither: NDArray[np.uint8], out: NDArray[np.int32]) -> int:

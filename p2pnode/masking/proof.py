@@ -47,7 +47,7 @@ def evaluate(
 
 def value_at(coefficients: Sequence[int], z: int) -> int:
     """Of the polynomial with these coefficients, lowest first, modulo p."""
-    return sum(coefficient * z**power for power, coefficient in enumerate(coefficients)) % PRIME
+    return sum(coefficient * pow(z, power, PRIME) for power, coefficient in enumerate(coefficients)) % PRIME
 
 
 def interpolate(points: Sequence[int], values: Sequence[int], leading: int) -> list[int]:

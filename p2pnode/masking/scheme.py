@@ -141,11 +141,11 @@ class Scheme:
     @property
     def nbytes(self) -> int:
         """Of a payload."""
-        return self.layout.high.stop
+        return int(self.layout.high.stop)
 
     @property
     def piece_bytes(self) -> int:
-        return LOW_BYTES * self.update.stop
+        return LOW_BYTES * (VOTES + self.length)
 
     @property
     def sealed_bytes_max(self) -> int:

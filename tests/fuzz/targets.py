@@ -71,7 +71,7 @@ from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
 from p2pnode.updates.payload import Claim, UpdateFormat
 from p2pnode.vectors import digest_of
-from tests.fuzz import relays, run_files
+from tests.fuzz import masks, relays, run_files
 from tests.p2pnode.config.test_genesis import GENESIS, VALUES, member
 from tests.p2pnode.network.test_channels import HEAD_BYTES, FakeTransport, framed, on_wire
 from tests.p2pnode.network.test_codec import CHOSEN, EVIDENCE, IN_ROUNDS, ONE_OF_EACH
@@ -682,6 +682,8 @@ TARGETS = {
     "update": Target(
         _reads_update, lambda: [form.encode(VECTOR, Claim()).tobytes() for form in _UPDATES], (b"\x80\x7f", b"\xff" * 8)
     ),
+    "masked-update": Target(masks.reads_payload, masks.payloads, masks.WORDS, masks.of_full_length),
+    "sealed-seeds": Target(masks.reads_answer, masks.answers, masks.WORDS, masks.boxed),
     "invitation": Target(
         _reads_invitation, lambda: [test_invitation.INVITATION.text.encode()], (b"_", b"\n", b"a"), _as_invitation
     ),
