@@ -3,7 +3,7 @@
 import math
 import shlex
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -126,7 +126,8 @@ def script_spec(
     name = next((Path(word).name for word in command if word.endswith(".py") and ":" not in word), "script")
     # Batch and rate serve only members that use p2pnode.fit. The outer step assumes this momentum, which is Adam's.
     defaults = TaskDefaults(name, "a script", False, rounds, local_batch=32, momentum=0.9, lr=0.01, lr_decay_every=0)
-    return TaskSpec(defaults, None, found.model, start, own_optimiser=True, personal=found.personal), found
+    spec = TaskSpec(defaults, None, found.model, start, own_optimiser=True, personal=found.personal)
+    return replace(spec, planned=found.steps is not None, opponents=found.opponents, balanced=found.balanced), found
 
 
 def refuse_with_script(options: Mapping[str, object]) -> None:

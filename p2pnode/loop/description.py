@@ -22,6 +22,9 @@ _SHOWN_LINES = 20
 
 _STOP_S = 10.0
 
+_LINGER_S = 3.0
+"""Time in which a script that has answered ends by itself. A launcher that waits for its ranks' results never does."""
+
 
 @dataclass(frozen=True)
 class Description:
@@ -55,7 +58,7 @@ def describe(command: Sequence[str], variables: Mapping[str, str], steps: int = 
     """
     with TemporaryDirectory(prefix="p2pnode-") as folder:
         home = Home(Path(folder))
-        code = _run(command, {**variables, environment.HOME: folder, environment.PROBE: str(steps)}, home.output)
+        code = _run(command, {**variables, environment.HOME: folder, environment.PROBE: str(steps)}, home)
         if (answer := home.path / FILE).exists():
             return Description(**json.loads(answer.read_bytes())), home.start.read_bytes()
         raise _failure(command, code, home.output)
@@ -70,7 +73,7 @@ def check_script(command: Sequence[str], offer: Home) -> None:
     answer, refusal = offer.path / FILE, offer.path / REFUSAL
     for file in (answer, refusal):
         file.unlink(missing_ok=True)
-    code = _run(command, {environment.HOME: str(offer.path.absolute()), environment.PROBE: "0"}, offer.output)
+    code = _run(command, {environment.HOME: str(offer.path.absolute()), environment.PROBE: "0"}, offer)
     if refusal.exists():
         raise ConfigError(refusal.read_text())
     if not answer.exists():
@@ -87,8 +90,8 @@ def _failure(command: Sequence[str], code: int, output: Path) -> ConfigError:
     )
 
 
-def _run(command: Sequence[str], variables: Mapping[str, str], output: Path) -> int:
-    with output.open("wb") as file:
+def _run(command: Sequence[str], variables: Mapping[str, str], home: Home) -> int:
+    with home.output.open("wb") as file:
         try:
             process = subprocess.Popen(
                 command, env={**os.environ, **variables}, stdin=subprocess.DEVNULL, stdout=file, stderr=file
@@ -99,7 +102,12 @@ def _run(command: Sequence[str], variables: Mapping[str, str], output: Path) -> 
             ) from error
     with process:
         try:
-            return process.wait()
+            answered = False
+            while not answered:
+                answered = (home.path / FILE).exists()
+                with suppress(subprocess.TimeoutExpired):
+                    return process.wait(_LINGER_S)
+            return 0
         finally:
             process.terminate()  # torchrun passes this on to its ranks
             with suppress(subprocess.TimeoutExpired):

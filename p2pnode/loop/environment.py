@@ -2,6 +2,8 @@
 
 import os
 
+from p2pnode.monitoring.cores import usable_cores
+
 HOME = "P2PNODE_HOME"
 """The node's folder."""
 
@@ -26,7 +28,7 @@ PROBE = "P2PNODE_PROBE"
 
 def of_shared_machine(nodes: int) -> dict[str, str]:
     """The variable that gives each of so many scripts its part of the cores, unless the user has set it."""
-    return {"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(max(1, (os.cpu_count() or 1) // nodes)))}
+    return {"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(max(1, usable_cores() // nodes)))}
 
 
 def of_shard(index: int, nodes: int, seed: int, alpha: float | None) -> dict[str, str]:

@@ -10,10 +10,11 @@ from p2pnode.config.home import Home, load_genesis
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.json_text import dump_json
-from p2pnode.loop import shards
+from p2pnode.loop import balancing, shards
 from p2pnode.loop.description import FILE, REFUSAL, Description
 from p2pnode.loop.fitness import require_loop_network
 from p2pnode.loop.live_model import LiveModel
+from p2pnode.loop.opponents import has_opponents
 from p2pnode.loop.site import Position, State
 from p2pnode.monitoring.memory import peak_bytes
 from p2pnode.node.runtime.task_setup import load_start
@@ -35,7 +36,9 @@ class Probe:
         self._data = data
         self._home, self._module, self._timed = home, model.module, timed
         fingerprint = asdict(weights.fingerprint(model.module, model.personal))
-        self._description = Description(fingerprint, model.personal, planned, shards.used_labels)
+        self._description = Description(
+            fingerprint, model.personal, planned, shards.used_labels, balanced=balancing.active() is not None
+        )
         self._times: list[float] = []
 
     def start(self) -> Position:
@@ -55,6 +58,7 @@ class Probe:
             genesis = load_genesis(home, config)
             require_loop_network(genesis, home)
             require_data(genesis, self._data)
+            balancing.require_active(genesis)
             load_start(home, genesis, self._module, personal)
             if self._data is not None:
                 self._data.at_site(home, genesis, config, personal=personal is not None)
@@ -75,7 +79,10 @@ class Probe:
     def exchange(self, *, trains: bool) -> Position:
         seconds = [end - begin for begin, end in pairwise(self._times)]
         found = replace(
-            self._description, step_seconds=statistics.median(seconds) if seconds else None, peak_bytes=peak_bytes()
+            self._description,
+            step_seconds=statistics.median(seconds) if seconds else None,
+            peak_bytes=peak_bytes(),
+            opponents=has_opponents(self._module),
         )
         (self._home.path / FILE).write_text(dump_json(asdict(found)))
         return Position(State.PROBED)

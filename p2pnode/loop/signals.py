@@ -4,8 +4,13 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from types import FrameType
+from typing import Any
+
+GRACE_S = 5.0
+"""Time for which a loop still waits for its peers after the script's own handler has taken SIGTERM."""
 
 
 @contextmanager
@@ -32,3 +37,68 @@ def exit_on_signals() -> Iterator[None]:
         yield
     finally:
         hand_over((leave, ignore), signal.SIG_DFL)
+
+
+class Termination:
+    """Ends a wait for the peers after SIGTERM.
+
+    Many handlers, such as Lightning's, only set a flag that the loop reads. A loop that waits would never read it.
+    """
+
+    def __init__(self) -> None:
+        self._wrapped: list[tuple[object, Callable[[int, FrameType | None], Any]]] = []
+        self._received = self._waits = self._overdue = False
+        self._timer: threading.Timer | None = None
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Inside, raise `SystemExit` `GRACE_S` after a SIGTERM, also after one that came between two waits."""
+        if threading.current_thread() is not threading.main_thread():
+            yield
+            return
+        self._wrap()
+        self._waits = True
+        try:
+            if self._received:
+                self._count_down()
+            yield
+        finally:
+            self._waits = False
+            if (timer := self._timer) is not None:
+                self._timer = None
+                timer.cancel()
+
+    def close(self) -> None:
+        """Give the script its handler back."""
+        for wrapper, handler in reversed(self._wrapped):
+            if signal.getsignal(signal.SIGTERM) is wrapper and threading.current_thread() is threading.main_thread():
+                signal.signal(signal.SIGTERM, handler)
+        self._wrapped.clear()
+
+    def _wrap(self) -> None:
+        handler = signal.getsignal(signal.SIGTERM)
+        ours = getattr(handler, "__module__", None) == __name__
+        if ours or not callable(handler):
+            return
+
+        def note(number: int, frame: FrameType | None) -> None:
+            if self._overdue:
+                self._overdue = False
+                sys.exit(128 + number)
+            self._received = True
+            if self._waits:
+                self._count_down()
+            handler(number, frame)
+
+        self._wrapped.append((note, handler))
+        signal.signal(signal.SIGTERM, note)
+
+    def _count_down(self) -> None:
+        def interrupt() -> None:
+            self._overdue = True
+            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+
+        if self._timer is None:
+            self._timer = threading.Timer(GRACE_S, interrupt)
+            self._timer.daemon = True
+            self._timer.start()

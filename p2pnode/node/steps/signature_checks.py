@@ -1,11 +1,11 @@
 """Checks the signatures of certificates in parallel threads, before the protocol needs them."""
 
 import asyncio
-import os
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 
 from p2pnode.config.keys import VerificationCache
+from p2pnode.monitoring.cores import usable_cores
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.node.events import Received
 from p2pnode.node.steps.step_protocol import StepProtocol
@@ -14,7 +14,7 @@ from p2pnode.protocols.effects import Certificate
 _AHEAD_MIN = 64
 """Fewer signatures than this are checked on the event loop, within 4 ms: waking the threads would not pay."""
 
-_CHECKERS = min(4, os.cpu_count() or 1)
+_CHECKERS = min(4, usable_cores())
 """Threads that check signatures. libsodium runs in all of them at once."""
 
 

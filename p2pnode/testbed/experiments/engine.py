@@ -4,7 +4,6 @@ An engine takes trials and yields their events in order of time. Closing it, aft
 A failed trial or a killed worker does not affect other trials.
 """
 
-import os
 import signal
 import time
 import traceback
@@ -18,6 +17,7 @@ from multiprocessing.process import BaseProcess
 import torch
 
 from p2pnode.errors import P2PNodeError
+from p2pnode.monitoring.cores import usable_cores
 from p2pnode.testbed.experiments.grid import Experiment, key_of
 from p2pnode.testbed.experiments.results import Record, Store
 from p2pnode.testbed.simulation.trial import Outcome, Trial, perform
@@ -96,7 +96,7 @@ def local(trials: Sequence[Trial], perform: Perform, workers: int = 0) -> Genera
     running: dict[Connection, _Worker] = {}
     try:
         while waiting or running:
-            while waiting and len(running) < (workers or os.cpu_count() or 1):
+            while waiting and len(running) < (workers or usable_cores()):
                 pipe, worker = _start(waiting.popleft(), trials, perform)
                 running[pipe] = worker
                 yield TrialStarted(worker.index)

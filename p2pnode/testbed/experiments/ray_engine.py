@@ -8,6 +8,7 @@ from collections.abc import Generator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from p2pnode.errors import ConfigError
+from p2pnode.monitoring.cores import usable_cores
 from p2pnode.testbed.experiments.engine import Event, Perform, TrialFinished, TrialStarted, attempt
 from p2pnode.testbed.simulation.trial import Trial
 
@@ -62,7 +63,7 @@ def _start(workers: int) -> Any:  # noqa: ANN401  an optional library
             "engine = 'ray': Ray is not installed. Remedy: install p2pnode[ray], or choose --engine local"
         ) from error
     # Without an address, Ray would join a cluster that `ray start` left on this machine.
-    cluster = {} if os.environ.get("RAY_ADDRESS") else {"address": "local", "num_cpus": workers or os.cpu_count()}
+    cluster = {} if os.environ.get("RAY_ADDRESS") else {"address": "local", "num_cpus": workers or usable_cores()}
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
     try:
         ray.init(**cluster, include_dashboard=False, log_to_driver=False, logging_level="error")

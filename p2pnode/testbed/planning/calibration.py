@@ -5,7 +5,6 @@ of the cores that the nodes get on a machine with other work.
 """
 
 import asyncio
-import os
 import ssl
 import subprocess
 import sys
@@ -26,6 +25,7 @@ from p2pnode.config.genesis import Training
 from p2pnode.config.home import Home
 from p2pnode.config.keys import NodeKey, SignatureVerifier
 from p2pnode.config.recipe import Recipe
+from p2pnode.monitoring.cores import usable_cores
 from p2pnode.network.tls import client_context, server_context
 from p2pnode.node.membership.network_creation import MemberSpec, create_network
 from p2pnode.protocols.header import PeerId
@@ -94,7 +94,7 @@ def calibrate(
     """
     length = recipe.vector_length(subject.parameters)
     threads = torch.get_num_threads()
-    torch.set_num_threads(max(1, (os.cpu_count() or 1) // nodes) if here else threads)
+    torch.set_num_threads(max(1, usable_cores() // nodes) if here else threads)
     try:
         with TemporaryDirectory() as folder:
             parts = _parts(recipe, length, f, aggregations)
@@ -185,7 +185,7 @@ def _background_load(others: int) -> Iterator[BackgroundLoad]:
         if others:
             complete = [output.read().split(b"\n")[:-1] for output in outputs]
             used = sum(float(lines[-1]) - before for lines, before in zip(complete, first, strict=True) if lines)
-            load.cores = min(os.cpu_count() or 1, used / seconds * (others + 1) / others)
+            load.cores = min(usable_cores(), used / seconds * (others + 1) / others)
     finally:
         for process, output in zip(processes, outputs, strict=True):
             process.kill()

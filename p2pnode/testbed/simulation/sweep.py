@@ -1,7 +1,6 @@
 """Runs many seeds over all attacks and schedules, on all CPU cores, and adds up the results."""
 
 import gc
-import os
 import signal
 import time
 from collections import deque
@@ -23,6 +22,7 @@ from p2pnode.config.recipe import BROADCAST_BOUNDS, BROADCASTS, Recipe, build_re
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.config.settings import require_known
 from p2pnode.errors import ConfigError
+from p2pnode.monitoring.cores import usable_cores
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.attacks.registry import check_attacks, has_backdoor, require_rounds
@@ -408,7 +408,7 @@ def run_all(
 
 
 def _one_by_one(sweep: Sweep, seeds: range, stepped: Callable[[int], None] | None) -> Iterator[Tally]:
-    workers = os.cpu_count() or 1
+    workers = usable_cores()
     for index, seed in enumerate(seeds):
         if stepped is None:
             yield run_one(sweep, seed, workers)
@@ -423,7 +423,7 @@ def _offset(stepped: Callable[[int], None], before: int, steps: int) -> None:
 
 def _in_order(sweep: Sweep, seeds: range) -> Iterator[Tally]:
     """Yield the results in order of seeds. Workers run only a few chunks ahead."""
-    workers = os.cpu_count() or 1
+    workers = usable_cores()
     chunks = iter([seeds[start : start + _CHUNK] for start in range(0, len(seeds), _CHUNK)])
     ignore_interrupt = signal.getsignal(signal.SIGINT) == signal.SIG_IGN  # a shell sets this for background jobs
     pool = ProcessPoolExecutor(workers, worker_context(), initializer=_prepare, initargs=(ignore_interrupt,))

@@ -28,6 +28,7 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.errors import ConfigError
 from p2pnode.json_text import dump_json
+from p2pnode.monitoring.cores import usable_cores
 from p2pnode.network.relay.service import save_url
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, create_network
 from p2pnode.testbed.attacks.registry import PoisonTarget, has_backdoor, poison_attack
@@ -185,7 +186,7 @@ class Testnet:
         settings = {
             "data_dir": plan.data_dir,
             "task": plan.source,
-            "threads": None if plan.script else max(1, (os.cpu_count() or 1) // plan.nodes),
+            "threads": None if plan.script else max(1, usable_cores() // plan.nodes),
             "evaluate_every": max(1, steps // plan.evaluations) if plan.evaluations else 0,
             "ban_s": plan.ban_s,
             "handshake_s": max(NodeConfig.model_fields["handshake_s"].default, _LINK_S * math.comb(plan.nodes, 2)),

@@ -46,7 +46,7 @@ def test_double_dash_still_ends_the_options(call, tmp_path):
 @pytest.mark.parametrize(("options", "threads"), [((), "2"), (("--link", "1Gbit"), "all")])
 def test_plan_times_the_script_with_the_threads_that_it_will_have(call, monkeypatch, options, threads):
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
-    monkeypatch.setattr("os.cpu_count", lambda: 8)
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(8)), raising=False)
     tells = "import os; exit('threads=' + os.environ.get('OMP_NUM_THREADS', 'all'))"
     assert f"threads={threads}" in call("plan", "--nodes", 4, *options, "--", sys.executable, "-c", tells)[2]
 
@@ -90,3 +90,9 @@ def test_script_that_fails_or_never_attaches_is_refused(rejected, tmp_path):
     assert "NO DATA" in rejected(*testnet, sys.executable, "-c", "exit('no data'.upper())")
     assert "without joining" in rejected(*testnet, sys.executable, "-c", "")
     assert "such as python train.py" in rejected(*testnet, tmp_path / "train.py")
+
+
+def test_script_that_stays_after_its_answer_is_ended(call, tmp_path, script, monkeypatch):
+    monkeypatch.setattr("p2pnode.loop.description._LINGER_S", 0.1)
+    (tmp_path / "mnist.py").write_text(ANSWERS + "import signal; signal.pause()")
+    assert call("init", tmp_path / "net", "--address", "a=127.0.0.1:1", *script)[0] == 0

@@ -105,7 +105,7 @@ def test_worker_processes_give_the_same_results_in_order(monkeypatch):
     for seed in seeds:
         here.add(run_one(BEYOND, seed))
     monkeypatch.setattr(sweeping, "_CHUNK", 2)
-    monkeypatch.setattr(sweeping.os, "cpu_count", lambda: 2)
+    monkeypatch.setattr(sweeping, "usable_cores", lambda: 2)
     there = run_all(BEYOND, seeds, lambda tally: told.append(tally.runs))
     there.virtual_seconds = pytest.approx(there.virtual_seconds)  # summed in another order
     assert there == here
