@@ -223,6 +223,8 @@ async def _fit(
             set_modes(modes)
     if console == "none" and result is not None and (warning := result.used_by_peers.get("warning")):
         logging.getLogger("p2pnode").warning("%s: %s", config.name, warning)
+    for verdict in result.verdicts if console == "none" and result is not None else ():
+        logging.getLogger("p2pnode").warning("%s: %s", config.name, verdict.text)
     if result is not None:
         result.require_success()
     return Fitted(

@@ -17,7 +17,17 @@ SETTINGS = {"device": "cpu", "threads": 1, "reconnect_s": 0.2, "shutdown_grace_s
 
 
 def found_network(
-    folder: Path, nodes: int, f: int = 0, *, steps=6, recipe=None, vectors="tls", training=None, start=None, **settings
+    folder: Path,
+    nodes: int,
+    f: int = 0,
+    *,
+    steps=6,
+    recipe=None,
+    vectors="tls",
+    training=None,
+    start=None,
+    scoring=None,
+    **settings,
 ) -> tuple[Genesis, list[Home]]:
     """Make a network on free ports that learns digits, or the task with these training values and start."""
     settings = {**SETTINGS, **settings}
@@ -28,6 +38,7 @@ def found_network(
         "recipe": recipe or {},
         "vectors": vectors,
         "training": learning,
+        **(scoring or {}),
     }
     genesis = create_network(folder, members, values, start)
     return genesis, [Home(folder / member.name) for member in members]

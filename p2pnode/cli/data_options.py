@@ -39,7 +39,7 @@ RecipeForData = Annotated[
     str | None,
     typer.Option(
         help=f"Protocol and aggregation of a step: {', '.join(RECIPES)}. Default: trimmed; consensus for scripts, "
-        "tables, --standardize and --balance."
+        "tables, --standardize, --balance and --keep-best."
     ),
 ]
 
@@ -155,7 +155,8 @@ def plan_data(data: Data, learning: "Learning", recipe: str | None, spec: "TaskS
         if spec is None:
             _refuse(data, ("schema", "columns", "classes", "standardize"), "it is for tables and your own --task")
         schema = _own_schema(data, schema or (spec.schema if spec and learning.privacy is None else None))
-        agrees = learning.balance or (schema is not None and schema.statistics == "agreed")
+        scores = learning.keep_best or learning.stop_after or learning.score_every
+        agrees = learning.balance or scores or (schema is not None and schema.statistics == "agreed")
         plan = DataPlan(recipe or ("consensus" if agrees else "trimmed"), schema)
     if plan.schema is not None and (plan.schema.columns or plan.schema.classes or plan.schema.statistics):
         print_status("[bold]shared[/]", disclosure(plan.schema))

@@ -14,6 +14,7 @@ from p2pnode.cli import balance_options, options
 from p2pnode.cli.console import print_status
 from p2pnode.cli.data_options import DataPlan
 from p2pnode.cli.round_defaults import with_round_defaults
+from p2pnode.config import scoring
 from p2pnode.config.recipe import require_own_steps, require_preconditioner
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.errors import ConfigError
@@ -82,6 +83,9 @@ class Learning:
     start: Annotated[Path | None, typer.Option(help="Initial weights, a safetensors file; default: random.")] = None
     balance: balance_options.Balance = False
     class_shares: balance_options.ClassShares = None
+    score_every: options.ScoreEvery = None
+    keep_best: options.KeepBest = False
+    stop_after: options.StopAfter = None
 
 
 def flatten_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -144,6 +148,7 @@ def genesis_values(
         "vectors": learning.vectors,
         "expel": learning.expel,
         "certify": learning.certify,
+        **{name: getattr(learning, name) for name in scoring.SETTINGS},
         "training": {
             "task": defaults.name,
             "alpha": learning.alpha,

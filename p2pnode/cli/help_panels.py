@@ -22,6 +22,7 @@ OPTIONS = {
     "Privacy": "privacy delta clip-samples",
     "Defence": "rule patience expel certify",
     "Rounds of consensus": "codec outer-lr outer-momentum",
+    "Scores of the common model": "keep-best stop-after score-every",
     "Asynchronous recipes": "broadcast sub-rounds gather redundancy placement wire staleness slices circle",
     "Links and processes": "relay link link-mbit link-delay vectors engine image device",
     "Watching": "page evaluations tensorboard stall show",

@@ -16,6 +16,7 @@ from p2pnode.cli.data_options import Data, DataPlan, RecipeForData
 from p2pnode.cli.founding import Site
 from p2pnode.cli.genesis_options import Exchange, Learning, flatten_options, genesis_values
 from p2pnode.cli.members import NewF
+from p2pnode.config import scoring
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.home import Home, load_genesis, load_member
 from p2pnode.config.node_config import NodeConfig
@@ -74,6 +75,8 @@ def propose(
         kept = {**dict(present), **dict(present.training)}
         if not same_task or "balance" in given or recipe != present.recipe.name:
             del kept["class_shares"]  # their default follows the task and the recipe
+        for name in scoring.not_to_keep(kept, given, same_recipe=recipe == present.recipe.name):
+            del kept[name]
         learning = _keeping(learning, kept, given | {"task", *_SCHEDULE})
         exchange = _keeping(exchange, dict(present.recipe), given) if recipe == present.recipe.name else exchange
     with applicant.held(), TemporaryDirectory(dir=applicant.home.founding) as folder:

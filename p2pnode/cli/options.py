@@ -112,6 +112,17 @@ Expel = Annotated[bool, typer.Option("--expel", help="Remove a node as soon as i
 Certify = Annotated[
     bool, typer.Option("--certify", help="End with one signed model in any recipe, as consensus always does.")
 ]
+ScoreEvery = Annotated[
+    int | None,
+    typer.Option(
+        metavar="ROUNDS",
+        help="How often sites share scores of the common model; 0: never. Default: ten times, with --privacy never.",
+    ),
+]
+KeepBest = Annotated[bool, typer.Option("--keep-best", help="Certify the model of the best round, not of the last.")]
+StopAfter = Annotated[
+    int | None, typer.Option(metavar="SCORES", help="End after so many scores without a better one; keeps the best.")
+]
 Vectors = Annotated[str, typer.Option(help="How vectors are sent: tls, or plain for trusted networks.")]
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]

@@ -22,7 +22,8 @@ class Disclosure:
 
 def disclosures(genesis: Genesis, config: NodeConfig | None = None) -> list[Disclosure]:
     """What a member of this network sends. With `config`, also what its own settings expose."""
-    found = (*_of_training(genesis), *_of_data(genesis), *_of_the_protocol(genesis), *_to_others(genesis, config))
+    learned = (*_of_training(genesis), *_of_scores(genesis, config), *_of_data(genesis))
+    found = (*learned, *_of_the_protocol(genesis), *_to_others(genesis, config))
     return [Disclosure(topic, text) for topic, text in found]
 
 
@@ -48,6 +49,17 @@ def _of_training(genesis: Genesis) -> Iterator[tuple[str, str]]:
         schema = training.data
         rest = "the running statistics of any BatchNorm layers, digests of frozen weights and buffers, and "
         yield "final model", f"At the end, {rest * (schema is None or schema.target is None)}a signature on the model."
+
+
+def _of_scores(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[str, str]]:
+    if genesis.score_every and (config is None or config.share_scores):
+        uncovered = " The privacy budget does not cover them." * (genesis.training.privacy is not None)
+        yield (
+            "scores",
+            f"Every {genesis.score_every} rounds, when a script hands them in, and at the end: the common model's loss "
+            f"and metrics on this site's test data, and their number, readable by all members.{uncovered} "
+            "`share_scores = false` in node.toml keeps them at the site.",
+        )
 
 
 def _of_data(genesis: Genesis) -> Iterator[tuple[str, str]]:

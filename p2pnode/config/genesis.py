@@ -50,6 +50,7 @@ from p2pnode.config.recipe import (
 )
 from p2pnode.config.recipe_templates import RECIPES, Placement
 from p2pnode.config.relay_url import RELAYS_MAX, RelayText, RelayUrl
+from p2pnode.config.scoring import require_scoring
 from p2pnode.config.settings import Address, Settings, check, is_loopback
 from p2pnode.errors import ConfigError
 from p2pnode.formats import CARD
@@ -378,6 +379,10 @@ class Genesis(Settings):
         vectors: whether vectors travel under TLS or without it. Messages always travel under TLS.
         expel: whether the others remove a member as soon as it is proven to equivocate. Its owner is not asked.
         certify: whether an asynchronous recipe ends with one model that a quorum signs, as consensus always does.
+        score_every: rounds of consensus between two scores of the common model that the sites share; by default, and
+            with 0, they share none. A new genesis without privacy has a tenth of its steps.
+        keep_best: whether the certified model is that of the round with the best scores, and not the last.
+        stop_after: scores in a row without a better one after which the network ends; by default it takes all steps.
         training: the learning task and its schedule.
         deal: random bytes that decide who exchanges vectors with whom, where not all do. They must be drawn after the
             members are known: else the last one could choose its key by its neighbours.
@@ -394,6 +399,9 @@ class Genesis(Settings):
     )
     expel: bool = False
     certify: bool = False
+    score_every: Annotated[int, Field(ge=0, le=10**9)] | None = Field(None, exclude_if=lambda one: one is None)
+    keep_best: bool = Field(False, exclude_if=lambda wanted: not wanted)
+    stop_after: Annotated[int, Field(ge=1, le=10**9)] | None = Field(None, exclude_if=lambda one: one is None)
     training: Training
     deal: Digest | None = None
     previous: PreviousEpoch | None = None
@@ -543,6 +551,10 @@ class Genesis(Settings):
             )
         if genesis.certify:
             require_closing_round(genesis.committee)
+        private = genesis.training.privacy is not None
+        require_scoring(
+            recipe.name, genesis.score_every, genesis.stop_after, keep_best=genesis.keep_best, private=private
+        )
         genesis.training.require_balance()
         if genesis.training.class_shares == shares.AGREED:
             shares.require_agreement(recipe.name, consensus=recipe.consensus is not None)

@@ -42,8 +42,10 @@ class NodeConfig(Settings):
         threads: CPU threads for tensors; 0 leaves the number to torch.
         autocast: whether gradients are computed in mixed precision (bfloat16).
         micro_batches: parts of a batch that go through the model one after another, to save memory.
-        evaluate_every: steps between two evaluations of the model; 0 evaluates it at the end only.
+        evaluate_every: steps between two evaluations of the model; 0 evaluates it at the end only. Scores of
+            the common model follow the genesis' `score_every` instead, and 0 leaves them out unless it has `keep_best`.
         evaluate_samples: test samples of an evaluation; the last one takes all.
+        share_scores: whether the members get this site's scores of the common model, if the genesis shares any.
         checkpoint_every: steps between two checkpoints; 0 makes one when the node ends only.
         checkpoint_every_s: seconds after which the next step gets a checkpoint; slow steps get one sooner. 0 turns
             this off, as does `checkpoint_every = 0` alone.
@@ -91,6 +93,7 @@ class NodeConfig(Settings):
     micro_batches: Annotated[int, Field(ge=1, le=2**20)] = 1
     evaluate_every: Annotated[int, Field(ge=0)] = 100
     evaluate_samples: Annotated[int, Field(ge=1)] = 500
+    share_scores: bool = True
     checkpoint_every: Annotated[int, Field(ge=0)] = 50
     checkpoint_every_s: Annotated[float, Field(ge=0, le=86400)] = 300.0
     rounds_bytes_max: Annotated[int, Field(ge=0)] | None = None

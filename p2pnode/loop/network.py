@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 from p2pnode.config.home import Home
 from p2pnode.errors import EXIT_GOOD, ConfigError, P2PNodeError
 from p2pnode.loop import balancing, environment
+from p2pnode.loop.evaluation import Evaluate, Evaluator, score_of
 from p2pnode.loop.live_model import LiveModel
 from p2pnode.loop.node_thread import NodeThread
 from p2pnode.loop.probe import Probe
@@ -42,6 +43,7 @@ def attach(
     samples: int | None = None,
     data: object = None,
     personal: str | None = None,
+    evaluate: Evaluate | None = None,
     console: Console | None = None,
 ) -> "Network":
     """Run a node beside your own training loop: `with p2pnode.attach(model, optimizer) as network:`.
@@ -61,6 +63,9 @@ def attach(
         data: this site's training data: its raw features, a data set or a loader. The node checks them against the
             genesis and the peers. A network with `--standardize` computes `Network.scaler` from them.
         personal: name of a layer, such as "head", that this site trains for itself and does not exchange.
+        evaluate: scores the network's model on this site's held-out data: model → numbers by name, with "loss" among
+            them, and perhaps their number as "samples". All ranks call it, in evaluation mode and without gradients:
+            at the start, every `Network.score_every` rounds, and a few times at the end. The members get these scores.
         console: format of the node's log on the terminal: "none", "people" or "json". None: warnings, and the
             progress of long starts and transfers.
 
@@ -81,19 +86,31 @@ def attach(
     for name, value in (("steps", steps), ("samples", samples)):
         if value is not None and (not isinstance(value, int) or value < 1):
             raise ConfigError(f"{name} = {value!r}: not a positive integer. Remedy: give one, or leave it out")
+    if evaluate is not None and not callable(evaluate):
+        raise ConfigError(
+            f"evaluate: a {type(evaluate).__name__}. Remedy: give the function itself, without calling it"
+        )
     live, place = LiveModel(model, personal), Home(Path(folder).absolute())
     counted = None if optimizer is None else checked(optimizer, live.module)
     shown = None if data is None else LoopData(data)
     samples = samples or (None if shown is None else len(shown))
     if environment.PROBE in os.environ:
         return Network(live, counted, partial(Probe, place, live, int(os.environ[environment.PROBE]), steps, shown))
-    return Network(live, counted, partial(NodeThread, place, live, steps, samples, console, shown))
+    return Network(live, counted, partial(NodeThread, place, live, steps, samples, console, shown), evaluate)
 
 
 class Network:
     """A training loop's view of its network. `attach` returns it, for one `with` block."""
 
-    def __init__(self, model: LiveModel, optimizer: Optimizer | None, make_site: Callable[[], Site]) -> None:
+    def __init__(
+        self,
+        model: LiveModel,
+        optimizer: Optimizer | None,
+        make_site: Callable[..., Site],
+        evaluate: Evaluate | None = None,
+    ) -> None:
+        self._evaluate = evaluate
+        self._evaluator: Evaluator | None = None
         self._model = model
         self._optimizer = optimizer
         self._make_site = make_site
@@ -143,7 +160,7 @@ class Network:
     @property
     def round(self) -> int:
         """The number of completed rounds. A restarted script finds its place in a schedule by it."""
-        return self._position.round
+        return (self._evaluated or self._position).round
 
     @property
     def rounds(self) -> int:
@@ -154,6 +171,38 @@ class Network:
     def local_steps(self) -> int:
         """The optimizer steps of a round. A slow site takes fewer."""
         return self._position.local_steps
+
+    @property
+    def common(self) -> bool:
+        """Whether the model is the network's now, and has taken no local step since."""
+        if self._evaluated is not None:
+            return bool(self._evaluated.common)
+        moved = self._stepped and self._position.state != State.FINISHED
+        return self._watch is not None and not moved and not self._watch.changed
+
+    @property
+    def score_every(self) -> int:
+        """The rounds between two scores of the common model; 0 if the recipe has no such model."""
+        return self._position.score_every
+
+    @property
+    def score_due(self) -> bool:
+        """Whether the network wants a `score` of the present model, and has none from this site."""
+        return bool(self._position.score_due) and self.common
+
+    @property
+    def keeps_best(self) -> bool:
+        """Whether the final model is that of the best round: `--keep-best` of the network."""
+        return bool(self._position.keeps_best)
+
+    @property
+    def best_round(self) -> int | None:
+        """With `keeps_best`, the round of the best model so far. A model is judged in the round that starts from it."""
+        return None if self._position.best_round < 0 else self._position.best_round
+
+    @property
+    def _evaluated(self) -> Position | None:
+        return None if self._evaluator is None else self._evaluator.running
 
     @property
     def result(self) -> Result | None:
@@ -197,12 +246,33 @@ class Network:
             plain = {name: value.detach() if isinstance(value, Tensor) else value for name, value in metrics.items()}
             self._site.report({name: float(value) for name, value in plain.items()})
 
+    def score(self, **metrics: SupportsFloat) -> bool:
+        """Hand in your own evaluation, as `evaluate` would return it. Returns whether the model is the `common` one.
+
+        If so, the members get it with the running round. Else, and after the last round, it is only a `report`. So the
+        final model gets a shared score from `evaluate` alone.
+
+        Raises:
+            ConfigError: if it has no `loss`.
+        """
+        score, common = score_of(metrics, "network.score"), self.common
+        if common and self._position.state == State.TRAINS and self._evaluated is None:
+            self._position = self._position._replace(score_due=False)
+            if isinstance(self._site, NodeThread):
+                self._site.hand_in(self.round, score)
+        if self._evaluated is None:
+            self.report(loss=score.loss, **score.metrics)
+        return common
+
     def __enter__(self) -> Self:
         if self._ranks is not None:
             raise ConfigError("attach: its result serves one with block. Remedy: call p2pnode.attach again")
         if self._optimizer is not None:
             allow_steps(self._optimizer)
         self._ranks = Ranks()
+        if self._evaluate is not None:
+            self._evaluator = Evaluator(self._evaluate, self._model, self._ranks, self.warn)
+            self._make_site = partial(self._make_site, evaluate=self._evaluator.lead)
         with self._cleanup as cleanup:
             cleanup.callback(self._ranks.close)
             self._advance(lambda site: site.start(), whole=True)
@@ -212,6 +282,8 @@ class Network:
                 cleanup.enter_context(after_each_step(self._optimizer, partial(self._count_step, [self._optimizer])))
             self._cleanup = cleanup.pop_all()
         self._inside = True
+        if self._evaluator is not None:
+            self._evaluator.entered = True
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
@@ -256,6 +328,8 @@ class Network:
             self._site.warn("the loop ignores the common statistics. Remedy: train on network.scaler(features)")
         self._model.require_even_ranks()
         assert self._ranks is not None
+        if self._evaluator is not None and (late := self._evaluator.catch_up()) and isinstance(self._site, NodeThread):
+            self._site.hand_in(*late)
         [due] = self._ranks.numbers(self._site is not None and self._site.count_step())
         self._stepped = True
         if due:
@@ -291,7 +365,11 @@ class Network:
             if isinstance(error, Exception):  # a signal ends the other ranks, too
                 ranks.numbers(*position)
             raise
-        self._position = Position(*ranks.numbers(*position))
+        while (shared := Position(*ranks.numbers(*position))).state == State.SCORES:
+            if self._evaluator is None:
+                raise ConfigError("evaluate: only rank 0 has this function. Remedy: give it to attach at every rank")
+            self._evaluator.follow(shared)
+        self._position = shared
         if self._position.state == State.STOPPED:
             raise P2PNodeError("the node of this site failed. Remedy: see the error of rank 0")
         if self._position.state == State.PROBED:

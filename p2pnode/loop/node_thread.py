@@ -9,7 +9,6 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, suppress
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -19,24 +18,26 @@ from p2pnode.config.home import Home, load_genesis, load_member
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.passphrase import passphrase_prompt
 from p2pnode.config.settings import split_address
-from p2pnode.errors import P2PNodeError
+from p2pnode.errors import Interrupted, P2PNodeError
 from p2pnode.export.trained_model import save_final
-from p2pnode.json_text import finite
 from p2pnode.loop import balancing, environment
+from p2pnode.loop.evaluation import LoopExaminer
 from p2pnode.loop.fitness import require_loop_network
 from p2pnode.loop.forks import kept_from_children
 from p2pnode.loop.learner import LoopLearner
 from p2pnode.loop.live_model import LiveModel
 from p2pnode.loop.pace import Pace
 from p2pnode.loop.progress import Progress
+from p2pnode.loop.reports import with_earlier_report, with_report
 from p2pnode.loop.signals import exit_on_signals
 from p2pnode.loop.site import Position, State
 from p2pnode.monitoring.activity import reminding
 from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import open_log
+from p2pnode.node.rounds.scores.claims import Score
+from p2pnode.node.rounds.scores.scoreboard import Scoreboard
 from p2pnode.node.runtime.build import ByzantineWrapper, build_node, open_run
 from p2pnode.node.runtime.event_loop import NodeRuntime
-from p2pnode.node.runtime.model_checks import loss_failure
 from p2pnode.node.runtime.process import write_metrics
 from p2pnode.node.runtime.status import Result
 from p2pnode.node.runtime.task_setup import load_start, start_replaces_trained
@@ -74,7 +75,11 @@ class NodeThread:
         samples: int | None,
         console: Console | None,
         data: LoopData | None,
+        evaluate: Callable[[int, bool], Score | None] | None = None,
     ) -> None:
+        self._evaluate = evaluate
+        self._examiner = LoopExaminer(self._in_the_loop, evaluate)
+        self._scores: Scoreboard | None = None
         self.result: Result | None = None
         self._home, self._model, self._steps, self._samples, self._console = home, model, steps, samples, console
         self._config = NodeConfig.load(home.config)
@@ -146,7 +151,7 @@ class NodeThread:
         if learner.serve(trains=trains):
             if self._pace is not None:
                 learner.local_steps = self._pace.local_steps(learner.round, self._counted)
-            return Position(State.TRAINS, learner.round, self._genesis.training.steps, learner.local_steps)
+            return self._position(State.TRAINS, learner.round)
         self._thread.join()
         self._conclude()
         if trains and self._counted < _MOST * self._expected:
@@ -155,7 +160,11 @@ class NodeThread:
                 "schedules are cut short. Remedy: raise --patience, or plan fewer steps at this slow site"
             )
         self.stop()
-        return Position(State.FINISHED, self._completed, self._genesis.training.steps, learner.local_steps)
+        return self._last_position
+
+    def hand_in(self, step: int, score: Score) -> None:
+        """Take the script's score of the common model after so many rounds."""
+        self._examiner.handed = step, score
 
     def report(self, metrics: Mapping[str, float]) -> None:
         named = {name: value for name, value in metrics.items() if name != "loss"}
@@ -163,13 +172,9 @@ class NodeThread:
             accuracy, loss = metrics.get("accuracy", math.nan), metrics.get("loss", math.nan)
             self._learner.reported = Evaluation(accuracy, loss, 1, metrics=named)
             return
-        known = self.result.metrics | {name: finite(value) for name, value in named.items()}
-        last_loss = finite(metrics["loss"]) if "loss" in metrics else self.result.loss
-        self.result = replace(self.result, accuracy=known.get("accuracy"), loss=last_loss, metrics=known)
-        failure = None if self.result.failure else loss_failure(metrics.get("loss", 0.0))
-        self.result = replace(self.result, failure=self.result.failure or failure)
+        before, self.result = self.result, with_report(self.result, metrics)
         self.result.save(self._home)
-        if failure is not None:
+        if before.failure is None:
             self.result.require_success()
 
     def warn(self, text: str) -> None:
@@ -186,6 +191,17 @@ class NodeThread:
             self._thread.join()
         self._held.close()
 
+    def _position(self, state: State, step: int) -> Position:
+        position = Position(state, step, self._genesis.training.steps, self._learner.local_steps)
+        if (scores := self._scores) is None:
+            return position
+        return position._replace(
+            score_every=scores.every,
+            score_due=state == State.TRAINS and scores.lacks_own(step),
+            keeps_best=scores.best is not None,
+            best_round=(scores.summary["best"] or {"round": -1})["round"],
+        )
+
     def _conclude(self) -> None:
         if self._failure is not None:
             raise self._failure
@@ -195,6 +211,8 @@ class NodeThread:
         if self._completed < self._genesis.training.steps:
             self.warn(f"the members removed this site after round {self._completed}. The model is that round's")
         self.result.require_success()
+        if self.result.scores is None and self._evaluate and (score := self._evaluate(self._completed, True)):
+            self.report({"loss": score.loss, **score.metrics})  # the recipe has no common model to score on the way
 
     def _steps_left(self, position: Position) -> int:
         fixed = (position.rounds - position.round) * position.local_steps
@@ -224,6 +242,16 @@ class NodeThread:
 
     # In the node's thread.
 
+    def _in_the_loop(self, work: Callable[[], Score | None]) -> Score | None:
+        """The script's code never runs in another thread, where the learner works once the loop has left."""
+
+        def unless_left() -> Score | None:
+            if self._stopping:
+                raise Interrupted("the training loop was left")
+            return work()
+
+        return self._learner._ask(unless_left)
+
     def _run(self) -> None:
         try:
             goes_on = True
@@ -249,7 +277,11 @@ class NodeThread:
             learner=self._learner,
             check_data=self._check_data,
             opens=self._opening,
+            examiner=self._examiner,
         )
+        self._scores = node.worker.scores
+        if node.worker.model_step >= load_genesis(self._home, self._config).training.steps:
+            node.complete_result = partial(with_earlier_report, self._home)
         self._genesis = load_genesis(self._home, self._config)
         self._learner.local_steps = self._config.local_steps or self._genesis.resolved_recipe.local_steps
         self._pace = Pace.of(self._genesis, self._config, self._steps)
@@ -264,6 +296,7 @@ class NodeThread:
         if metrics is not None:
             metrics.cancel()
         self.result, self._completed = result if node.decision is None else None, node.worker.model_step
+        self._last_position, self._scores = self._position(State.FINISHED, self._completed), None
         return node.move_on()
 
     def _ports(self, node: NodeRuntime) -> set[int]:

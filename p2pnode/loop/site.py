@@ -14,15 +14,26 @@ class State(IntEnum):
     FINISHED = 1
     STOPPED = 2
     PROBED = 3
+    SCORES = 4
 
 
 class Position(NamedTuple):
-    """Where a site is. All are integers, so that its ranks can share them."""
+    """Where a site is. All are integers, so that its ranks can share them.
+
+    Args:
+        common: in the state `SCORES`, whether the model is the network's.
+        best_round: −1 if there is none.
+    """
 
     state: int
     round: int = 0
     rounds: int = 0
     local_steps: int = 0
+    common: int = 0
+    score_every: int = 0
+    score_due: int = 0
+    keeps_best: int = 0
+    best_round: int = -1
 
 
 class Site(Protocol):

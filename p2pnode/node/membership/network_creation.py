@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.aggregation.registry import own_rule_file
+from p2pnode.config import scoring
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.genesis_versions import GENESIS
 from p2pnode.config.home import Home, NetworkFolder
@@ -140,7 +141,7 @@ def build_genesis(places: Sequence[MemberSpec], values: Mapping[str, Any]) -> tu
 def genesis_of(values: Mapping[str, Any], members: Sequence[Mapping[str, Any]]) -> Genesis:
     """The genesis of these members. If they exchange vectors in circles, it has new random bytes for the deal."""
     values = {"version": GENESIS.version, **values, "members": members, "deal": secrets.token_hex(32)}
-    genesis = Genesis.checked(values, "settings")
+    genesis = Genesis.checked(scoring.with_defaults(values), "settings")
     deal = None if genesis.resolved_recipe.circle is None else genesis.deal
     recipe = genesis.recipe.for_new_network(certify=genesis.certify) if genesis.version > 1 else genesis.recipe
     return genesis.model_copy(update={"deal": deal, "recipe": recipe})

@@ -11,6 +11,7 @@ from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import NonFinite
 from p2pnode.node.rounds.replica import Payload
+from p2pnode.node.rounds.scores.scoreboard import Scoreboard
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.plan import CLOSING, OPENING, TRAINING, Plan
 from p2pnode.protocols.rounds.retention import log_room
@@ -43,6 +44,7 @@ class LearningReplica:
     Args:
         network, first_step: the network's hash, and the step with which it begins.
         opening, closing: the node's part in the rounds before and after training; None if there is no such round.
+        scores: adds the sites' scores of the common model to the rounds; None has none.
         local_steps: this node's own limit, if it takes fewer than the recipe.
         log_bytes: as in `Plan`; by default its `default_log_bytes`.
         store: makes a checkpoint durable. Its arrays are valid during the call only.
@@ -64,6 +66,7 @@ class LearningReplica:
         *,
         opening: Opening | None = None,
         closing: Opening | None = None,
+        scores: Scoreboard | None = None,
         local_steps: int | None = None,
         log_bytes: int | None = None,
         store: Callable[[Checkpoint], None] = lambda _: None,
@@ -78,9 +81,13 @@ class LearningReplica:
         self._f, self._network = f, network
         self._fixed_steps = local_steps or recipe.local_steps
         self._store, self._discarded = store, discarded
-        self._parts = {kind: part for kind, part in ((OPENING, opening), (CLOSING, closing)) if part is not None}
+        self._scores = scores
+        pooling = CLOSING if scores is None or scores.pooling is None else scores.pooling
+        self._parts = {kind: part for kind, part in ((OPENING, opening), (pooling, closing)) if part is not None}
         self._results = {kind: np.zeros(part.result_length, np.uint8) for kind, part in self._parts.items()}
         lengths = {TRAINING: self.model.format.nbytes} | {kind: part.length for kind, part in self._parts.items()}
+        self._trailers = {} if scores is None else scores.trailers
+        lengths |= {kind: lengths.get(kind, 0) + length for kind, length in self._trailers.items()}
         state_bytes = sum(array.nbytes for array in self.state())
         if log_bytes is None:
             own_bytes = sum(tensor.nbytes for tensor in learner.local_state().values())
@@ -96,12 +103,25 @@ class LearningReplica:
         return getattr(self.learner, "local_steps", self._fixed_steps)
 
     def is_valid(self, slot: Slot, update: Payload) -> bool:
-        return slot.exchange != TRAINING or self.model.format.is_valid(update)
+        return slot.exchange != TRAINING or self.model.format.is_valid(self._body(slot, update))
 
     def propose(self, slot: Slot, hurry: Callable[[], bool]) -> Payload:
         assert slot == self.position
+        if self._scores is None:
+            return self._make_body(slot, hurry)
+        self._scores.examine(slot, self.model.vector)
+        body = self._make_body(slot, hurry)
+        trailer = self._scores.trailer(slot, trained=self.steps_taken > 0)
+        return np.concatenate([body, np.frombuffer(trailer, np.uint8)]) if trailer else body
+
+    def _body(self, slot: Slot, update: Payload) -> Payload:
+        return update[: len(update) - self._trailers.get(slot.exchange, 0)]
+
+    def _make_body(self, slot: Slot, hurry: Callable[[], bool]) -> Payload:
         if slot.exchange != TRAINING:
-            return np.frombuffer(self._parts[slot.exchange].propose(), np.uint8)
+            return np.frombuffer(
+                self._parts[slot.exchange].propose() if slot.exchange in self._parts else b"", np.uint8
+            )
         base, residual = torch.from_numpy(self.model.vector), torch.from_numpy(self._residual)
         try:
             steps = self.learner.add_update(
@@ -118,18 +138,26 @@ class LearningReplica:
 
     def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
         assert slot == self.position
-        kind = slot.exchange
+        kind, must_save = slot.exchange, False
+        if self._scores is not None and (length := self._trailers.get(kind)):
+            trailers = {member: update[-length:].tobytes() for member, update in updates.items()}
+            must_save = self._scores.apply(slot, trailers, self.model.vector)
+            updates = {member: self._body(slot, update) for member, update in updates.items()}
         if kind == TRAINING:
             self.contributions = self.model.advance(slot.step, updates)
-        else:
+        elif kind in self._parts:
             result = self._parts[kind].combine([updates[member].tobytes() for member in sorted(updates)], self._f)
             self._results[kind][:] = np.frombuffer(result, np.uint8)
         # Before the learner's code runs: if that fails, the last checkpoint must still name the right round.
         self.position, self._unsaved = self.plan.after(slot), True
         if kind == TRAINING:
             self.learner.adopt(torch.from_numpy(self.model.vector))
-        else:
+        elif kind in self._parts:
             self._parts[kind].apply(self._results[kind].tobytes())
+        elif self._scores is not None:
+            self._scores.closed(slot)
+        if must_save:
+            self.save()
 
     def state(self) -> Sequence[NDArray[Any]]:
         return list(self._common().values())
@@ -149,6 +177,7 @@ class LearningReplica:
             return
         own = {name: tensor.numpy() for name, tensor in self.learner.local_state().items()}
         own[ROUND] = np.frombuffer(bytes([self.position.exchange]) + self._network, np.uint8)
+        own |= {} if self._scores is None else self._scores.own_state()
         self._store(Checkpoint(self.position.step, own | self._common()))
         self.saved, self._unsaved = self.position, False
 
@@ -165,7 +194,9 @@ class LearningReplica:
         elif checkpoint.step:
             self.position = self.plan.at(checkpoint.step)
         self.saved = self.position
-        ours = (OUTER_MOMENTUM, *RESULTS.values())
+        if self._scores is not None:
+            self._scores.restore(tensors, same_network=next_round[1:] == self._network)
+        ours = self._common().keys() - {"model"}
         self.learner.restore({name: torch.from_numpy(array) for name, array in tensors.items() if name not in ours})
         for name, array in self._common().items():
             array[:] = tensors[name]
@@ -180,13 +211,16 @@ class LearningReplica:
 
     def _common(self) -> dict[str, NDArray[Any]]:
         arrays: dict[str, NDArray[Any]] = {"model": self.model.vector, OUTER_MOMENTUM: self.model.momentum}
-        arrays |= {RESULTS[kind]: result for kind, result in self._results.items()}
+        arrays |= {RESULTS[min(kind, CLOSING)]: result for kind, result in self._results.items()}
+        arrays |= {} if self._scores is None else self._scores.common()
         return {name: array for name, array in arrays.items() if len(array)}
 
     def _is_over(self, kind: int) -> bool:
         return self.position.exchange > kind
 
     def _apply_results(self) -> None:
+        if self._scores is not None:
+            self._scores.resume(self.position)
         for kind, part in self._parts.items():
             if self._is_over(kind):
                 part.apply(self._results[kind].tobytes())

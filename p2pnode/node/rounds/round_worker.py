@@ -8,18 +8,23 @@ from p2pnode.config.consensus import collusion_risk
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.config.node_config import NodeConfig
+from p2pnode.errors import Interrupted
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.node.rounds.certified.final_model import FinalModel
 from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.node.rounds.replica import Payload
+from p2pnode.node.rounds.scores.claims import Score
+from p2pnode.node.rounds.scores.examiner import Examiner, TrainerExaminer
+from p2pnode.node.rounds.scores.scoreboard import FLATTERING, Scoreboard
 from p2pnode.node.runtime.worker import OnStep, Worker
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.training.learner import Learner
 from p2pnode.training.opening import Opening
+from p2pnode.training.scoring import Evaluation
 from p2pnode.training.weights import tensor_digest
 from p2pnode.vectors import Vector
 
@@ -28,7 +33,7 @@ _HURRIED_ROUNDS = 5
 
 
 class RoundWorker(Worker, LearningReplica):
-    """The arguments are those of `Worker` and `LearningReplica`."""
+    """The arguments are those of `Worker` and `LearningReplica`. A loop brings an `examiner`."""
 
     def __init__(
         self,
@@ -43,9 +48,14 @@ class RoundWorker(Worker, LearningReplica):
         stopped: Callable[[], bool],
         *,
         opening: Opening | None = None,
+        examiner: Examiner | None = None,
     ) -> None:
         Worker.__init__(self, home, genesis, config, learner, phases, history, log, on_step, stopped)
         self.final: FinalModel = FinalModel(home, genesis, learner, log)
+        self._examiner = examiner or TrainerExaminer(learner, config.evaluate_samples, stopped, phases)
+        self.scores: Scoreboard = Scoreboard(
+            genesis, config, learner, self._examiner, pools=self.final.needs_round, measured=self._measured
+        )
         LearningReplica.__init__(
             self,
             learner,
@@ -56,6 +66,7 @@ class RoundWorker(Worker, LearningReplica):
             genesis.first_step,
             opening=opening,
             closing=self.final if self.final.needs_round else None,
+            scores=self.scores,
             local_steps=config.local_steps,
             log_bytes=config.rounds_bytes_max,
             store=self._write_checkpoint,
@@ -133,6 +144,27 @@ class RoundWorker(Worker, LearningReplica):
 
     def model_digest(self) -> Digest:
         return self.final.digest()
+
+    def _measured(self, step: int, score: Score) -> None:
+        """The trainer has a curve of its own, by `evaluate_every`."""
+        if not isinstance(self._examiner, TrainerExaminer):
+            self._note_evaluation(step, score.as_evaluation())
+
+    def _evaluate_final(self) -> Evaluation | None:
+        scores = self.scores
+        try:
+            comparable = scores.conclude(self.position)
+        except Interrupted:  # the next run repeats it
+            return None
+        self.verdicts = scores.verdicts(comparable)
+        for verdict in self.verdicts:
+            self._log.warning("verdict", reason=verdict.text)
+        if scores.exported_round < self._steps:
+            self._log.info("best round kept", round=scores.exported_round, note=FLATTERING)
+            self.work.judge_round(self._steps, updates=1, counted=1)  # a later divergence has not ruined this model
+        if isinstance(self._examiner, TrainerExaminer):
+            return self._note_evaluation(self._steps, self._examiner.whole)
+        return self._note_evaluation(self._steps, scores.exported and scores.exported.as_evaluation())
 
     def _warn_once(self, event: str, reason: str) -> None:
         if event not in self._warned:

@@ -27,6 +27,7 @@ from p2pnode.node.events import Action
 from p2pnode.node.membership.decisions import latest_genesis, load_memory
 from p2pnode.node.rounds.payloads import CorruptsRounds, recover
 from p2pnode.node.rounds.round_worker import RoundWorker
+from p2pnode.node.rounds.scores.examiner import Examiner
 from p2pnode.node.runtime.driver import Driver, Shell
 from p2pnode.node.runtime.event_loop import PHASES, NodeRuntime
 from p2pnode.node.runtime.fault_log import FaultLog
@@ -93,6 +94,7 @@ def build_node(
     on_step: OnStep | None = None,
     learner: Learner | None = None,
     check_data: Callable[[Home, Genesis, NodeConfig], Site] | None = None,
+    examiner: Examiner | None = None,
     opens: Callable[[Genesis], Opening | None] = lambda _: None,
 ) -> NodeRuntime:
     """The node of a home, ready to run.
@@ -107,6 +109,7 @@ def build_node(
         on_step: called after every step.
         learner: trains in place of the built-in trainer, from the network's initial weights. It needs no task.
         check_data: checks the data of that learner, if they are known.
+        examiner: scores the model of that learner.
         opens: gives what else that learner takes into the opening round.
 
     Raises:
@@ -163,7 +166,7 @@ def build_node(
         of_steps = ComputeWorker(home, genesis, config, me, trainer, proposals, *watchers)
         resumed = resume_steps(of_steps, checkpoint, home, genesis, round_log, signer.min_step, log)
     else:
-        of_rounds = RoundWorker(home, genesis, config, trainer, *watchers, opening=opening)
+        of_rounds = RoundWorker(home, genesis, config, trainer, *watchers, opening=opening, examiner=examiner)
         resumed = resume_rounds(of_rounds, checkpoint, home, genesis, round_log)
     worker, rounds = resumed.worker, resumed.rounds
     reached = max(genesis.first_step, worker.model_step, outbox.next_step - 1)

@@ -131,6 +131,8 @@ class NodeRuntime:
         self.faults = faults
         self.site: Site | None = None
         """The node's data; None if only the user's own loop knows them."""
+        self.complete_result: Callable[[Result], Result] = lambda result: result
+        """Adds what only the user's own loop knows."""
         self._first_model_step = worker.model_step
         self._refusing = False
         self._names = [member.name for member in genesis.members]
@@ -230,7 +232,8 @@ class NodeRuntime:
 
     def history(self, since: int = 0) -> dict[str, Any]:
         """What the node saw from step `since` on, with its proofs, as `/history` answers; in any thread."""
-        return {**self._history.snapshot(since), **self._history.insight(), "evidence": self.faults.evidence()}
+        seen = {**self._history.snapshot(since), **self._history.insight()}
+        return {**seen, "evidence": self.faults.evidence(), "scores": self._status.scores()}
 
     def log_context(self) -> dict[str, Any]:
         """Step and slot, for each line of the log. Thread-safe."""
@@ -336,6 +339,7 @@ class NodeRuntime:
             return
         self._usage.update(time.monotonic(), final=True)
         result = replace(self._status.result(), used_by_peers=self._history.usage.summary(), **of_the_data)
+        result = self.complete_result(result)
         await self._threads.write(partial(result.save, self.home))
         self._result = result
         self._log.info("finished", accuracy=result.accuracy, loss=result.loss, result=str(self.home.result))

@@ -20,6 +20,7 @@ from p2pnode.network.codec import BODY_KINDS, KINDS, WireMessage
 from p2pnode.network.mesh import Mesh
 from p2pnode.node.core import NodeCore
 from p2pnode.node.engine import Waiting
+from p2pnode.node.rounds.scores.verdicts import Verdict
 from p2pnode.node.runtime.fault_log import FaultLog
 from p2pnode.node.runtime.tally import Totals
 from p2pnode.node.runtime.worker import Worker
@@ -59,6 +60,7 @@ class Result:
         certified: whether a quorum signed this site's final model; None if the network signs none.
         samples, data_notes: how many samples the node has, trains on and tests on; and its warnings about them.
         comparison: of the final model with one that the site trained alone; None unless `compare` is on.
+        scores, verdicts: the sites' scores of the common model, if there is one; and what they show to be wrong.
         used_by_peers: how often and how much the peers used this site: `counted`, `weight`, and perhaps a `warning`.
     """
 
@@ -85,6 +87,8 @@ class Result:
     samples: Counts | None = field(default=None, kw_only=True)
     data_notes: tuple[str, ...] = field(default=(), kw_only=True)
     comparison: Comparison | None = field(default=None, kw_only=True)
+    scores: dict[str, Any] | None = field(default=None, kw_only=True)
+    verdicts: tuple[Verdict, ...] = field(default=(), kw_only=True)
 
     def save(self, home: Home) -> None:
         """Write `result.json` durably, with the keys of earlier releases."""
@@ -185,7 +189,7 @@ class NodeStatus:
         now = time.monotonic()
         banned = self._core.scores.all_banned(now)
         self.note_phase()
-        evaluation = self._worker.evaluation
+        evaluation, scores = self._worker.evaluation, self.scores()
         return {
             "name": self._name,
             "network": self._network,
@@ -199,6 +203,7 @@ class NodeStatus:
             "connected": self._named(self._mesh.connected),
             "accuracy": evaluation.accuracy if evaluation else None,
             "loss": evaluation.loss if evaluation else None,
+            "scores": scores and scores | {"rounds": scores["rounds"][-1:]},
             "privacy": self._worker.privacy,
             "faults": self._faults.snapshot(),
             "evidence": self._named(sorted(self._faults.proofs)),
@@ -214,6 +219,10 @@ class NodeStatus:
             "phases": self._phases.seconds(),
             "finished": self._core.done,
         }
+
+    def scores(self) -> dict[str, Any] | None:
+        """Of the common model, if there is one. Thread-safe."""
+        return None if self._worker.scores is None else self._worker.scores.summary
 
     def result(self) -> Result:
         """The result of the run, after the final evaluation."""
@@ -234,6 +243,8 @@ class NodeStatus:
             discarded=self._worker.work.discarded,
             failure=self._worker.work.failure or (None if final is None else final.failure),
             certified=None if final is None else final.certified,
+            scores=self.scores(),
+            verdicts=tuple(self._worker.verdicts),
         )
 
     def not_ready_reason(self) -> str | None:

@@ -1,7 +1,7 @@
 """What the worker of every recipe does after a step: checkpoints, evaluations and the user's callback."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TypeAlias
 from weakref import WeakKeyDictionary
@@ -16,6 +16,8 @@ from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.node.rounds.certified.final_model import FinalModel
 from p2pnode.node.rounds.replica import Replica
+from p2pnode.node.rounds.scores.scoreboard import Scoreboard
+from p2pnode.node.rounds.scores.verdicts import Verdict
 from p2pnode.node.runtime.lost_steps import WorkRecord
 from p2pnode.node.runtime.model_checks import UNTRAINED, InitialModel, has_exploded, loss_failure, weights_failure
 from p2pnode.node.runtime.tally import Tally
@@ -75,6 +77,12 @@ class Worker(ABC):
 
     final: FinalModel | None = None
     """Its part in certifying the last model, if its network has rounds."""
+
+    scores: Scoreboard | None = None
+    """The sites' scores of the common model, if there is one."""
+
+    verdicts: Sequence[Verdict] = ()
+    """What `finish` found wrong with the final model by these scores."""
 
     def __init__(
         self,
@@ -174,17 +182,23 @@ class Worker(ABC):
         self.save_checkpoint()
         if self.final is not None:
             self.final.keep()
-        evaluation = self._evaluate(self._steps, None)
+        evaluation = self._evaluate_final()
         self.work.reject(weights_failure(self.trainer))
         self.work.reject(None if evaluation is None else loss_failure(evaluation.loss))
         if self.model_step and self._initial.matches(self.exchanged_model):
             self.work.reject(UNTRAINED)
+
+    def _evaluate_final(self) -> Evaluation | None:
+        return self._evaluate(self._steps, None)
 
     def _evaluate(self, steps: int, samples: int | None) -> Evaluation | None:
         with self._phases.during("evaluation"):
             seen = self.trainer.evaluate(samples, abort=self._stopped)
         if seen is None and samples is not None:  # the status keeps a loop's last report
             return None
+        return self._note_evaluation(steps, seen)
+
+    def _note_evaluation(self, steps: int, seen: Evaluation | None) -> Evaluation | None:
         self.evaluation = seen
         if self.evaluation is None:
             return None

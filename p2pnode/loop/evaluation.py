@@ -1,0 +1,194 @@
+"""Runs a script's `evaluate` function without disturbing its training, and brings the scores to the node."""
+
+import random
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, TypeAlias
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from p2pnode.errors import ConfigError
+from p2pnode.loop.live_model import LiveModel
+from p2pnode.loop.ranks import Ranks
+from p2pnode.loop.site import Position, State
+from p2pnode.node.rounds.scores.claims import Score
+from p2pnode.training.normalisation import set_modes
+from p2pnode.user_code import describe_error
+
+Evaluate: TypeAlias = Callable[[Any], Mapping[str, Any] | None]
+"""model → numbers by name, with "loss" among them; or None for no score."""
+
+_BUFFER_MAX = 2**20
+"""Numbers in a buffer that is copied. Running statistics have fewer, and quantized weights need no copy."""
+
+_FORM = 'Remedy: return numbers by name, such as {"loss": 0.31, "accuracy": 0.9}'
+
+
+def measure(evaluate: Evaluate, module: nn.Module) -> Score | None:
+    """Call the function in evaluation mode, without gradients.
+
+    Raises:
+        ConfigError: if it raises an exception, or returns no loss.
+    """
+    try:
+        with _undisturbed(module), torch.no_grad():
+            found = evaluate(module.eval())
+    except Exception as error:
+        remedy = "Remedy: let it take the model; if it needs gradients, use torch.enable_grad() in it"
+        raise ConfigError(f"evaluate: it fails: {describe_error(error)}. {remedy}") from error
+    return None if found is None else score_of(found, "evaluate")
+
+
+def score_of(found: object, source: str) -> Score:
+    """Entries that are not single numbers are left out.
+
+    Raises:
+        ConfigError: naming the source, if there is no loss.
+    """
+    if not isinstance(found, Mapping):
+        raise ConfigError(f"{source}: it returns a {type(found).__name__}. {_FORM}")
+    numbers = {str(name): number for name, value in found.items() if (number := _number(value)) is not None}
+    if "loss" not in numbers:
+        raise ConfigError(f'{source}: no single number is named "loss" among {list(found)}. {_FORM}')
+    loss, samples = numbers.pop("loss"), numbers.pop("samples", 0)
+    return Score(loss, round(samples) if 1 <= samples < 2**32 else None, numbers)
+
+
+def _number(value: Any) -> float | None:  # noqa: ANN401
+    if isinstance(value, Tensor | np.ndarray):
+        value = value.item() if len(value.reshape(-1)) == 1 else None
+    try:
+        return None if isinstance(value, str | bytes) else float(value)
+    except (TypeError, ValueError, OverflowError):
+        return None
+
+
+def _may_be_state(buffer: Tensor) -> bool:
+    usable = not (nn.parameter.is_lazy(buffer) or buffer.is_meta) and buffer.layout == torch.strided
+    return usable and buffer.numel() <= _BUFFER_MAX and buffer.is_contiguous()
+
+
+@contextmanager
+def _undisturbed(module: nn.Module) -> Iterator[None]:
+    """Afterwards the layers' modes, the buffers and the global random generators are as before."""
+    modes = {layer: layer.training for layer in module.modules()}
+    buffers = [(buffer, buffer.clone()) for buffer in module.buffers() if _may_be_state(buffer)]
+    gpus = {parameter.device for parameter in module.parameters() if parameter.is_cuda}
+    of_numpy, of_python = np.random.get_state(), random.getstate()
+    try:
+        with torch.random.fork_rng(devices=list(gpus)):
+            yield
+    finally:
+        np.random.set_state(of_numpy)
+        random.setstate(of_python)
+        set_modes(modes)
+        for buffer, before in buffers:
+            if buffer.shape == before.shape and not torch.equal(buffer, before):
+                buffer.data.copy_(before)
+        torch.clear_autocast_cache()  # it would hold weights without gradients
+
+
+class Evaluator:
+    """Calls the function at all ranks, as it may use collectives. The result of rank 0 counts.
+
+    Before the with block has begun, the function may lack what the block defines. If it fails there, it gets the same
+    model again at the first step. Only then is a failure in round 0 an error; later ones cost a score and a warning.
+
+    Attributes:
+        running: during a call, the round of the model and whether it is the common one.
+    """
+
+    def __init__(self, evaluate: Evaluate, model: LiveModel, ranks: Ranks, warn: Callable[[str], None]) -> None:
+        self._evaluate, self._model, self._ranks, self._warn = evaluate, model, ranks, warn
+        self.running: Position | None = None
+        self.entered = False
+        self._postponed: tuple[Position, list[Tensor]] | None = None
+
+    def lead(self, step: int, common: bool) -> Score | None:
+        """At rank 0, while the others wait for a position."""
+        return self.follow(Position(*self._ranks.numbers(*Position(State.SCORES, step, common=common))))
+
+    def follow(self, position: Position) -> Score | None:
+        module = self._model.module
+        self._ranks.tensors(self._model.changing if self.entered else [*module.parameters(), *module.buffers()])
+        score, error = self._call(position)
+        if error is not None and self.entered:
+            self._warn(f"{error}. The training goes on without this score")
+        elif error is not None and position.common:
+            self._postponed = position, _copied(self._model.changing)
+        return score
+
+    def catch_up(self) -> tuple[int, Score] | None:
+        """After an optimizer step: the round and the score of a call that failed before the block.
+
+        Raises:
+            ConfigError: if it fails again, on the initial model.
+        """
+        if self._postponed is None:
+            return None
+        (position, values), self._postponed = self._postponed, None
+        present = _copied(self._model.changing)
+        self._write(values)
+        try:
+            score, error = self._call(position)
+        finally:
+            self._write(present)
+        if error is not None and not position.round:
+            raise error
+        if error is not None:
+            self._warn(f"{error}. The training goes on without this score")
+        return score and (position.round, score)
+
+    def _call(self, position: Position) -> tuple[Score | None, ConfigError | None]:
+        """All ranks have an error if rank 0 has one."""
+        self.running, score, error = position, None, None
+        try:
+            score = measure(self._evaluate, self._model.module)
+        except ConfigError as failure:
+            error = failure
+        finally:
+            self.running = None
+        [failed] = self._ranks.numbers(error is not None)
+        return score, (error or ConfigError("evaluate: it fails. Remedy: see the error of rank 0")) if failed else None
+
+    def _write(self, values: list[Tensor]) -> None:
+        for tensor, source in zip(self._model.changing, values, strict=True):
+            tensor.copy_(source)
+        torch.clear_autocast_cache()
+
+
+def _copied(tensors: list[Tensor]) -> list[Tensor]:
+    return [tensor.to("cpu", copy=True) for tensor in tensors]
+
+
+class LoopExaminer:
+    """The `Examiner` of a loop.
+
+    Args:
+        ask: runs a function in the loop's thread.
+        evaluate: there, scores the live model, given its round and whether it is the common one.
+
+    Attributes:
+        handed: the script's latest score of a common model, with its round.
+    """
+
+    def __init__(
+        self,
+        ask: Callable[[Callable[[], Score | None]], Score | None],
+        evaluate: Callable[[int, bool], Score | None] | None,
+    ) -> None:
+        self._ask, self._evaluate = ask, evaluate
+        self.handed: tuple[int, Score] | None = None
+
+    def score(self, step: int, *, whole: bool = False, common: bool = True) -> Score | None:
+        return None if self._evaluate is None else self._ask(partial(self._evaluate, step, common))
+
+    def local_score(self, step: int) -> Score | None:
+        return self.score(step, common=False)
+
+    def handed_in(self, step: int) -> Score | None:
+        handed = self.handed
+        return handed[1] if handed is not None and handed[0] == step else None

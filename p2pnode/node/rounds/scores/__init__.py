@@ -1,0 +1,1 @@
+"""Scores of the common model in `consensus`: the sites' claims, the best round, and verdicts on the exported model."""

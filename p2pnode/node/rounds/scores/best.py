@@ -1,0 +1,83 @@
+"""The best round so far, as part of the common state, and what a site keeps of that round for itself."""
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from p2pnode.node.rounds.scores.claims import is_better
+from p2pnode.training.learner import Learner
+from p2pnode.vectors import Vector
+
+_OWN = ("personal", "loop")
+"""The entries of `Learner.local_state` that are part of the model: personal layers and running statistics."""
+
+_ROUND, _WITHOUT_GAIN, _STOPPED = range(3)
+
+
+class BestRound:
+    """Each scored model meets the best one so far, and replaces it if it `is_better`.
+
+    Args:
+        stop_after: scores in a row without a better one after which the network is to stop; None never stops it.
+
+    Attributes:
+        own: this site's own part of the best model, by its names in a checkpoint.
+    """
+
+    def __init__(self, length: int, f: int, stop_after: int | None) -> None:
+        self.vector = np.zeros(length, np.float32)
+        self.own: dict[str, NDArray[Any]] = {}
+        self._counts = np.array([-1, 0, -1], "<i8")
+        self._f, self._stop_after = f, stop_after
+
+    @property
+    def round(self) -> int | None:
+        """None until more than f sites have scored a model."""
+        return None if self._counts[_ROUND] < 0 else int(self._counts[_ROUND])
+
+    @property
+    def stopped_after(self) -> int | None:
+        """The last round whose score called for a stop."""
+        return None if self._counts[_STOPPED] < 0 else int(self._counts[_STOPPED])
+
+    def common(self) -> dict[str, NDArray[Any]]:
+        return {"best_model": self.vector, "best_round": self._counts.view(np.uint8)}
+
+    def is_beaten(self, changes: Collection[int | None]) -> bool | None:
+        """By a model of which the sites claim these changes; None if too few do."""
+        if self.round is None:
+            return len(changes) > self._f or None
+        return is_better([change for change in changes if change is not None], self._f)
+
+    def challenge(self, step: int, model: Vector, changes: Collection[int | None], *, counts: bool) -> bool:
+        """Returns whether the model of this round is the new best. Only one that `counts` brings a stop nearer."""
+        beaten = self.is_beaten(changes)
+        if beaten:
+            self.vector[:], self._counts[_ROUND], self._counts[_WITHOUT_GAIN] = model, step, 0
+        elif counts and sum(change is not None for change in changes) > 2 * self._f:
+            self._counts[_WITHOUT_GAIN] += 1
+            if self._counts[_WITHOUT_GAIN] == self._stop_after:  # it starts anew if the members add steps
+                self._counts[_STOPPED], self._counts[_WITHOUT_GAIN] = step, 0
+        return bool(beaten)
+
+    def keep_own(self, learner: Learner) -> None:
+        state = learner.local_state()
+        self.own = {f"best_{name}": state[name].numpy().copy() for name in _OWN if name in state}
+
+    def restore_own(self, tensors: Mapping[str, NDArray[Any]]) -> None:
+        self.own = {key: tensors[key].copy() for name in _OWN if (key := f"best_{name}") in tensors}
+
+    def load(self, learner: Learner, *, with_own: bool) -> None:
+        """Make it the learner's model."""
+        model = torch.from_numpy(self.vector)
+        learner.adopt(model)
+        if with_own and self.own:
+            own = {name.removeprefix("best_"): torch.from_numpy(array) for name, array in self.own.items()}
+            learner.restore(learner.local_state() | own | {"model": model})
+
+
+def has_own_part(learner: Learner) -> bool:
+    return not learner.local_state().keys().isdisjoint(_OWN)

@@ -1,0 +1,121 @@
+"""A site's score of the common model, the bytes in which it travels, and how several sites' scores combine."""
+
+import math
+import struct
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Any, NamedTuple
+
+from p2pnode.json_text import finite
+from p2pnode.training.scoring import Evaluation
+
+METRICS_MAX, NAME_BYTES_MAX = 6, 31
+"""Of the metrics that a site shares beside its loss."""
+
+_HEAD, _METRIC = struct.Struct("<BxIid"), struct.Struct(f"<{NAME_BYTES_MAX}sd")
+_SCORED, _HELD_OUT, _COMPARED = 1, 2, 4
+
+TRAILER_BYTES = 256
+"""They follow the body of every payload from the first training round on. Zeros claim nothing."""
+
+WORST = 2**30
+"""The `change` from any loss to one that is not finite."""
+
+
+@dataclass(frozen=True)
+class Score:
+    """The quality of a model on one site's data, or on all.
+
+    Args:
+        samples: on which it was measured; None if the site does not state them.
+        held_out: False if these are training data.
+    """
+
+    loss: float
+    samples: int | None = None
+    metrics: Mapping[str, float] = field(default_factory=dict)
+    held_out: bool = True
+
+    def shown(self) -> dict[str, Any]:
+        """As JSON."""
+        metrics = {name: finite(value) for name, value in self.metrics.items()}
+        return {"loss": finite(self.loss), "samples": self.samples, "metrics": metrics, "held_out": self.held_out}
+
+    def as_evaluation(self) -> Evaluation:
+        return Evaluation(self.metrics.get("accuracy", math.nan), self.loss, self.samples or 1, metrics=self.metrics)
+
+
+class Claim(NamedTuple):
+    """What a site states about a model. `change` is that of its loss since the best round, if it knows both."""
+
+    score: Score
+    change: int | None = None
+
+
+def encode(claim: Claim | None) -> bytes:
+    """The trailer. It has the first `METRICS_MAX` metrics, and cuts long names."""
+    if claim is None:
+        return bytes(TRAILER_BYTES)
+    score = claim.score
+    flags = _SCORED | _HELD_OUT * score.held_out | _COMPARED * (claim.change is not None)
+    head = _HEAD.pack(flags, min(score.samples or 0, 2**32 - 1), claim.change or 0, score.loss)
+    metrics = (_METRIC.pack(name.encode(errors="replace"), value) for name, value in score.metrics.items())
+    return (head + b"".join(islice(metrics, METRICS_MAX))).ljust(TRAILER_BYTES, b"\0")
+
+
+def decode(trailer: bytes) -> Claim | None:
+    """Any `TRAILER_BYTES` are a claim, or none. So false scores never make an update invalid."""
+    flags, samples, changed, loss = _HEAD.unpack_from(trailer)
+    if not flags & _SCORED:
+        return None
+    metrics = {}
+    for raw, value in _METRIC.iter_unpack(trailer[_HEAD.size :][: METRICS_MAX * _METRIC.size]):
+        if name := "".join(filter(str.isprintable, raw.decode(errors="ignore"))):
+            metrics[name] = value
+    score = Score(loss, samples or None, metrics, bool(flags & _HELD_OUT))
+    return Claim(score, max(-WORST, min(changed, WORST)) if flags & _COMPARED else None)
+
+
+def over_all(scores: Collection[Score]) -> Score | None:
+    """The mean by samples, or the plain mean if a site states none; of each metric that most sites have.
+
+    For a mean over samples, such as loss or accuracy, it is the score on all sites' data together. One false claim can
+    move it anywhere, so nothing is decided by it.
+    """
+    if not scores:
+        return None
+    counted = all(score.samples for score in scores)
+
+    def mean(values: list[tuple[float, Score]]) -> float:
+        weights = [score.samples or 1 if counted else 1 for _, score in values]
+        return sum(value * weight for (value, _), weight in zip(values, weights, strict=True)) / sum(weights)
+
+    names = dict.fromkeys(name for score in scores for name in score.metrics)
+    stated = {name: [(score.metrics[name], score) for score in scores if name in score.metrics] for name in names}
+    return Score(
+        mean([(score.loss, score) for score in scores]),
+        sum(score.samples or 0 for score in scores) if counted else None,
+        {name: mean(values) for name, values in stated.items() if 2 * len(values) > len(scores)},
+        all(score.held_out for score in scores),
+    )
+
+
+def change(loss: float, earlier: float) -> int:
+    """(loss − earlier) / (|loss| + |earlier|) in units of 1 / `WORST`. It does not depend on a site's level of loss."""
+    if not (math.isfinite(loss) and math.isfinite(earlier)):
+        return WORST * (math.isfinite(earlier) - math.isfinite(loss))
+    size = abs(loss / 2) + abs(earlier / 2)
+    return round(WORST * ((loss / 2 - earlier / 2) / size)) if size else 0
+
+
+def is_better(changes: Collection[int], f: int) -> bool | None:
+    """Whether the trimmed mean of the sites' changes is negative; None if all of them may be false.
+
+    So a model wins if all honest sites find it better, and loses if none does. Up to 2f sites must be unanimous; that
+    keeps the guarantee if 2f honest sites take part. Integers give every machine the same answer.
+    """
+    if len(changes) <= f:
+        return None
+    ordered = sorted(changes)
+    return sum(ordered[f : len(ordered) - f] or ordered[-1:]) < 0

@@ -1,0 +1,58 @@
+"""Measures the live model on a site's held-out data."""
+
+from collections.abc import Callable
+from typing import Protocol
+
+from p2pnode.errors import Interrupted
+from p2pnode.monitoring.phase_timer import PhaseTimer
+from p2pnode.node.rounds.scores.claims import Score
+from p2pnode.training.learner import Learner
+from p2pnode.training.scoring import Evaluation
+from p2pnode.training.trainer import Trainer
+
+
+class Examiner(Protocol):
+    """Of the built-in trainer or of a loop. The worker's thread makes the calls, between the learner's."""
+
+    def score(self, step: int, *, whole: bool = False, common: bool = True) -> Score | None:
+        """Of the live model, after so many rounds; None if the site cannot tell.
+
+        Args:
+            whole: on all held-out data. Else always on the same part of them.
+            common: False if the model is not the network's present one.
+        """
+
+    def local_score(self, step: int) -> Score | None:
+        """After `Learner.add_update`: of the model that the site has trained in this round."""
+
+    def handed_in(self, step: int) -> Score | None:
+        """What the script has measured by itself of the common model after so many rounds."""
+
+
+class TrainerExaminer:
+    """Scores on the test data of a task, or on the first `limit` of them.
+
+    Attributes:
+        whole: the last evaluation on all of them.
+    """
+
+    def __init__(self, trainer: Learner, limit: int, stopped: Callable[[], bool], phases: PhaseTimer) -> None:
+        self._trainer, self._limit, self._stopped, self._phases = trainer, limit, stopped, phases
+        self.whole: Evaluation | None = None
+
+    def score(self, step: int, *, whole: bool = False, common: bool = True) -> Score | None:
+        if not isinstance(self._trainer, Trainer):
+            return None
+        with self._phases.during("evaluation"):
+            seen, task = self._trainer.evaluate(None if whole else self._limit, self._stopped), self._trainer.task
+        if self._stopped():  # it covers only part of the data
+            raise Interrupted("the node stops")
+        if whole:
+            self.whole = seen
+        return Score(seen.loss, seen.samples, dict(seen.metrics), held_out=task.test is not task.train)
+
+    def local_score(self, step: int) -> None:
+        """The trainer is back at θ. `compare` trains a model at the site alone."""
+
+    def handed_in(self, step: int) -> None:
+        """A task has no script."""

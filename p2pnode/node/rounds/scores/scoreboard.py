@@ -1,0 +1,245 @@
+"""Lets a network judge its own model. `fit`, tasks, tables and `attach` all use this.
+
+A round starts from the common model θ. If a score is due, each site measures θ on its held-out data before it trains,
+and appends the score to its update. So scores are signed and agreed like updates, and all nodes decide on the same
+list while they still hold θ. After training come up to three closing rounds:
+
+1. `choosing`, with `keep_best`: the last model meets the best one, and the winner is the model to export.
+2. `pooling`, if the model has buffers or frozen weights: see `FinalModel`.
+3. `exporting`: the sites score the model as it is exported.
+
+A network that shares no scores has only the second. Its sites still score the model for themselves.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.scoring import default_interval
+from p2pnode.node.rounds.scores import verdicts
+from p2pnode.node.rounds.scores.best import BestRound
+from p2pnode.node.rounds.scores.claims import TRAILER_BYTES, Claim, Score, change, decode, encode
+from p2pnode.node.rounds.scores.examiner import Examiner
+from p2pnode.node.rounds.scores.record import Entry, Record
+from p2pnode.node.rounds.scores.verdicts import Verdict
+from p2pnode.protocols.header import PeerId, Slot
+from p2pnode.protocols.rounds.plan import CLOSING, TRAINING
+from p2pnode.training.learner import Learner
+from p2pnode.vectors import Vector
+
+FLATTERING = "This round was chosen on the same data, so its scores are flattering. Test it on other data."
+
+_RECORD, _CLOSED = "scores", "closing_scores"
+"""Names in a checkpoint."""
+
+
+class Scoreboard:
+    """One node's part. For each round, its replica calls `examine`, trains, takes the `trailer`, and later `apply`.
+
+    Args:
+        pools: whether the network has the round of `FinalModel`.
+        measured: receives each of this site's scores of the common model, with its round.
+
+    Attributes:
+        every: rounds between two scores.
+        best: None without `keep_best`.
+        pooling: the kind of the round of `FinalModel`, if there is one.
+        exported: this site's score of the exported model, on all its held-out data.
+        summary: all scores as JSON. It is replaced, never changed, so any thread may read it.
+        tamper: lets a Byzantine node change its claim about a round.
+    """
+
+    def __init__(
+        self,
+        genesis: Genesis,
+        config: NodeConfig,
+        learner: Learner,
+        examiner: Examiner,
+        *,
+        pools: bool,
+        measured: Callable[[int, Score], None] = lambda _step, _score: None,
+    ) -> None:
+        self._learner, self._examiner, self._measured = learner, examiner, measured
+        self._names, self._me = [member.name for member in genesis.members], config.name
+        self._f, self._first_step, self._steps = genesis.f, genesis.first_step, genesis.training.steps
+        self._shared, self._shares = bool(genesis.score_every), config.share_scores
+        self.every = genesis.score_every or default_interval(self._steps)
+        self._on_the_way = config.evaluate_every > 0 or genesis.keep_best
+        self.best = BestRound(learner.length, genesis.f, genesis.stop_after) if genesis.keep_best else None
+        self._choosing = CLOSING if genesis.keep_best else None
+        self.pooling = CLOSING + genesis.keep_best if pools else None
+        self._exporting = CLOSING + genesis.keep_best + pools if self._shared else None
+        self._closed = np.zeros(1 + TRAILER_BYTES * len(self._names) if self._shared else 0, np.uint8)
+        """Whether an earlier round beat the last one, and each member's trailer on the exported model."""
+        self.record = Record()
+        self.exported: Score | None = None
+        self.tamper: Callable[[int, Claim | None], Claim | None] = lambda _step, claim: claim
+        self._own: Score | None = None
+        self._publish(Slot(0))
+
+    @property
+    def trailers(self) -> dict[int, int]:
+        """The bytes that follow the body in each kind of round, if any do."""
+        kinds = (TRAINING, self._choosing, self._exporting) if self._shared else ()
+        return {kind: TRAILER_BYTES for kind in kinds if kind is not None}
+
+    @property
+    def exported_round(self) -> int:
+        """The round whose model is exported, once that is chosen."""
+        return self._steps if self.best is None or not self._closed[0] else self.best.round or 0
+
+    @property
+    def final_claims(self) -> dict[str, Score]:
+        """The agreed scores of the exported model."""
+        claims = (decode(row.tobytes()) for row in self._closed[1:].reshape(-1, TRAILER_BYTES))
+        return {name: claim.score for name, claim in zip(self._names, claims, strict=False) if claim is not None}
+
+    def is_due(self, step: int) -> bool:
+        """Whether this site scores the model after so many rounds."""
+        return self._on_the_way and (step % self.every == 0 or step == self._first_step)
+
+    def lacks_own(self, step: int) -> bool:
+        return self.is_due(step) and self.record.rounds.get(step, Entry()).own is None
+
+    # A round.
+
+    def examine(self, slot: Slot, model: Vector) -> None:
+        """Score the learner's model if that is due. `model` is θ."""
+        step, kind, self._own = slot.step, slot.exchange, None
+        if kind == self._choosing or (kind == TRAINING and self.is_due(step)):
+            self._note(step, self._examiner.score(step))
+            if self._own is not None:
+                self._recall_best(model)
+        elif kind == self.pooling and self._learner.norm_layers:
+            self.record.unpooled = self._examiner.score(step)
+        elif kind == self._exporting:
+            self._own = self.exported = self._examiner.score(step, whole=True)
+
+    def trailer(self, slot: Slot, *, trained: bool) -> bytes:
+        """What follows the body of the node's payload."""
+        step, at_best = slot.step, self.record.at_best
+        if slot.exchange == TRAINING:
+            self._note(step, self._examiner.handed_in(step))
+            if trained and step == self._steps - 1:
+                self.record.local = self._examiner.local_score(step)
+        if slot.exchange not in self.trailers:
+            return b""
+        claim = None
+        if self._own is not None and self._shares:
+            compared = self.best is not None and at_best is not None and at_best[0] == self.best.round
+            claim = Claim(self._own, change(self._own.loss, at_best[1]) if at_best and compared else None)
+        return encode(self.tamper(step, claim))
+
+    def apply(self, slot: Slot, trailers: Mapping[PeerId, bytes], model: Vector) -> bool:
+        """Take a round's agreed trailers, before θ moves. Returns whether a checkpoint should follow."""
+        step, best = slot.step, self.best
+        if slot.exchange == self._exporting:
+            for member, trailer in trailers.items():
+                self._closed[1:].reshape(-1, TRAILER_BYTES)[member] = np.frombuffer(trailer, np.uint8)
+            return False
+        claims = {self._names[member]: claim for member, one in trailers.items() if (claim := decode(one)) is not None}
+        if not claims:
+            return False
+        sites, changes = {name: one.score for name, one in claims.items()}, [one.change for one in claims.values()]
+        own = self.record.rounds.get(step, Entry()).own or sites.get(self._me)  # a restart may have lost it
+        self.record.add(step, Entry(own, sites), best and best.round)
+        if best is not None and slot.exchange == self._choosing:
+            self._closed[0] = best.round is not None and not best.is_beaten(changes)
+        elif best is not None and best.challenge(step, model, changes, counts=step % self.every == 0):
+            best.keep_own(self._learner)
+            self.record.kept, self.record.at_best = step, own and (step, own.loss)
+            self._publish(slot)
+            return bool(best.own)  # no peer can supply them after a crash
+        self._publish(slot)
+        return False
+
+    def closed(self, slot: Slot) -> None:
+        """After `apply` in a closing round of scores."""
+        if slot.exchange == self._choosing:
+            self.resume(Slot(slot.step, slot.exchange + 1))
+
+    def resume(self, position: Slot) -> None:
+        """The learner has θ of this round. Give it the best model, if the network has chosen that to export."""
+        if self.best is not None and self._closed[0]:
+            self.best.load(self._learner, with_own=self.record.kept == self.best.round)
+        self._publish(position)
+
+    def conclude(self, position: Slot) -> Score | None:
+        """Score the exported model, unless that is done. Returns its score on the data of the earlier ones."""
+        self.exported = self.exported or self._examiner.score(self._steps, whole=True)
+        self._publish(position, final=True)
+        earlier = next((entry.own for entry in self.record.rounds.values() if entry.own), None)
+        if self.exported is None or earlier is None or earlier.samples == self.exported.samples:
+            return self.exported
+        return self._examiner.score(self._steps)
+
+    def verdicts(self, exported: Score | None) -> list[Verdict]:
+        """On the exported model, of which this is the score from `conclude`."""
+        record, found = self.record, []
+        claims = {name: score for name, score in self.final_claims.items() if name != self._me}
+        if exported is not None:
+            found += verdicts.of_own_scores(record, exported, keep_best=self.best is not None)
+        found = found or list(verdicts.of_claims(record, claims, self._f))
+        if self.best is not None:
+            found += verdicts.of_the_choice(record, self._f, chosen=self.best.round is not None)
+        if exported is None and not claims and self.exported_round not in record.rounds:
+            found.append(verdicts.NOT_CHECKED)
+        return found
+
+    # The state.
+
+    def common(self) -> dict[str, NDArray[Any]]:
+        """Its part of the common state."""
+        return {**({} if self.best is None else self.best.common()), _CLOSED: self._closed}
+
+    def own_state(self) -> dict[str, NDArray[Any]]:
+        """What else a checkpoint needs."""
+        return {_RECORD: np.frombuffer(self.record.dump(), np.uint8), **({} if self.best is None else self.best.own)}
+
+    def restore(self, tensors: dict[str, NDArray[Any]], *, same_network: bool) -> None:
+        """Take `own_state` from a checkpoint. The closing rounds of a previous network count for nothing."""
+        if _RECORD in tensors:
+            self.record = Record.load(tensors.pop(_RECORD).tobytes())
+        if self.best is not None:
+            self.best.restore_own(tensors)
+        if self._shared and not same_network:
+            tensors[_CLOSED] = np.zeros_like(self._closed)
+        if not same_network and self._first_step < self._steps:
+            self.record.local = self.record.unpooled = None
+
+    def _note(self, step: int, score: Score | None) -> None:
+        if score is not None:
+            self._own, best = score, self.best and self.best.round
+            self.record.add(step, replace(self.record.rounds.get(step, Entry()), own=score), best)
+            self._measured(step, score)
+            self._publish(Slot(step))
+
+    def _recall_best(self, model: Vector) -> None:
+        """Score the best model if this site has not: it joined later, or was away."""
+        best, at_best = self.best, self.record.at_best
+        if best is None or best.round is None or (at_best is not None and at_best[0] == best.round):
+            return
+        best.load(self._learner, with_own=False)
+        try:
+            score = self._examiner.score(best.round, common=False)
+        finally:
+            self._learner.adopt(torch.from_numpy(model))
+        self.record.at_best = score and (best.round, score.loss)
+
+    def _publish(self, position: Slot, *, final: bool = False) -> None:
+        best, last = self.best, Entry(self.exported, self.final_claims)
+        chosen = best and (self.exported_round if position > Slot(self._steps, CLOSING) else best.round)
+        self.summary: dict[str, Any] = {
+            "every": self.every,
+            "shared": self._shared,
+            "rounds": [entry.shown(step) for step, entry in sorted(self.record.rounds.items())],
+            "final": last.shown(self.exported_round) if final and last != Entry() else None,
+            "best": None if best is None or best.round is None else {"round": chosen, "note": FLATTERING},
+            "stopped_after": best and best.stopped_after,
+        }

@@ -1,0 +1,138 @@
+"""Says if the exported model is bad, and what the likely cause is. Verdicts are warnings, and decide nothing."""
+
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Literal
+
+from p2pnode.node.rounds.scores.claims import WORST, Score, change, is_better
+from p2pnode.node.rounds.scores.record import Record
+from p2pnode.sitedata.wording import listed
+
+_MUCH = 0.15 * WORST
+"""The `change` to a loss that is 35 % higher."""
+
+_OF_THE_GAIN = 0.1
+"""A much worse model has also lost this share of the gain since the start. Tiny losses double by chance."""
+
+_SAME_ACCURACY, _OTHER_ACCURACY = 0.02, 0.1
+"""Up to the first difference a higher loss is only overconfidence. From the second on, the loss does not matter."""
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """What is wrong with the exported model; `text` has the figures, the likely cause and the remedy."""
+
+    kind: Literal["no better", "worse than earlier", "worse than local", "not checked", "not chosen"]
+    text: str
+
+
+NOT_CHECKED = Verdict(
+    "not checked",
+    "nobody checked the model: this site has no score of it, and no peer shared one. Remedy: give "
+    'attach(…, evaluate=function), where function(model) returns {"loss": …} on held-out data',
+)
+
+
+def of_own_scores(record: Record, exported: Score, *, keep_best: bool) -> Iterator[Verdict]:
+    """Compare this site's score of the exported model with its earlier ones, on the same data."""
+    rounds = {step: entry.own for step, entry in record.rounds.items() if entry.own is not None}
+    initial, local, unpooled = rounds.pop(0, None), record.local, record.unpooled
+    step, earlier = _lowest(rounds)
+    fell = earlier is not None and _is_much_worse(exported, earlier, initial)
+    lags = local is not None and _is_much_worse(exported, local, initial)
+    if unpooled is not None and _is_much_worse(exported, unpooled, initial):
+        cause = (
+            f"With this site's own BatchNorm statistics it has {_figures(unpooled)}, so the pooled ones do not fit "
+            "these data. Remedy: name the BatchNorm layers in personal=, or use GroupNorm"
+        )
+        yield Verdict("worse than local", f"the exported model has {_figures(exported)} at this site. {cause}")
+        return
+    if fell and keep_best:
+        cause = "The other sites found another round better. Remedy: if your data differ from theirs, use personal="
+    elif fell:
+        cause = (
+            f"Training probably diverged or overfitted after round {step}. Remedy: lower the learning rate, or create "
+            "the network with --keep-best"
+        )
+    elif lags:
+        cause = (
+            "The sites' data probably differ much, or the outer step overshoots. Remedy: keep a layer at the site by "
+            "personal=, or try --outer-momentum 0"
+        )
+    else:
+        cause = (
+            "The learning rate is probably too high or too low, or the sites' labels or scales disagree. Remedy: check "
+            "these, and that the model learns at this site alone"
+        )
+    found = f"at this site the exported model has {_figures(exported)}"
+    if initial is not None and _is_no_better(exported, initial):
+        yield Verdict("no better", f"{found}, no better than the initial one with {_figures(initial)}. {cause}")
+    elif fell and earlier is not None:
+        yield Verdict("worse than earlier", f"{found}, much worse than round {step} with {_figures(earlier)}. {cause}")
+    elif lags and local is not None:
+        yield Verdict("worse than local", f"{found}, much worse than its local model with {_figures(local)}. {cause}")
+
+
+def of_claims(record: Record, exported: Mapping[str, Score], f: int) -> Iterator[Verdict]:
+    """The same by what these peers claim."""
+    start = record.rounds[0].sites if 0 in record.rounds else {}
+    both = [name for name in exported if name in start]
+    if is_better([1 if _is_no_better(exported[name], start[name]) else -1 for name in both], f) is False and (
+        len(both) > 2 * f
+    ):
+        yield Verdict(
+            "no better",
+            "most peers find the exported model no better than the initial one. The learning rate is probably too high "
+            "or too low, or the sites' labels or scales disagree. Remedy: see their verdicts",
+        )
+        return
+    worse = []
+    for name, score in exported.items():
+        step, earlier = _lowest({step: one.sites[name] for step, one in record.rounds.items() if name in one.sites})
+        if earlier is not None and _is_much_worse(score, earlier, start.get(name)):
+            worse.append(f"{name} ({_figures(score)}; in round {step} {_figures(earlier)})")
+    if worse:
+        yield Verdict(
+            "worse than earlier",
+            f"by their own claims, the exported model is much worse than an earlier one at {listed(worse)}. Remedy: "
+            "see the likely cause in these sites' results",
+        )
+
+
+def of_the_choice(record: Record, f: int, *, chosen: bool) -> Iterator[Verdict]:
+    """With `keep_best`: whether enough sites took part."""
+    most = max((len(entry.sites) for entry in record.rounds.values()), default=0)
+    remedy = f"Remedy: let at least {2 * f + 1} sites score the model, and share their scores"
+    if not chosen:
+        yield Verdict("not chosen", f"keep-best: too few sites shared scores, so the model is the last one. {remedy}")
+    elif 0 < most <= 2 * f:
+        yield Verdict("not chosen", f"keep-best: only {most} sites shared scores, so each had a veto. {remedy}")
+
+
+def _lowest(scores: Mapping[int, Score]) -> tuple[int, Score | None]:
+    usable = [(step, score) for step, score in scores.items() if math.isfinite(score.loss)]
+    return min(usable, key=lambda pair: pair[1].loss) if usable else (0, None)
+
+
+def _accuracy_lost(score: Score, other: Score) -> float:
+    """NaN if either has none. It may be stated in per cent."""
+    one, two = (each.metrics.get("accuracy", math.nan) for each in (score, other))
+    return (two - one) / (100 if max(one, two) > 1 else 1)
+
+
+def _is_no_better(score: Score, initial: Score) -> bool:
+    return change(score.loss, initial.loss) >= 0 and not _accuracy_lost(score, initial) < -_OTHER_ACCURACY
+
+
+def _is_much_worse(score: Score, other: Score, initial: Score | None) -> bool:
+    lost, gain = _accuracy_lost(score, other), 0.0 if initial is None else initial.loss - other.loss
+    if lost >= _OTHER_ACCURACY and score.loss > other.loss:
+        return True
+    small = math.isfinite(gain) and score.loss - other.loss < _OF_THE_GAIN * gain
+    return change(score.loss, other.loss) > _MUCH and not small and not lost <= _SAME_ACCURACY
+
+
+def _figures(score: Score) -> str:
+    accuracy = score.metrics.get("accuracy")
+    return f"loss {score.loss:.4g}" + ("" if accuracy is None else f" and accuracy {accuracy:.3f}")

@@ -1,0 +1,142 @@
+import json
+import math
+import random
+
+import numpy as np
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch import nn
+
+from p2pnode.errors import ConfigError
+from p2pnode.loop.evaluation import measure
+from tests.loops import EXACT, Loop, a_model, homes_for, results, started, vector, warnings_of
+
+HELD_OUT = torch.randn(64, 4, generator=torch.Generator().manual_seed(9))
+
+
+def error(model, x=HELD_OUT):
+    return {"loss": (model(x) - x.sum(1, keepdim=True)).square().mean(), "samples": len(x)}
+
+
+def normalised():
+    return nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(0.1), nn.Linear(8, 1))
+
+
+def test_sites_agree_on_each_score_and_on_that_of_the_exported_model_over_all(tmp_path):
+    model, parts = normalised(), HELD_OUT.split([40, 16, 8])
+    homes = homes_for(model, tmp_path, 3, rounds=4, scoring={"score_every": 2})
+    with homes[2].config.open("a") as file:
+        file.write("share_scores = false\n")
+    loops = [Loop(model, seed) for seed in range(3)]
+    runs = (started(loops[i].run, homes[i], evaluate=lambda one, i=i: error(one, parts[i])) for i in range(3))
+    scores = [network.result.scores for network in results(runs)]
+    assert [entry["round"] for entry in scores[0]["rounds"]] == [0, 2]
+    assert scores[0]["rounds"][0]["sites"]["node1"]["loss"] == error(model.eval(), parts[1])["loss"].item()
+    exported = normalised().eval()
+    exported.load_state_dict(load_file(homes[0].model))
+    for own, part in zip(scores, parts, strict=True):
+        assert list(own["final"]["sites"]) == ["node0", "node1"]
+        assert own["final"]["own"]["loss"] == error(exported, part)["loss"].item()
+        assert own["final"]["all"] == scores[0]["final"]["all"]
+    assert scores[0]["final"]["all"]["loss"] == pytest.approx(error(exported, HELD_OUT[:56])["loss"].item())
+
+
+def test_function_changes_neither_modes_nor_buffers_nor_randomness():
+    def draws():
+        return torch.rand(1).item(), np.random.rand(), random.random()
+
+    def careless(model):
+        assert not model.training
+        assert not torch.is_grad_enabled()
+        return {"draws": sum(draws()), **error(model.train()), "table": np.eye(2), "name": "text"}
+
+    def seed():
+        torch.manual_seed(0), np.random.seed(0), random.seed(0)
+
+    model = normalised()
+    model[2].eval()
+    seed()
+    expected = draws()
+    seed()
+    assert list(measure(careless, model).metrics) == ["draws"]
+    assert draws() == expected
+    assert [layer.training for layer in model] == [True, True, False, True]
+    assert not model[1].running_mean.any()
+
+
+@pytest.mark.parametrize("function", [lambda _: 1 / 0, lambda _: 0.3, lambda _: {"val_loss": 0.3}])
+def test_function_that_never_works_is_refused_at_the_first_step(tmp_path, function):
+    [home], loop = homes_for(model := a_model(), tmp_path), Loop(model)
+    with pytest.raises(ConfigError, match=r"evaluate: .* Remedy"), loop.attach(home, evaluate=function):
+        loop.train()
+
+
+def test_function_may_need_the_block_and_may_fail_later_without_changing_the_training(tmp_path):
+    model = a_model()
+    plain, scored = (homes_for(model, tmp_path / name, rounds=4, **EXACT)[0] for name in "ab")
+
+    def evaluate(module):
+        return error(module) if network.round in (0, 4) else {"loss": math.nan} if network.round == 1 else [][0]
+
+    (other := Loop(model)).run(plain)
+    with (loop := Loop(model)).attach(scored, evaluate=evaluate) as network:
+        loop.train(16)
+    assert torch.equal(loop.vector, other.vector)
+    losses = [entry["own"]["loss"] for entry in network.result.scores["rounds"]]
+    assert losses == [error(model)["loss"].item(), None]
+    assert network.result.loss == error(loop.model)["loss"].item()
+    assert ["IndexError" in text for text in warnings_of(scored)] == [True]
+
+
+def test_handed_in_score_is_shared_only_if_it_is_of_the_common_model(tmp_path):
+    [home], loop = homes_for(model := a_model(), tmp_path, scoring={"score_every": 2}), Loop(model)
+    with loop.attach(home) as network:
+        assert network.score_due
+        assert network.score(loss=3.0)
+        assert not network.score_due
+        loop.train(4)
+        assert (network.common, network.score_due) == (True, False)
+        loop.train(5)
+        assert not network.score(loss=2.0)
+        loop.train(3)
+    assert [(one["round"], one["all"]["loss"]) for one in network.result.scores["rounds"]] == [(0, 3.0)]
+    assert [verdict["kind"] for verdict in json.loads(home.result.read_text())["verdicts"]] == ["not checked"]
+    network.report(loss=1.0)
+    assert network.result.verdicts == ()
+
+
+def test_recipe_without_a_common_model_scores_the_final_one(tmp_path):
+    [home], loop = homes_for(model := a_model(), tmp_path, name="dsgd"), Loop(model)
+    assert loop.run(home, evaluate=error).result.loss == error(loop.model)["loss"].item()
+
+
+def test_keep_best_ends_with_the_personal_layers_and_statistics_of_the_best_round(tmp_path):
+    model = normalised()
+    homes = homes_for(model, tmp_path, 2, rounds=6, personal="3", scoring={"keep_best": True})
+
+    def run(loop, home):
+        seen = {}
+
+        def evaluate(module):
+            seen.setdefault(len(seen), (vector(module), module[1].running_mean.clone()))
+            return error(module)
+
+        with loop.attach(home, personal="3", evaluate=evaluate) as network:
+            while not network.finished:
+                loop.optimizer.param_groups[0]["lr"] = 0.02 if network.round < 3 else 50.0
+                loop.train()
+        assert network.best_round == 3
+        assert torch.equal(loop.vector, seen[3][0])
+        assert network.result.certified
+        return seen[3][1]
+
+    loops = [Loop(model, seed) for seed in range(2)]
+    means = results(started(run, loop, home) for loop, home in zip(loops, homes, strict=True))
+    torch.testing.assert_close(loops[0].model[1].running_mean, sum(means) / 2)
+    again = Loop(model)
+    waiting = started(Loop(model).run, homes[1], personal="3")
+    again.run(homes[0], personal="3")
+    results([waiting])
+    for name, tensor in loops[0].model.state_dict().items():
+        assert torch.equal(again.model.state_dict()[name], tensor), name
