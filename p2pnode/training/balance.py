@@ -1,6 +1,6 @@
 """Corrects a site's draws and its loss for its skew of labels, so that all sites train towards the same model.
 
-A site with n_c samples of class c draws that class in proportion to √n_c; call these shares q. In training only, it
+A site with n_c samples of class c draws that class in proportion to ∛n_c; call these shares q. In training only, it
 adds log(q_c / π_c) to the logits, where π are the shares of the classes in the whole network. By Bayes' rule, the best
 logits are then those for π at every site. So the model needs no correction afterwards, and honest updates lie closer
 together, which leaves an attacker less room.
@@ -29,9 +29,12 @@ Shares: TypeAlias = tuple[float, ...] | Callable[[], tuple[float, ...]] | None
 """Numbers in proportion to the network's samples: stated, one for each class; or a cheap function that returns those
 counted so far. None: equal shares."""
 
-_FLOOR, _FLOOR_PER_CLASS = 0.3, 0.03
-"""The floor of q, relative to that of a site with the network's shares. It lowers the probability of a class that many
-sites lack. So it is smaller with few classes, where a site that lacks one has little to say."""
+_POWER = 1 / 3
+"""Of the counts in the draws. At 1, sites learn their rare classes slowly; at 0, they memorise a few samples."""
+
+_FLOOR = 0.05
+"""The floor of q, relative to that of a site with the network's shares. A higher one brings the skew back, and lowers
+the probability of a class that many sites lack."""
 
 _UNREPORTED = 0.1
 """The share of a class that only this site knows of, relative to its share here."""
@@ -95,11 +98,12 @@ class Balance:
     """
 
     def __init__(self, classes: Tensor, shares: Shares = None, weights: Tensor | None = None) -> None:
-        self.counts, self._roots = counts_of(classes), counts_of(classes, weights).sqrt()
-        if not self._roots.any():
+        self.counts, masses = counts_of(classes), counts_of(classes, weights)
+        if not masses.any():
             raise ConfigError(f"balance: none of this site's samples has a class. Remedy: label them, {_LEAVE_OUT}")
         own = (classes >= 0).double() * (1 if weights is None else weights)
-        self.weights = torch.where(own > 0, own / self._roots[classes.clamp(min=0)], 0)
+        self._drawn = masses**_POWER
+        self.weights = torch.where(own > 0, own * (self._drawn / masses)[classes.clamp(min=0)], 0)
         self.shares = shares
         self._last: tuple[object, Tensor] | None = None
 
@@ -136,10 +140,10 @@ class Balance:
         given = torch.ones(classes) if shares is None else torch.tensor(shares[:classes])  # a liar may report more
         common, own, drawn = (
             functional.pad(one.double() / (one.sum() or 1), (0, classes - len(one)))
-            for one in (given, self.counts, self._roots)
+            for one in (given, self.counts, self._drawn)
         )
         common = torch.where(common > 0, common, _UNREPORTED * own)
-        floor = min(_FLOOR, _FLOOR_PER_CLASS * classes) * common.sqrt() / common.sqrt().sum()
+        floor = _FLOOR * common**_POWER / (common**_POWER).sum()
         return torch.where(common > 0, torch.maximum(drawn, floor) / common, 1).log()
 
     def adjust(self, logits: Tensor) -> Tensor:

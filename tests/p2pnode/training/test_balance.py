@@ -77,9 +77,9 @@ def test_loss_is_unchanged_in_evaluation_and_without_the_option():
     assert risk(advance(plain, range(30)).module) == pytest.approx(0.1, rel=0.02)
 
 
-def test_classes_are_drawn_by_the_roots_of_their_counts_and_unlabelled_samples_never():
+def test_classes_are_drawn_by_the_cube_roots_of_their_counts_and_unlabelled_samples_never():
     weights = Balance(torch.cat([LABELS, torch.tensor([-100])])).weights
-    assert float(weights[90:100].sum() / weights.sum()) == pytest.approx(0.25)
+    assert float(weights[90:100].sum() / weights.sum()) == pytest.approx(1 / (1 + 9 ** (1 / 3)))
     assert weights[-1] == 0
 
 
