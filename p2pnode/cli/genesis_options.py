@@ -149,6 +149,7 @@ def genesis_values(
         "expel": learning.expel,
         "certify": learning.certify,
         **{name: getattr(learning, name) for name in scoring.SETTINGS},
+        **{name: getattr(learning, name) or value for name, value in (spec.scoring if spec else {}).items()},
         "training": {
             "task": defaults.name,
             "alpha": learning.alpha,

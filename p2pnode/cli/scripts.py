@@ -19,6 +19,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.loop import environment
 from p2pnode.loop.description import Description, describe
 from p2pnode.loop.fitness import require_fit
+from p2pnode.loop.wishes import Wishes
 from p2pnode.monitoring.activity import reminding
 from p2pnode.training.registry import TaskDefaults
 
@@ -121,12 +122,23 @@ def script_spec(
     rounds = ROUNDS if found.steps is None else math.ceil(found.steps / local_steps)
     if learning.steps is None:
         print_status("[bold]rounds[/]", f"{rounds}, of {local_steps} optimizer steps; see --steps and --local-steps")
+    if found.thawed:
+        print_status(
+            "[yellow]note[/]",
+            f"the members also exchange {found.thawed:,} frozen parameters, so that the script can unfreeze them. If "
+            "it never does, give attach unfreeze=False",
+        )
+    wished = Wishes(**found.wishes).settings(learning.steps or rounds, local_steps, learning.score_every)
+    scoring = wished if RECIPES[recipe].consensus else {}
+    if scoring:
+        stops = ", and stops when its scores no longer improve" if "stop_after" in scoring else ""
+        print_status("[yellow]note[/]", f"as the script asks, the network keeps its best model{stops}")
     from p2pnode.node.runtime.task_setup import TaskSpec
 
     name = next((Path(word).name for word in command if word.endswith(".py") and ":" not in word), "script")
     # Batch and rate serve only members that use p2pnode.fit. The outer step assumes this momentum, which is Adam's.
     defaults = TaskDefaults(name, "a script", False, rounds, local_batch=32, momentum=0.9, lr=0.01, lr_decay_every=0)
-    spec = TaskSpec(defaults, None, found.model, start, own_optimiser=True, personal=found.personal)
+    spec = TaskSpec(defaults, None, found.model, start, own_optimiser=True, personal=found.personal, scoring=scoring)
     return replace(spec, planned=found.steps is not None, opponents=found.opponents, balanced=found.balanced), found
 
 

@@ -1,11 +1,16 @@
 """Lets a Lightning `Trainer` join a network: `Trainer(…, callbacks=[P2PNodeCallback()])`."""
 
+import copy
 import math
 import re
 import sys
-from collections.abc import Sized
+from collections.abc import Mapping, Sized
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+import torch
 
 import p2pnode
 from p2pnode.errors import ConfigError
@@ -16,12 +21,17 @@ if not TYPE_CHECKING and "pytorch_lightning" in sys.modules and "lightning" not 
 else:
     from lightning.pytorch import Callback, LightningModule, Trainer
 
+_STAGES = {"val": "val(?:id|idation)?", "test": "test"}
+"""How scripts name the metrics of a stage, before or after a separator."""
+
 
 class P2PNodeCallback(Callback):
     """Attaches a node for the time of `Trainer.fit`, which returns with the network's final model.
 
-    A batch in which any optimizer stepped is one local step. The trainer stops when the network finishes. Metrics named
-    `val_…` or `test_…` appear in the node's status and result.
+    A batch in which any optimizer stepped is one local step. The trainer stops when the network finishes. Validation
+    and checkpoints have the network's common model. The validation also runs, unseen by callbacks and loggers, whenever
+    the network wants a score; it must log `val_loss`. Metrics named `val_…` or `test_…` appear in the node's status and
+    result. `EarlyStopping`, and a `ModelCheckpoint` that monitors that loss, become decisions of a new network.
 
     Args:
         home, options: as in `p2pnode.attach`.
@@ -35,6 +45,8 @@ class P2PNodeCallback(Callback):
         self._options = {"home": home, **options}
         self._attached = False
         self._counted = self._steps_left = 0
+        self._showing: ExitStack | None = None
+        self._scored = False
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         for part in (trainer.strategy, *getattr(trainer, "callbacks", ())):
@@ -46,13 +58,28 @@ class P2PNodeCallback(Callback):
         if trainer.max_steps > 0:  # it counts the steps of all optimizers, as global_step does
             steps = min(steps, math.ceil(trainer.max_steps / optimizers))
         steps -= trainer.global_step // optimizers
-        known = {
+        known: dict[str, Any] = {
             "steps": steps if isinstance(steps, int) and steps > 0 else None,
             "samples": len(data) if isinstance(data, Sized) else None,
         }
+        if _kinds(trainer, "BaseFinetuning"):
+            known["unfreeze"] = True
+        self._scored = False
+        if trainer.enable_validation:
+            waits = [each.patience * _interval(trainer) for each in _judges(trainer, "EarlyStopping")]
+            keeps = any(_name(each.monitor, "val") == "loss" for each in _judges(trainer, "ModelCheckpoint"))
+            known |= {"evaluate": partial(self._evaluate, trainer), "keep_best": keeps}
+            known |= {"patience": min(waits, default=0) or None}
         options = known | self._options
-        self.network = p2pnode.attach(pl_module, None, **options).__enter__()
+        self.network = p2pnode.attach(pl_module, None, **options)
+        self.network.__enter__()
         self._attached, self._counted, self._steps_left = True, trainer.global_step, options["steps"] or 0
+        for each in _judges(trainer, "EarlyStopping") if self.network.stops_early and self._scored else ():
+            if _name(each.monitor, "val") != "loss":
+                self.network.warn(f"the network stops early by the loss, not by {each.monitor}. Remedy: none")
+
+    def on_train_batch_start(self, trainer: Trainer, *_: Any, **__: Any) -> None:
+        self._show_own()
 
     def on_train_batch_end(self, trainer: Trainer, *_: Any, **__: Any) -> None:
         assert self.network is not None
@@ -62,6 +89,8 @@ class P2PNodeCallback(Callback):
         trainer.should_stop |= self.network.finished
         self.network.step(*trainer.optimizers)
         trainer.should_stop |= self.network.finished
+        for each in _judges(trainer, "EarlyStopping") if self.network.stops_early and self._scored else ():
+            each.wait_count = -1  # all sites stop together, or none
         last_batch = trainer.is_last_batch or trainer.fit_loop.batch_idx + 1 == trainer.num_training_batches
         if 0 <= trainer.max_steps <= self._counted or (last_batch and trainer.current_epoch + 1 == trainer.max_epochs):
             self._leave(None)  # so the last validation and checkpoint have the final model
@@ -70,6 +99,23 @@ class P2PNodeCallback(Callback):
                 f"the network has finished its {self.network.rounds} rounds, and asks the trainer to stop before its "
                 "own end. Remedy: give the network more --steps"
             )
+
+    def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self._show_common()
+        network = self.network
+        if (
+            trainer.state.fn == "fit"
+            and not trainer.sanity_checking
+            and network
+            and network.finished
+            and network.keeps_best
+        ):
+            for each in _judges(trainer, "ModelCheckpoint"):
+                if _name(each.monitor, "val") == "loss":  # the final model is the network's best, and displaces all
+                    each.best_k_models = dict.fromkeys(each.best_k_models, torch.tensor(math.inf))
+
+    def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self._show_common()
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._leave(None)
@@ -85,15 +131,85 @@ class P2PNodeCallback(Callback):
         self._report(trainer, "test")
 
     def _report(self, trainer: Trainer, stage: str) -> None:
-        metrics = {
-            "accuracy" if found[1] == "acc" else found[1]: value
-            for name, value in trainer.callback_metrics.items()
-            if (found := re.fullmatch(f"{stage}[_/](.+)", name))
-        }
-        if self.network is not None and metrics:
+        if self.network is not None and (metrics := _named(trainer.callback_metrics, stage)):
             self.network.report(**metrics)
+
+    def _evaluate(self, trainer: Trainer, _: object) -> dict[str, Any] | None:
+        assert self.network is not None
+        try:
+            metrics = _named(_validated(trainer), "val")
+        except Exception as error:  # the module's hooks may expect that an epoch came before
+            self.network.warn(
+                f"the validation for a score of the network failed: {error!r}. Remedy: let it run at any time"
+            )
+            return None
+        self._scored = "loss" in metrics
+        data = getattr(trainer.val_dataloaders, "dataset", None)
+        return {**metrics, "samples": len(data) if isinstance(data, Sized) else 0} if self._scored else None
+
+    def _show_common(self) -> None:
+        if self._attached and self.network is not None and self._showing is None:
+            self._showing = ExitStack()
+            self._showing.enter_context(self.network.common_model())
+
+    def _show_own(self) -> None:
+        if self._showing is not None:
+            self._showing.close()
+            self._showing = None
 
     def _leave(self, error: type[BaseException] | None) -> None:
         if self._attached and self.network is not None:
             self._attached = False
+            self._show_own()
             self.network.__exit__(error)
+
+
+def _kinds(trainer: Trainer, kind: str) -> list[Any]:
+    """The callbacks of this class, from either package."""
+    return [each for each in getattr(trainer, "callbacks", ()) if kind in (one.__name__ for one in type(each).__mro__)]
+
+
+def _judges(trainer: Trainer, kind: str) -> list[Any]:
+    """Those that monitor a metric of the validation."""
+    return [each for each in _kinds(trainer, kind) if _name(each.monitor, "val")]
+
+
+def _name(logged: str | None, stage: str) -> str | None:
+    """The name of a metric without its stage; None if it is of another."""
+    prefix = _STAGES[stage]
+    found = re.fullmatch(f"{prefix}[_/](.+)|(.+)[_/]{prefix}", logged or "")
+    name = found and (found[1] or found[2])
+    return {"acc": "accuracy", "loss_epoch": "loss"}.get(name, name) if name else None
+
+
+def _named(logged: Mapping[str, Any], stage: str) -> dict[str, Any]:
+    return {name: value for key, value in logged.items() if (name := _name(key, stage))}
+
+
+def _interval(trainer: Trainer) -> int:
+    """The optimizer steps between two validations; 0 if unknown."""
+    batches = (trainer.val_check_batch or math.inf) * (trainer.check_val_every_n_epoch or 1)
+    return math.ceil(batches / trainer.accumulate_grad_batches) if math.isfinite(batches) else 0
+
+
+def _validated(trainer: Any) -> dict[str, Any]:
+    """The metrics of a validation that leaves no trace in the trainer."""
+    loop, module = trainer.fit_loop.epoch_loop.val_loop, trainer.lightning_module
+    connector = type(trainer._logger_connector)(trainer)
+    connector.log_metrics = lambda *_, **__: None
+    unseen = [
+        (trainer, "callbacks", []),
+        (trainer, "_logger_connector", connector),
+        (trainer, "_last_val_time", getattr(trainer, "_last_val_time", 0.0)),
+        (trainer, "state", copy.copy(trainer.state)),
+        (loop, "batch_progress", type(loop.batch_progress)()),
+        (loop, "restarting", False),
+        (module, "_current_fx_name", module._current_fx_name),
+    ]
+    with ExitStack() as afterwards:
+        for owner, name, value in unseen:
+            afterwards.callback(setattr, owner, name, getattr(owner, name, value))
+            setattr(owner, name, value)
+        trainer.validating = True
+        loop.run()
+        return dict(trainer.callback_metrics)

@@ -1,11 +1,23 @@
 """Lets a `transformers.Trainer` join a network: `Trainer(…, callbacks=[P2PNodeCallback()])`."""
 
-from collections.abc import Sized
+import copy
+import inspect
+import statistics
+from collections.abc import Mapping, Sized
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
-from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers import (
+    EarlyStoppingCallback,
+    Trainer,
+    TrainerCallback,
+    TrainerControl,
+    TrainerState,
+    TrainingArguments,
+)
 
 import p2pnode
 from p2pnode.errors import ConfigError
@@ -17,8 +29,9 @@ _training: dict[Path | None, "P2PNodeCallback"] = {}
 class P2PNodeCallback(TrainerCallback):
     """Attaches a node for the time of `Trainer.train`, which returns with the network's final model.
 
-    The trainer stops when the network finishes. Its evaluations appear in the node's status and result. For a
-    model that generates text, they include the perplexity: e to the power of `eval_loss`.
+    The trainer stops when the network finishes. It evaluates and saves the network's common model, and its
+    `eval_dataset` gives the network's scores. For a model that generates text, they include the perplexity: e to the
+    power of `eval_loss`. `load_best_model_at_end` and `EarlyStoppingCallback` become decisions of a new network.
 
     Args:
         home, options: as in `p2pnode.attach`.
@@ -31,48 +44,65 @@ class P2PNodeCallback(TrainerCallback):
         self.network: p2pnode.Network | None = None
         self._options = options
         self._home = None if home is None else Path(home).absolute()
+        self._showing = ExitStack()
+        self._stoppers: list[EarlyStoppingCallback] = []
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **given: Any
     ) -> None:
-        if args.load_best_model_at_end:
-            raise ConfigError(
-                "load_best_model_at_end: it would replace the network's final model by a checkpoint of this site. "
-                "Remedy: turn it off; metric_for_best_model still finds the best checkpoint"
-            )
         if args.deepspeed or args.fsdp:
             raise ConfigError("deepspeed, fsdp: they shard what the node needs whole. Remedy: use DDP within a site")
         if "schedule_free" in args.optim:
             raise ConfigError("optim: it keeps weights of its own, which the node cannot set. Remedy: choose another")
         _training.get(self._home, self).close()
-        data = getattr(given["train_dataloader"], "dataset", None)
-        known = {"steps": max(0, state.max_steps - state.global_step) or None, "samples": _length(data)}
-        self.network = p2pnode.attach(given["model"], None, self._home, **(known | self._options)).__enter__()
+        data, trainer = getattr(given["train_dataloader"], "dataset", None), _running_trainer()
+        known: dict[str, Any] = {"steps": max(0, state.max_steps - state.global_step) or None, "samples": _length(data)}
+        self._stoppers = []
+        if trainer is not None and trainer.eval_dataset is not None:
+            self._stoppers = [
+                each for each in trainer.callback_handler.callbacks if isinstance(each, EarlyStoppingCallback)
+            ]
+            waits = [each.early_stopping_patience * _interval(args, state) for each in self._stoppers]
+            known |= {"evaluate": partial(_evaluate, trainer), "keep_best": args.load_best_model_at_end}
+            known |= {"patience": min(waits, default=0) or None}
+        self.network = network = self._enter(given["model"], known | self._options)
         _training[self._home] = self
+        judged_by = (args.metric_for_best_model or "loss").removeprefix("eval_")
+        if network.keeps_best and judged_by != "loss":
+            network.warn(f"the network chooses its best model by the loss, not by {judged_by}. Remedy: none")
+
+    def on_step_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        self._showing.close()
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **given: Any) -> None:
         assert self.network is not None
         self.network.step(given["optimizer"])
+        for stopper in self._stoppers if self.network.stops_early else ():
+            stopper.early_stopping_patience_counter = -1  # all sites stop together, or none
         if self.network.finished and not control.should_training_stop:
             control.should_training_stop = True
             control.should_save |= args.save_strategy == "steps"  # as the trainer does at its own last step
             control.should_evaluate |= args.eval_strategy == "steps"
         if control.should_training_stop:
             self._leave(None)  # so the last evaluation and checkpoint have the final model
+            if self.network.keeps_best and args.metric_for_best_model and args.eval_strategy != "no":
+                state.best_metric = None  # so that checkpoint is the trainer's best, too
+                control.should_evaluate |= args.eval_strategy == "steps"
+        elif control.should_evaluate or control.should_save:
+            self._showing.enter_context(self.network.common_model())
+
+    def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        if control.should_training_stop:
+            self._leave(None)
+        elif self.network is not None and (control.should_evaluate or control.should_save):
+            self._showing.enter_context(self.network.common_model())
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         self._leave(None)
 
     def on_evaluate(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **given: Any) -> None:
-        metrics = {
-            name.removeprefix("eval_"): value
-            for name, value in given["metrics"].items()
-            if isinstance(value, int | float) and not name.endswith(("epoch", "runtime", "_time", "per_second"))
-        }
-        if "loss" in metrics and _has_loss_of_tokens(given["model"], args):
-            metrics.setdefault("perplexity", torch.tensor(metrics["loss"]).exp().item())
         if self.network is not None:
-            self.network.report(**metrics)
+            self.network.report(**_named(given["metrics"], given["model"], args))
 
     def close(self) -> None:
         """Stop the node of a training that raised an exception, of which `Trainer` tells no callback.
@@ -81,10 +111,66 @@ class P2PNodeCallback(TrainerCallback):
         """
         self._leave(InterruptedError)
 
+    def _enter(self, model: torch.nn.Module, options: Mapping[str, Any]) -> p2pnode.Network:
+        """The trainer calls `train()` before each step, so all BatchNorm layers train and the members pool them.
+
+        The networks of earlier releases know the layers as the script left them.
+        """
+        modes = {layer: layer.training for layer in model.modules()}
+        try:
+            return p2pnode.attach(model.train(), None, self._home, **options).__enter__()
+        except ConfigError as error:
+            if all(modes.values()) or "another than the genesis" not in str(error):
+                raise
+        for layer, training in modes.items():
+            layer.training = training
+        return p2pnode.attach(model, None, self._home, **options).__enter__()
+
     def _leave(self, error: type[BaseException] | None) -> None:
         if _training.get(self._home) is self and self.network is not None:
             del _training[self._home]
+            self._showing.close()
             self.network.__exit__(error)
+
+
+def _running_trainer() -> Trainer | None:
+    """The trainer that calls the callback. It passes only its parts."""
+    frame = inspect.currentframe()
+    while frame is not None and not isinstance(frame.f_locals.get("self"), Trainer):
+        frame = frame.f_back
+    return None if frame is None else frame.f_locals["self"]
+
+
+def _interval(args: TrainingArguments, state: TrainerState) -> int:
+    """The optimizer steps between two evaluations."""
+    by_steps = args.eval_strategy == "steps"
+    return int(state.eval_steps) if by_steps else state.max_steps // max(1, int(state.num_train_epochs))
+
+
+def _evaluate(trainer: Trainer, _: object) -> dict[str, float] | None:
+    """An evaluation of which the trainer's callbacks and history learn nothing."""
+    handler, state = trainer.callback_handler, trainer.state
+    before = handler.callbacks, trainer.control, state.log_history
+    handler.callbacks, trainer.control, state.log_history = [], copy.copy(trainer.control), []
+    try:
+        metrics = _named(trainer.evaluate(), trainer.model, trainer.args)
+    finally:
+        handler.callbacks, trainer.control, state.log_history = before
+    data = trainer.eval_dataset
+    if isinstance(data, dict) and (losses := [metrics[key] for name in data if (key := f"{name}_loss") in metrics]):
+        return {"loss": statistics.fmean(losses), **metrics}
+    return {**metrics, "samples": _length(data) or 0} if "loss" in metrics else None
+
+
+def _named(given: Mapping[str, object], model: object, args: TrainingArguments) -> dict[str, float]:
+    metrics = {
+        name.removeprefix("eval_"): float(value)
+        for name, value in given.items()
+        if isinstance(value, int | float) and not name.endswith(("epoch", "runtime", "_time", "per_second"))
+    }
+    if "loss" in metrics and _has_loss_of_tokens(model, args):
+        metrics.setdefault("perplexity", torch.tensor(metrics["loss"]).exp().item())
+    return metrics
 
 
 def _has_loss_of_tokens(model: object, args: TrainingArguments) -> bool:

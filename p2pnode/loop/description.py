@@ -6,7 +6,7 @@ import shlex
 import subprocess
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -38,6 +38,8 @@ class Description:
         peak_bytes: the memory of its process.
         balanced: whether it called `p2pnode.balance`.
         opponents: whether separate optimizers train parts of the model.
+        wishes: the fields of its `Wishes`.
+        thawed: frozen numbers that are exchanged, since it may unfreeze them.
     """
 
     model: dict[str, Any]
@@ -48,6 +50,8 @@ class Description:
     peak_bytes: int = 0
     balanced: bool = False
     opponents: bool = False
+    wishes: dict[str, Any] = field(default_factory=dict)
+    thawed: int = 0
 
 
 def describe(command: Sequence[str], variables: Mapping[str, str], steps: int = 0) -> tuple[Description, bytes]:

@@ -3,7 +3,8 @@
 Unlike `FlatModel` it moves nothing, so optimizers, DDP's buckets and compiled graphs keep their tensors.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 import torch
 from torch import Tensor, nn
@@ -22,7 +23,9 @@ class LiveModel:
 
     Attributes:
         module: without the wrappers of DDP and torch.compile.
+        wrappers: those of torch.compile, which the script calls.
         length: d.
+        common: the exchanged parameters as `write` last set them, on the CPU; empty before `remember`.
         own: the tensors that training changes and rounds do not exchange: personal parameters and running statistics.
 
     Raises:
@@ -33,12 +36,30 @@ class LiveModel:
     def __init__(self, model: nn.Module, personal: str | None = None) -> None:
         self.module = _unwrapped(model)
         self.personal = personal
+        self.wrappers = [each for each in model.modules() if hasattr(each, "_orig_mod")]
+        self.common: list[Tensor] = []
+        self.thawed_numbers = 0
         self._parallel = [each for each in model.modules() if isinstance(each, nn.parallel.DistributedDataParallel)]
         self._trainable = trainable_parameters(self.module)
         self._exchanged = exchanged_parameters(self.module, personal)
         self.length = sum(parameter.numel() for parameter in self._exchanged.values())
         self.norm_layers = list(norm_layers(self.module).values())
         self._layout = self._present_layout()
+
+    @contextmanager
+    def thawed(self, frozen: Sequence[nn.Parameter]) -> Iterator[None]:
+        """From now on these parameters count as trainable. They are so inside, and frozen again afterwards."""
+        self.thawed_numbers = sum(parameter.numel() for parameter in frozen)
+        try:
+            for parameter in frozen:
+                parameter.requires_grad = True
+            self._trainable = trainable_parameters(self.module)
+            self._exchanged = exchanged_parameters(self.module, self.personal)
+            self.length = sum(parameter.numel() for parameter in self._exchanged.values())
+            yield
+        finally:
+            for parameter in frozen:
+                parameter.requires_grad = False
 
     @property
     def exchanged(self) -> list[nn.Parameter]:
@@ -81,6 +102,14 @@ class LiveModel:
         for values, place in self._chunks():
             values.copy_(vector[place].view(values.shape))
         torch.clear_autocast_cache()  # inside torch.autocast, the next pass would use the old weights
+        if self.common:
+            self.remember()
+
+    def remember(self) -> None:
+        """Take the present parameters as the `common` ones, and from now on those of each `write`."""
+        self.common = self.common or [torch.empty_like(each, device="cpu") for each in self._exchanged.values()]
+        for kept, parameter in zip(self.common, self._exchanged.values(), strict=True):
+            kept.copy_(parameter.detach())
 
     def add_difference(self, base: Tensor, into: Tensor, t: int) -> None:
         """Add how far the parameters have moved since `write(base)`. Its rounding is no part of that.
@@ -104,7 +133,8 @@ class LiveModel:
             if parameter.requires_grad and parameter not in known:
                 raise ConfigError(
                     f"model: {name} was unfrozen, added or replaced after attach, so the members do not exchange it. "
-                    "Remedy: let it be trainable when you attach; you may freeze it for a while afterwards"
+                    "Remedy: give attach unfreeze=True, or the names of such layers, and create the network again. Add "
+                    "or replace layers before attach"
                 )
         if differing := self._layout ^ self._present_layout():
             raise ConfigError(
@@ -151,4 +181,9 @@ def _unwrapped(model: object) -> nn.Module:
     kinds = {type(part).__name__ for part in (*model.modules(), *model.parameters())}
     if kinds & {"FullyShardedDataParallel", "FlatParameter", "DTensor", "DeepSpeedEngine"}:
         raise ConfigError("model: its parameters are sharded, but the node needs all. Remedy: use DDP within a site")
+    if offloaded := next((name for name, each in model.named_parameters() if each.is_meta), None):
+        raise ConfigError(
+            f"model: {offloaded} is offloaded or not loaded, but the node needs all weights. Remedy: load the model "
+            'without offloading, as by device_map="cuda" or "cpu"; a quantized base needs less memory'
+        )
     return model

@@ -4,7 +4,7 @@ import logging
 import os
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Self, SupportsFloat
@@ -16,14 +16,19 @@ from torch.optim import Optimizer
 from p2pnode.config.home import Home
 from p2pnode.errors import EXIT_GOOD, ConfigError, P2PNodeError
 from p2pnode.loop import balancing, environment
+from p2pnode.loop.entry import entering
 from p2pnode.loop.evaluation import Evaluate, Evaluator, score_of
 from p2pnode.loop.live_model import LiveModel
 from p2pnode.loop.node_thread import NodeThread
 from p2pnode.loop.probe import Probe
 from p2pnode.loop.ranks import Ranks
+from p2pnode.loop.signals import Termination
 from p2pnode.loop.site import Position, Site, State
-from p2pnode.loop.steps import NOT_ENTERED, after_each_step, allow_steps, checked, refuse_next_step
+from p2pnode.loop.steps import NOT_ENTERED, Steps, allow_steps, checked, refuse_next_step
+from p2pnode.loop.unfreezing import Unfreeze
+from p2pnode.loop.view import View
 from p2pnode.loop.watch import COUNT_STEPS, Watch, checksum
+from p2pnode.loop.wishes import Wishes
 from p2pnode.monitoring.levels import Console
 from p2pnode.node.runtime.status import Result
 from p2pnode.sitedata.loop_data import LoopData
@@ -44,6 +49,10 @@ def attach(
     data: object = None,
     personal: str | None = None,
     evaluate: Evaluate | None = None,
+    keep_best: bool = False,
+    patience: int | None = None,
+    unfreeze: Unfreeze = None,
+    show_common: bool = True,
     console: Console | None = None,
 ) -> "Network":
     """Run a node beside your own training loop: `with p2pnode.attach(model, optimizer) as network:`.
@@ -66,6 +75,12 @@ def attach(
         evaluate: scores the network's model on this site's held-out data: model → numbers by name, with "loss" among
             them, and perhaps their number as "samples". All ranks call it, in evaluation mode and without gradients:
             at the start, every `Network.score_every` rounds, and a few times at the end. The members get these scores.
+        keep_best: a new network gets `--keep-best`. It needs scores.
+        patience: a new network stops after so many optimizer steps without a better score, and keeps its best model.
+        unfreeze: names of frozen layers that the loop will unfreeze, or True for all. A new network exchanges them from
+            the start. None: all, if the script's code unfreezes anything and they have at most 2²⁵ numbers.
+        show_common: whether validation and `state_dict()` see the common model during a round. This takes a copy of the
+            exchanged parameters on the CPU. False: they see this site's own weights.
         console: format of the node's log on the terminal: "none", "people" or "json". None: warnings, and the
             progress of long starts and transfers.
 
@@ -83,7 +98,7 @@ def attach(
             f"home is missing. Remedy: set {environment.HOME} or home= to a folder from `p2pnode init`, or try the "
             "script with `p2pnode testnet -- python SCRIPT`"
         )
-    for name, value in (("steps", steps), ("samples", samples)):
+    for name, value in (("steps", steps), ("samples", samples), ("patience", patience)):
         if value is not None and (not isinstance(value, int) or value < 1):
             raise ConfigError(f"{name} = {value!r}: not a positive integer. Remedy: give one, or leave it out")
     if evaluate is not None and not callable(evaluate):
@@ -94,9 +109,12 @@ def attach(
     counted = None if optimizer is None else checked(optimizer, live.module)
     shown = None if data is None else LoopData(data)
     samples = samples or (None if shown is None else len(shown))
+    wishes, enter = Wishes(keep_best, patience), partial(entering, live, place, unfreeze)
     if environment.PROBE in os.environ:
-        return Network(live, counted, partial(Probe, place, live, int(os.environ[environment.PROBE]), steps, shown))
-    return Network(live, counted, partial(NodeThread, place, live, steps, samples, console, shown), evaluate)
+        probe = partial(Probe, place, live, int(os.environ[environment.PROBE]), steps, shown, wishes)
+        return Network(live, counted, probe, None, enter, Wishes(), show_common=show_common)
+    node = partial(NodeThread, place, live, steps, samples, console, shown)
+    return Network(live, counted, node, evaluate, enter, wishes, show_common=show_common)
 
 
 class Network:
@@ -107,9 +125,14 @@ class Network:
         model: LiveModel,
         optimizer: Optimizer | None,
         make_site: Callable[..., Site],
-        evaluate: Evaluate | None = None,
+        evaluate: Evaluate | None,
+        enter: Callable[[Ranks, Callable[[str], None]], AbstractContextManager[None]],
+        wishes: Wishes,
+        *,
+        show_common: bool,
     ) -> None:
-        self._evaluate = evaluate
+        self._evaluate, self._entering, self._wishes = evaluate, enter, wishes
+        self._view, self._termination = View(model, self.warn, shows=show_common), Termination()
         self._evaluator: Evaluator | None = None
         self._model = model
         self._optimizer = optimizer
@@ -174,10 +197,10 @@ class Network:
 
     @property
     def common(self) -> bool:
-        """Whether the model is the network's now, and has taken no local step since."""
+        """Whether the model is the network's now: right after a round, or while it is shown for validation."""
         if self._evaluated is not None:
             return bool(self._evaluated.common)
-        moved = self._stepped and self._position.state != State.FINISHED
+        moved = not self._view.common and self._position.state != State.FINISHED
         return self._watch is not None and not moved and not self._watch.changed
 
     @property
@@ -194,6 +217,11 @@ class Network:
     def keeps_best(self) -> bool:
         """Whether the final model is that of the best round: `--keep-best` of the network."""
         return bool(self._position.keeps_best)
+
+    @property
+    def stops_early(self) -> bool:
+        """Whether the network ends when its scores stop improving: its `--stop-after`."""
+        return bool(self._position.stops_early)
 
     @property
     def best_round(self) -> int | None:
@@ -222,6 +250,14 @@ class Network:
         if self._optimizer is not None:
             raise ConfigError("network.step: the optimizer's steps are counted already. Remedy: remove this call")
         self._count_step(optimizers)
+
+    def common_model(self) -> AbstractContextManager[None]:
+        """Inside `with network.common_model():`, the model has the last round's outcome instead of its own weights.
+
+        Validation and `state_dict()` get it without this, unless they come more than twice in a round. Use it then,
+        and for other reads of the weights, such as a weight average's. It involves neither peers nor other ranks.
+        """
+        return self._view.held()
 
     def warn(self, text: str) -> None:
         """Warn once, in the node's log and on the terminal, that the run is not as the script set it up."""
@@ -275,11 +311,16 @@ class Network:
             self._make_site = partial(self._make_site, evaluate=self._evaluator.lead)
         with self._cleanup as cleanup:
             cleanup.callback(self._ranks.close)
-            self._advance(lambda site: site.start(), whole=True)
+            cleanup.callback(self._termination.close)
+            with self._entering(self._ranks, self.warn):
+                self._advance(lambda site: site.start(), whole=True)
+            for text in self._wishes.unmet(keeps_best=self.keeps_best, stops_early=self.stops_early):
+                self.warn(text)
             self._share_scaler(self._ranks)
             balancing.share(self._ranks)
-            if self._optimizer is not None:
-                cleanup.enter_context(after_each_step(self._optimizer, partial(self._count_step, [self._optimizer])))
+            cleanup.enter_context(self._view.following())
+            steps = Steps(self._model.module, self._optimizer, self._view.hide, lambda each: self._count_step([each]))
+            cleanup.enter_context(steps)
             self._cleanup = cleanup.pop_all()
         self._inside = True
         if self._evaluator is not None:
@@ -290,6 +331,7 @@ class Network:
         assert self._watch is not None
         self._inside = False
         with self._cleanup:
+            self._view.hide()
             if kind is None and not self._stepped and self._watch.changed:
                 self.warn(
                     "the script changed the weights after its last counted step, and the final model replaces them. "
@@ -328,7 +370,10 @@ class Network:
             self._site.warn("the loop ignores the common statistics. Remedy: train on network.scaler(features)")
         self._model.require_even_ranks()
         assert self._ranks is not None
-        if self._evaluator is not None and (late := self._evaluator.catch_up()) and isinstance(self._site, NodeThread):
+        self._view.note_step()
+        with self._view.unheeded():
+            late = self._evaluator and self._evaluator.catch_up()
+        if late and isinstance(self._site, NodeThread):
             self._site.hand_in(*late)
         [due] = self._ranks.numbers(self._site is not None and self._site.count_step())
         self._stepped = True
@@ -359,7 +404,8 @@ class Network:
         try:
             if ranks.leads:
                 self._site = self._site or self._make_site()
-                position = work(self._site)
+                with self._termination.waiting(), self._view.unheeded():
+                    position = work(self._site)
         except BaseException as error:
             self._stop()
             if isinstance(error, Exception):  # a signal ends the other ranks, too
@@ -368,7 +414,8 @@ class Network:
         while (shared := Position(*ranks.numbers(*position))).state == State.SCORES:
             if self._evaluator is None:
                 raise ConfigError("evaluate: only rank 0 has this function. Remedy: give it to attach at every rank")
-            self._evaluator.follow(shared)
+            with self._view.unheeded():
+                self._evaluator.follow(shared)
         self._position = shared
         if self._position.state == State.STOPPED:
             raise P2PNodeError("the node of this site failed. Remedy: see the error of rank 0")
@@ -378,6 +425,7 @@ class Network:
         ranks.tensors([*module.parameters(), *module.buffers()] if whole else self._model.changing)
         self._watch, self._stepped = self._watch or Watch(self._model, self.warn), False
         self._watch.note_outcome()
+        self._view.note_outcome(self.local_steps, written=ranks.leads)
         self._advanced_at = time.monotonic()
         if self._position.state == State.FINISHED and not last:
             self._watch.keep_final()

@@ -9,6 +9,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -31,6 +32,7 @@ from p2pnode.loop.progress import Progress
 from p2pnode.loop.reports import with_earlier_report, with_report
 from p2pnode.loop.signals import exit_on_signals
 from p2pnode.loop.site import Position, State
+from p2pnode.loop.watch import UNCOUNTED, checksum
 from p2pnode.monitoring.activity import reminding
 from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import open_log
@@ -93,9 +95,9 @@ class NodeThread:
         self._held = ExitStack()
         self._thread = threading.Thread(target=self._run, name="p2pnode", daemon=True)
         self._stop_node: Callable[[], object] = lambda: None
-        self._stopping = False
+        self._stopping = self._uncounted = False
         self._failure: BaseException | None = None
-        self._completed = self._counted = self._expected = 0
+        self._completed = self._counted = self._expected = self._at_start = 0
         self._warned: set[str] = set()
         self._pace: Pace | None = None
 
@@ -128,7 +130,7 @@ class NodeThread:
         _running.add(self)
         self._thread.start()
         position = self.exchange(trains=True)
-        progress.starting = False
+        progress.starting, self._at_start = False, checksum(self._model.exchanged)
         self._expected = min(self._steps or 0, self._steps_left(position))
         for text in self._surprises(position):
             self.warn(text)
@@ -139,10 +141,13 @@ class NodeThread:
 
     def count_step(self) -> bool:
         self._counted += 1
-        return self._learner.count_step()
+        last = self._counted == self._steps and self._learner.round + 1 == self._genesis.training.steps
+        return self._learner.count_step() or last  # so the script's last validation has the final model
 
     def exchange(self, *, trains: bool) -> Position:
         learner = self._learner
+        if not trains and not self._counted and checksum(self._model.exchanged) != self._at_start:
+            self._uncounted = True
         if not trains and (left := self._genesis.training.steps - learner.round - 1) > 0:
             self.warn(
                 f"the loop has ended with {left} rounds to go. The node stays for them without an update of its own, "
@@ -198,6 +203,7 @@ class NodeThread:
         return position._replace(
             score_every=scores.every,
             score_due=state == State.TRAINS and scores.lacks_own(step),
+            stops_early=self._genesis.stop_after is not None,
             keeps_best=scores.best is not None,
             best_round=(scores.summary["best"] or {"round": -1})["round"],
         )
@@ -210,6 +216,9 @@ class NodeThread:
         save_final(self._home, self._genesis, self._model.module, self._completed)
         if self._completed < self._genesis.training.steps:
             self.warn(f"the members removed this site after round {self._completed}. The model is that round's")
+        if self._uncounted and self.result.failure is None:
+            self.result = replace(self.result, failure=UNCOUNTED)
+            self.result.save(self._home)
         self.result.require_success()
         if self.result.scores is None and self._evaluate and (score := self._evaluate(self._completed, True)):
             self.report({"loss": score.loss, **score.metrics})  # the recipe has no common model to score on the way

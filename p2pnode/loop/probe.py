@@ -16,6 +16,7 @@ from p2pnode.loop.fitness import require_loop_network
 from p2pnode.loop.live_model import LiveModel
 from p2pnode.loop.opponents import has_opponents
 from p2pnode.loop.site import Position, State
+from p2pnode.loop.wishes import Wishes
 from p2pnode.monitoring.memory import peak_bytes
 from p2pnode.node.runtime.task_setup import load_start
 from p2pnode.sitedata.loop_data import LoopData, require_data
@@ -32,8 +33,10 @@ class Probe:
         planned: the optimizer steps of the whole script, if known.
     """
 
-    def __init__(self, home: Home, model: LiveModel, timed: int, planned: int | None, data: LoopData | None) -> None:
-        self._data = data
+    def __init__(
+        self, home: Home, model: LiveModel, timed: int, planned: int | None, data: LoopData | None, wishes: Wishes
+    ) -> None:
+        self._data, self._wishes, self._thawed = data, wishes, model.thawed_numbers
         self._home, self._module, self._timed = home, model.module, timed
         fingerprint = asdict(weights.fingerprint(model.module, model.personal))
         self._description = Description(
@@ -82,6 +85,8 @@ class Probe:
             self._description,
             step_seconds=statistics.median(seconds) if seconds else None,
             peak_bytes=peak_bytes(),
+            wishes=asdict(self._wishes),
+            thawed=self._thawed,
             opponents=has_opponents(self._module),
         )
         (self._home.path / FILE).write_text(dump_json(asdict(found)))

@@ -34,6 +34,7 @@ class Position(NamedTuple):
     score_due: int = 0
     keeps_best: int = 0
     best_round: int = -1
+    stops_early: int = 0
 
 
 class Site(Protocol):

@@ -11,8 +11,10 @@ from p2pnode.loop.live_model import LiveModel
 _SAMPLED = 2**12
 """Numbers of a weight that a checksum covers. So a check takes milliseconds, also of a large model."""
 
-COUNT_STEPS = "if the loop changes its optimizer, write attach(model, None), and call network.step() after each step"
+COUNT_STEPS = "if the loop calls no optimizer's step(), write attach(model, None), and network.step() after each step"
 """The remedy for steps that nothing counts."""
+
+UNCOUNTED = f"the loop trained, but no step was counted, so this site contributed nothing. Remedy: {COUNT_STEPS}"
 
 
 class Watch:

@@ -8,8 +8,8 @@ it, and replace those of the node's own code. Without that file, the code must d
 Frozen weights that the code loads by itself are not in the file.
 """
 
-from collections.abc import Callable
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -50,6 +50,7 @@ class TaskSpec:
         balanced: whether a script corrects for skewed labels; None for a task, which the node can correct.
         planned: whether its default steps follow from those that a script plans.
         opponents: whether separate optimizers train parts of the model.
+        scoring: defaults for `score_every`, `keep_best` and `stop_after`.
     """
 
     defaults: TaskDefaults
@@ -62,6 +63,7 @@ class TaskSpec:
     balanced: bool | None = None
     planned: bool = False
     opponents: bool = False
+    scoring: Mapping[str, int] = field(default_factory=dict)
 
 
 @user_code_errors()

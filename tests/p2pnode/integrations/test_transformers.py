@@ -53,9 +53,6 @@ def test_trainer_joins_by_its_callback(tmp_path):
         train(P2PNodeCallback(home.path), Fails())
     assert train(P2PNodeCallback(home.path)).state.global_step == 8
 
-    with pytest.raises(ConfigError, match="load_best_model_at_end"):
-        train(callback, load_best_model_at_end=True, eval_strategy="steps")
-
 
 def test_language_model_has_a_perplexity_and_its_optimizer_is_checked(tmp_path):
     from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments

@@ -239,13 +239,13 @@ def test_site_that_missed_most_rounds_fails_as_in_fit(tmp_path, model):
     assert torch.equal(results(others)[0], saved(homes[3]))
 
 
-def test_parameter_that_is_unfrozen_later_is_refused(tmp_path, model):
+def test_unfreezing_that_the_genesis_does_not_plan_is_refused(tmp_path, model):
     model[0].requires_grad_(False)
     [home] = homes_for(model, tmp_path)
     loop = Loop(model)
     network = loop.attach(home).__enter__()
     loop.model.requires_grad_(True)
-    with pytest.raises(ConfigError, match=r"0\.weight was unfrozen"):
+    with pytest.raises(ConfigError, match=r"0\.weight was unfrozen.* unfreeze=True"):
         loop.train(4)
     with pytest.raises(P2PNodeError, match="does not run"):
         assert not network.finished, "a loop that skips failed batches would never end"

@@ -5,7 +5,7 @@ import torch
 
 from p2pnode.errors import ConfigError, RunFailed
 from p2pnode.loop import learner
-from p2pnode.loop.steps import after_each_step
+from p2pnode.loop.steps import Steps
 from tests.loopback import until
 from tests.loops import EXACT, Loop, a_model, homes_for, warnings_of
 
@@ -34,8 +34,7 @@ def test_loop_whose_steps_nothing_counts_is_reported(loop, home, monkeypatch):
 
     def run():
         with loop.attach(home):
-            loop.optimizer = torch.optim.SGD(loop.model.parameters())
-            asyncio.run(until(lambda: loop.train() and warnings_of(home)))
+            asyncio.run(until(lambda: loop.model[0].bias.data.add_(1).any() and warnings_of(home)))
 
     with pytest.raises(RunFailed, match="nobody trained"):
         run()
@@ -44,7 +43,9 @@ def test_loop_whose_steps_nothing_counts_is_reported(loop, home, monkeypatch):
 
 def test_compiled_step_does_not_trace_the_node(loop):
     traced = []
-    with after_each_step(loop.optimizer, lambda: traced.append((torch.compiler.is_compiling(), torch.ones(1))[0])):
+    with Steps(
+        loop.model, loop.optimizer, list, lambda _: traced.append((torch.compiler.is_compiling(), torch.ones(1))[0])
+    ):
         torch.compile(lambda each: each.step(), backend="eager")(loop.optimizer)
     assert traced == [False]
 
