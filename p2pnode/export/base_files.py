@@ -4,7 +4,7 @@ Weights are matched by their values, because wrappers, adapters and loaders all 
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
@@ -19,6 +19,7 @@ from p2pnode.export.records import load_record
 from p2pnode.files import replace_file, write_all
 from p2pnode.formats import Format
 from p2pnode.training import weights
+from p2pnode.training.pretrained_files import stored_files
 
 _FORMAT = Format("base files", 1)
 
@@ -106,7 +107,7 @@ def locate(module: nn.Module, whole: Mapping[str, Tensor], compact: Mapping[str,
         by_head[_head(tensor, tensor.dtype)].append(name)
     dtypes = {tensor.dtype for tensor in missing.values()} & set(_DTYPES.values())
     places: dict[str, Place] = {}
-    for file in _files(module):
+    for file in (File(path=path, repository=repository) for path, repository in stored_files(module)):
         with suppress(OSError, SafetensorError, RuntimeError), safe_open(file.path, "pt") as opened:
             for key in opened.keys():  # noqa: SIM118  not a mapping
                 for name in (name for dtype in dtypes for name in by_head[_head(_mapped(file, key), dtype)]):
@@ -114,19 +115,6 @@ def locate(module: nn.Module, whole: Mapping[str, Tensor], compact: Mapping[str,
                         digest = weights.tensor_digest(tensor)
                         places[name] = Place(file=file, key=key, dtype=str(tensor.dtype), digest=digest)
     return BaseFiles(places=places, ties=ties) if places.keys() == missing.keys() else None
-
-
-def _files(module: nn.Module) -> Iterator[File]:
-    named = [layer for layer in module.modules() if vars(layer).get("name_or_path")]
-    origins = {str(each.name_or_path): getattr(getattr(each, "config", None), "_commit_hash", None) for each in named}
-    for origin, revision in origins.items():
-        if Path(origin).is_dir():
-            yield from (File(path=path) for path in sorted(Path(origin).absolute().glob("*.safetensors")))
-            continue
-        with suppress(ImportError, OSError, ValueError):
-            config = import_module("huggingface_hub").try_to_load_from_cache(origin, "config.json", revision=revision)
-            paths = sorted(Path(config).parent.glob("*.safetensors")) if isinstance(config, str) else []
-            yield from (File(path=path, repository=origin) for path in paths)
 
 
 def _head(tensor: Tensor, dtype: torch.dtype) -> tuple[object, ...]:

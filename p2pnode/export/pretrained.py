@@ -20,6 +20,7 @@ from p2pnode.export.records import load_record
 from p2pnode.files import replace_file, write_all
 from p2pnode.formats import Format
 from p2pnode.training import weights
+from p2pnode.training.pretrained_files import made_here
 
 _FORMAT = Format("model description", 1)
 
@@ -107,12 +108,25 @@ def _of_adapter(model: Any, prefix: str) -> Description | None:  # noqa: ANN401 
         return None
     wrapper = "" if isinstance(model, peft.PeftModel) else "base_model.model."  # after transformers' add_adapter
     settings = json.loads(json.dumps(config.to_dict(), default=_as_json)) | {"inference_mode": True}
+    base = model if wrapper else model.get_base_model()
+    if config.task_type is None:  # AutoPeftModel needs one of the two
+        settings["auto_mapping"] = {"base_model_class": type(base).__name__, "parent_library": type(base).__module__}
     names = {wrapper + name: own[id(tensor)] for name, tensor in saved.items()}
+    # Nobody can load resized embeddings or a new pooler again, so the adapter brings them.
+    random = {id(parameter) for parameter in made_here(model)} - set(map(id, saved.values()))
+    for name, tensor in weights.untied(model).items():
+        if id(tensor) in random and ".original_module." not in name:
+            names[wrapper + name] = own[id(tensor)]
     return Description(configs={"adapter_config": settings}, names=names, prefix=prefix)
 
 
 def _with_base(description: Description, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """All weights of a model of which only a part was trained."""
+    if "adapter_config" in description.configs:
+        raise ConfigError(
+            "export: the adapter needs frozen weights that its pretrained model lacks, such as resized embeddings, and "
+            "this run did not keep them. Remedy: add --task FILE.py:NAME, or call save_pretrained in your script"
+        )
     try:
         config = description.configs["config"]
         kind = getattr(import_module("transformers"), config["architectures"][0])

@@ -27,6 +27,7 @@ from p2pnode.training.flat_model import exchanged_parameters
 from p2pnode.training.meaning import meaning
 from p2pnode.training.normalisation import norm_layers
 from p2pnode.training.personal import frees_outputs, is_personal
+from p2pnode.training.pretrained_files import made_here
 
 _DOMAIN = b"p2pnode/weights/v1\0"
 
@@ -84,8 +85,13 @@ def fingerprint(module: nn.Module, personal: str | None = None) -> Fingerprint:
 def frozen_base(module: nn.Module) -> set[str]:
     """Names of the frozen parameters, which every member loads by itself.
 
-    Without the copies that peft keeps of new layers: these are random.
+    Without those that are random: the copies that peft keeps of new layers, and what pretrained files lack.
     """
+    random, tensors = {id(parameter) for parameter in made_here(module)}, untied(module)
+    return {name for name in _frozen(module) if id(tensors[name]) not in random}
+
+
+def _frozen(module: nn.Module) -> set[str]:
     frozen = {name for name, parameter in module.named_parameters() if not parameter.requires_grad}
     return {name for name in untied(module) if name in frozen and ".original_module." not in name}
 
@@ -106,7 +112,7 @@ def frozen_digests(module: nn.Module) -> dict[str, str]:
 def left_out(module: nn.Module, weights: Mapping[str, Tensor]) -> set[str]:
     """Names of the frozen parameters that the weights of a file hold as a digest only."""
     present = {plain_name(name) for name in weights}
-    return {name for name in frozen_base(module) if plain_name(name) not in present} if BASE in weights else set()
+    return {name for name in _frozen(module) if plain_name(name) not in present} if BASE in weights else set()
 
 
 def untied(module: nn.Module) -> dict[str, Tensor]:
