@@ -34,6 +34,7 @@ _FORMAT = Format("optimizer state", 2)
 class _OnDisk:
     offset: int
     like: Tensor
+    device: torch.device
 
 
 class SavedState:
@@ -54,24 +55,24 @@ class SavedState:
         return _mapped(self._state, lambda kept: kept.clone() if isinstance(kept, Tensor) else self._load(kept))
 
     def _keep(self, tensor: Tensor) -> Tensor | _OnDisk:
-        if tensor.nbytes > max(self._room, _APART_BYTES_MIN) and self._folder is not None and tensor.is_cpu:
+        if tensor.nbytes > max(self._room, _APART_BYTES_MIN) and self._folder is not None:
             with suppress(OSError):
                 if self._file is None:
                     self._file = tempfile.TemporaryFile(buffering=0, dir=self._folder)  # noqa: SIM115
                     weakref.finalize(self, self._file.close)
                 offset = self._file.seek(0, os.SEEK_END)
-                write_all(self._file.fileno(), _bytes(tensor).numpy().data)
-                return _OnDisk(offset, tensor.to("meta"))
+                write_all(self._file.fileno(), _bytes(tensor.cpu()).numpy().data)
+                return _OnDisk(offset, tensor.to("meta"), tensor.device)
         self._room -= tensor.nbytes
         return tensor.clone()
 
     def _load(self, kept: _OnDisk) -> Tensor:
         assert self._file is not None
-        tensor = torch.empty(kept.like.shape, dtype=kept.like.dtype)
+        tensor = torch.empty(kept.like.shape, dtype=kept.like.dtype, device="cpu")
         with io.BufferedReader(io.FileIO(self._file.fileno(), closefd=False)) as file:
             file.seek(kept.offset)
             file.readinto(_bytes(tensor).numpy().data)
-        return tensor
+        return tensor.to(kept.device)
 
 
 def pack(settings: str, state: State) -> dict[str, Tensor]:

@@ -50,3 +50,18 @@ def test_first_version_resumes_and_a_newer_one_is_refused():
     assert restarted.step(6).equal(trainer.step(6))
     with pytest.raises(NewerFormat, match="optimizer state format 3"):
         restarted.restore(checkpoint(version=3))
+
+
+def test_state_on_an_accelerator_is_not_copied_there(monkeypatch, tmp_path):
+    class OnGpu(torch.Tensor):
+        is_cpu = False
+
+        def clone(self):
+            raise MemoryError
+
+        def cpu(self):
+            return self.as_subclass(torch.Tensor)
+
+    monkeypatch.setattr(rollback, "MEMORY_BYTES_MAX", 0)
+    moments = torch.rand(2**15)
+    assert rollback.SavedState([moments.as_subclass(OnGpu)], tmp_path).read()[0].equal(moments)
