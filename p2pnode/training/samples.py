@@ -196,13 +196,19 @@ class Samples:
     def batches(self, most: int, limit: int | None = None) -> Sequence[Tensor]:
         """The indices of all samples in order, as many at once as the `DataLoader` gives. It may drop the last ones.
 
+        For workers, the batches are out of order.
+
         Args:
             most: samples at once without a `DataLoader`, ≥ 1.
-            limit: only the first samples, ≥ 1. None: all.
+            limit: only so many samples, ≥ 1. They come from all over the data, which may be sorted. None: all.
         """
-        batches = torch.split(torch.arange(min(limit or len(self), len(self))), self._batch_size or most)
+        count = min(limit or len(self), len(self))
+        batches = torch.split(_spread(count, len(self)), self._batch_size or most)
         incomplete = len(batches[-1]) < len(batches[0])
-        return batches[:-1] if self._drop_last and incomplete else batches
+        batches = batches[:-1] if self._drop_last and incomplete else batches
+        if self.workers and limit is None:  # they read whole batches, and an evaluation may take only the first
+            return [batches[index] for index in _scattered(len(batches)).argsort().tolist()]
+        return batches
 
     def relabelled(self, relabel: Callable[[Tensor], Tensor]) -> "Samples":
         """The same samples with other labels, equally likely."""
@@ -256,6 +262,17 @@ class Samples:
             f"{self._what}: its DataLoader has a {type(sampler).__name__}, but the genesis seed draws the batches. "
             "Remedy: give the data set alone, or a WeightedRandomSampler with replacement and a weight for each sample"
         )
+
+
+def _scattered(count: int) -> Tensor:
+    """Numbers in [0, 1) without a period: the multiples of the golden ratio."""
+    return torch.arange(count, dtype=torch.float64, device="cpu") * (5**0.5 - 1) / 2 % 1
+
+
+def _spread(count: int, total: int) -> Tensor:
+    """Rising indices: one from each of `count` equal parts of range(total)."""
+    bounds = torch.arange(count + 1, device="cpu") * total // count
+    return bounds[:-1] + (_scattered(count) * bounds.diff()).long()
 
 
 def _tensors(given: object) -> Batch | None:

@@ -106,7 +106,7 @@ def test_samples_come_in_the_loaders_batches(options, limit, sizes):
     samples = Samples((X, Y) if options is None else DataLoader(Lazy(), **options))
     batches = samples.batches(5, limit)
     assert [len(batch) for batch in batches] == sizes
-    assert torch.cat(batches).tolist() == list(range(sum(sizes)))
+    assert torch.cat(batches).tolist() == ([0, 3, 4] if limit == 3 else list(range(6)))[: sum(sizes)]
 
 
 def test_mappings_are_features_and_labels_at_once():
@@ -175,3 +175,16 @@ def test_labels_are_needed_only_to_split_by_them():
     assert torch.equal(samples.take(ROWS)[1]["label"], Y[ROWS])
     with pytest.raises(ConfigError, match=r"labels in a dict are not known, but alpha .* Remedy: "):
         _ = samples.labels
+
+
+@pytest.mark.parametrize(
+    "labels", [torch.arange(1000) >= 700, torch.arange(1000) % 10 >= 7], ids=["sorted", "periodic"]
+)
+def test_limited_evaluation_sees_every_class_in_its_share(labels):
+    samples = Samples((torch.zeros(1000), labels))
+    rows = torch.cat(samples.batches(64, 100))
+    assert (len(rows.unique()), float(labels[rows].float().mean())) == (100, pytest.approx(0.3, abs=0.03))
+    assert torch.cat(samples.batches(64)).equal(torch.arange(1000))
+    whole = Samples(DataLoader(list(zip(labels, labels, strict=True)), 10, num_workers=1)).batches(64)
+    assert float(labels[torch.cat(whole[:20])].float().mean()) == pytest.approx(0.3, abs=0.06)
+    assert torch.cat(whole).sort().values.equal(torch.arange(1000))
