@@ -127,7 +127,14 @@ class UsageBook:
             ]
         )
         problem = warning = None
-        if sure_counted and counted is not None and counted < RARELY:
+        if sure_counted and counted == 0:
+            problem = "shut out"
+            warning = (
+                "the peers never used this site, so they trained the model without its data: it started after them, or "
+                "its vectors come too late. Remedy: start all sites together. If it is slow, lower `local_batch` in "
+                "its node.toml, or let the network wait with --patience"
+            )
+        elif sure_counted and counted is not None and counted < RARELY:
             problem = "shut out"
             warning = (
                 f"the peers used this site in {counted:.0%} of their steps: its vectors come too late. Remedy: lower "

@@ -1,6 +1,7 @@
 """Checks the data of a user's own training loop. The loop reads them itself, so a misfit is refused, not matched."""
 
 from collections.abc import Sequence
+from functools import cache, partial
 
 import numpy as np
 import torch
@@ -14,9 +15,11 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata import checks, statistics
 from p2pnode.sitedata.description import Description, Names
+from p2pnode.sitedata.label_skew import skew_notes
 from p2pnode.sitedata.names import class_names, column_names
 from p2pnode.sitedata.own_data import digest_of, feature_matrix, require_no_infinity
 from p2pnode.sitedata.site import Counts, Site, scale
+from p2pnode.sitedata.spot_check import spot_check
 from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.training.samples import Samples
 
@@ -28,7 +31,8 @@ class LoopData:
 
     def __init__(self, data: object) -> None:
         self._columns, self._classes = column_names(data), class_names(data)
-        if isinstance(data, Tensor | np.ndarray) or hasattr(data, "to_numpy"):
+        self._labelled = not (isinstance(data, Tensor | np.ndarray) or hasattr(data, "to_numpy"))
+        if not self._labelled:
             data = (data, data)  # no check needs labels
         whole = data.dataset if isinstance(data, DataLoader) else data
         if isinstance(whole, IterableDataset):
@@ -36,9 +40,12 @@ class LoopData:
         self._samples = Samples(whole)
         self._features, self._length = feature_matrix(self._samples), len(self._samples)
         sampler = getattr(getattr(data, "batch_sampler", None), "sampler", None)
+        rows = None
         if isinstance(sampler, SubsetRandomSampler | list | range):  # the other samples may be held out
             rows = torch.as_tensor(getattr(sampler, "indices", sampler))
             self._features, self._length = None if self._features is None else self._features[rows], len(rows)
+        # Once: the loop may let its data set change with the epoch.
+        self._spots = cache(partial(spot_check, self._samples, rows, reads=not getattr(data, "num_workers", 0)))
 
     def __len__(self) -> int:
         return self._length
@@ -68,7 +75,10 @@ class LoopData:
             place = checks.first_not_finite(features, torch.arange(len(features)), self._columns)
             raise ConfigError(f"data: it has {place}. Remedy: correct it, or create the network with --standardize")
         description = None if personal else Description(columns=columns, classes=classes)
-        return Site(home, genesis, Counts(len(self), len(self), 0), digest_of(self._samples), (), opening, description)
+        digest = digest_of(self._samples) + self._spots()
+        whole = self._labelled and len(self) == len(self._samples)
+        notes = skew_notes(genesis, self._samples, len(self._classes)) if whole else []
+        return Site(home, genesis, Counts(len(self), len(self), 0), digest, notes, opening, description)
 
     def _numbers(self) -> list[Numbers]:
         if self._features is None:

@@ -20,10 +20,12 @@ from p2pnode.sitedata.description import Description, Names
 from p2pnode.sitedata.names import class_names, class_numbers, column_names, column_order
 from p2pnode.sitedata.site import CommonStatistics, Counts, Site, read_metadata, scale
 from p2pnode.sitedata.site_task import SiteTask
+from p2pnode.sitedata.spot_check import spot_check
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.sitedata.wording import listed
 from p2pnode.training.batches import Batch, inputs_and_labels
 from p2pnode.training.partition import Stream, seed_sequence
+from p2pnode.training.personal import frees_outputs
 from p2pnode.training.randomness import seeded
 from p2pnode.training.registry import TASKS
 from p2pnode.training.samples import Samples
@@ -68,7 +70,7 @@ def at_site(task: Task, home: Home, genesis: Genesis, config: NodeConfig, me: in
         matrices = [matrix for samples in sets.values() if (matrix := feature_matrix(samples)) is not None]
         if matrices and len(genesis.members) > 1 and not (task.shared or config.own_scaling):
             checks.require_common_scaling([one for one in matrices if one.shape[1] == matrices[0].shape[1]])
-        digest, opening = digest_of(sets["data"]), None
+        digest, spots, opening = digest_of(sets["data"]), spot_check(sets["data"]), None
         if schema.statistics is not None:
             sets, opening = _scaled(sets, rows, columns, home, genesis)
         for what, samples in sets.items():
@@ -81,7 +83,8 @@ def at_site(task: Task, home: Home, genesis: Genesis, config: NodeConfig, me: in
                 magnitude=None if schema.statistics or task.train.workers else _magnitude(sets["data"]),
                 shared=digest if task.shared else None,
             )
-    site = Site(home, genesis, counts, digest, notes, opening, description if task.personal is None else None)
+    free = task.personal is not None and frees_outputs(task.model(seed=0), task.personal)
+    site = Site(home, genesis, counts, digest + spots, notes, opening, None if free else description)
     return SiteTask.of(replace(task, train=sets["data"], test=sets.get("test", sets["data"])), site, rows, classes)
 
 

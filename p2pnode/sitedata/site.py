@@ -262,10 +262,11 @@ class Site:
 
     def _surprises(self) -> list[str]:
         found, before = [], _recorded(self.home, self.genesis)
-        if before.digest not in ("", self._digest):
+        if not self._digest.startswith(before.digest):  # earlier releases wrote only its first part
             found.append(
                 f"the data have changed since this node last ran: {before.samples:,} samples then, {self.counts.has:,} "
-                "now. It goes on with the new ones. Remedy: if that is a mistake, restore them"
+                "now. It goes on with the new ones. If the script split them anew, the model has trained on some of "
+                "its tests. Remedy: if that is a mistake, restore them, and seed the split"
             )
         average = self.genesis.training.average_samples
         if average is not None and self.counts.trains_on > average * len(self.genesis.members):

@@ -38,12 +38,16 @@ from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.training.learner import Learner
 from p2pnode.training.local_step import LocalStep, aggregate_received
+from p2pnode.training.own_parameters import dropped_changes
 from p2pnode.training.stepped_learner import SteppedLearner
 from p2pnode.training.trainer import Trainer
 from p2pnode.training.weighting import weighting_harm
 from p2pnode.vectors import Vector, WireVector
 
 __all__ = ["ComputeWorker", "Computed", "OnStep", "Step"]
+
+_CHECKED_STEP = 20
+"""By then, the optimizer's momentum moves the parameters that all sites train now and then."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +102,7 @@ class ComputeWorker(Worker):
         self._local = LocalStep(self.stepper, recipe, f, self._steps, self._report_discarded, aggregate_received)
         self._circle = partial(recipe.circle_of, me, genesis.committee, genesis.network)
         self.proposals = proposals
+        self._check_due = f > 0 and genesis.training.model is not None and trainer.private is None
         if harm := weighting_harm(trainer.samples, genesis.training.average_samples, f):
             log.warning("weights slow learning", reason=harm)
 
@@ -179,8 +184,18 @@ class ComputeWorker(Worker):
         with self._phases.during("monitoring"):
             eligible = self._circle(gathered.slot.step).members
             self._history.record_aggregate(gathered, rows, vector, kept, self.trainer.batch_loss, eligible)
+            if own and self._check_due and gathered.slot.step >= min(_CHECKED_STEP, self._steps - 1):
+                self._check_own_changes(gathered.slot.step, rows, own[0], vector)
         self.tally.count(gathered.slot, dict(gathered.values), (gathered.values[row][0] for row in kept))
         return vector
+
+    def _check_own_changes(self, step: int, rows: list[WireVector], own: int, aggregate: Vector) -> None:
+        """Once in a run, for a user's model."""
+        self._check_due = False
+        names = {parameter: name for name, parameter in self.trainer.module.named_parameters()}
+        sizes = {names[parameter]: parameter.numel() for parameter in self.trainer.exchanged}
+        if sum(sizes.values()) == len(aggregate) and (text := dropped_changes(sizes, rows, own, aggregate)):
+            self._log.warning("changes dropped", step=step, reason=text)
 
     def _propose(self, into: Slot | None, vector: Vector, event: Callable[[Digest], ComputeEvent]) -> Computed:
         digest, announced = self.proposals.prepare(into, vector)

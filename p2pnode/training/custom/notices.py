@@ -19,7 +19,9 @@ _OF_EVENTS = {
     "local_batch in node.toml",
     "no progress": "the node waits for its peers. Remedy: check that they run; `p2pnode status` names them",
     "waits for member": "the node waits for {peer}: {reason}",
+    "peer rarely counts": "the model is trained almost without {peer}, which started late or is slow; see the log",
     **dict.fromkeys(("sites differ", "fewer local steps", "model unchanged", "changes undone"), "{reason}"),
+    **dict.fromkeys(("changes dropped", "statistics differ", "rounds missed"), "{reason}"),
 }
 """The warnings of a node that the caller of `fit` needs even without a console."""
 
@@ -151,14 +153,36 @@ def of_devices(before: set[torch.device], now: set[torch.device]) -> Iterator[st
 
 def seem_trained(module: nn.Module, start: Mapping[str, Tensor]) -> bool:
     """Whether a module's parameters are neither the initial weights, nor just another draw of their initialisation."""
+    adapters = {
+        parameter
+        for layer in module.modules()
+        for name in getattr(type(layer), "adapter_layer_names", ())
+        if isinstance(adapter := getattr(layer, name, None), nn.Module)
+        for parameter in adapter.parameters()
+    }
     pairs = [
         (parameter, start[name])
         for name, parameter in module.named_parameters()
         if name in start and not nn.parameter.is_lazy(parameter) and parameter.shape == start[name].shape
     ]
-    changed = [(own, other) for own, other in pairs if not torch.equal(own.cpu(), other)]
-    rewritten = any(own._version > 1 for own, _ in changed)  # torch's layers write a new parameter once
-    return bool(changed) and (rewritten or not all(_independent_draws(own, other) for own, other in changed))
+    return any(
+        not _independent_draws(own, other) or (own not in adapters and _overwritten(own, other))
+        for own, other in pairs
+        if not torch.equal(own.cpu(), other)
+    )
+
+
+def _overwritten(own: Tensor, initial: Tensor) -> bool:
+    """Whether something replaced a constant, or a default draw of torch's layers. Those write a parameter once.
+
+    The count of writes says nothing of other initialisations, and peft draws its adapters twice.
+    """
+    if initial.numel() > 1 and initial.min() == initial.max():
+        return True
+    if own._version <= 1 or initial.ndim < 2:
+        return False
+    share = float(initial.abs().max()) * math.sqrt(initial[0].numel())  # of the default bound
+    return 1 - _COMPARED_MIN / initial.numel() - 0.01 < share < 1.01
 
 
 def _independent_draws(*weights: Tensor) -> bool:

@@ -175,6 +175,13 @@ def test_loaded_backbone_under_a_new_head_seems_trained():
     assert seem_trained(module, net().state_dict())
 
 
+@pytest.mark.parametrize("draw", [nn.init.xavier_uniform_, nn.init.kaiming_uniform_, nn.init.orthogonal_])
+def test_scripts_own_initialisation_does_not_seem_trained(draw):
+    one, other = nn.Linear(40, 40), nn.Linear(40, 40)
+    draw(one.weight), draw(other.weight)
+    assert not seem_trained(one, other.state_dict())
+
+
 def test_only_a_move_from_an_accelerator_is_reported():
     cpu, first, second = ({torch.device(name)} for name in ("cpu", "cuda:0", "cuda:1"))
     [text] = [*of_devices(cpu, first), *of_devices(first, first), *of_devices(second, first)]
