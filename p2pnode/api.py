@@ -34,6 +34,7 @@ from p2pnode.training.custom import notices
 from p2pnode.training.flat_model import unflatten
 from p2pnode.training.normalisation import set_modes
 from p2pnode.training.optimisers import MakeOptimiser
+from p2pnode.training.personal import Personal
 from p2pnode.training.scoring import BatchLoss, Metric
 from p2pnode.training.trainer import Trainer
 from p2pnode.training.user_task import either_spelling, make_task, unwrapped
@@ -74,7 +75,7 @@ def fit(
     shared: bool = False,
     optimizer: MakeOptimiser | None = None,
     optimiser: MakeOptimiser | None = None,
-    personal: str | None = None,
+    personal: Personal = None,
     on_step: OnStep | None = None,
     console: Console = "none",
 ) -> Fitted:
@@ -96,7 +97,7 @@ def fit(
             which advances with each gradient step. None: SGD with the momentum and the lr of the genesis.
             Lightning's forms work, too, and count epochs.
         optimiser: another spelling of `optimizer`.
-        personal: name of a layer, such as "head", whose parameters this node trains for itself and does not exchange.
+        personal: the name of a layer, such as "head", or a list of names. Each site trains these for itself.
         on_step: called after every step; training waits for it. `Step.stop` stops early; an exception ends the fit.
         console: log format on the terminal: "none", "people" or "json".
 
@@ -136,7 +137,7 @@ async def fit_async(
     shared: bool = False,
     optimizer: MakeOptimiser | None = None,
     optimiser: MakeOptimiser | None = None,
-    personal: str | None = None,
+    personal: Personal = None,
     on_step: OnStep | None = None,
     console: Console = "none",
 ) -> Fitted:
@@ -157,7 +158,7 @@ async def _fit(
     metric: Metric | None,
     shared: bool,
     optimiser: MakeOptimiser | None,
-    personal: str | None,
+    personal: Personal,
     on_step: OnStep | None,
     console: Console,
     signals: StopSignals | None,

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from p2pnode.errors import ConfigError, ShapeMismatch
 from p2pnode.training.flat_model import exchanged_parameters, require_finite, trainable_parameters
 from p2pnode.training.normalisation import norm_layers
+from p2pnode.training.personal import Personal, is_personal, personal_part
 from p2pnode.training.weights import content, plain_names
 
 CHUNK = 2**18
@@ -33,9 +34,9 @@ class LiveModel:
         TrainingError: if it has no trainable floating-point parameters.
     """
 
-    def __init__(self, model: nn.Module, personal: str | None = None) -> None:
+    def __init__(self, model: nn.Module, personal: Personal = None) -> None:
         self.module = _unwrapped(model)
-        self.personal = personal
+        self.personal = personal = personal_part(personal)
         self.wrappers = [each for each in model.modules() if hasattr(each, "_orig_mod")]
         self.common: list[Tensor] = []
         self.thawed_numbers = 0
@@ -82,7 +83,7 @@ class LiveModel:
         return {name: tensor.detach() for name, tensor in self._weights().items() if tensor not in known}
 
     def is_personal(self, name: str) -> bool:
-        return self.personal is not None and f"{name}.".startswith(f"{self.personal}.")
+        return is_personal(name, self.personal)
 
     def read(self) -> Tensor:
         """A copy of the exchanged parameters."""

@@ -22,6 +22,7 @@ from p2pnode.node.runtime.task_setup import load_start
 from p2pnode.sitedata.loop_data import LoopData, require_data
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.training import weights
+from p2pnode.training.personal import frees_outputs
 
 
 class Probe:
@@ -64,7 +65,7 @@ class Probe:
             balancing.require_active(genesis)
             load_start(home, genesis, self._module, personal)
             if self._data is not None:
-                self._data.at_site(home, genesis, config, personal=personal is not None)
+                self._data.at_site(home, genesis, config, personal=frees_outputs(self._module, personal))
         except ConfigError as error:
             (home.path / REFUSAL).write_text(str(error))
             raise

@@ -8,6 +8,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
+_SHIFT_MAX = 0.5
+"""In standard deviations of a layer's normalised outputs. Batches of 16 from the same data cause about 0.1."""
+
+_EPSILON = 1e-5
+
 
 def norm_layers(module: nn.Module) -> dict[str, _NormBase]:
     """The layers with running statistics that change in training, such as BatchNorm, by name.
@@ -38,6 +43,26 @@ def load_statistics(layers: Collection[_NormBase], statistics: Tensor) -> None:
             layer.running_var.clamp_(min=0)
         if layer.num_batches_tracked is not None:
             layer.num_batches_tracked.zero_()
+
+
+def unlike_statistics(module: nn.Module, layers: Collection[_NormBase], own: Tensor, common: Tensor) -> str | None:
+    """A warning, if the final model's `running_statistics` change what the layers gave at this site in training."""
+    (mean, variance), (centre, spread) = (each.double().view(2, -1) for each in (own, common))
+    spread, variance = spread + _EPSILON, variance + _EPSILON
+    squares = (mean - centre).square() / spread + ((variance / spread).sqrt() - 1).square()
+    sizes = [len(layer.get_buffer("running_mean")) for layer in layers]
+    shifts = dict(zip(layers, (float(part.mean().sqrt()) for part in squares.split_with_sizes(sizes)), strict=True))
+    if not any(shift > _SHIFT_MAX for shift in shifts.values()):
+        return None
+    names = {layer: name for name, layer in module.named_modules() if layer in shifts}
+    worst = max(names, key=shifts.__getitem__)
+    listed = ", ".join(f'"{name}"' for name in list(names.values())[:3]) + (", …" if len(names) > 3 else "")
+    return (
+        f"{names[worst]} trained on this site's statistics, but the final model has those of all sites, which shift "
+        f"its outputs by {shifts[worst]:.1f} deviations. The model may be much worse here than before the last round. "
+        f"Remedy: if the sites' inputs differ, as scanners do, keep such layers at each site by personal=[{listed}] "
+        "(FedBN); or use GroupNorm"
+    )
 
 
 def _statistics(layers: Collection[_NormBase]) -> list[Tensor]:

@@ -4,16 +4,20 @@ Inside p2pnode it is one text: the names of layers, parameters or buffers, separ
 """
 
 from collections.abc import Iterable
+from typing import TypeAlias
 
 from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from p2pnode.errors import ConfigError
 
+Personal: TypeAlias = str | Iterable[str] | None
+"""What users give."""
+
 _NORMS = (_NormBase, nn.LayerNorm, nn.GroupNorm, nn.RMSNorm)
 
 
-def personal_part(given: str | Iterable[str] | None) -> str | None:
+def personal_part(given: Personal) -> str | None:
     """The text for a user's `personal=`; None if it names nothing.
 
     Raises:

@@ -19,6 +19,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.training.flat_model import copied
 from p2pnode.training.optimisers import MakeOptimiser
 from p2pnode.training.partition import Stream, seed_sequence
+from p2pnode.training.personal import Personal, personal_part
 from p2pnode.training.randomness import seeded
 from p2pnode.training.registry import TASKS, TaskDefaults, find
 from p2pnode.training.samples import Samples
@@ -85,7 +86,7 @@ def make_task(
     metric: Metric | None = None,
     shared: bool = False,
     optimiser: MakeOptimiser | None = None,
-    personal: str | None = None,
+    personal: Personal = None,
 ) -> Task:
     """Make a `Task` from its parts, which are as in `task`, but no functions of the data folder.
 
@@ -96,7 +97,8 @@ def make_task(
         raise ConfigError(f"loss: a class, not a function. Remedy: write {loss.__name__}()")
     train = Samples(data)
     tested = train if test is None else Samples(test, "test")
-    return Task(name, factory, loss, metric, train, tested, shared=shared, optimiser=optimiser, personal=personal)
+    kept = personal_part(personal)
+    return Task(name, factory, loss, metric, train, tested, shared=shared, optimiser=optimiser, personal=kept)
 
 
 def task(
@@ -110,7 +112,7 @@ def task(
     shared: bool = True,
     optimizer: MakeOptimiser | None = None,
     optimiser: MakeOptimiser | None = None,
-    personal: str | None = None,
+    personal: Personal = None,
     steps: int = 200,
     local_batch: int = 32,
     momentum: float = 0.9,
@@ -134,7 +136,7 @@ def task(
         optimizer: module → a `torch.optim.Optimizer` for the local steps, or a pair of one and its `lr_scheduler`,
             which advances with each gradient step. None: SGD with these momentum, lr and lr_decay_every.
         optimiser: another spelling of `optimizer`.
-        personal: name of a layer, such as "head", whose parameters each node trains for itself and does not exchange.
+        personal: the name of a layer, such as "head", or a list of names. Each site trains these for itself.
         steps, local_batch, momentum, lr, lr_decay_every: defaults, which the command line overrides.
 
     Raises:
@@ -154,7 +156,7 @@ def task(
             "lr: the task has an optimiser of its own. Remedy: set lr, momentum and their schedule in its function"
         )
     defaults = TaskDefaults(name, "your own task", False, steps, local_batch, momentum, lr, lr_decay_every)
-    return UserTask(defaults, _factory(model), loss, metric, data, test, shared, optimiser, personal)
+    return UserTask(defaults, _factory(model), loss, metric, data, test, shared, optimiser, personal_part(personal))
 
 
 def either_spelling(optimizer: MakeOptimiser | None, optimiser: MakeOptimiser | None) -> MakeOptimiser | None:
