@@ -30,7 +30,8 @@ def disclosures(genesis: Genesis, config: NodeConfig | None = None) -> list[Disc
 def _of_training(genesis: Genesis) -> Iterator[tuple[str, str]]:
     recipe, training = genesis.resolved_recipe, genesis.training
     if recipe.consensus is not None:
-        sent = f"In each round, the change of the model after up to {recipe.local_steps} steps on this site's data."
+        steps = f"up to {recipe.local_steps}" if training.loop_rounds is None else "its share of the script's"
+        sent = f"In each round, the change of the model after {steps} steps on this site's data."
     else:
         kinds = {"gradient" if exchange.what == "gradient" else "model" for exchange in recipe.exchanges}
         sent = f"In each step, this site's {' and '.join(sorted(kinds))}."
@@ -42,7 +43,8 @@ def _of_training(genesis: Genesis) -> Iterator[tuple[str, str]]:
         yield "updates", f"{sent} Noise limits what they reveal about any one sample: {limit}."
     if recipe.consensus is not None:
         weighted = training.average_samples is not None
-        yield "counts", f"The number of local steps in each update{', and of training samples' * weighted}."
+        counts = f"The number of local steps in each update{', and of training samples' * weighted}."
+        yield "counts", counts + " With fixed epochs, it shows the size of the data." * bool(training.loop_rounds)
     elif training.average_samples is not None:
         yield "counts", "Roughly the number of training samples, since it scales this site's steps."
     if genesis.ends_certified:
@@ -75,6 +77,8 @@ def _of_data(genesis: Genesis) -> Iterator[tuple[str, str]]:
         yield "labels", "Once, the exact number of this site's training samples of each class, readable by all members."
     elif isinstance(training.class_shares, tuple):
         yield "labels", "From the site that made the genesis: the shares of the classes that it states."
+    if training.model is not None and training.model.meaning:
+        yield "settings", "From the site that made the genesis: the model's settings, with any names of its labels."
     if training.model is not None and (schema is None or schema.target is None):
         text = "With your own code, the names of the data's columns"
         if training.privacy is None:
