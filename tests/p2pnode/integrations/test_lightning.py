@@ -97,3 +97,49 @@ def test_trainer_joins_by_its_callback(tmp_path):
     with pytest.raises(ZeroDivisionError):
         fit(P2PNodeCallback(home.path), LambdaCallback(on_train_epoch_end=lambda *_: 1 / 0))
     assert fit(P2PNodeCallback(home.path)).global_step == 8
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_validation_scores_the_common_model_and_the_network_chooses_the_best(tmp_path):
+    import lightning
+    from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
+
+    from p2pnode.integrations.lightning import P2PNodeCallback
+
+    class Diverging(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layers = a_model()
+
+        def loss(self, x):
+            return (self.layers(x) - x.sum(1, keepdim=True)).square().mean()
+
+        def training_step(self, x):
+            return self.loss(x) * (1 if self.global_step < 12 else -1)
+
+        def validation_step(self, x):
+            self.log("val/loss", self.loss(x))
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.03)
+
+    seen, data, model = [], torch.randn(40, 4), Diverging()
+
+    class Notes(lightning.Callback):
+        def on_validation_end(self, trainer, _):
+            seen.append((callback.network.round, trainer.callback_metrics["val/loss"].item()))
+
+    scoring = {"score_every": 1, "keep_best": True, "stop_after": 20}
+    [home] = homes_for(model, tmp_path, rounds=7, scoring=scoring, **EXACT)
+    callback, keeper = P2PNodeCallback(home.path), ModelCheckpoint(tmp_path / "kept", monitor="val/loss")
+    callbacks = [EarlyStopping("val/loss", patience=1), keeper, Notes(), callback]
+    quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False, "num_sanity_val_steps": 0}
+    trainer = lightning.Trainer(callbacks=callbacks, max_epochs=5, accelerator="cpu", **quiet)
+    trainer.fit(model, DataLoader(data, 8), DataLoader(data, 40))
+
+    scores = {each["round"]: each["own"] for each in callback.network.result.scores["rounds"]}
+    assert len(seen) == 5, "the site's own patience does not stop it, and callbacks see only the trainer's validations"
+    assert all(loss == pytest.approx(scores[number]["loss"]) for number, loss in seen[:-1])
+    assert (callback.network.best_round, scores[3]["samples"]) == (3, 40)
+    assert torch.equal(vector(Diverging.load_from_checkpoint(keeper.best_model_path)), vector(model))
+    assert model.loss(data).item() == pytest.approx(scores[3]["loss"])

@@ -8,7 +8,7 @@ import torch
 from safetensors.torch import load_file
 
 from p2pnode.errors import ConfigError
-from tests.loops import EXACT, homes_for, vector, warnings_of
+from tests.loops import EXACT, a_model, homes_for, vector, warnings_of
 
 
 def test_trainer_joins_by_its_callback(tmp_path):
@@ -73,3 +73,62 @@ def test_language_model_has_a_perplexity_and_its_optimizer_is_checked(tmp_path):
     with pytest.raises(ConfigError, match="not in the model"):
         Trainer(model, arguments, None, data, callbacks=[callback], optimizers=(optimizer, None)).train()
     callback.close()
+
+
+def test_best_model_and_resumed_training_are_the_networks(tmp_path):
+    from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
+
+    from p2pnode.integrations.transformers import P2PNodeCallback
+
+    class Diverging(torch.nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.layers = a_model()
+
+        def forward(self, x, labels):
+            loss = (self.layers(x) - labels).square().mean()
+            return {"loss": -loss if self.training and trainer.state.global_step >= 12 else loss}
+
+    class Fails(TrainerCallback):
+        def on_step_begin(self, _, state, *__, **___):
+            assert state.global_step < 10, "a crash"
+
+    first, data = Diverging(), [{"x": x, "labels": x.sum(0, keepdim=True)} for x in torch.randn(40, 4)]
+    scoring = {"score_every": 1, "keep_best": True, "stop_after": 20}
+    [home] = homes_for(first, tmp_path, rounds=7, scoring=scoring, **EXACT)
+    options = {"eval_strategy": "epoch", "save_strategy": "epoch", "load_best_model_at_end": True, "optim": "sgd"}
+    arguments = TrainingArguments(tmp_path / "out", num_train_epochs=5, learning_rate=0.1, use_cpu=True, **options)
+    callbacks = [EarlyStoppingCallback(1), callback := P2PNodeCallback(home.path)]
+    trainer = Trainer(copy.deepcopy(first), arguments, None, data, data, callbacks=[*callbacks, Fails()])
+    with pytest.raises(AssertionError, match="a crash"):
+        trainer.train()
+    trainer = Trainer(Diverging(), arguments, None, data, data, callbacks=callbacks)
+    trainer.train(resume_from_checkpoint=True)
+
+    scores = {each["round"]: each["own"]["loss"] for each in callback.network.result.scores["rounds"]}
+    own = {each["step"]: each["eval_loss"] for each in trainer.state.log_history if "eval_loss" in each}
+    assert list(own) == [5, 10, 15, 20, 25]
+    assert [own[5], own[10]] == pytest.approx([scores[1], scores[2]])
+    assert trainer.evaluate()["eval_loss"] == pytest.approx(scores[callback.network.best_round])
+    assert scores[callback.network.best_round] < max(scores[5], scores[6])
+    kept = load_file(f"{trainer.state.best_model_checkpoint}/model.safetensors")
+    torch.testing.assert_close(kept, load_file(home.model), atol=0, rtol=0)
+
+
+@pytest.mark.parametrize("pooled", [True, False], ids=["new network", "earlier release"])
+def test_batchnorm_that_only_the_trainer_sets_to_training_is_pooled(tmp_path, pooled):
+    from transformers import Trainer, TrainingArguments
+
+    from p2pnode.integrations.transformers import P2PNodeCallback
+
+    class Wrapper(torch.nn.Sequential):
+        def forward(self, x):
+            return {"loss": super().forward(x).square().mean()}
+
+    model = Wrapper(a_model().insert(1, torch.nn.BatchNorm1d(8)).eval())
+    [home] = homes_for(copy.deepcopy(model).train() if pooled else model, tmp_path, rounds=1)
+    arguments = TrainingArguments(tmp_path / "out", max_steps=4, use_cpu=True, save_strategy="no")
+    Trainer(
+        model, arguments, None, [{"x": x} for x in torch.randn(8, 4)], callbacks=[P2PNodeCallback(home.path)]
+    ).train()
+    assert (warnings_of(home) == []) is pooled

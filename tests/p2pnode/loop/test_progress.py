@@ -13,7 +13,7 @@ from tests.loops import Loop, a_model, homes_for
 def test_long_start_is_shown_unless_the_script_wants_silence(tmp_path, monkeypatch, capsys, console, shown):
     noted, note, load = threading.Event(), Progress.note, node_thread.load_start
     monkeypatch.setattr(activity, "REMIND_EVERY_S", 0.01)
-    monkeypatch.setattr(Progress, "note", lambda *given: (note(*given), noted.set()))
+    monkeypatch.setattr(Progress, "note", lambda *given: (note(*given), "doing" in given[1] and noted.set()))
     monkeypatch.setattr(node_thread, "load_start", lambda *given: noted.wait(PATIENCE_S) and load(*given))
     Loop(model := a_model()).run(homes_for(model, tmp_path)[0], console=console)
     assert ("s: loads the weights" in capsys.readouterr().err) is shown

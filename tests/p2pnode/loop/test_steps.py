@@ -5,9 +5,9 @@ import torch
 
 from p2pnode.errors import ConfigError, RunFailed
 from p2pnode.loop import learner
-from p2pnode.loop.steps import Steps
+from p2pnode.loop.steps import ALONE_STEPS, Steps, checked
 from tests.loopback import until
-from tests.loops import EXACT, Loop, a_model, homes_for, warnings_of
+from tests.loops import EXACT, Loop, a_model, homes_for, results, started, warnings_of
 
 
 @pytest.fixture
@@ -98,3 +98,66 @@ def test_other_ways_to_step_train_as_alone(loop, home, make):
                 step()
     torch.testing.assert_close(loop.vector, alone.vector, atol=1e-4, rtol=0)
     assert warnings_of(home) == []
+
+
+class Wrapper(torch.optim.Optimizer):
+    def __init__(self, inner):
+        super().__init__(inner.param_groups, {})
+        self.any_name = inner
+
+    def step(self):
+        self.any_name.step()
+        self.done = True
+
+
+def counted(loop, attached, *steps):
+    counts = []
+    with Steps(loop.model, checked(attached, loop.model), list, counts.append):
+        for step in steps:
+            step()
+    return counts
+
+
+def test_wrapped_optimizer_counts_once_by_either_step_and_after_its_wrapper(loop):
+    wrapper = Wrapper(Wrapper(loop.optimizer))
+    assert len(counted(loop, wrapper, loop.optimizer.step, wrapper.step, wrapper.any_name.step)) == 3
+    wrapper.done, seen = False, []
+    with Steps(loop.model, loop.optimizer, list, lambda _: seen.append(wrapper.done)):
+        wrapper.step()
+    assert seen == [True]
+
+
+def test_optimizer_that_replaces_the_attached_one_counts(loop):
+    later, foreign = torch.optim.Adam(loop.model.parameters()), torch.optim.Adam(a_model().parameters())
+    steps = [loop.optimizer.step, *[later.step, foreign.step] * 3]
+    assert counted(loop, loop.optimizer, *steps) == [loop.optimizer, later, later, later]
+    assert counted(loop, loop.optimizer, *[later.step, loop.optimizer.step] * 3) == [loop.optimizer] * 3
+
+
+def test_optimizer_of_another_part_counts_only_once_the_attached_one_rests(loop):
+    maker, critic = (torch.optim.SGD(layer.parameters()) for layer in loop.model[::2])
+    assert counted(loop, maker, *([critic.step] * 5 + [maker.step]) * 3) == [maker] * 3
+    assert counted(loop, maker, *[critic.step] * (ALONE_STEPS + 1), maker.step) == [critic, critic, maker]
+
+
+def test_steps_that_a_scaler_skips_count(loop):
+    before, step = loop.vector, with_scaler(loop)
+    assert len(counted(loop, loop.optimizer, step)) == 1
+    assert torch.equal(loop.vector, before)
+    assert len(counted(loop, loop.optimizer, *[step] * 12)) == 12
+    assert not torch.equal(loop.vector, before)
+
+
+def test_site_whose_training_was_not_counted_fails_although_its_peer_learns(loop, tmp_path):
+    own, other = homes_for(loop.model, tmp_path, 2)
+    peer = started(Loop(loop.model).run, other)
+    with pytest.raises(RunFailed, match="no step was counted"), loop.attach(own):
+        loop.model[0].bias.data += 1
+    assert results([peer])[0].result.failure is None
+    assert "no step was counted" in own.result.read_text()
+
+
+def test_last_planned_step_ends_the_last_round(loop, home):
+    with loop.attach(home, steps=10) as network:
+        loop.train(10)
+        assert network.finished

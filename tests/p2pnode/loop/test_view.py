@@ -1,0 +1,123 @@
+import copy
+import pickle
+
+import pytest
+import torch
+from torch import nn
+
+from p2pnode.loop.view import TOO_OFTEN
+from tests.loops import EXACT, Loop, a_model, homes_for, vector, warnings_of
+
+X = torch.ones(1, 4)
+
+
+@pytest.fixture
+def loop():
+    return Loop(a_model())
+
+
+@pytest.fixture
+def home(loop, tmp_path):
+    return homes_for(loop.model, tmp_path, **EXACT)[0]
+
+
+@torch.inference_mode()
+def validate(model):
+    output = model.eval()(X)
+    model.train()
+    return output
+
+
+def save(model):
+    return torch.cat([each.flatten() for each in model.state_dict().values()])
+
+
+@pytest.mark.parametrize("look", [validate, save])
+def test_look_inside_a_round_has_the_common_model_and_leaves_training_alone(loop, home, look):
+    alone = Loop(loop.model)
+    with loop.attach(home) as network:
+        common = copy.deepcopy(loop.train(4).model)
+        loop.train(3)
+        assert not network.common
+        assert torch.equal(look(loop.model), look(common))
+        assert network.common
+        loop.train(5)
+    torch.testing.assert_close(loop.vector, alone.train(12).vector)
+    assert warnings_of(home) == []
+
+
+def test_parts_and_compiled_models_are_followed(tmp_path):
+    loop = Loop(a_model())
+    parts, compiled = nn.ModuleDict({"one": loop.model}), torch.compile(loop.model, backend="eager")
+    for number, (attached, called) in enumerate([(parts, loop.model), (compiled, compiled)]):
+        [home] = homes_for(attached, tmp_path / str(number))
+        loop.model = attached
+        with loop.attach(home):
+            loop.model, before = called, validate(called)
+            assert torch.equal(validate(loop.train(3).model), before)
+            assert not torch.equal(called(X), before)
+
+
+def test_passes_of_every_step_have_the_own_weights_and_do_not_hide_validation(loop, home):
+    with loop.attach(home):
+        before = validate(loop.model)
+        for _ in range(3):
+            own = loop.train().vector
+            with torch.no_grad():
+                loop.model(X)
+            assert torch.equal(save(loop.model), own)
+        assert torch.equal(validate(loop.model), before)
+
+
+def test_saving_after_frequent_validation_is_reported_and_has_a_remedy(loop, home):
+    with loop.attach(home) as network:
+        common = loop.vector
+        validate(loop.train().model)
+        with network.common_model():
+            loop.model(X)
+            assert torch.equal(save(loop.model), common)
+        assert warnings_of(home) == []
+        assert not torch.equal(save(loop.model), common)
+        assert warnings_of(home) == [TOO_OFTEN]
+
+
+def test_weights_that_the_script_swaps_in_are_validated(loop, home):
+    average = a_model()
+    with loop.attach(home):
+        loop.train(3)
+        for own, other in zip(loop.model.parameters(), average.parameters(), strict=True):
+            own.data.copy_(other)
+        assert torch.equal(validate(loop.model), validate(average))
+
+
+def test_pruning_after_validation_stays(loop, home):
+    with loop.attach(home):
+        own = loop.train(3).vector
+        validate(loop.model)
+        loop.model[0].weight.data[0] = own[:4] = 0
+        loop.model(X)
+        assert torch.equal(loop.vector, own)
+
+
+def test_step_without_a_pass_of_the_model_continues_from_the_own_weights(loop, home):
+    with loop.attach(home):
+        own = loop.train(2).vector
+        validate(loop.model)
+        loop.optimizer.step()
+        assert torch.equal(loop.vector, own)
+
+
+def test_script_can_keep_its_own_weights_in_view(loop, home):
+    with loop.attach(home, show_common=False):
+        own = loop.train(3).vector
+        assert torch.equal(save(loop.model), own)
+
+
+def test_copies_and_pickles_lack_the_hooks(loop, home):
+    loop.model.register_forward_pre_hook(print)
+    with loop.attach(home):
+        copies = copy.deepcopy(loop.model), pickle.loads(pickle.dumps(loop.model))
+        loop.train(12)
+    for each in (*copies, loop.model):
+        assert (list(each._forward_pre_hooks.values()), len(each._state_dict_pre_hooks)) == ([print], 0)
+    assert torch.equal(vector(copies[0]), vector(copies[1]))
