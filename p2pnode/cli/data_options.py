@@ -39,7 +39,7 @@ RecipeForData = Annotated[
     str | None,
     typer.Option(
         help=f"Protocol and aggregation of a step: {', '.join(RECIPES)}. Default: trimmed; consensus for scripts, "
-        "tables, --standardize, --balance and --keep-best."
+        "tables, --standardize, --balance, --overlap and --keep-best."
     ),
 ]
 

@@ -48,6 +48,12 @@ class Exchange:
     codec: options.Codec = None
     outer_lr: options.OuterLr = None
     outer_momentum: options.OuterMomentum = None
+    overlap: options.Overlap = False
+
+    @property
+    def needed_recipe(self) -> str | None:
+        """The default recipe, if an option decides it."""
+        return "consensus" if self.overlap else None
 
 
 @dataclass(frozen=True)

@@ -21,7 +21,7 @@ OPTIONS = {
     "Training": "local-steps local-batch lr momentum lr-decay-every start clip average-samples proximal",
     "Privacy": "privacy delta clip-samples",
     "Defence": "rule patience expel certify",
-    "Rounds of consensus": "codec outer-lr outer-momentum",
+    "Rounds of consensus": "codec outer-lr outer-momentum overlap",
     "Scores of the common model": "keep-best stop-after score-every",
     "Asynchronous recipes": "broadcast sub-rounds gather redundancy placement wire staleness slices circle",
     "Links and processes": "relay link link-mbit link-delay vectors engine image device",

@@ -38,6 +38,7 @@ def plan(
     circle: options.Circle = None,
     codec: options.Codec = None,
     outer_momentum: options.OuterMomentum = None,
+    overlap: options.Overlap = False,
     task: options.Task = "digits",
     data_dir: options.DataDir = None,
     steps: options.Steps = None,
@@ -105,12 +106,13 @@ def plan(
         circle=circle,
         codec=codec,
         outer_momentum=outer_momentum,
+        overlap=overlap,
     )
     learning = Learning(task, data_dir, steps=steps, local_batch=local_batch, momentum=momentum, vectors=vectors)
     learning = replace(learning, privacy=privacy, delta=delta, certify=certify, balance=balance)
     folder = data_folder(task, data_dir)
     script = scripts.script_of(context)
-    recipe = recipe or (scripts.RECIPE if script or balance else "trimmed")
+    recipe = recipe or (scripts.RECIPE if script or balance or overlap else "trimmed")
     spec, own = (
         scripts.script_spec(script, recipe, exchange, learning, nodes, _TIMED_STEPS, colocated=link is None)
         if script

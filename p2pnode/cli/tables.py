@@ -380,6 +380,7 @@ def _costs(plan: dict[str, Any]) -> Table:
         "peak memory": "{training_bytes} MiB to train alone, and {memory_bytes} MiB for the node".format(**needs),
         "home on disk": "{disk_bytes} MiB at the end, {disk_peak_bytes} MiB at most".format(**needs),
         f"time per {step}": f"{_duration(plan['seconds'])}, {plan['steps_per_second']:.3g} {step}s/s; {where}",
+        "a node computes": f"{plan['computing_share']:.0%} of the time",
         "without protection": f"{_duration(plan['seconds_undefended'])} (dsgd): × {plan['slowdown']:.2f}",
         f"CPU time per {step}": ", ".join(
             f"{_WORK.get(name, name)} {_duration(seconds)}" for name, seconds in plan["share"].items()
@@ -389,7 +390,10 @@ def _costs(plan: dict[str, Any]) -> Table:
         time = "" if closing["seconds"] is None else f"; at least {_duration(closing['seconds'])}"
         rows["--certify, once"] = f"{closing['bytes'] / 1e6:.3g} MB more to send, receive, hold and store{time}"
     if proposal := plan["proposal"]:
-        choices = " ".join(f"--{name.replace('_', '-')} {value}" for name, value in proposal["settings"].items())
+        choices = " ".join(
+            f"--{name.replace('_', '-')}" + ("" if value is True else f" {value}")
+            for name, value in proposal["settings"].items()
+        )
         rows["proposal"] = (
             f"{choices}: as many gradients in {100 * proposal['ratio']:.2g}% of the time, about as accurate"
         )

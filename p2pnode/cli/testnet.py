@@ -219,7 +219,7 @@ def _plan(
         raise ConfigError(
             f"--task {learning.task}: a model without data. Remedy: name a p2pnode.task(model, data, loss)"
         )
-    plan = plan_data(data, learning, recipe, spec)
+    plan = plan_data(data, learning, recipe or exchange.needed_recipe, spec)
     values = genesis_values(f, plan.recipe, exchange, learning, spec, plan)
     if plan.defaults is not None and not plan.sites:
         raise ConfigError(f"--schema {data.schema}: it is of tables. Remedy: add --table FILE for each site")

@@ -51,7 +51,7 @@ _SENSELESS = {
     "redundancy": "it waits for all members until its patience is over. Remedy: choose a shorter patience",
     "placement": "it has momentum in both places. Remedy: choose momentum and outer_momentum",
     "wire": f"it sends encoded updates, not models. Remedy: choose a codec ({', '.join(CODECS)})",
-    "staleness": "every update starts from the agreed model. Remedy: choose more local_steps to wait less often",
+    "staleness": "every update starts from the agreed model. Remedy: choose overlap, or more local_steps",
     "slices": "every round updates the whole model. Remedy: choose more local_steps to send less",
     "circle": "all members agree on all updates. Remedy: leave it out, or choose the recipe circles",
 }
@@ -65,16 +65,18 @@ class Consensus:
         codec: one of `CODECS`.
         outer_lr, outer_momentum: of the Nesterov step along the aggregate. With 1 and 0 the aggregate is just added.
         revision: see `REVISION`.
+        overlap: see `p2pnode.training.overlap`.
     """
 
     codec: str = "int4"
     outer_lr: float = 0.7
     outer_momentum: float = 0.95
     revision: int = REVISION
+    overlap: bool = False
 
 
 def resolve_consensus(
-    local_steps: int, codec: str | None, outer_lr: float | None, outer_momentum: float | None
+    local_steps: int, codec: str | None, outer_lr: float | None, outer_momentum: float | None, overlap: bool = False
 ) -> Consensus:
     """The settings, with defaults for those that are None.
 
@@ -86,9 +88,23 @@ def resolve_consensus(
         outer_momentum = default.outer_momentum if local_steps >= MOMENTUM_STEPS_MIN else 0.0
     if outer_lr is None:
         outer_lr = default.outer_lr if outer_momentum else 1.0
-    return Consensus(
-        default.codec if codec is None else require_known("codec", codec, CODECS), outer_lr, outer_momentum
-    )
+    codec = default.codec if codec is None else require_known("codec", codec, CODECS)
+    return Consensus(codec, outer_lr, outer_momentum, overlap=overlap)
+
+
+def require_overlap(recipe: str, local_steps: int, *, consensus: bool) -> None:
+    """Check that a round has local steps to take during an exchange.
+
+    Raises:
+        ConfigError: if it has none.
+    """
+    if not consensus:
+        raise ConfigError(f"overlap: {recipe} has no rounds. Remedy: choose the recipe consensus, or staleness 1")
+    if local_steps < 2:
+        raise ConfigError(
+            "overlap: the last local step of a round needs the common model, and local_steps = 1 leaves no other. "
+            "Remedy: choose more local_steps; `p2pnode plan --link …` finds how many"
+        )
 
 
 def resolve_patience(patience: float | None, patience_max: float | None) -> tuple[float, float]:

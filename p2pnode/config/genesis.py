@@ -165,6 +165,7 @@ class RecipeSettings(Settings):
         codec: how consensus encodes an update.
         outer_lr: the rate of the step that consensus takes along the aggregate of the updates.
         outer_momentum: the Nesterov momentum of that step.
+        overlap: whether sites of consensus take the next round's local steps while a round is exchanged.
         revision: of the computation in rounds; by default 1. A new genesis with rounds has 3.
     """
 
@@ -187,12 +188,14 @@ class RecipeSettings(Settings):
     codec: str | None = Field(None, description=f"choose one of {', '.join(CODECS)}")
     outer_lr: Annotated[float, Field(gt=0, le=10)] | None = None
     outer_momentum: Annotated[float, Field(ge=0, le=0.99)] | None = None
+    overlap: bool = False
     revision: Annotated[int, Field(ge=1, le=REVISION)] | None = Field(None, description="upgrade p2pnode")
 
     @model_serializer(mode="wrap")
-    def _write_stated_revision(self, write: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Earlier releases refuse the key, and can run every network without it."""
-        return {key: value for key, value in write(self).items() if (key, value) != ("revision", None)}
+    def _write_what_is_stated(self, write: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Earlier releases refuse these keys, and can run every network without them."""
+        unstated = (("revision", None), ("overlap", False))
+        return {key: value for key, value in write(self).items() if (key, value) not in unstated}
 
     @field_validator("slices")
     @classmethod

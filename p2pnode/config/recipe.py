@@ -15,6 +15,7 @@ from p2pnode.config.consensus import (
     Consensus,
     refuse_asynchronous_options,
     refuse_consensus_options,
+    require_overlap,
     require_quorums,
     require_reproducible,
     resolve_consensus,
@@ -276,6 +277,7 @@ def build_recipe(
     codec: str | None = None,
     outer_lr: float | None = None,
     outer_momentum: float | None = None,
+    overlap: bool = False,
     guarded: bool = True,
 ) -> Recipe:
     """The recipe of this name; arguments that are not None replace its defaults.
@@ -302,6 +304,8 @@ def build_recipe(
         raise ConfigError(f"staleness = {staleness}: a gradient is at most one step old. Remedy: choose 0 or 1")
     if local_steps is not None and local_steps < 1:
         raise ConfigError(f"local_steps = {local_steps}: a step has at least one gradient. Remedy: choose from 1")
+    if overlap:
+        require_overlap(name, local_steps or template.local_steps, consensus=template.consensus)
     if template.consensus:
         refuse_asynchronous_options(
             {
@@ -326,7 +330,7 @@ def build_recipe(
             local_steps=local_steps or template.local_steps,
             patience_s=patience_s,
             patience_max_s=patience_max_s,
-            consensus=resolve_consensus(local_steps or template.local_steps, codec, outer_lr, outer_momentum),
+            consensus=resolve_consensus(local_steps or template.local_steps, codec, outer_lr, outer_momentum, overlap),
         )
     refuse_consensus_options(
         name, {"codec": codec, "outer_lr": outer_lr, "outer_momentum": outer_momentum, "patience_max": patience_max}

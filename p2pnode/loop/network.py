@@ -61,6 +61,9 @@ def attach(
     `optimizer.step()` waits for the peers, and the model takes the round's outcome in place. Leaving the block waits
     for the last round, and the model is then the final one. An exception or Ctrl-C stops the node at once instead.
 
+    In a network with `--overlap`, the loop trains on meanwhile, and a later step returns with the outcome. The step
+    after that adds what the site has learned in between. Only the last round always makes the loop wait.
+
     Under `torchrun`, all ranks must attach and take equally many steps. They are one member.
 
     Args:
@@ -422,7 +425,11 @@ class Network:
         if self._position.state == State.PROBED:
             raise SystemExit(EXIT_GOOD)
         module = self._model.module
-        ranks.tensors([*module.parameters(), *module.buffers()] if whole else self._model.changing)
+        if shared.written:
+            ranks.tensors([*module.parameters(), *module.buffers()] if whole else self._model.changing)
+        if shared.stepped:
+            self._view.note_own()
+            return
         self._watch, self._stepped = self._watch or Watch(self._model, self.warn), False
         self._watch.note_outcome()
         self._view.note_outcome(self.local_steps, written=ranks.leads)

@@ -148,14 +148,16 @@ class NodeThread:
         learner = self._learner
         if not trains and not self._counted and checksum(self._model.exchanged) != self._at_start:
             self._uncounted = True
-        if not trains and (left := self._genesis.training.steps - learner.round - 1) > 0:
+        if not trains and (left := self._genesis.training.steps - learner.round - learner.ahead - 1) > 0:
             self.warn(
                 f"the loop has ended with {left} rounds to go. The node stays for them without an update of its own, "
                 "and takes the final model. Remedy: train until network.finished, or give the network fewer --steps"
             )
         if learner.serve(trains=trains):
+            if learner.stepped:
+                return self._position(State.TRAINS, learner.round)._replace(stepped=True, written=learner.written)
             if self._pace is not None:
-                learner.local_steps = self._pace.local_steps(learner.round, self._counted)
+                learner.local_steps = self._pace.local_steps(learner.round, self._counted - learner.taken)
             return self._position(State.TRAINS, learner.round)
         self._thread.join()
         self._conclude()
@@ -259,7 +261,7 @@ class NodeThread:
                 raise Interrupted("the training loop was left")
             return work()
 
-        return self._learner._ask(unless_left)
+        return self._learner.ask(unless_left)
 
     def _run(self) -> None:
         try:

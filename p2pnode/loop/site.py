@@ -22,6 +22,8 @@ class Position(NamedTuple):
 
     Args:
         common: in the state `SCORES`, whether the model is the network's.
+        stepped: whether the model has local steps. With overlap, the loop also goes on from such weights.
+        written: whether the node has just changed the model.
         best_round: −1 if there is none.
     """
 
@@ -34,6 +36,8 @@ class Position(NamedTuple):
     score_due: int = 0
     keeps_best: int = 0
     best_round: int = -1
+    stepped: int = 0
+    written: int = 1
     stops_early: int = 0
 
 
@@ -50,7 +54,10 @@ class Site(Protocol):
         """Count an optimizer step. Returns whether `exchange` is due."""
 
     def exchange(self, *, trains: bool) -> Position:
-        """End the round, and give the model its outcome. If the loop no longer `trains`, wait for the last round."""
+        """Hand over the round's update, or give the model its outcome, or both.
+
+        If the loop no longer `trains`, wait for the last round.
+        """
 
     def report(self, metrics: Mapping[str, float]) -> None:
         """Take the script's evaluation of the model."""

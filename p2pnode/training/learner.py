@@ -1,10 +1,12 @@
 """What a node needs of whatever trains its model: the built-in `Trainer`, or the user's own loop."""
 
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import Protocol
 
 from torch import Tensor, nn
 
+from p2pnode.training.overlap import Overlap
 from p2pnode.training.privacy import PrivateSums
 from p2pnode.training.scoring import Evaluation
 
@@ -13,11 +15,15 @@ class Learner(Protocol):
     """Holds a model θ, and trains it for one round at a time.
 
     The node's worker makes the calls, one after another. Vectors are (d,) float32 on the CPU, and hold the exchanged
-    parameters. A learner keeps no vector that it is given.
+    parameters. A learner keeps no vector that it is given, unless it has `overlap`: the node then changes its θ only
+    just before an `adopt`.
     """
 
     before_gradient: Callable[[], None]
     """Set by the node, and called once for each local step. It raises `Interrupted` to give up the round."""
+
+    computing: AbstractContextManager[None]
+    """Set by the node. The learner is inside it while it takes local steps, in any thread."""
 
     @property
     def module(self) -> nn.Module:
@@ -71,6 +77,9 @@ class Learner(Protocol):
         Raises:
             NonFinite: if θ' has NaN or infinity; `into` is unchanged.
         """
+
+    def overlap(self, overlap: Overlap | None) -> None:
+        """Take the next round's first steps between `add_update` and `adopt`, in another thread. None ends that."""
 
     def adopt(self, vector: Tensor) -> None:
         """θ ← vector: the outcome of a round, or a fetched model. The optimizer keeps its state.

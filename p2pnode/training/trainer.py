@@ -33,10 +33,12 @@ from p2pnode.training.flat_model import (
 from p2pnode.training.minibatches import MiniBatches
 from p2pnode.training.normalisation import load_statistics, norm_layers, recomputed_norm_stats, running_statistics
 from p2pnode.training.optimisers import LocalOptimiser, OwnOptimiser, PolyakMomentum
+from p2pnode.training.overlap import Overlap
 from p2pnode.training.partition import Stream, seed_sequence
 from p2pnode.training.privacy import PrivateSums, require_private
 from p2pnode.training.randomness import Seeder, held_generators, seeded
 from p2pnode.training.registry import TASKS
+from p2pnode.training.run_ahead import RunAhead
 from p2pnode.training.sample_gradients import SampleGradients
 from p2pnode.training.scoring import Evaluation, Scorer, vocabulary
 from p2pnode.training.task import Task
@@ -129,6 +131,10 @@ class Trainer:
         self._generators = [] if self.built_in else held_generators(task, module)
         self.before_gradient: Callable[[], None] = lambda: None
         """Called before each gradient. It may raise to give up the step, which leaves `state` unchanged."""
+        self.computing: AbstractContextManager[None] = nullcontext()
+        self._ahead: RunAhead | None = None
+        self._start = self._model.exchanged, self._model.personal
+        """The model at which the last `add_update` began."""
         self._vocabulary = vocabulary(module)
         self.notices.add(*self._unused(module))
         self.private = private
@@ -268,19 +274,44 @@ class Trainer:
             return to_host(vector)
 
     def add_update(self, t: int, base: Tensor, into: Tensor, enough: Callable[[int], bool] = lambda _: False) -> int:
-        """See `Learner.add_update`. As in `step`, θ does not move, and the round may be repeated until `adopt`."""
-        model, steps, taken = self._model, self._recipe.local_steps, 0
-        start, personal = base.to(self._device), model.personal.clone()
-        with self._new_step():
-            try:
-                while taken < steps and not (taken and enough(taken)):
-                    self._advance(t * steps + taken, t, start)
-                    taken += 1
-                self._next_personal = model.personal.clone()
+        """See `Learner.add_update`. Without overlap, θ does not move, and the round may be repeated until `adopt`."""
+        self._halt()
+        model, ahead = self._model, self._ahead
+        self._start = base, model.personal.clone()
+        start, taken = base.to(self._device), 0 if ahead is None else ahead.resume(t)
+        with self._new_step(resumed=taken > 0), ExitStack() as in_the_end:
+            in_the_end.callback(self._return_to_start)
+            while taken < self._recipe.local_steps and not (taken and enough(taken)):
+                self._local_step(t, taken, start)
+                taken += 1
+            self._next_personal = model.personal.clone()
+            if ahead is not None and ahead.follows(t):
+                self._optimiser.adopt()  # a checkpoint must hold no gradient that a restart would compute again
+                in_the_end.pop_all()
+                ahead.hand_over(t, base, into)
+            else:
                 into.add_(to_host(model.exchanged.sub_(start)))
-            finally:
-                model.load(torch.cat([start, personal]) if len(personal) else start)
         return taken
+
+    def overlap(self, overlap: Overlap | None) -> None:
+        """See `Learner.overlap`."""
+        self._halt()
+        if self._ahead is not None and self._ahead.awaits_model and self.private is not None:
+            self._optimiser.restore({})  # it knows the gradients of an update that may be lost, and made again
+        self._ahead = None if overlap is None else RunAhead(overlap, self._model, self._local_step, self.notices.add)
+
+    def _local_step(self, t: int, taken: int, start: Tensor) -> None:
+        with self.computing:
+            self._advance(t * self._recipe.local_steps + taken, t, start)
+
+    def _halt(self) -> None:
+        """End the steps that run ahead, if there are any, and return to θ."""
+        if self._ahead is not None and self._ahead.halt():
+            self._return_to_start()
+
+    def _return_to_start(self) -> None:
+        base, personal = self._start
+        self._model.load(torch.cat([base.to(self._device), personal]) if len(personal) else base)
 
     def direction(self, t: int, at: Tensor | None = None) -> Tensor:
         """The momentum m advanced by the gradient of batch t; the gradient itself for β = 0 or placement "update".
@@ -351,9 +382,10 @@ class Trainer:
         require_finite(self._model.vector, t)
 
     @contextmanager
-    def _new_step(self) -> Iterator[None]:
-        """Abandon a step that was not adopted, and this one if its result is not finite."""
-        self.abandon_step()
+    def _new_step(self, *, resumed: bool = False) -> Iterator[None]:
+        """Abandon a step that was not adopted, unless it is `resumed`; and this one if its result is not finite."""
+        if not resumed:
+            self.abandon_step()
         if not self.built_in:
             self._model.reattach()
             self.notices.add(*self._model.ignored_changes())
@@ -379,8 +411,14 @@ class Trainer:
         Raises:
             ShapeMismatch: if the vector has another shape or dtype; θ is unchanged.
         """
-        self._model.load(self._whole(vector))
-        self._optimiser.adopt()
+        whole, ahead = self._whole(vector), self._ahead
+        require_like(whole, self._model.vector)
+        if ahead is not None:
+            ahead.halt()
+            ahead.awaits_model = False
+        self._model.load(whole)
+        if ahead is None or not ahead.began:
+            self._optimiser.adopt()
         self._common_statistics = False
 
     def statistics(self) -> Tensor:
@@ -448,6 +486,7 @@ class Trainer:
 
     def local_state(self) -> dict[str, Tensor]:
         """`state` without the model. Valid until the next call."""
+        self._halt()
         live = {"personal": self._model.personal, **self._optimiser.state()}
         return {name: tensor.cpu() for name, tensor in live.items() if len(tensor)}
 
@@ -459,6 +498,8 @@ class Trainer:
         """
         theta = torch.cat([state[name] for name in ("model", "personal") if name in state])
         require_like(theta, self._model.vector)
+        if self._ahead is not None:
+            self._ahead.drop()
         self._optimiser.restore(state)
         self._model.load(theta)
         self._next_personal = self._model.personal

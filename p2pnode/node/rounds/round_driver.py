@@ -100,6 +100,9 @@ class RoundDriver(Driver):
 class ConsensusDriver(RoundDriver):
     """For a node whose steps are all rounds."""
 
+    def close(self) -> None:
+        self._shell.worker.trainer.overlap(None)
+
     def save_last_state(self, *, finished: bool) -> None:
         self._shell.worker.save_checkpoint()
 

@@ -24,6 +24,7 @@ from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.training.learner import Learner
 from p2pnode.training.opening import Opening
+from p2pnode.training.overlap import Overlap
 from p2pnode.training.scoring import Evaluation
 from p2pnode.training.weights import tensor_digest
 from p2pnode.vectors import Vector
@@ -73,6 +74,8 @@ class RoundWorker(Worker, LearningReplica):
             discarded=lambda step, why: self._report_discarded("update", step, why),
         )
         self.replica = self
+        learner.computing = phases.during("gradient")
+        learner.overlap(Overlap(self._fixed_steps - 1, self._steps) if genesis.recipe.overlap else None)
         self._hurried = 0
         self._warned: set[str] = set()
         if risk := collusion_risk(self._recipe.exchanges[0].rule, genesis.f):
@@ -86,7 +89,7 @@ class RoundWorker(Worker, LearningReplica):
         self.save()
 
     def propose(self, slot: Slot, hurry: Callable[[], bool]) -> Payload:
-        with self._phases.during("gradient"):
+        with self._phases.during("aggregation"):  # the learner tells when it trains; the rest is encoding
             update = super().propose(slot, lambda: hurry() or self._stopped())
         if slot.exchange == TRAINING:
             self.final.trained |= self.steps_taken > 0
@@ -141,6 +144,10 @@ class RoundWorker(Worker, LearningReplica):
     def restore(self, checkpoint: Checkpoint) -> None:
         super().restore(checkpoint)
         self.model_step = self.saved_step = checkpoint.step
+
+    def finish(self) -> None:
+        self.learner.overlap(None)
+        super().finish()
 
     def model_digest(self) -> Digest:
         return self.final.digest()

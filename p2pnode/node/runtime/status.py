@@ -61,6 +61,7 @@ class Result:
         samples, data_notes: how many samples the node has, trains on and tests on; and its warnings about them.
         comparison: of the final model with one that the site trained alone; None unless `compare` is on.
         scores, verdicts: the sites' scores of the common model, if there is one; and what they show to be wrong.
+        computing_share: of the time between this process's first and last step, spent on local steps; else None.
         used_by_peers: how often and how much the peers used this site: `counted`, `weight`, and perhaps a `warning`.
     """
 
@@ -82,6 +83,7 @@ class Result:
     discarded: int = field(default=0, kw_only=True)
     failure: str | None = field(default=None, kw_only=True)
     certified: bool | None = field(default=None, kw_only=True)
+    computing_share: float | None = field(default=None, kw_only=True)
     used_by_peers: dict[str, Any] = field(default_factory=dict, kw_only=True)
     metrics: dict[str, float | None] = field(default_factory=dict, kw_only=True)
     samples: Counts | None = field(default=None, kw_only=True)
@@ -139,6 +141,8 @@ class NodeStatus:
         self._since = self._began = 0.0
         self._steps_taken = worker.work.taken
         self._first_step_at = self._last_step_at = 0.0
+        self._first_phases: dict[str, float] | None = None
+        self._computing_share: float | None = None
         self._vectors: Counter[PeerId] = Counter()
 
     # What the runtime notes.
@@ -161,6 +165,10 @@ class NodeStatus:
         self._steps_taken += 1
         self._last_step_at = time.time()
         self._first_step_at = self._first_step_at or self._last_step_at
+        now = self._phases.seconds()
+        first = self._first_phases = self._first_phases or now
+        if elapsed := sum(now.values()) - sum(first.values()):
+            self._computing_share = round((now["gradient"] - first["gradient"]) / elapsed, 4)
         self.record_totals()
 
     def record_totals(self) -> None:
@@ -217,6 +225,7 @@ class NodeStatus:
             "banned": self._named(banned),
             "seconds": now - self._began,
             "phases": self._phases.seconds(),
+            "computing_share": self._computing_share,
             "finished": self._core.done,
         }
 
@@ -242,6 +251,7 @@ class NodeStatus:
             skipped=self._worker.work.skipped,
             discarded=self._worker.work.discarded,
             failure=self._worker.work.failure or (None if final is None else final.failure),
+            computing_share=self._computing_share,
             certified=None if final is None else final.certified,
             scores=self.scores(),
             verdicts=tuple(self._worker.verdicts),

@@ -54,7 +54,7 @@ def footprint(
         updates = nodes * UpdateFormat(recipe.consensus.codec, parameters).nbytes
         state = model * (2 if recipe.consensus.outer_momentum else 1)
         # With the residual. The own update exists only between passes, when the loop is below its peak.
-        memory = state + model + updates - updates // nodes
+        memory = state + model * (1 + recipe.consensus.overlap) + updates - updates // nodes
         room = default_log_bytes(parameters, state, trainer_bytes or 0, trainer=trainer_bytes is not None)
         kept, saving, between = (min(steps, rounds) * updates for rounds in _logged_rounds(steps, updates, room, state))
     checkpoint = state + (trainer_bytes or 0)

@@ -25,6 +25,7 @@ from p2pnode.testbed.planning.cost_model import (
 )
 from p2pnode.testbed.planning.footprint import footprint
 from p2pnode.testbed.planning.guarantees import guarantees
+from p2pnode.testbed.planning.hiding import propose_overlap
 from p2pnode.testbed.planning.privacy import privacy_plan
 from p2pnode.testbed.planning.proposal import propose
 from p2pnode.testbed.planning.subject import of_script, of_task
@@ -84,7 +85,7 @@ def plan(
     tls = values["vectors"] == "tls"
     machine = calibrate(subject, recipe, nodes, network.exchanging.f, aggregations, here=link is None, tls=tls)
     seconds, without = (step_seconds(one, machine, link) for one in (network, undefended))
-    proposal = propose(network, training, machine, link)
+    proposal = propose(network, training, machine, link) or propose_overlap(network, training, machine, link)
     counts, (level, ahead) = tally(network), memory(network)
     needs = footprint(
         recipe, network.exchanging.n, training.steps, subject.parameters, start_bytes, subject.trainer_bytes
@@ -106,6 +107,7 @@ def plan(
         "link": link,
         "seconds": seconds,
         "steps_per_second": 1 / seconds,
+        "computing_share": min(1.0, machine.gradient / seconds),
         "seconds_undefended": without,
         "slowdown": seconds / without,
         "proposal": None if proposal is None else asdict(proposal),

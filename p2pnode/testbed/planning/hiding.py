@@ -1,0 +1,43 @@
+"""Proposes `--overlap` for `consensus`, with enough local steps to hide the exchange of a round."""
+
+import math
+from dataclasses import replace
+
+from p2pnode.config.genesis import Training
+from p2pnode.testbed.planning.cost_model import Calibration, Workload, exchange_seconds, step_seconds
+from p2pnode.testbed.planning.proposal import EXCHANGES_MIN, Proposal
+
+ROUND_PER_EXCHANGE = 2
+"""A round should train so many times as long as its exchange takes. More overlap costs accuracy."""
+
+_LOCAL_STEPS_MAX = 1000
+"""Of a genesis."""
+
+_WORTHWHILE = 0.95
+
+
+def propose_overlap(network: Workload, training: Training, machine: Calibration, link: float | None) -> Proposal | None:
+    """Settings for as many gradients, and at least `EXCHANGES_MIN` rounds unless the plan has fewer.
+
+    Returns:
+        None if they save little, or if the nodes share one machine, whose cores the exchange needs as well.
+    """
+    recipe = network.recipe
+    if recipe.consensus is None or link is None:
+        return None
+    gradients, gradient_s = network.steps * recipe.local_steps, machine.gradient / recipe.local_steps
+    hiding = math.ceil(ROUND_PER_EXCHANGE * exchange_seconds(network, machine, link) / gradient_s)
+    local_steps = max(recipe.local_steps, min(max(2, hiding), gradients // EXCHANGES_MIN, _LOCAL_STEPS_MAX))
+    rounds = math.ceil(gradients / local_steps)
+    overlapped = replace(recipe, local_steps=local_steps, consensus=replace(recipe.consensus, overlap=True))
+    longer = replace(network, recipe=overlapped, steps=rounds), replace(machine, gradient=local_steps * gradient_s)
+    seconds = rounds * step_seconds(*longer, link)
+    ratio = seconds / (network.steps * step_seconds(network, machine, link))
+    if ratio > _WORTHWHILE:
+        return None
+    settings: dict[str, int | str] = {"overlap": True}
+    if local_steps != recipe.local_steps:
+        settings |= {"local_steps": local_steps, "steps": rounds}
+        if training.lr_decay_every:
+            settings["lr_decay_every"] = max(1, training.lr_decay_every * recipe.local_steps // local_steps)
+    return Proposal(settings, seconds, ratio)

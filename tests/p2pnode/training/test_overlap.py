@@ -1,0 +1,232 @@
+"""Both kinds of learner, driven as a node's worker drives them."""
+
+import threading
+from dataclasses import replace
+
+import pytest
+import torch
+from torch import nn
+
+from p2pnode.config.genesis import Training
+from p2pnode.config.recipe import Recipe
+from p2pnode.errors import NonFinite
+from p2pnode.loop.learner import LoopLearner
+from p2pnode.loop.live_model import LiveModel
+from p2pnode.training.overlap import Overlap, Progress
+from p2pnode.training.privacy import seeded_sums
+from p2pnode.training.task import build
+from p2pnode.training.trainer import Trainer
+from tests.loops import results, started, vector
+
+STEPS, AHEAD, ROUNDS = 4, 2, 3
+
+
+@pytest.fixture(scope="module")
+def digits():
+    return build("digits", None)
+
+
+class Gradients:
+    """Counts a learner's local steps."""
+
+    def __init__(self, learner):
+        self.begun, self.threads, self._changed = 0, [], threading.Condition()
+        learner.before_gradient = self
+
+    def __call__(self):
+        with self._changed:
+            self.begun += 1
+            self.threads.append(threading.current_thread())
+            self._changed.notify_all()
+
+    def reach(self, count):
+        with self._changed:
+            assert self._changed.wait_for(lambda: self.begun >= count, 30)
+
+
+def a_trainer(task, ahead=AHEAD, *, personal=None, optimiser=None, **training):
+    task = replace(task, factory=lambda: nn.Sequential(nn.Linear(64, 8), nn.Linear(8, 10)), personal=personal)
+    task = replace(task, optimiser=optimiser)
+    schedule = Training(**{"steps": ROUNDS, "local_batch": 8, "momentum": 0.9, "lr": 0.05, **training})
+    recipe = Recipe("trimmed", (), local_steps=STEPS)
+    private = seeded_sums(schedule, recipe, 100, 0, 0)
+    trainer = Trainer(task, torch.arange(100), 0, 0, schedule, recipe, "cpu", private=private)
+    trainer.overlap(Overlap(ahead, ROUNDS) if ahead else None)
+    return trainer, Gradients(trainer)
+
+
+def a_round(trainer, gradients, t, theta, ahead=AHEAD):
+    """The outcome of a network with one member, after the trainer has run ahead."""
+    outcome = theta.clone()
+    assert trainer.add_update(t, theta, outcome) == STEPS
+    gradients.reach((t + 1) * STEPS + (ahead if t + 1 < ROUNDS else 0))
+    return outcome
+
+
+def adam(model):
+    return torch.optim.Adam(model.parameters(), 0.01)
+
+
+PRIVATE = {"privacy": 8.0, "delta": 1e-5, "clip_samples": 1.0}
+
+
+@pytest.mark.parametrize("options", [{}, {"personal": "1"}, {"optimiser": adam}, {"proximal": 0.5}])
+def test_trainer_alone_learns_and_saves_the_same_with_overlap(digits, options):
+    pairs = a_trainer(digits, **options), a_trainer(digits, 0, **options)
+    thetas = [trainer.vector for trainer, _ in pairs]
+    for t in range(ROUNDS):
+        thetas = [a_round(*pair, t, theta, k) for pair, theta, k in zip(pairs, thetas, (AHEAD, 0), strict=True)]
+        for (trainer, _), theta in zip(pairs, thetas, strict=True):
+            trainer.adopt(theta)
+            trainer.adopt(theta)
+            assert torch.equal(trainer.vector, theta)
+        torch.testing.assert_close(*thetas)
+        states = [trainer.local_state() for trainer, _ in pairs]
+        if "optimiser" not in options:
+            torch.testing.assert_close(*states)
+    gradients = pairs[0][1]
+    assert gradients.begun == ROUNDS * STEPS
+    assert sum(thread is not threading.current_thread() for thread in gradients.threads) == (ROUNDS - 1) * AHEAD
+
+
+def test_trainer_keeps_its_progress_on_top_of_another_outcome(digits):
+    (trainer, gradients), (plain, _) = a_trainer(digits), a_trainer(digits, 0)
+    own = a_round(trainer, gradients, 0, start := trainer.vector)
+    trainer.adopt(own + 1)
+    update, expected = torch.zeros_like(own), torch.zeros_like(own)
+    assert trainer.add_update(1, own + 1, update, lambda _: True) == AHEAD
+    trainer.overlap(None)
+    plain.add_update(0, start, torch.zeros_like(own))
+    plain.adopt(own)
+    plain.add_update(1, own, expected, lambda taken: taken == AHEAD)
+    torch.testing.assert_close(update, expected)
+    assert torch.equal(trainer.vector, own + 1)
+
+
+def test_steps_for_a_round_that_the_node_skips_are_dropped(digits):
+    (trainer, gradients), (plain, _) = a_trainer(digits), a_trainer(digits, 0)
+    theta = a_round(trainer, gradients, 0, start := trainer.vector)
+    plain.add_update(0, start, torch.zeros_like(theta))
+    updates = torch.zeros(2, len(theta))
+    for learner, update in zip((trainer, plain), updates, strict=True):
+        learner.adopt(theta)
+        assert learner.add_update(2, theta, update) == STEPS
+    assert torch.equal(*updates)
+
+
+def test_private_checkpoint_holds_no_gradient_that_a_restart_computes_again(digits):
+    (trainer, gradients), (plain, _) = a_trainer(digits, **PRIVATE), a_trainer(digits, 0, **PRIVATE)
+    theta = a_round(trainer, gradients, 0, start := trainer.vector)
+    plain.add_update(0, start, torch.zeros_like(theta))
+    for learner in (trainer, plain):
+        learner.adopt(theta)
+    assert torch.equal(trainer.local_state()["momentum"], plain.local_state()["momentum"])
+    a_round(trainer, gradients, 1, theta)
+    trainer.overlap(None)
+    assert not trainer.local_state()["momentum"].any()
+    assert torch.equal(trainer.vector, theta)
+
+
+def test_trainer_whose_data_need_their_own_thread_says_so_and_learns_as_without_overlap(digits):
+    (trainer, _), (plain, _) = a_trainer(digits), a_trainer(digits, 0)
+    owner, tried, warnings = threading.current_thread(), threading.Event(), []
+
+    def read():
+        if threading.current_thread() is not owner:
+            tried.set()
+            raise RuntimeError("objects created in a thread can only be used in that same thread")
+
+    trainer.before_gradient = read
+    trainer.notices.send_to(warnings.append)
+    for learner in (trainer, plain):
+        for t in range(ROUNDS):
+            learner.add_update(t, learner.vector, theta := learner.vector)
+            assert tried.wait(30)
+            learner.adopt(theta)
+    assert torch.equal(trainer.vector, plain.vector)
+    assert ["same thread" in text for text in warnings if text.startswith("overlap")] == [True]
+
+
+class CountingLoop:
+    """Each step adds its `stride` to all weights. Notes them after each step."""
+
+    def __init__(self, strides=(), dtype=torch.float32):
+        self.model = nn.Linear(2, 1, dtype=dtype).requires_grad_()
+        nn.init.zeros_(self.model.weight), nn.init.zeros_(self.model.bias)
+        self.learner = LoopLearner(LiveModel(self.model), None)
+        self.learner.local_steps = STEPS
+        self.learner.overlap(Overlap(AHEAD, ROUNDS))
+        self.seen, self.waits = [], threading.Semaphore(0)
+        self.done = started(self._run, iter(strides))
+
+    def _run(self, strides):
+        learner = self.learner
+        goes_on = learner.serve(trains=True)
+        while goes_on:
+            for parameter in self.model.parameters():
+                parameter.data += next(strides, 1) if parameter is self.model.weight else 0
+            if learner.count_step():
+                if learner.ahead and learner.taken == AHEAD:
+                    self.waits.release()
+                goes_on = learner.serve(trains=True)
+            self.seen.append(float(vector(self.model)[0]))
+
+    def update(self, t, theta):
+        into = torch.zeros(3)
+        try:
+            assert self.learner.add_update(t, torch.tensor([theta, theta, 0.0]), into) == STEPS
+        finally:
+            assert t + 1 == ROUNDS or self.waits.acquire(timeout=30)
+        return float(into[0])
+
+    def adopt(self, theta):
+        self.learner.adopt(torch.tensor([theta, theta, 0.0]))
+
+    def end(self):
+        self.learner.node_ended()
+        results([self.done])
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_loop_sees_each_common_model_and_each_step_is_in_one_update(dtype):
+    loop = CountingLoop(dtype=dtype)
+    for t in range(ROUNDS):
+        assert loop.update(t, 20.0 * t) == STEPS
+        loop.adopt(20.0 * (t + 1))
+    loop.end()
+    assert loop.seen == [1, 2, 3, 4, 5, 20, 23, 24, 25, 40, 43, 60]
+
+
+def test_node_finds_the_loop_at_the_common_model_until_the_next_round():
+    loop = CountingLoop()
+    loop.update(0, 0.0)
+    loop.adopt(20.0)
+    assert vector(loop.learner.module)[0] == 20
+    loop.adopt(7.0)
+    assert loop.learner.vector[0] == 7
+    loop.adopt(20.0)
+    assert loop.update(1, 20.0) == STEPS
+    loop.adopt(40.0)
+    loop.end()
+    assert loop.seen[-1] == 40
+
+
+def test_loop_recovers_from_an_update_that_is_not_finite():
+    loop = CountingLoop([1, torch.nan])
+    with pytest.raises(NonFinite):
+        loop.update(0, 0.0)
+    loop.adopt(20.0)
+    assert loop.update(1, 20.0) == STEPS - AHEAD
+    loop.end()
+
+
+def test_progress_is_one_copy_in_the_parameters_own_format():
+    live = [torch.ones(2, 3, 4, 4, dtype=torch.bfloat16).to(memory_format=torch.channels_last), torch.ones(())]
+    progress, addresses = Progress(), set()
+    for t in range(2):
+        progress.mark(live, t)
+        progress.set_aside(live)
+        assert progress.put_back(live, t + 1)
+        addresses |= {tensor.data_ptr() for tensor in progress.kept}
+    assert len(addresses) == len(live)
+    assert [(each.nbytes, each.stride()) for each in progress.kept] == [(each.nbytes, each.stride()) for each in live]

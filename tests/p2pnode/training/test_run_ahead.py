@@ -1,0 +1,94 @@
+"""Real nodes with overlap."""
+
+import asyncio
+import json
+
+import pytest
+import torch
+from safetensors.numpy import load_file
+
+from p2pnode.config.genesis import RecipeSettings
+from p2pnode.errors import ConfigError
+from p2pnode.loop import ranks
+from p2pnode.protocols.committee import Committee
+from p2pnode.training.run_ahead import RunAhead
+from tests.loopback import found_network
+from tests.loops import EXACT, Loop, a_model, homes_for, results, started, warnings_of
+from tests.running_nodes import run_homes
+
+
+def test_built_in_trainers_run_ahead_and_certify_one_model(tmp_path, monkeypatch):
+    resumed, resume = [], RunAhead.resume
+    monkeypatch.setattr(RunAhead, "resume", lambda *given: resumed.append(taken := resume(*given)) or taken)
+    _, homes = found_network(tmp_path, 2, steps=6, recipe={"name": "consensus", "local_steps": 10, "overlap": True})
+    ends = asyncio.run(run_homes(homes))
+    assert 0 < max(resumed) < 10
+    assert all(end.certified and end.accuracy > 0.7 and 0 < end.computing_share <= 1 for end in ends)
+    assert len({load_file(home.checkpoint)["model"].tobytes() for home in homes}) == 1
+
+
+def test_loops_take_their_planned_steps_and_see_the_same_model_after_each_round(tmp_path):
+    model = a_model()
+    homes = homes_for(model, tmp_path, 2, rounds=5, overlap=True, **EXACT)
+
+    def site(index):
+        loop, common, ahead = Loop(model, index), {}, 0
+        with loop.attach(homes[index], steps=20) as network:
+            for step in range(1, 21):
+                assert not network.finished
+                before = network.round
+                loop.train()
+                ahead = max(ahead, step - 4 * network.round)
+                assert network.common == (network.round != before)
+                if network.common:
+                    common[network.round] = loop.vector
+            assert network.finished
+        assert 4 <= ahead < 8
+        assert (network.result.certified, warnings_of(homes[index])) == (True, [])
+        return common
+
+    one, other = results(started(site, index) for index in range(2))
+    assert list(one) == [1, 2, 3, 4, 5]
+    torch.testing.assert_close(one, other, rtol=0, atol=0)
+
+
+def test_other_ranks_follow_each_change_that_the_node_makes(tmp_path, monkeypatch):
+    """The second model takes the same steps as the first, as under DDP, and all broadcasts."""
+    loop = Loop(a_model())
+    follower = loop.vector
+
+    def broadcast(_, tensors):
+        follower.copy_(torch.cat([tensor.detach().flatten() for tensor in tensors]))
+
+    monkeypatch.setattr(ranks.Ranks, "tensors", broadcast)
+    with loop.attach(homes_for(loop.model, tmp_path, overlap=True)[0]) as network:
+        while not network.finished:
+            with torch.no_grad():
+                for tensor in (follower, *loop.model.parameters()):
+                    tensor += 0.25
+            loop.optimizer.step()
+            assert torch.equal(follower, loop.vector)
+
+
+def test_loop_that_ends_while_it_is_ahead_contributes_those_steps(tmp_path):
+    loop = Loop(a_model())
+    start, [home] = loop.vector, homes_for(loop.model, tmp_path, rounds=2, overlap=True, **EXACT)
+    with loop.attach(home):
+        for _ in range(5):
+            for parameter in loop.model.parameters():
+                parameter.data += 1
+            loop.optimizer.step()
+    torch.testing.assert_close(loop.vector, start + 5)
+    assert not [text for text in warnings_of(home) if "rounds to go" in text]
+
+
+@pytest.mark.parametrize(
+    ("settings", "why"), [({"name": "trimmed"}, "no rounds"), ({"name": "consensus", "local_steps": 1}, "no other")]
+)
+def test_overlap_is_refused_where_nothing_could_run_ahead(settings, why):
+    with pytest.raises(ConfigError, match=why):
+        RecipeSettings(overlap=True, **settings).recipe(Committee(4, 1))
+
+
+def test_genesis_without_overlap_does_not_name_it():
+    assert "overlap" not in json.loads(RecipeSettings(name="consensus").model_dump_json())
