@@ -39,7 +39,7 @@ _NO_METRIC = (
 
 @dataclass(frozen=True)
 class Evaluation:
-    """The quality on the first `samples` test samples, ≥ 1.
+    """The quality on `samples` test samples, ≥ 1.
 
     Args:
         accuracy: the first metric; without one the share of correct labels, in [0, 1]. NaN if the metric failed.

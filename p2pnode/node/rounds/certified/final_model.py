@@ -23,6 +23,8 @@ from p2pnode.node.rounds.certified.rules import abstention, common_value, pooled
 from p2pnode.protocols.header import DIGEST_BYTES, Digest
 from p2pnode.protocols.rounds.messages import ModelCertificate
 from p2pnode.training.learner import Learner
+from p2pnode.training.normalisation import unlike_statistics
+from p2pnode.training.personal import is_personal
 from p2pnode.training.trainer import Trainer
 from p2pnode.training.weights import content, plain_names, read, tensor_digest
 from p2pnode.vectors import Vector
@@ -45,8 +47,7 @@ class FinalModel:
     def __init__(self, home: Home, genesis: Genesis, learner: Learner, log: Log) -> None:
         self._home, self._genesis, self._learner, self._log = home, genesis, learner, log
         tensors = content(learner.module, {}, None)[0]
-        prefix = () if learner.personal is None else f"{learner.personal}."
-        personal = {id(tensor) for name, tensor in tensors.items() if f"{name}.".startswith(prefix)}
+        personal = {id(tensor) for name, tensor in tensors.items() if is_personal(name, learner.personal)}
         means = [layer.get_buffer("running_mean") for layer in learner.norm_layers]
         self._shared = np.repeat(
             np.array([id(mean) not in personal for mean in means] * 2, bool), [len(mean) for mean in means] * 2
@@ -66,9 +67,11 @@ class FinalModel:
         self.failure: str | None = None
         self._agreed: list[str | None] = [None]
         self._manifest: Manifest | None = None
+        self._own_statistics: torch.Tensor | None = None
 
     def propose(self) -> bytes:
-        statistics: bytes = self._learner.statistics().numpy()[self._shared].tobytes()
+        self._own_statistics = self._learner.statistics()
+        statistics: bytes = self._own_statistics.numpy()[self._shared].tobytes()
         tensors = self._content(whole=True)[0]
         digests = [*(self._vote(name, tensors[name]) for name in self._compared), outline(*self._content(whole=False))]
         return statistics + bytes.fromhex("".join(digests))
@@ -86,6 +89,11 @@ class FinalModel:
             statistics = self._learner.statistics()
         statistics.numpy()[self._shared] = self._statistics(result)
         self._learner.adopt_statistics(statistics)
+        own, self._own_statistics, learner = self._own_statistics, None, self._learner
+        if own is not None and self._numbers and self.trained:
+            reason = unlike_statistics(learner.module, learner.norm_layers, own, statistics)
+            if reason is not None:
+                self._log.warning("statistics differ", reason=reason)
 
     def digest(self) -> Digest:
         """What the node signs, after the last round."""

@@ -75,15 +75,24 @@ def compare(manifest: Manifest, file: Path, tensors: Mapping[str, Tensor], train
     """Compare the file with the submodule that fits best. Every export holds all the `trained` parameters."""
     found = {name: tensor_digest(tensor) for name, tensor in tensors.items()}
     signed, root = (_adapter(manifest.weights, found), _PEFT) if is_adapter(file) else (manifest.weights, "")
+    # An adapter may bring frozen weights of its base, such as resized embeddings.
+    frozen = {name for name in found if root and not _named_as(name, signed)}
+    of_base = {name: manifest.weights[name] for each in frozen for name in _named_as(each, manifest.weights)}
     verdicts = []
-    for part, of in _submodules(signed, found, root):
+    for part, of in _submodules({**of_base, **signed}, found, root):
         difference = _difference(found, of, ties=not root)
-        if not difference and (held := sum(tensors[name].numel() for name in found if of[name])) < trained:
+        counted = [name for name in found if of[name] and name not in frozen]
+        if not difference and (held := sum(tensors[name].numel() for name in counted)) < trained:
             difference = f"it lacks trained weights: it has {held} signed parameters, and the members trained {trained}"
         absent = _absent_biases(manifest.weights, signed) if root else sorted(of.keys() - found.keys())
         verdicts.append(Verdict(part, difference, absent))
     unknown = Verdict("", "the names of its weights are not those that the members signed", [])
     return min(verdicts, key=lambda verdict: verdict.difference is not None, default=unknown)
+
+
+def _named_as(found: str, signed: Digests) -> list[str]:
+    """The signed names that this one of an adapter's file may stand for."""
+    return [name for name in signed if f".{name}".endswith(f".{found.removeprefix(_PEFT)}")]
 
 
 def _absent_biases(signed: Digests, adapter: Digests) -> list[str]:
