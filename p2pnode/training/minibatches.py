@@ -60,7 +60,7 @@ class MiniBatches:
             )
         self._balance, self.loss = None, task.loss
         """The loss in training."""
-        if schedule.balance:
+        if schedule.balance and task.may_balance:
             schedule.require_balance()
             self._balance = Balance(require_classes(task.train)[indices], _shares(task, schedule), self._weights)
             self._weights, self.loss = self._balance.weights, self._balance.adjusted(task.loss)

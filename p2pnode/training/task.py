@@ -43,6 +43,7 @@ class Task:
         personal: the part of the model that each node keeps to itself; see `exchanged_parameters`. None: no part.
         penalty: θ, (d,) → the gradient of a penalty on the weights, which is added after clipping. None: there is none.
         class_shares: returns the network's counts of the classes, if its members agree on them; see `balance`.
+        may_balance: False for an attacker that ignores the genesis' `balance`.
     """
 
     name: str
@@ -59,6 +60,7 @@ class Task:
     tamper: Tamper | None = None
     penalty: Callable[[Tensor], Tensor] | None = None
     class_shares: Callable[[], tuple[float, ...]] | None = None
+    may_balance: bool = True
 
     def part(self, node: int, nodes: int, seed: int, alpha: float | None) -> Tensor:
         """The indices of one node's training samples; see `partition`.

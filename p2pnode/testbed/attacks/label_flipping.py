@@ -4,9 +4,10 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from p2pnode.testbed.attacks.backdoor import with_backdoor
+from p2pnode.testbed.attacks.false_labels import with_false_labels
 from p2pnode.testbed.attacks.false_statistics import lying
 from p2pnode.testbed.attacks.gradient_inversion import Poisoner
-from p2pnode.testbed.attacks.registry import POISONS, has_backdoor, parse
+from p2pnode.testbed.attacks.registry import ON_FALSE_LABELS, POISONS, has_backdoor, parse
 from p2pnode.training.task import Task
 
 
@@ -15,6 +16,8 @@ def poisoned(task: Task, attacks: Collection[str]) -> Task:
     for attack in map(parse, attacks):
         if attack.name == "label-flip":
             task = flipped(task)
+        if attack.name in ON_FALSE_LABELS:
+            task = with_false_labels(task, attack.name, None if attack.parameter is None else float(attack.parameter))
         if attack.name in POISONS:
             task = replace(task, tamper=Poisoner(float(attack.parameter or 0), POISONS[attack.name], task.train))
         if attack.name == "false-statistics":

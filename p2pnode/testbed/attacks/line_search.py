@@ -12,7 +12,9 @@ Source: the line search of the published experiments of ByzantineMomentum and Mo
 """
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import cache
+from itertools import product
 from math import sqrt
 from zlib import crc32
 
@@ -22,7 +24,7 @@ from torch import Generator, Tensor
 from p2pnode.aggregation import aggregate, find
 from p2pnode.errors import NonFinite
 from p2pnode.protocols.header import Slot
-from p2pnode.testbed.attacks.vector_attacks import AttackContext, VectorAttack, spread
+from p2pnode.testbed.attacks.vector_attacks import FAN_REACH, AttackContext, VectorAttack, fan_axes, fanned, spread
 
 EVALUATIONS = 16
 """Aggregates per line search, as in MoNNA's published code."""
@@ -32,6 +34,15 @@ CONTRACTION = 0.8
 
 SAMPLE = 20_480
 """Sampled coordinates. The relative error of a length is about 1 % if coordinates are alike."""
+
+FAN_WIDTHS, FAN_REACHES = (0.0, 0.5, 0.75, 1.0, 1.3), (0.75, 1.0, FAN_REACH)
+"""The fans that a search tries. Wider ones pull less, whatever the rule."""
+
+LENGTHS = tuple(2 ** (half / 2) for half in range(-2, 14))
+"""The lengths of the node's own update that a search tries, in those of the median honest one: from ½ to 90."""
+
+BLIND_FACTOR = 100.0
+"""Of its own update, for a node that sees no other. A rule that clips leaves of it the longest length that passes."""
 
 _SAFE = (1e-10, 1e10)
 """Range of the largest element in which float32 products neither vanish nor overflow."""
@@ -47,8 +58,7 @@ def displacement(context: AttackContext, false: Tensor) -> float:
 
 def along(context: AttackContext, direction: Tensor) -> Callable[[float], float]:
     """The function s → `displacement` of mean + s·direction, exact or estimated. `direction` is (d,)."""
-    exact = uses_distances(context.rule, _gathered(context), context.f)
-    honest, mean, short, centre = (_exact if exact else _sampled)(context, direction)
+    honest, mean, (short,), centre = _shortened(context, direction[None])
     return lambda factor: _displacement(context, honest, mean, torch.add(mean, short, alpha=factor), centre)
 
 
@@ -81,27 +91,66 @@ def searched_inner_product(context: AttackContext) -> Tensor:
     return mean * (1 - line_search(along(context, -mean)))
 
 
+def searched_fan(context: AttackContext) -> Tensor:
+    """The fan whose width and reach pull the aggregate back the most.
+
+    The sides move the aggregate, too, but noise does little harm. So only the move against the honest one counts.
+    """
+    axes = fan_axes(context)
+    honest, mean, short, centre = _shortened(context, axes)
+
+    def pull(shape: tuple[float, float]) -> float:
+        return -float(_shift(context, honest, mean, fanned(honest, short, *shape), centre) @ short[0])
+
+    return fanned(context.honest, axes, *max(product(FAN_WIDTHS, FAN_REACHES), key=pull))[context.rank].clone()
+
+
+def longest_own(context: AttackContext) -> Tensor:
+    """The node's own move from the centre, at the length that takes the aggregate the farthest in its direction.
+
+    The first of the `honest` vectors is the node's own.
+    """
+    assert context.own is not None
+    origin = _centre(context)
+    move = context.own - origin
+    if (context.honest == context.own).all() or not move.any():
+        return torch.add(origin, move, alpha=BLIND_FACTOR)
+    context = replace(context, honest=context.honest[1:], gathered=context.gathered and context.gathered - 1)
+    move *= (context.honest - origin).norm(dim=1).median() / move.norm()
+    honest, mean, (short,), centre = _shortened(context, move[None])
+
+    def push(length: float) -> float:
+        return float(_shift(context, honest, mean, torch.add(centre, short, alpha=length), centre) @ short)
+
+    return torch.add(origin, move, alpha=max(LENGTHS, key=push))
+
+
 def strongest(attacks: Sequence[VectorAttack]) -> VectorAttack:
     """The false vector of the strongest attack; the first of equals."""
     return lambda context: max([attack(context) for attack in attacks], key=lambda false: displacement(context, false))
 
 
-def _exact(context: AttackContext, direction: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """The honest vectors, their mean, the direction and the centre, in few coordinates that preserve distances."""
-    mean = context.honest.mean(dim=0)
+def _shortened(context: AttackContext, directions: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
+    """The honest vectors, their mean, the (k, d) directions and the centre, in fewer coordinates."""
+    return (_exact if uses_distances(context.rule, _gathered(context), context.f) else _sampled)(context, directions)
+
+
+def _exact(context: AttackContext, directions: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
+    """In coordinates that preserve distances."""
+    mean, h = context.honest.mean(dim=0), len(context.honest)
     # Differences from the mean: float32 products of whole models would lose them.
-    parts = mean.new_empty(len(context.honest) + 3, len(mean))
-    torch.sub(context.honest, mean, out=parts[:-3])
-    parts[-3], parts[-2], parts[-1] = direction, _centre(context) - mean, mean
-    *differences, along, from_mean, middle = coordinates(parts)
-    return torch.stack(differences) + middle, middle, along, from_mean + middle
+    parts = mean.new_empty(h + len(directions) + 2, len(mean))
+    torch.sub(context.honest, mean, out=parts[:h])
+    parts[h:-2], parts[-2], parts[-1] = directions, _centre(context) - mean, mean
+    short = coordinates(parts)
+    return short[:h] + short[-1], short[-1], short[h:-2], short[-2] + short[-1]
 
 
-def _sampled(context: AttackContext, direction: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """The same four in sampled coordinates."""
+def _sampled(context: AttackContext, directions: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
+    """In sampled coordinates."""
     honest = sample(context.honest, context.slot)
-    along, centre = sample(torch.stack([direction, _centre(context)]), context.slot)
-    return honest, honest.mean(dim=0), along, centre
+    short = sample(torch.cat([directions, _centre(context)[None]]), context.slot)
+    return honest, honest.mean(dim=0), short[:-1], short[-1]
 
 
 def _gathered(context: AttackContext) -> int:
@@ -154,15 +203,20 @@ def uses_distances(rule: str, q: int, f: int) -> bool:
 
 
 def _displacement(context: AttackContext, honest: Tensor, mean: Tensor, false: Tensor, centre: Tensor) -> float:
+    return float(_shift(context, honest, mean, false, centre).norm())
+
+
+def _shift(context: AttackContext, honest: Tensor, mean: Tensor, false: Tensor, centre: Tensor) -> Tensor:
+    """aggregate − mean, if the colluders propose one false vector, or a row each."""
     if not bool(false.isfinite().all()):  # receivers drop it
-        return 0.0
+        return torch.zeros_like(mean)
     count = max(1, _gathered(context) - context.byzantine)
     rows = torch.arange(count, device=honest.device) % len(honest)  # known vectors replace unknown ones
     vectors = torch.cat([honest[rows], false.expand(context.byzantine, -1)])
     try:
-        return float((_aggregate(context.rule, vectors, context.f, centre) - mean).norm())
+        return _aggregate(context.rule, vectors, context.f, centre) - mean
     except NonFinite:
-        return 0.0
+        return torch.zeros_like(mean)
 
 
 def _aggregate(rule: str, vectors: Tensor, f: int, centre: Tensor) -> Tensor:

@@ -34,11 +34,13 @@ ATTACKS: dict[str, str] = {
     "wrong-length": "its own vector with one extra coordinate, which the header declares or hides",
     "stale": "its own honest vector of some steps ago",
     "label-flip": "trains honestly on flipped labels: the first class for the last, and so on",
+    "false-labels": "trains on the model's best wrong answers, and sends the longest update that passes the rule",
+    "erase-class": "as false-labels, but only on the samples of one class, so that the model forgets it",
     "poison": "trains honestly on valid samples that were made to undo the others' training",
     "poison-orthogonal": "trains honestly on valid samples that turn its gradient at a right angle to the true one",
     "poison-alie": "trains honestly on valid samples that shift its gradient as alie does",
     "backdoor": "teaches the model that a trigger means the first class, and scales its update",
-    "false-statistics": "reports far too large means and deviations for the common statistics",
+    "false-statistics": "reports far too large means and deviations for the common statistics, and false class counts",
     "silent": "sends nothing",
     "equivocate": "sends different vectors to different peers, and echoes all vectors of colluding nodes",
     "withhold": "sends its vector to some random peers only",
@@ -79,6 +81,9 @@ POISONS: dict[str, PoisonTarget] = {"poison": "ascent", "poison-orthogonal": "or
 
 ON_THE_DATA = frozenset({"label-flip", *POISONS, "false-statistics"})
 """Attacks on what a node trains on. The node itself may be honest."""
+
+ON_FALSE_LABELS = frozenset({"false-labels", "erase-class"})
+"""Attacks that change both the node's labels and the length of its update."""
 
 ALIASES: dict[str, str] = {
     "a-little-is-enough": "alie",
@@ -152,7 +157,8 @@ class Parameter:
 PARAMETERS: dict[str, Parameter] = {
     "alie": Parameter("z, standard deviations", 1.5, (PAPER, SEARCH)),
     "ipm": Parameter("ε", 0.1, (SEARCH,)),
-    "fan": Parameter("how far apart: at 0 they are equal, at 1 orthogonal", 1, most=1000),
+    "fan": Parameter("how far apart: at 0 they are equal, at 1 orthogonal", 1, (SEARCH,), most=1000),
+    "erase-class": Parameter("the class", 0),
     "mimic": Parameter("steps before it chooses the peer; auto: a sixth of all, up to 100", AUTO, (AUTO,), whole=True),
     "dissensus": Parameter("ε; at 1 a peer's mean stays where it is", 1.5),
     "random": Parameter("standard deviation", 200),

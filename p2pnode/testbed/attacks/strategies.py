@@ -9,7 +9,7 @@ from torch import Tensor
 from p2pnode.errors import ConfigError
 from p2pnode.plugins import discover, distribution_of, load
 from p2pnode.testbed.attacks import backdoor, line_search, vector_attacks
-from p2pnode.testbed.attacks.registry import ATTACKS, PAPER, PLUGINS, SEARCH, Attack, load_attack
+from p2pnode.testbed.attacks.registry import ATTACKS, ON_FALSE_LABELS, PAPER, PLUGINS, SEARCH, Attack, load_attack
 from p2pnode.testbed.attacks.vector_attacks import AttackContext, VectorAttack, constant
 from p2pnode.user_code import is_code_reference
 
@@ -22,11 +22,13 @@ class AttackStrategy:
         compute: the attack, with its own memory.
         wants_own: whether it needs the node's honest vector, so that the node must train and aggregate.
         to_each: whether it computes another vector for each peer.
+        wants_peers: whether it needs others' vectors beside its own, where it can see them.
     """
 
     compute: VectorAttack
     wants_own: bool = False
     to_each: bool = False
+    wants_peers: bool = False
 
 
 _SIMPLE: dict[str, Callable[[AttackContext, float], Tensor]] = {
@@ -48,7 +50,7 @@ _SIMPLE: dict[str, Callable[[AttackContext, float], Tensor]] = {
 }
 """Attacks without memory, as functions of the context and the parameter."""
 
-VECTOR_ATTACKS = frozenset({*_SIMPLE, "mimic", "stale", "strongest"})
+VECTOR_ATTACKS = frozenset({*_SIMPLE, *ON_FALSE_LABELS, "mimic", "stale", "strongest"})
 """Names of `p2pnode.testbed.attacks.registry.ATTACKS` that compute false vectors."""
 
 
@@ -65,6 +67,8 @@ def strategy_of(attack: Attack) -> AttackStrategy | None:
         return AttackStrategy(_plugin(name))
     if name not in VECTOR_ATTACKS:
         return None
+    if name in ON_FALSE_LABELS:
+        return AttackStrategy(line_search.longest_own, wants_own=True, wants_peers=True)
     return AttackStrategy(_compute(attack), name in ("stale", "wrong-length", "backdoor"), name == "dissensus")
 
 
@@ -80,6 +84,8 @@ def _compute(attack: Attack) -> VectorAttack:
             )
         case "ipm", str():
             return line_search.searched_inner_product
+        case "fan", str():
+            return line_search.searched_fan
         case "mimic", str():
             return vector_attacks.Mimic()
         case "mimic", float() | int() as steps:

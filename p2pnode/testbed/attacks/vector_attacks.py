@@ -110,13 +110,22 @@ def fan(context: AttackContext, width: float) -> Tensor:
     It aims at rules that limit similar vectors together. At width 1, the b false vectors are nearly orthogonal as seen
     from the honest mean, and still pull against it like √b.
     """
-    honest, b = context.honest, context.byzantine
-    mean = honest.mean(dim=0)
-    sides = torch.randn(b, len(mean), generator=Generator().manual_seed(context.slot.step)).to(mean)
-    side = _unit(sides[context.rank] - sides.mean(dim=0))
-    forward = _unit(mean if context.centre is None else mean - context.centre)
-    reach: Tensor = FAN_REACH * (honest - mean).norm(dim=1).max()
-    return mean + reach * _unit(width * sqrt(b - 1) * side - forward)
+    return fanned(context.honest, fan_axes(context), width, FAN_REACH)[context.rank].clone()
+
+
+def fan_axes(context: AttackContext) -> Tensor:
+    """(1 + b, d) unit vectors: the honest mean's move, and the side of each colluder."""
+    mean = context.honest.mean(dim=0)
+    sides = torch.randn(context.byzantine, len(mean), generator=Generator().manual_seed(context.slot.step)).to(mean)
+    forward = mean if context.centre is None else mean - context.centre
+    return torch.stack([_unit(one) for one in (forward, *(sides - sides.mean(dim=0)))])
+
+
+def fanned(honest: Tensor, axes: Tensor, width: float, reach: float) -> Tensor:
+    """(b, d), the vectors of all colluders. `reach` is as `FAN_REACH`."""
+    mean, forward, sides = honest.mean(dim=0), axes[0], axes[1:]
+    distance = reach * (honest - mean).norm(dim=1).max()
+    return torch.stack([mean + distance * _unit(width * sqrt(len(sides) - 1) * side - forward) for side in sides])
 
 
 def _unit(vector: Tensor) -> Tensor:

@@ -9,14 +9,14 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
 from p2pnode.loop import environment
 from p2pnode.monitoring.log import read_log
-from p2pnode.testbed.attacks.registry import ON_THE_DATA, has_backdoor, parse
+from p2pnode.testbed.attacks.registry import ON_FALSE_LABELS, ON_THE_DATA, has_backdoor, parse
 from p2pnode.testbed.testnet.provider import NodeView, free_ports
 
 
 def require_no_attack_on_data(attacks: Iterable[str]) -> None:
     """Raise `ConfigError` for an attack that needs the script's samples."""
     for attack in attacks:
-        if parse(attack).name in ON_THE_DATA or has_backdoor([attack]):
+        if parse(attack).name in ON_THE_DATA | ON_FALSE_LABELS or has_backdoor([attack]):
             raise ConfigError(
                 f"--attack {attack}: it changes the data, which only the script sees. Remedy: choose another, or "
                 f"let the script corrupt its data for some {environment.INDEX}"

@@ -1,5 +1,6 @@
 """The line search must find stronger factors than the given ones, also on sampled coordinates."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import numpy as np
@@ -16,7 +17,9 @@ from p2pnode.testbed.attacks.line_search import (
     coordinates,
     displacement,
     line_search,
+    longest_own,
     searched_a_little,
+    searched_fan,
     searched_inner_product,
     strongest,
     uses_distances,
@@ -25,6 +28,7 @@ from p2pnode.testbed.attacks.vector_attacks import (
     ALIE_Z,
     AttackContext,
     a_little_is_enough,
+    fan,
     inner_product_manipulation,
     paper_z,
     spread,
@@ -187,3 +191,29 @@ def test_colluders_sample_the_same_coordinates_and_new_ones_in_each_slot():
         assert d - 4 <= one[-1] < d
     one, other = (context("trimmed-mean", d=SAMPLE + 5, generator=torch.Generator().manual_seed(i)) for i in (1, 2))
     assert torch.equal(searched_a_little(one), searched_a_little(other))
+
+
+@pytest.mark.parametrize("rule", ["huber-mean", "group-huber-mean", "multi-krum"])
+def test_searched_fan_pulls_back_at_least_as_much_as_a_given_one(rule):
+    one = context(rule, n=7, f=2, gathered=7)
+    mean = one.honest.mean(0)
+
+    def pull(attack):
+        false = [attack(replace(one, rank=rank)) for rank in range(2)]
+        return float((mean - aggregate(rule, torch.vstack([one.honest, *false]), f=2)) @ mean)
+
+    given = [pull(lambda known, width=width: fan(known, width)) for width in (0, 0.5, 1, 2)]
+    assert pull(searched_fan) >= max(given) - 1e-3
+    assert pull(searched_fan) > min(given) + 1
+
+
+def test_own_update_is_as_long_as_the_rule_lets_pass():
+    def sent(rule, rows=7):
+        one = context(rule, n=7, f=1, rows=rows, gathered=8)
+        false = longest_own(replace(one, own=one.honest[0]))
+        assert torch.cosine_similarity(false, one.honest[0], 0) > 0.9999
+        return float(false.norm() / one.honest[0].norm())
+
+    assert 0.5 < sent("multi-krum") < 1.5  # it drops a far one
+    assert sent("mean") > 50
+    assert sent("multi-krum", rows=1) == pytest.approx(search.BLIND_FACTOR)

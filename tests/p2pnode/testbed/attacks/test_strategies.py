@@ -141,6 +141,8 @@ def test_only_dissensus_computes_one_vector_per_peer():
         "stale",
         "wrong-length",
         "backdoor",
+        "false-labels",
+        "erase-class",
     }
 
 
