@@ -34,6 +34,7 @@ from p2pnode.node.runtime.status import Result
 from p2pnode.sitedata.loop_data import LoopData
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.training.custom import notices
+from p2pnode.training.personal import Personal
 
 UNDONE_S = 10.0
 """Time in which a loop may complete its epoch after the last round without a warning. A stream never ends."""
@@ -47,7 +48,7 @@ def attach(
     steps: int | None = None,
     samples: int | None = None,
     data: object = None,
-    personal: str | None = None,
+    personal: Personal = None,
     evaluate: Evaluate | None = None,
     keep_best: bool = False,
     patience: int | None = None,
@@ -74,7 +75,7 @@ def attach(
         samples: the number of this site's training samples, for a network with `--average-samples`.
         data: this site's training data: its raw features, a data set or a loader. The node checks them against the
             genesis and the peers. A network with `--standardize` computes `Network.scaler` from them.
-        personal: name of a layer, such as "head", that this site trains for itself and does not exchange.
+        personal: the name of a layer, such as "head", or a list of names. Each site trains these for itself.
         evaluate: scores the network's model on this site's held-out data: model → numbers by name, with "loss" among
             them, and perhaps their number as "samples". All ranks call it, in evaluation mode and without gradients:
             at the start, every `Network.score_every` rounds, and a few times at the end. The members get these scores.

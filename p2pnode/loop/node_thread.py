@@ -33,6 +33,7 @@ from p2pnode.loop.reports import with_earlier_report, with_report
 from p2pnode.loop.signals import exit_on_signals
 from p2pnode.loop.site import Position, State
 from p2pnode.loop.watch import UNCOUNTED, checksum
+from p2pnode.loop.zeros import NOT_KEPT, Zeros
 from p2pnode.monitoring.activity import reminding
 from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import open_log
@@ -47,6 +48,7 @@ from p2pnode.sitedata.loop_data import LoopData, require_data
 from p2pnode.sitedata.site import scaler_of
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.training.custom import notices
+from p2pnode.training.personal import frees_outputs
 from p2pnode.training.scoring import Evaluation
 from p2pnode.user_code import describe_error
 
@@ -89,7 +91,8 @@ class NodeThread:
         require_loop_network(self._genesis, home)
         require_data(self._genesis, data)
         self._opening = partial(balancing.join, balancing.require_active(self._genesis), warn=self.warn)
-        self._check_data = None if data is None else partial(data.at_site, personal=model.personal is not None)
+        free = frees_outputs(model.module, model.personal)
+        self._check_data = None if data is None else partial(data.at_site, personal=free)
         self._testnet = json.loads(os.environ.get(environment.TESTNET, "{}"))
         self._ask = passphrase_prompt()
         self._held = ExitStack()
@@ -100,6 +103,7 @@ class NodeThread:
         self._completed = self._counted = self._expected = self._at_start = 0
         self._warned: set[str] = set()
         self._pace: Pace | None = None
+        self._zeros = Zeros()
 
     def start(self) -> Position:
         home, config, module = self._home, self._config, self._model.module
@@ -153,9 +157,12 @@ class NodeThread:
                 f"the loop has ended with {left} rounds to go. The node stays for them without an update of its own, "
                 "and takes the final model. Remedy: train until network.finished, or give the network fewer --steps"
             )
+        self._zeros.note_own(self._model.exchanged)
         if learner.serve(trains=trains):
             if learner.stepped:
                 return self._position(State.TRAINS, learner.round)._replace(stepped=True, written=learner.written)
+            if self._zeros.lost(self._model.exchanged):
+                self.warn(NOT_KEPT)
             if self._pace is not None:
                 learner.local_steps = self._pace.local_steps(learner.round, self._counted - learner.taken)
             return self._position(State.TRAINS, learner.round)

@@ -138,8 +138,14 @@ class RoundWorker(Worker, LearningReplica):
     def adopt(self, slot: Slot, state: Payload) -> None:
         with self._phases.during("aggregation"):
             super().adopt(slot, state)
-        self.model_step = slot.step
+        self.model_step, skipped = slot.step, self.work.skipped
         self.work.begin(slot.step)
+        if missed := self.work.skipped - skipped:
+            self._warn_once(
+                "rounds missed",
+                f"the peers trained {missed} of {self._steps} rounds without this site's data, as it started late or "
+                "was away. It takes their model. Remedy: start all sites together, or raise --patience",
+            )
 
     def restore(self, checkpoint: Checkpoint) -> None:
         super().restore(checkpoint)
