@@ -261,7 +261,8 @@ class History:
         distances, excluded = np.full((2, len(self._names)), np.nan)
         for peer, (share, distance) in used.items():
             distances[peer], excluded[peer] = distance, np.nan if share is None else max(0.0, 1 - share)
-        self._keep(Slot(step), ExchangeSnapshot(frozenset(used), True, distances, excluded, set()), loss)
+        readable = not np.isnan(distances).all()  # masked updates have no distances
+        self._keep(Slot(step), ExchangeSnapshot(frozenset(used), readable, distances, excluded, set()), loss)
 
     def _keep(self, slot: Slot, view: ExchangeSnapshot, loss: float | None) -> None:
         with self._lock:

@@ -405,7 +405,8 @@ const Draw = (() => {
     const grey = "Grey: not aggregated, because late (light) or missing (dark).";
     const all = stepsOf(from, span);
     const examined = examinedOf(all, exchange).length;
-    const share = time_share === 0 ? " This node examines no vectors: monitoring_time_share is 0." : examined === all.length ? "" : ` ${examined} of these ${all.length} steps were examined, to limit this to ${number(100 * time_share)} % of the time.`;
+    const { masked } = from.about;
+    const share = masked ? " With secure aggregation, no node can examine single updates." : time_share === 0 ? " This node examines no vectors: monitoring_time_share is 0." : examined === all.length ? "" : ` ${examined} of these ${all.length} steps were examined, to limit this to ${number(100 * time_share)} % of the time.`;
     return {
       distance: `‖x − aggregate‖₂ of each peer's ${of.what}, ${estimate}, relative to the step's median. ${grey}${share}`,
       excluded: of.excluded === "unknown"

@@ -119,6 +119,7 @@
       ["step", `${status.step} of ${status.steps}`],
       ["time left", timeLeft(status)],
       ["phase", phaseOf(status)],
+      ["time spent computing", Draw.percent(status.computing_share)],
       ["waiting for", status.waiting_for.join(", ") || "none"],
       ["connected", `${status.connected.length} peers`],
       ["accuracy", Draw.percent(status.accuracy, 1)],
