@@ -32,7 +32,7 @@ function drawScores(section, scores, me, members = []) {
   const claims = last.all ? "Each score is a signed claim, which nobody else can check. The figure for all sites is their mean, weighted by samples, so one false claim can move it. " : "";
   note.textContent = claims + (scores.best?.note ? `${scores.best.note.replace(/^./, (first) => first.toUpperCase()).replace(/\.?$/, ".")}` : "");
 
-  const points = (pick, measure) => scores.rounds.map((entry) => [entry.round, valueOf(pick(entry), measure)]).filter(([, value]) => value !== null);
+  const points = (pick, measure) => entries.filter((entry) => !(scores.best && entry === scores.final)).map((entry) => [entry.round, valueOf(pick(entry), measure)]).filter(([, value]) => value !== null);
   charts.hidden = scores.rounds.length < 2;
   [...charts.children].forEach((chart, place) => {
     const measure = place ? ["accuracy", ...measures.slice(1)].find((one) => measures.includes(one)) : "loss";

@@ -44,10 +44,10 @@ function drawSite(name, site) {
   function curves() {
     const { loss = [], accuracy = [], batches = [] } = site.curves ?? {};
     at("own-curves").hidden = !(loss.length || accuracy.length || batches.length);
-    at("own-accuracy").hidden = !accuracy.length;
+    at("own-accuracy").hidden = accuracy.length < 2;
     const series = [{ name: "test data", points: loss, marked: true }, { name: "last training batch", points: batches, faint: true }];
     Draw.curves(at("own-loss"), series.filter((one) => one.points.length), "loss", { rangemode: "tozero" }, true, unit);
-    if (accuracy.length) Draw.curves(at("own-accuracy"), [{ name: "test data", points: accuracy, marked: true }], "accuracy", { range: [0, 1.02] }, true, unit);
+    if (accuracy.length > 1) Draw.curves(at("own-accuracy"), [{ name: "test data", points: accuracy, marked: true }], "accuracy", { range: [0, 1.02] }, true, unit);
   }
 
   function members() {

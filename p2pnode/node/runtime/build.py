@@ -122,8 +122,8 @@ def build_node(
     me, key = load_member(home, genesis, config.name, ask)
     recipe = genesis.resolved_recipe
     require_own_local_steps(config.local_steps, recipe)
-    if config.threads:
-        torch.set_num_threads(config.threads)
+    if threads := config.threads or _default_threads(genesis):
+        torch.set_num_threads(threads)
 
     report = _UnusableFiles(home, log)
     # The vectors that a killed process left are durable before the signer gives up the reservation of their steps.
@@ -207,6 +207,12 @@ def build_node(
     )
     node.site = site
     return node
+
+
+def _default_threads(genesis: Genesis) -> int | None:
+    """One for tiny models. More gain nothing, and on a busy machine each operation waits for a descheduled thread."""
+    schema = genesis.training.data
+    return 1 if genesis.training.task == "digits" or (schema is not None and schema.target is not None) else None
 
 
 def open_run(home: Home, config: NodeConfig, log: Log) -> Genesis:
