@@ -22,6 +22,7 @@ from benchmarks import (  # noqa: F401  registers its commands
     rounds,
     rules,
     scale,
+    scores,
     secure_aggregation,
     slow_links,
     sorted_labels,

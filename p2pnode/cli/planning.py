@@ -60,6 +60,7 @@ def plan(
         typer.Option(help="Take the number of nodes and f from this genesis, and name the relays that it depends on."),
     ] = None,
     balance: balance_options.Balance = False,
+    keep_best: options.KeepBest = False,
     as_json: options.AsJson = False,
 ) -> None:
     """Estimate what a network tolerates and costs: guarantees, bytes, memory, disk and time per step.
@@ -109,10 +110,10 @@ def plan(
         overlap=overlap,
     )
     learning = Learning(task, data_dir, steps=steps, local_batch=local_batch, momentum=momentum, vectors=vectors)
-    learning = replace(learning, privacy=privacy, delta=delta, certify=certify, balance=balance)
+    learning = replace(learning, privacy=privacy, delta=delta, certify=certify, balance=balance, keep_best=keep_best)
     folder = data_folder(task, data_dir)
     script = scripts.script_of(context)
-    recipe = recipe or (scripts.RECIPE if script or balance or overlap else "trimmed")
+    recipe = recipe or (scripts.RECIPE if script or keep_best or balance or overlap else "trimmed")
     spec, own = (
         scripts.script_spec(script, recipe, exchange, learning, nodes, _TIMED_STEPS, colocated=link is None)
         if script

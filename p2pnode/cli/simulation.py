@@ -102,6 +102,7 @@ class Training:
     delta: options.Delta = None
     device: Annotated[str, typer.Option(help="Device for training: cpu, cuda, cuda:INDEX or auto.")] = "cpu"
     balance: balance_options.Balance = False
+    keep_best: options.KeepBest = False
 
 
 @commands.command()
@@ -151,11 +152,12 @@ def _sweep(committee: Committee, exchange: Exchange, runs: Runs, training: Train
         Sweep,
     )
 
-    settings = asdict(training) | {"balance": training.balance or None}
+    settings = asdict(training) | {"balance": training.balance or None, "keep_best": training.keep_best or None}
     train, task, data_dir, device = (settings.pop(name) for name in ("train", "task", "data_dir", "device"))
     unused = [name.replace("_", "-") for name, value in settings.items() if value is not None]
     if unused and not train:
         raise ConfigError(f"--{unused[0]}: no model is trained. Remedy: add --train, or leave it out")
+    del settings["keep_best"]
     if train:
         data_folder(task, data_dir)
     recipe_options = asdict(exchange)
@@ -192,6 +194,7 @@ def _sweep(committee: Committee, exchange: Exchange, runs: Runs, training: Train
         PLACEMENTS_IN_TURN if placement == ALL else (placement,),
         sizes if runs.parameters is None else (runs.parameters,),
         changes,
+        keep_best=training.keep_best,
     )
 
 

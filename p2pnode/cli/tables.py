@@ -13,6 +13,8 @@ from rich.progress import Progress as RichProgress
 from rich.table import Table
 from rich.text import Text
 
+from p2pnode.cli import scores
+
 if TYPE_CHECKING:
     from p2pnode.testbed.testnet.testnet import NodeView, TestnetConfig
 
@@ -202,6 +204,7 @@ def closing(result: dict[str, Any], path: Path) -> Text:
         f"accuracy      {least} at least, {mean} on average",
         *([f"backdoor      {_backdoor(result)}"] if "backdoor_success" in result else []),
         *_metrics(result["honest"]),
+        *(f"{label:<13} {text}" for label, text in scores.lines(result.get("scores")).items()),
         f"disagreement  {number(result['disagreement'], '.4f')}",
         *_certified(result["honest"]),
         *[f"privacy       {_privacy(node['privacy'])}" for node in result["honest"][:1] if node["privacy"]],
@@ -256,6 +259,7 @@ def status(found: dict[str, Any]) -> Table:
         or "none",
         "accuracy": number(found["accuracy"], ".4f"),
         "loss": number(found["loss"], ".4f"),
+        **{label: Text(text) for label, text in scores.lines(found.get("scores")).items()},
         "privacy": _privacy(found["privacy"]),
         "Goodhart's law": f"{found['goodhart']['verdict']}, from {found['goodhart']['pairs']} evaluations",
         **{f"least {row['name']}": f"{_least(row)} = {row['formula']}, {row['status']}" for row in found["limits"]},

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from p2pnode.aggregation.registry import own_rule_file
-from p2pnode.cli import scripts, site_data, tables
+from p2pnode.cli import scores, scripts, site_data, tables
 from p2pnode.cli.console import answer, people, print_status
 from p2pnode.cli.data_options import Compare, Data, RecipeForData, plan_data
 from p2pnode.cli.genesis_options import (
@@ -183,6 +183,7 @@ def run_testnet(
         print_status("[yellow]note[/]", note)
     if script and not as_json:
         print_status("[bold]output[/]", f"of each script in {out}/NODE/output.txt; network.report(…) fills the table")
+    scores.print_verdicts(summary["honest"])
     for failure in summary.get("failures", ()):
         print_status("[bold red]broken[/]", failure)
     if summary.get("failures"):

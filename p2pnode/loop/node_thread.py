@@ -168,13 +168,18 @@ class NodeThread:
             return self._position(State.TRAINS, learner.round)
         self._thread.join()
         self._conclude()
-        if trains and self._counted < _MOST * self._expected:
+        if trains and self._counted < _MOST * self._expected and not self.stopped_early:
             self.warn(
                 f"the network finished after {self._counted} of the script's {self._steps} optimizer steps, so its "
                 "schedules are cut short. Remedy: raise --patience, or plan fewer steps at this slow site"
             )
         self.stop()
         return self._last_position
+
+    @property
+    def stopped_early(self) -> bool:
+        """Whether the network has ended by its `stop_after`."""
+        return self.result is not None and (self.result.scores or {}).get("stopped_after") is not None
 
     def hand_in(self, step: int, score: Score) -> None:
         """Take the script's score of the common model after so many rounds."""

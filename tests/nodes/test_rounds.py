@@ -89,7 +89,7 @@ def test_all_members_fail_at_once_without_a_checkpoint_and_no_round_changes(tmp_
         home.checkpoint.unlink()
     uvloop.run(run_homes(homes))
     assert set() < before < choices()
-    assert len(choices()) == 5
+    assert len(choices()) == 5 + 1  # and the round of the last scores
     assert_one_certified_model(genesis, homes)
 
 

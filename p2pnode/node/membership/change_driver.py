@@ -11,7 +11,7 @@ from p2pnode.node.events import Action, ChangeReceived, OwnerApproves
 from p2pnode.node.membership.decisions import decision_of, save_memory, save_vouch, successor, vouch_of
 from p2pnode.node.membership.owner import Owner
 from p2pnode.node.runtime.driver import Driver, Shell
-from p2pnode.protocols.change import Approval, Decision, document_digest
+from p2pnode.protocols.change import STOP_MARGIN, Approval, Decision, document_digest
 from p2pnode.protocols.header import PeerId
 from p2pnode.protocols.reconfiguration import Decided, Memory, Remember, SendChange
 from p2pnode.protocols.rounds.effects import PeerMoved, Removed
@@ -34,6 +34,7 @@ class ChangeDriver(Driver):
         self._owner = Owner(home, genesis, shell.log)
         self._began_finished = core.engine.position.step >= genesis.training.steps
         self._unsaved: Memory | None = None
+        self._stop_at: int | None = None
         self._asked: set[PeerId] = set()
         """Members in another network that are being asked how this one ended."""
 
@@ -63,6 +64,20 @@ class ChangeDriver(Driver):
                 return False
         return True
 
+    def batch_ended(self) -> None:
+        """Propose an early stop at once, as fast rounds would outrun `serve_owner`. All honest members do so."""
+        scores = self._shell.worker.scores
+        if self._stop_at is None and scores is not None and (stop_at := scores.stop_at) is not None:
+            self._stop_at = stop_at
+            self._shell.log.info("stops early", reason=f"{self._genesis.stop_after} scores in a row were no better")
+            self._approve(())
+
+    def _approve(self, proven: Collection[PeerId]) -> None:
+        able = 1 + self._shell.mesh.reach(Approval) >= self._genesis.committee.gather_quorum
+        stop_at = self._stop_at if self._engine.position.step + STOP_MARGIN < self._genesis.training.steps else None
+        for document in self._owner.new_approvals(proven, stop_at) if able else ():
+            self._shell.post(OwnerApproves(document))
+
     def save_last_state(self, *, finished: bool) -> None:
         if self.decision is not None and (held := self._engine.held) is not None:
             save_vouch(self._home, self._genesis.network, *held)
@@ -84,9 +99,7 @@ class ChangeDriver(Driver):
         """
         shell, owner = self._shell, self._owner
         while (changes := self._core.changes) is not None:
-            able = 1 + shell.mesh.reach(Approval) >= self._genesis.committee.gather_quorum
-            for document in owner.new_approvals(proven) if able else ():
-                shell.post(OwnerApproves(document))
+            self._approve(proven)
             await shell.threads.in_journal(partial(owner.tell, changes.approvals, self._engine.position.step))
             await asyncio.sleep(_SERVE_OWNER_EVERY_S)
 

@@ -36,16 +36,20 @@ class Owner:
         self._told_step = 0
         self._unusable: set[tuple[Path, str]] = set()
 
-    def new_approvals(self, proven: Iterable[PeerId]) -> list[bytes]:
+    def new_approvals(self, proven: Iterable[PeerId], stop_at: int | None = None) -> list[bytes]:
         """The encoded changes of this network that the owner approves since the last call.
 
         Args:
             proven: members that are proven to equivocate. The genesis may have the owner's word that they leave.
+            stop_at: the step at which the genesis' `stop_after` ends the run.
         """
         wanted = self._approved()
         if self._genesis.expel:
             changes = [expulsion(self._genesis, self._genesis.members[peer].name) for peer in proven]
             wanted |= {change.digest: change for change in changes}
+        if stop_at is not None:
+            stop = ChangeDocument(network=self._genesis.network.hex(), steps=stop_at)
+            wanted[stop.digest] = stop
         new = {digest: change for digest, change in wanted.items() if digest not in self._seen}
         self._seen.update(new)
         mine = [change.encoded for change in new.values() if change.network == self._genesis.network.hex()]

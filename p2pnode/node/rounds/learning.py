@@ -124,8 +124,12 @@ class LearningReplica:
             )
         base, residual = torch.from_numpy(self.model.vector), torch.from_numpy(self._residual)
         try:
-            steps = self.learner.add_update(
-                slot.step, base, residual, lambda done: done >= self._local_steps or hurry()
+            steps = (
+                0
+                if self._idles
+                else self.learner.add_update(
+                    slot.step, base, residual, lambda done: done >= self._local_steps or hurry()
+                )
             )
         except NonFinite as error:
             steps = 0
@@ -158,6 +162,15 @@ class LearningReplica:
             self._scores.closed(slot)
         if must_save:
             self.save()
+
+    @property
+    def _idles(self) -> bool:
+        """Whether the scores have stopped the training. A few empty rounds pass until the network ends."""
+        return self._scores is not None and self._scores.stop_at is not None
+
+    def trailer_bytes(self, slot: Slot) -> int:
+        """Of scores, at the end of this round's payloads."""
+        return self._trailers.get(slot.exchange, 0)
 
     def state(self) -> Sequence[NDArray[Any]]:
         return list(self._common().values())

@@ -17,7 +17,7 @@ from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.examiner import Examiner, TrainerExaminer
-from p2pnode.node.rounds.scores.scoreboard import FLATTERING, Scoreboard
+from p2pnode.node.rounds.scores.scoreboard import FLATTERING, Scoreboard, Terms
 from p2pnode.node.runtime.worker import OnStep, Worker
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.plan import TRAINING
@@ -53,9 +53,14 @@ class RoundWorker(Worker, LearningReplica):
     ) -> None:
         Worker.__init__(self, home, genesis, config, learner, phases, history, log, on_step, stopped)
         self.final: FinalModel = FinalModel(home, genesis, learner, log)
-        self._examiner = examiner or TrainerExaminer(learner, config.evaluate_samples, stopped, phases)
+        self._examiner = examiner or TrainerExaminer(learner, config.evaluate_samples, stopped)
         self.scores: Scoreboard = Scoreboard(
-            genesis, config, learner, self._examiner, pools=self.final.needs_round, measured=self._measured
+            Terms.of(genesis, config),
+            learner,
+            self._examiner,
+            pools=self.final.needs_round,
+            measured=self._measured,
+            timed=lambda: phases.during("evaluation"),
         )
         LearningReplica.__init__(
             self,
@@ -89,8 +94,7 @@ class RoundWorker(Worker, LearningReplica):
         self.save()
 
     def propose(self, slot: Slot, hurry: Callable[[], bool]) -> Payload:
-        with self._phases.during("aggregation"):  # the learner tells when it trains; the rest is encoding
-            update = super().propose(slot, lambda: hurry() or self._stopped())
+        update = super().propose(slot, lambda: hurry() or self._stopped())
         if slot.exchange == TRAINING:
             self.final.trained |= self.steps_taken > 0
             self._hurried = self._hurried + 1 if 0 < self.steps_taken < self._local_steps else 0
@@ -102,12 +106,20 @@ class RoundWorker(Worker, LearningReplica):
             )
         return update
 
+    def _make_body(self, slot: Slot, hurry: Callable[[], bool]) -> Payload:
+        with self._phases.during("aggregation"):  # the learner tells when it trains; the rest is encoding
+            return super()._make_body(slot, hurry)
+
     def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
+        idle = self._idles
         with self._phases.during("aggregation"):
             super().apply(slot, updates)
         if slot.exchange != TRAINING:
             return
         self.model_step = self.position.step
+        if idle:
+            self.work.complete(slot.step)
+            return
         self.tally.count(slot, updates, (member for member, used in self.contributions.items() if used.share != 0))
         self.work.judge_round(slot.step, len(updates), len(self.contributions))
         if self.contributions:

@@ -60,10 +60,15 @@ ATTACKS: dict[str, str] = {
     "just-in-time": "consensus: proposes a valid update shortly before the peers' patience ends",
     "request-flood": "consensus: asks one honest member for the same bytes again and again, also on new links",
     "zero-steps": "consensus: its update claims that it took no local step",
+    "scores-better": "consensus: claims that every common model is far better than the best one so far",
+    "scores-worse": "consensus: claims that every common model is far worse than the best one so far",
+    "scores-opposite": "consensus: claims that good common models are bad, and bad ones good",
 }
 """Name of each attack → what a Byzantine node does."""
 
-ON_ROUNDS = frozenset(
+ON_SCORES = frozenset({"scores-better", "scores-worse", "scores-opposite"})
+
+ON_ROUNDS = ON_SCORES | frozenset(
     {"censor", "split", "stall", "false-base", "false-state", "zero-steps"}
     | {"ignore-requests", "unfinished", "trickle", "just-in-time", "request-flood"}
 )

@@ -37,6 +37,7 @@ from p2pnode.config.circles import CIRCLE_MIN
 from p2pnode.config.consensus import CODECS, PATIENCE_MAX_S
 from p2pnode.config.recipe import BROADCASTS, SLICES_MAX, WIRES, Recipe, Staleness, Wire, build_recipe
 from p2pnode.config.recipe_templates import RECIPES
+from p2pnode.config.scoring import require_scoring
 from p2pnode.config.settings import Settings, check, load
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
@@ -146,6 +147,7 @@ class TrialSettings(Settings):
         privacy: ε of differential privacy for each sample of a node, over the whole run; omitted, there is none.
         delta: its δ.
         balance: whether each node corrects its draws and its loss for its skew of labels.
+        keep_best: whether consensus ends with the model of its best round.
         device: for training.
         data_dir: the folder of the task's data files.
         evaluate_every: steps between two points of the curve; by default the curve has 20.
@@ -180,6 +182,7 @@ class TrialSettings(Settings):
     privacy: Annotated[float, Field(gt=0, le=1000)] | None = Field(None, description="choose ε, above 0")
     delta: Annotated[float, Field(gt=0, lt=1)] | None = Field(None, description="choose δ, below 1 / samples")
     balance: bool = Field(False, description="choose true or false")
+    keep_best: bool = Field(False, description="choose true or false")
     device: str = Field("cpu", description="choose cpu, or cuda, or cuda:1")
     data_dir: str | None = Field(None, description="name the folder of the task's files")
     evaluate_every: Annotated[int, Field(ge=1)] | None = Field(None, description="choose a number of steps, from 1")
@@ -207,6 +210,8 @@ class TrialSettings(Settings):
         options = self.options.model_dump(exclude_none=True)
         steps = self.steps or task.steps
         self._check_theorem(byzantine, f, options, steps)
+        if self.keep_best:
+            require_scoring(self.recipe, 1, None, keep_best=True, private=False)
         return Trial(
             **self.model_dump()
             | {
@@ -217,6 +222,7 @@ class TrialSettings(Settings):
                 "rule": None if self.rule is None else _canonical_rule(self.rule),
                 "steps": steps,
                 "balance": self.balance or None,  # so that earlier trials keep their keys
+                "keep_best": self.keep_best or None,
                 "data_dir": None if self.data_dir is None else Path(self.data_dir).resolve(),
                 "evaluate_every": self.evaluate_every or max(1, steps // CURVE_POINTS),
             }

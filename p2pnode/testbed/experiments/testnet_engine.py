@@ -78,6 +78,7 @@ def _plan(trial: Trial, out: Path) -> TestnetConfig:
     values = {
         "seed": trial.seed,
         "f": trial.f,
+        "keep_best": trial.keep_best,
         "recipe": recipe | dict(trial.options),
         "training": trial.training().model_dump() | {"model": spec and spec.model},
     }

@@ -34,7 +34,14 @@ class Footprint:
 
 
 def footprint(
-    recipe: Recipe, nodes: int, steps: int, parameters: int, start_bytes: int, trainer_bytes: int | None = None
+    recipe: Recipe,
+    nodes: int,
+    steps: int,
+    parameters: int,
+    start_bytes: int,
+    trainer_bytes: int | None = None,
+    *,
+    keep_best: bool = False,
 ) -> Footprint:
     """The footprint of one node.
 
@@ -52,7 +59,7 @@ def footprint(
         kept = saving = between = min(steps, 1 + recipe.retained_steps) * slots * vector
     else:
         updates = nodes * UpdateFormat(recipe.consensus.codec, parameters).nbytes
-        state = model * (2 if recipe.consensus.outer_momentum else 1)
+        state = model * (2 if recipe.consensus.outer_momentum else 1) + model * keep_best
         # With the residual. The own update exists only between passes, when the loop is below its peak.
         memory = state + model * (1 + recipe.consensus.overlap) + updates - updates // nodes
         room = default_log_bytes(parameters, state, trainer_bytes or 0, trainer=trainer_bytes is not None)

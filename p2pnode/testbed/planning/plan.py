@@ -9,6 +9,7 @@ from p2pnode.aggregation.limits import limits
 from p2pnode.config.genesis import RecipeSettings, Training, require_closing_round, require_constant_batches
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.recipe import build_recipe
+from p2pnode.config.scoring import require_scoring
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
 from p2pnode.loop.description import Description
@@ -65,6 +66,8 @@ def plan(
     recipe = check(RecipeSettings, values["recipe"], "settings").for_new_network().recipe(committee)
     if training.privacy is not None:
         require_constant_batches(recipe)
+    if keep_best := bool(values.get("keep_best")):
+        require_scoring(recipe.name, 1, None, keep_best=True, private=False)
     if closes := values.get("certify") and recipe.consensus is None:
         require_closing_round(committee)
     if isinstance(own, Description):
@@ -88,7 +91,13 @@ def plan(
     proposal = propose(network, training, machine, link) or propose_overlap(network, training, machine, link)
     counts, (level, ahead) = tally(network), memory(network)
     needs = footprint(
-        recipe, network.exchanging.n, training.steps, subject.parameters, start_bytes, subject.trainer_bytes
+        recipe,
+        network.exchanging.n,
+        training.steps,
+        subject.parameters,
+        start_bytes,
+        subject.trainer_bytes,
+        keep_best=keep_best,
     )
     return {
         "nodes": nodes,

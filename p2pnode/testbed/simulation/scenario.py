@@ -43,6 +43,7 @@ class Scenario:
         placed: the Byzantine members; None for the last ones.
         parameters: the nominal size of the model in rounds without `train`; 0 for the size of the small vectors.
         change: a key of `p2pnode.testbed.simulation.rounds.changes.CHANGES`. `steps` are then those after the change.
+        keep_best: as in a genesis, with `train`.
     """
 
     nodes: int
@@ -60,6 +61,7 @@ class Scenario:
     placed: tuple[PeerId, ...] | None = None
     parameters: int = 0
     change: str | None = None
+    keep_best: bool = False
 
     @property
     def committee(self) -> Committee:
@@ -107,6 +109,7 @@ class Scenario:
         arguments += ["--schedule", self.schedule, "--steps", self.steps, "--seeds", 1, "--first-seed", seed]
         arguments += ["--beyond-the-bound"] if self.beyond_the_bound else []
         arguments += ["--train", *_options(self.train)] if self.train else []
+        arguments += ["--keep-best"] if self.keep_best else []
         arguments += ["--real-signatures"] if self.real_signatures else []
         return shlex.join(map(str, arguments))
 

@@ -20,6 +20,7 @@ import torch
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import BROADCAST_BOUNDS, BROADCASTS, Recipe, build_recipe
 from p2pnode.config.recipe_templates import RECIPES
+from p2pnode.config.scoring import require_scoring
 from p2pnode.config.settings import require_known
 from p2pnode.errors import ConfigError
 from p2pnode.monitoring.cores import usable_cores
@@ -130,6 +131,7 @@ class Sweep:
     placements: tuple[str, ...] = (ADJACENT,)
     parameters: tuple[int, ...] = (0,)
     changes: tuple[str, ...] = ()
+    keep_best: bool = False
 
     def scenario(self, seed: int) -> Scenario:
         in_turn = self.attacks if self.byzantine else ((),)
@@ -143,6 +145,7 @@ class Sweep:
             placement=placement,
             placed=tuple(map(PeerId, sorted(placed))),
             parameters=parameters,
+            keep_best=self.keep_best,
             change=random.choice(self.changes) if self.changes else None,
         )
 
@@ -189,6 +192,8 @@ class Sweep:
         self.scenario(0).recipe.gradient_steps(self.steps)  # raises if there are none
         require_rounds((name for attacks in self.attacks for name in attacks if name != "twins"), self.recipe)
         self._check_options_of_rounds()
+        if self.keep_best:
+            require_scoring(self.recipe, 1, None, keep_best=True, private=False)
         return self
 
     def _check_options_of_rounds(self) -> None:

@@ -69,6 +69,7 @@ class Trial:
     evaluate_samples: int | None = None
     beyond_the_bound: bool = False
     balance: bool | None = None
+    keep_best: bool | None = None
 
     def training(self) -> Training:
         """The training settings, with all defaults applied.
@@ -104,6 +105,7 @@ class Trial:
             self.device,
             beyond_the_bound=self.beyond_the_bound,
             options=tuple(sorted(self.options.items())),
+            keep_best=bool(self.keep_best),
         ).checked()
 
 

@@ -391,6 +391,7 @@ class Testnet:
             "accuracy_min": min(accuracies) if measured else None,
             "accuracy_mean": statistics.mean(accuracies) if measured else None,
             "disagreement": disagreement(finished),
+            "scores": results[0].get("scores"),
             "data_notes": {one["name"]: notes for one in results if (notes := self._new_notes(one))},
             "honest": [_node_row(node) for node in self.honest],
             "attackers": [_attacker_row(node.name, finished) for node in self.nodes if not node.honest],
@@ -474,6 +475,7 @@ def _node_row(node: NodeView) -> dict[str, Any]:
         "bytes_received",
         "peak_rss_mib",
         "used_by_peers",
+        "verdicts",
     )
     return {"name": node.name, **{key: result.get(key) for key in keys}, "exit": node.exit}
 

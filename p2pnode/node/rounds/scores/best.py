@@ -77,7 +77,3 @@ class BestRound:
         if with_own and self.own:
             own = {name.removeprefix("best_"): torch.from_numpy(array) for name, array in self.own.items()}
             learner.restore(learner.local_state() | own | {"model": model})
-
-
-def has_own_part(learner: Learner) -> bool:
-    return not learner.local_state().keys().isdisjoint(_OWN)

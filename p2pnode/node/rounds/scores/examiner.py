@@ -4,7 +4,6 @@ from collections.abc import Callable
 from typing import Protocol
 
 from p2pnode.errors import Interrupted
-from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.training.learner import Learner
 from p2pnode.training.scoring import Evaluation
@@ -36,15 +35,14 @@ class TrainerExaminer:
         whole: the last evaluation on all of them.
     """
 
-    def __init__(self, trainer: Learner, limit: int, stopped: Callable[[], bool], phases: PhaseTimer) -> None:
-        self._trainer, self._limit, self._stopped, self._phases = trainer, limit, stopped, phases
+    def __init__(self, trainer: Learner, limit: int, stopped: Callable[[], bool]) -> None:
+        self._trainer, self._limit, self._stopped = trainer, limit, stopped
         self.whole: Evaluation | None = None
 
     def score(self, step: int, *, whole: bool = False, common: bool = True) -> Score | None:
         if not isinstance(self._trainer, Trainer):
             return None
-        with self._phases.during("evaluation"):
-            seen, task = self._trainer.evaluate(None if whole else self._limit, self._stopped), self._trainer.task
+        seen, task = self._trainer.evaluate(None if whole else self._limit, self._stopped), self._trainer.task
         if self._stopped():  # it covers only part of the data
             raise Interrupted("the node stops")
         if whole:

@@ -11,8 +11,9 @@ list while they still hold θ. After training come up to three closing rounds:
 A network that shares no scores has only the second. Its sites still score the model for themselves.
 """
 
-from collections.abc import Callable, Mapping
-from dataclasses import replace
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -39,12 +40,50 @@ _RECORD, _CLOSED = "scores", "closing_scores"
 """Names in a checkpoint."""
 
 
+@dataclass(frozen=True)
+class Terms:
+    """How a site scores. Fields without a description are as in the genesis.
+
+    Args:
+        names, me: of all members, and of this one.
+        shares: whether this site reveals its scores.
+        on_the_way: whether it scores before the end.
+    """
+
+    names: Sequence[str]
+    me: str
+    f: int
+    first_step: int
+    steps: int
+    score_every: int
+    keep_best: bool = False
+    stop_after: int | None = None
+    shares: bool = True
+    on_the_way: bool = True
+
+    @classmethod
+    def of(cls, genesis: Genesis, config: NodeConfig) -> "Terms":
+        return cls(
+            [member.name for member in genesis.members],
+            config.name,
+            genesis.f,
+            genesis.first_step,
+            genesis.training.steps,
+            genesis.score_every or 0,
+            genesis.keep_best,
+            genesis.stop_after,
+            config.share_scores,
+            config.evaluate_every > 0 or genesis.keep_best,
+        )
+
+
 class Scoreboard:
     """One node's part. For each round, its replica calls `examine`, trains, takes the `trailer`, and later `apply`.
 
     Args:
         pools: whether the network has the round of `FinalModel`.
         measured: receives each of this site's scores of the common model, with its round.
+        timed: surrounds each measurement.
 
     Attributes:
         every: rounds between two scores.
@@ -52,34 +91,30 @@ class Scoreboard:
         pooling: the kind of the round of `FinalModel`, if there is one.
         exported: this site's score of the exported model, on all its held-out data.
         summary: all scores as JSON. It is replaced, never changed, so any thread may read it.
-        tamper: lets a Byzantine node change its claim about a round.
     """
 
     def __init__(
         self,
-        genesis: Genesis,
-        config: NodeConfig,
+        terms: Terms,
         learner: Learner,
         examiner: Examiner,
         *,
         pools: bool,
         measured: Callable[[int, Score], None] = lambda _step, _score: None,
+        timed: Callable[[], AbstractContextManager[object]] = nullcontext,
     ) -> None:
-        self._learner, self._examiner, self._measured = learner, examiner, measured
-        self._names, self._me = [member.name for member in genesis.members], config.name
-        self._f, self._first_step, self._steps = genesis.f, genesis.first_step, genesis.training.steps
-        self._shared, self._shares = bool(genesis.score_every), config.share_scores
-        self.every = genesis.score_every or default_interval(self._steps)
-        self._on_the_way = config.evaluate_every > 0 or genesis.keep_best
-        self.best = BestRound(learner.length, genesis.f, genesis.stop_after) if genesis.keep_best else None
-        self._choosing = CLOSING if genesis.keep_best else None
-        self.pooling = CLOSING + genesis.keep_best if pools else None
-        self._exporting = CLOSING + genesis.keep_best + pools if self._shared else None
+        self._terms, self._learner, self._examiner = terms, learner, examiner
+        self._measured, self._timed = measured, timed
+        self._names, self._steps, self._shared = terms.names, terms.steps, terms.score_every > 0
+        self.every = terms.score_every or default_interval(terms.steps)
+        self.best = BestRound(learner.length, terms.f, terms.stop_after) if terms.keep_best else None
+        self._choosing = CLOSING if terms.keep_best else None
+        self.pooling = CLOSING + terms.keep_best if pools else None
+        self._exporting = CLOSING + terms.keep_best + pools if self._shared else None
         self._closed = np.zeros(1 + TRAILER_BYTES * len(self._names) if self._shared else 0, np.uint8)
         """Whether an earlier round beat the last one, and each member's trailer on the exported model."""
         self.record = Record()
         self.exported: Score | None = None
-        self.tamper: Callable[[int, Claim | None], Claim | None] = lambda _step, claim: claim
         self._own: Score | None = None
         self._publish(Slot(0))
 
@@ -95,6 +130,12 @@ class Scoreboard:
         return self._steps if self.best is None or not self._closed[0] else self.best.round or 0
 
     @property
+    def stop_at(self) -> int | None:
+        """The step at which the scores want this network to end. Thread-safe."""
+        step = None if self.best is None else self.best.stopped_after
+        return None if step is None or step < self._terms.first_step else step + 1
+
+    @property
     def final_claims(self) -> dict[str, Score]:
         """The agreed scores of the exported model."""
         claims = (decode(row.tobytes()) for row in self._closed[1:].reshape(-1, TRAILER_BYTES))
@@ -102,7 +143,11 @@ class Scoreboard:
 
     def is_due(self, step: int) -> bool:
         """Whether this site scores the model after so many rounds."""
-        return self._on_the_way and (step % self.every == 0 or step == self._first_step)
+        return (
+            self._terms.on_the_way
+            and self.stop_at is None
+            and (step % self.every == 0 or step == self._terms.first_step)
+        )
 
     def lacks_own(self, step: int) -> bool:
         return self.is_due(step) and self.record.rounds.get(step, Entry()).own is None
@@ -113,13 +158,13 @@ class Scoreboard:
         """Score the learner's model if that is due. `model` is θ."""
         step, kind, self._own = slot.step, slot.exchange, None
         if kind == self._choosing or (kind == TRAINING and self.is_due(step)):
-            self._note(step, self._examiner.score(step))
+            self._note(step, self._score(step))
             if self._own is not None:
                 self._recall_best(model)
         elif kind == self.pooling and self._learner.norm_layers:
-            self.record.unpooled = self._examiner.score(step)
+            self.record.unpooled = self._score(step)
         elif kind == self._exporting:
-            self._own = self.exported = self._examiner.score(step, whole=True)
+            self._own = self.exported = self._score(step, whole=True)
 
     def trailer(self, slot: Slot, *, trained: bool) -> bytes:
         """What follows the body of the node's payload."""
@@ -127,27 +172,31 @@ class Scoreboard:
         if slot.exchange == TRAINING:
             self._note(step, self._examiner.handed_in(step))
             if trained and step == self._steps - 1:
-                self.record.local = self._examiner.local_score(step)
+                with self._timed():
+                    self.record.local = self._examiner.local_score(step)
         if slot.exchange not in self.trailers:
             return b""
         claim = None
-        if self._own is not None and self._shares:
+        if self._own is not None and self._terms.shares:
             compared = self.best is not None and at_best is not None and at_best[0] == self.best.round
             claim = Claim(self._own, change(self._own.loss, at_best[1]) if at_best and compared else None)
-        return encode(self.tamper(step, claim))
+        return encode(claim)
 
     def apply(self, slot: Slot, trailers: Mapping[PeerId, bytes], model: Vector) -> bool:
         """Take a round's agreed trailers, before θ moves. Returns whether a checkpoint should follow."""
         step, best = slot.step, self.best
+        if slot.exchange == TRAINING and self.stop_at is not None:
+            return False
         if slot.exchange == self._exporting:
             for member, trailer in trailers.items():
                 self._closed[1:].reshape(-1, TRAILER_BYTES)[member] = np.frombuffer(trailer, np.uint8)
             return False
         claims = {self._names[member]: claim for member, one in trailers.items() if (claim := decode(one)) is not None}
-        if not claims:
+        expected = step % self.every == 0 or step in (self._terms.first_step, self._steps) or step in self.record.rounds
+        if len(claims) <= (0 if expected else self._terms.f):  # liars alone must not crowd out the record
             return False
         sites, changes = {name: one.score for name, one in claims.items()}, [one.change for one in claims.values()]
-        own = self.record.rounds.get(step, Entry()).own or sites.get(self._me)  # a restart may have lost it
+        own = self.record.rounds.get(step, Entry()).own or sites.get(self._terms.me)  # a restart may have lost it
         self.record.add(step, Entry(own, sites), best and best.round)
         if best is not None and slot.exchange == self._choosing:
             self._closed[0] = best.round is not None and not best.is_beaten(changes)
@@ -172,22 +221,22 @@ class Scoreboard:
 
     def conclude(self, position: Slot) -> Score | None:
         """Score the exported model, unless that is done. Returns its score on the data of the earlier ones."""
-        self.exported = self.exported or self._examiner.score(self._steps, whole=True)
+        self.exported = self.exported or self._score(self._steps, whole=True)
         self._publish(position, final=True)
         earlier = next((entry.own for entry in self.record.rounds.values() if entry.own), None)
         if self.exported is None or earlier is None or earlier.samples == self.exported.samples:
             return self.exported
-        return self._examiner.score(self._steps)
+        return self._score(self._steps)
 
     def verdicts(self, exported: Score | None) -> list[Verdict]:
         """On the exported model, of which this is the score from `conclude`."""
         record, found = self.record, []
-        claims = {name: score for name, score in self.final_claims.items() if name != self._me}
+        claims = {name: score for name, score in self.final_claims.items() if name != self._terms.me}
         if exported is not None:
             found += verdicts.of_own_scores(record, exported, keep_best=self.best is not None)
-        found = found or list(verdicts.of_claims(record, claims, self._f))
+        found = found or list(verdicts.of_claims(record, claims, self._terms.f))
         if self.best is not None:
-            found += verdicts.of_the_choice(record, self._f, chosen=self.best.round is not None)
+            found += verdicts.of_the_choice(record, self._terms.f, chosen=self.best.round is not None)
         if exported is None and not claims and self.exported_round not in record.rounds:
             found.append(verdicts.NOT_CHECKED)
         return found
@@ -210,8 +259,12 @@ class Scoreboard:
             self.best.restore_own(tensors)
         if self._shared and not same_network:
             tensors[_CLOSED] = np.zeros_like(self._closed)
-        if not same_network and self._first_step < self._steps:
+        if not same_network and self._terms.first_step < self._steps:
             self.record.local = self.record.unpooled = None
+
+    def _score(self, step: int, *, whole: bool = False, common: bool = True) -> Score | None:
+        with self._timed():
+            return self._examiner.score(step, whole=whole, common=common)
 
     def _note(self, step: int, score: Score | None) -> None:
         if score is not None:
@@ -227,7 +280,7 @@ class Scoreboard:
             return
         best.load(self._learner, with_own=False)
         try:
-            score = self._examiner.score(best.round, common=False)
+            score = self._score(best.round, common=False)
         finally:
             self._learner.adopt(torch.from_numpy(model))
         self.record.at_best = score and (best.round, score.loss)

@@ -49,6 +49,7 @@ class Setting:
         faults = SimpleNamespace(snapshot=list, proofs={})
         worker = SimpleNamespace(
             evaluation=None,
+            scores=None,
             privacy=None,
             tally=SimpleNamespace(aggregated={}, included={}),
             work=SimpleNamespace(taken=0),

@@ -1,0 +1,39 @@
+"""Prints the scores of a network's common model."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from p2pnode.cli.console import print_status
+from p2pnode.sitedata.wording import listed
+
+
+def lines(scores: Mapping[str, Any] | None) -> dict[str, str]:
+    """The latest figure over all sites, the best round and an early stop, by their labels."""
+    if not scores:
+        return {}
+    found, entries = {}, [entry for entry in (*scores["rounds"], scores["final"]) if entry and entry["all"]]
+    if entries:
+        entry, together = entries[-1], entries[-1]["all"]
+        named = {**together["metrics"], "loss": together["loss"]}
+        figures = ", ".join(f"{name} {'–' if value is None else format(value, '.4f')}" for name, value in named.items())
+        when = "" if entry is scores["final"] else f" in round {entry['round']}"
+        data = "" if together["held_out"] else ", also on training data"
+        found["all sites"] = f"{figures}{when}, by the claims of {len(entry['sites'])}{data}"
+    if best := scores["best"]:
+        found["best round"] = f"{best['round']}. {best['note']}"
+    if scores["stopped_after"] is not None:
+        found["early stop"] = (
+            f"training ended after round {scores['stopped_after'] + 1}, as the scores no longer improved"
+        )
+    return found
+
+
+def print_verdicts(nodes: list[Mapping[str, Any]]) -> None:
+    """One of each kind, with the sites that came to it."""
+    found: dict[str, list[tuple[str, str]]] = {}
+    for node in nodes:
+        for verdict in node.get("verdicts") or ():
+            found.setdefault(verdict["kind"], []).append((node["name"], verdict["text"]))
+    for (name, text), *others in found.values():
+        likewise = f". Likewise {listed([other for other, _ in others])}" if others else ""
+        print_status("[bold yellow]verdict[/]", f"{name}: {text}{likewise}")

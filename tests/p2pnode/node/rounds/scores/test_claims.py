@@ -1,0 +1,60 @@
+import json
+import math
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from p2pnode.node.rounds.scores.claims import (
+    TRAILER_BYTES,
+    WORST,
+    Claim,
+    Score,
+    change,
+    decode,
+    encode,
+    is_better,
+    over_all,
+)
+
+changes = st.integers(-WORST, WORST)
+
+
+def test_trailer_has_one_length_and_keeps_six_metrics():
+    metrics = {"R²": -0.5, "é" * 40: 1.0, **{f"m{i}": float(i) for i in range(9)}}
+    trailer = encode(Claim(Score(0.1, 87, metrics, held_out=False), -5))
+    kept = {"R²": -0.5, "é" * 15: 1.0, **{f"m{i}": float(i) for i in range(4)}}
+    assert (len(trailer), decode(trailer)) == (TRAILER_BYTES, Claim(Score(0.1, 87, kept, held_out=False), -5))
+    assert decode(encode(None)) is None
+
+
+@given(st.lists(st.binary(min_size=TRAILER_BYTES, max_size=TRAILER_BYTES), max_size=3))
+def test_any_bytes_are_a_bounded_claim_that_can_be_shown(trailers):
+    claims = [claim for claim in map(decode, trailers) if claim]
+    assert all(abs(claim.change or 0) <= WORST and "".join(claim.score.metrics).isprintable() for claim in claims)
+    together = over_all([claim.score for claim in claims])
+    json.dumps(together and together.shown(), allow_nan=False)
+
+
+def test_figure_over_all_weights_by_samples_only_if_all_state_them():
+    one, other = Score(1.0, 30, {"accuracy": 0.5, "own": 1.0}), Score(3.0, 10, {"accuracy": 0.9})
+    assert over_all([one, other]) == Score(1.5, 40, {"accuracy": pytest.approx(0.6)})
+    assert over_all([one, Score(3.0)]).loss == 2.0
+
+
+@given(st.floats(), st.floats())
+def test_change_is_bounded_and_has_the_sign_of_the_difference(loss, earlier):
+    found = change(loss, earlier)
+    assert abs(found) <= WORST
+    assert found == -change(earlier, loss)
+    if math.isfinite(earlier):
+        assert found * (loss - earlier > 0) >= 0 if math.isfinite(loss) else found == WORST
+
+
+@given(st.integers(1, 3), st.data())
+def test_f_liars_cannot_overrule_2f_honest_sites_that_agree(f, data):
+    gains = data.draw(st.lists(st.integers(1, WORST), min_size=2 * f, max_size=3 * f + 2))
+    lies = data.draw(st.lists(changes, max_size=f))
+    assert is_better([-gain for gain in gains] + lies, f) is True
+    assert is_better(gains + lies, f) is False
+    assert is_better(lies, f) is None

@@ -1,0 +1,50 @@
+import math
+
+import pytest
+
+from p2pnode.node.rounds.scores.claims import Score
+from p2pnode.node.rounds.scores.record import ROUNDS_MAX, Entry, Record
+from p2pnode.node.rounds.scores.verdicts import of_claims, of_own_scores
+
+
+def score(value):
+    return Score(value[0], None, {"accuracy": value[1]}) if isinstance(value, tuple) else value and Score(value)
+
+
+@pytest.mark.parametrize(
+    ("curve", "exported", "local", "unpooled", "kind", "cause"),
+    [
+        ([2.3, 0.5, 0.3], 0.31, 0.25, 0.3, None, ""),
+        ([2.3, 0.001], 0.004, None, None, None, ""),
+        ([(2.3, 0.1), (0.3, 0.9)], (0.8, 0.9), None, None, None, ""),
+        ([(2.3, 0.1), (2.4, 0.5)], (2.5, 0.6), None, None, None, ""),
+        ([-1.0, -3.0], -3.1, None, None, None, ""),
+        ([2.3, 2.3], 2.3, 2.3, None, "no better", "learning rate"),
+        ([2.3, 0.3], 40.0, None, None, "no better", "diverged or overfitted after round 1"),
+        ([2.3, 0.3], math.nan, None, None, "no better", "--keep-best"),
+        ([2.3, 0.5, 0.3, 0.9], 1.2, None, None, "worse than earlier", "after round 2"),
+        ([2.3, 1.4], 1.2, 0.2, None, "worse than local", "--outer-momentum 0"),
+        ([(2.3, 0.1), (0.1, 0.97)], (1.9, 0.4), 0.1, (0.1, 0.97), "worse than local", "BatchNorm"),
+    ],
+)
+def test_bad_model_gets_its_likely_cause_and_a_good_one_nothing(curve, exported, local, unpooled, kind, cause):
+    record = Record({step: Entry(score(one)) for step, one in enumerate(curve)}, score(local), score(unpooled))
+    found = list(of_own_scores(Record.load(record.dump()), score(exported), keep_best=False))
+    assert [(verdict.kind, cause in verdict.text) for verdict in found] == ([(kind, True)] if kind else [])
+
+
+def test_site_without_scores_hears_of_its_peers_but_one_liar_is_only_quoted():
+    record = Record({step: Entry(None, dict.fromkeys("abc", Score(loss))) for step, loss in enumerate([2.3, 0.3])})
+    good = dict.fromkeys("abc", Score(0.3))
+    assert not list(of_claims(record, good, 1))
+    [quoted] = of_claims(record, good | {"c": Score(9.0)}, 1)
+    assert (quoted.kind, "by their own claims" in quoted.text) == ("worse than earlier", True)
+    assert [one.kind for one in of_claims(record, dict.fromkeys("abc", Score(9.0)), 1)] == ["no better"]
+
+
+def test_record_is_bounded_and_keeps_the_first_the_best_and_the_last_round():
+    record = Record()
+    for step in range(4 * ROUNDS_MAX):
+        record.add(step, Entry(), 7)
+    assert len(record.rounds) <= ROUNDS_MAX
+    assert {0, 7, 4 * ROUNDS_MAX - 1} <= record.rounds.keys()
