@@ -45,6 +45,18 @@ class Committee:
         """
         return (self.n + self.f) // 2 + 1
 
+    def masked_echo_quorum(self, collusion: int) -> int:
+        """The signatures on an update that is masked against t members: an echo quorum with 2t+1 honest ones.
+
+        Their checks at 2t+1 points fix the polynomial of degree 2t that proves the update's length.
+        """
+        return max(self.echo_quorum, self.f + 2 * collusion + 1)
+
+    @property
+    def collusion_max(self) -> int:
+        """The largest t for which the n−f honest members alone make a `masked_echo_quorum`: n ≥ 2f+2t+1."""
+        return max(0, (self.n - 2 * self.f - 1) // 2)
+
     @property
     def gather_quorum(self) -> int:
         """n−f values, the member's own included: the most it can wait for while f members are silent."""

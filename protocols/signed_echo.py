@@ -45,12 +45,13 @@ from p2pnode.protocols.protocol import Context
 
 
 class SignedEchoBroadcast(Broadcast):
-    """One instance of signed echo broadcast at one member."""
+    """One instance of signed echo broadcast at one member. `quorum` asks for more signatures than an echo quorum."""
 
     consistent = True
 
-    def __init__(self, party: Context, slot: Slot, origin: PeerId) -> None:
+    def __init__(self, party: Context, slot: Slot, origin: PeerId, quorum: int | None = None) -> None:
         super().__init__(party, slot, origin)
+        self._quorum = quorum or party.committee.echo_quorum
         self.certificate: Certificate | None = None
         self._my_echo: Signature | None = None
         self._echoes: dict[PeerId, Signature] = {}
@@ -140,7 +141,7 @@ class SignedEchoBroadcast(Broadcast):
     def _certify(self) -> list[Effect]:
         """Alg. 3.17: certify once more than (n+f)/2 members signed, the origin included."""
         assert self.signed is not None
-        if len(self._echoes) + 1 < self.party.committee.echo_quorum:
+        if len(self._echoes) + 1 < self._quorum:
             return []
         self.certificate = Certificate(self.signed, tuple(sorted(self._echoes.items())))
         return [effects.SendAll(self.certificate), *self._complete()]
@@ -173,7 +174,7 @@ class SignedEchoBroadcast(Broadcast):
         members = [member for member, _ in echoes]
         committee, statement = self.party.committee, signed.header.echo().statement
         return (
-            len(members) + 1 >= committee.echo_quorum
+            len(members) + 1 >= self._quorum
             and all(one < other for one, other in pairwise((-1, *members, committee.n)))
             and self.origin not in members
             and self._fits(signed.header)

@@ -225,7 +225,12 @@ def test_page_lists_the_messages_of_each_wire_version():
         tags.setdefault(version, []).append(codec._TAGS[kind])
     listed = [(int(version), *map(int, re.findall(r"\d+", text))) for version, text in rows(*VERSIONS)]
     assert [row for row in listed if row[1:]] == [(version, min(those), max(those)) for version, those in tags.items()]
-    assert {row[0] for row in listed} == {*tags, compression.WIRE_VERSION, stalls.WIRE_VERSION}
+    assert {row[0] for row in listed} == {
+        *tags,
+        compression.WIRE_VERSION,
+        stalls.WIRE_VERSION,
+        codec.MASKS_WIRE_VERSION,
+    }
     assert WireVersions(listed[0][0], listed[-1][0]) == WIRE_VERSIONS
 
 

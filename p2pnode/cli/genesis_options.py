@@ -49,11 +49,13 @@ class Exchange:
     outer_lr: options.OuterLr = None
     outer_momentum: options.OuterMomentum = None
     overlap: options.Overlap = False
+    secure_aggregation: options.SecureAggregation = False
+    collusion: options.Collusion = None
 
     @property
     def needed_recipe(self) -> str | None:
         """The default recipe, if an option decides it."""
-        return "consensus" if self.overlap else None
+        return "consensus" if self.overlap or self.secure_aggregation else None
 
 
 @dataclass(frozen=True)
@@ -127,7 +129,14 @@ def genesis_values(
     named = RECIPES.get(recipe)
     if named is not None and named.note is not None:
         print_status("[yellow]note[/]", named.note)
-    if named is not None and named.consensus and f and rules.find(exchange.rule or named.rule).name == "mean":
+    bounded = exchange.secure_aggregation
+    if (
+        named is not None
+        and named.consensus
+        and f
+        and not bounded
+        and rules.find(exchange.rule or named.rule).name == "mean"
+    ):
         print_status("[yellow]note[/]", "the mean is no defence: nodes agree on one model, but one member can ruin it")
     data = data or DataPlan(recipe)
     defaults = data.defaults or (registry.find(learning.task) if spec is None else spec.defaults)

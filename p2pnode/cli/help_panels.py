@@ -19,7 +19,7 @@ OPTIONS = {
     "Tables": "table target model test-table schema columns ignore categories group decimal encoding compare",
     "Other data": "alpha balance class-shares classes standardize",
     "Training": "local-steps local-batch lr momentum lr-decay-every start clip average-samples proximal",
-    "Privacy": "privacy delta clip-samples",
+    "Privacy": "secure-aggregation collusion privacy delta clip-samples",
     "Defence": "rule patience expel certify",
     "Rounds of consensus": "codec outer-lr outer-momentum overlap",
     "Scores of the common model": "keep-best stop-after score-every",

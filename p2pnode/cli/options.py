@@ -82,6 +82,21 @@ OuterMomentum = Annotated[
         f"0 below {MOMENTUM_STEPS_MIN} local steps."
     ),
 ]
+SecureAggregation = Annotated[
+    bool,
+    typer.Option(
+        "--secure-aggregation",
+        help="In consensus, mask the updates: members see only their sum, and each is proven to be within a bound. "
+        "Needs 2f+3 members or more.",
+    ),
+]
+Collusion = Annotated[
+    int | None,
+    typer.Option(
+        help="t, the members that together still cannot read a masked update. Needs 2f+2t+1 members; "
+        "default: f and at least 1, as far as the members allow."
+    ),
+]
 Task = Annotated[
     str, typer.Option(help=f"Task to learn: {', '.join(TASKS)}; or your code, as FILE.py:NAME or MODULE:NAME.")
 ]

@@ -28,7 +28,8 @@ def with_round_defaults(
 
         parameters = sum((inputs + 1) * outputs for inputs, outputs in layer_sizes(schema))
     stated: dict[str, Any] = {}
-    if options["codec"] is None and parameters is not None and parameters <= SMALL_MODEL:
+    is_small = parameters is not None and parameters <= SMALL_MODEL
+    if options["codec"] is None and is_small and not options.get("secure_aggregation"):
         stated["codec"] = "float32"
     if options["outer_momentum"] is None and spec is not None and spec.opponents:
         stated["outer_momentum"] = 0.0

@@ -12,7 +12,10 @@ from p2pnode.cli.genesis_options import Exchange, data_folder, flatten_options
 from p2pnode.cli.options import names
 from p2pnode.config.recipe import BROADCASTS
 from p2pnode.config.recipe_templates import RECIPES
+from p2pnode.config.secure_aggregation import resolve_collusion
 from p2pnode.errors import EXIT_FAILED, ConfigError
+from p2pnode.protocols.committee import MEMBERS_MAX
+from p2pnode.protocols.committee import Committee as Members
 from p2pnode.testbed.simulation.schedules import SCHEDULES, TIMELY_SCHEDULE
 from p2pnode.user_code import is_code_reference
 
@@ -145,6 +148,7 @@ def _sweep(committee: Committee, exchange: Exchange, runs: Runs, training: Train
     from p2pnode.testbed.simulation.sweep import (
         ALL,
         ATTACKS_IN_TURN,
+        MASK_ATTACKS_IN_TURN,
         PARAMETERS_IN_TURN,
         PLACEMENTS_IN_TURN,
         ROUND_ATTACKS_IN_TURN,
@@ -164,13 +168,17 @@ def _sweep(committee: Committee, exchange: Exchange, runs: Runs, training: Train
     rule, broadcast, sub_rounds = (recipe_options.pop(name) for name in ("rule", "broadcast", "sub_rounds"))
     rounds = committee.recipe == "consensus"
     in_turn = ROUND_ATTACKS_IN_TURN if rounds else ATTACKS_IN_TURN
+    in_turn = MASK_ATTACKS_IN_TURN if rounds and exchange.secure_aggregation else in_turn
     schedules = ROUND_SCHEDULES_IN_TURN if rounds else tuple(SCHEDULES)
     placement = runs.colluders or (ALL if rounds and not train else ADJACENT)
     sizes = PARAMETERS_IN_TURN if rounds and not train else (0,)
     f = committee.byzantine if committee.f is None else committee.f
     changes: tuple[str, ...] = () if runs.change is None else (runs.change,)
-    if runs.change == ALL:
-        changes = possible_changes(committee.nodes, committee.byzantine, f) or tuple(CHANGES)  # `checked` says why not
+    if runs.change == ALL and f < committee.nodes <= MEMBERS_MAX:
+        t = resolve_collusion(Members(committee.nodes, f), exchange.secure_aggregation, exchange.collusion)
+        changes = possible_changes(committee.nodes, committee.byzantine, f, t) or tuple(
+            CHANGES
+        )  # `checked` says why not
     if changes:
         in_turn = tuple(attacks for attacks in in_turn if "twins" not in attacks)
     return Sweep(
@@ -190,7 +198,7 @@ def _sweep(committee: Committee, exchange: Exchange, runs: Runs, training: Train
         device,
         runs.real_signatures,
         runs.beyond_the_bound,
-        tuple((name, value) for name, value in recipe_options.items() if value is not None),
+        tuple((name, value) for name, value in recipe_options.items() if value is not None and value is not False),
         PLACEMENTS_IN_TURN if placement == ALL else (placement,),
         sizes if runs.parameters is None else (runs.parameters,),
         changes,

@@ -24,7 +24,7 @@ from p2pnode.cli.options import AsJson, TensorboardDir, names, one_of
 from p2pnode.config.home import NetworkFolder
 from p2pnode.errors import EXIT_FAILED, EXIT_INTERRUPTED, ConfigError, P2PNodeError
 from p2pnode.json_text import dump_json
-from p2pnode.testbed.attacks.registry import ATTACKS, PoisonTarget, check_attacks, require_rounds
+from p2pnode.testbed.attacks.registry import ATTACKS, PoisonTarget, check_attacks, require_masks, require_rounds
 from p2pnode.training.registry import TASKS
 from p2pnode.user_code import is_code_reference
 
@@ -233,6 +233,7 @@ def _plan(
             f"--poison-target {committee.poison_target}: no honest node has poisons. Remedy: add --poisoned-share 0.03"
         )
     require_rounds(attacks, plan.recipe)
+    require_masks(attacks, masked=exchange.secure_aggregation)
     if byzantine > f:
         print_status("[yellow]note[/]", f"{byzantine} Byzantine, but the recipe tolerates {f}: learning may fail")
     folder = data_folder(learning.task, learning.data_dir)

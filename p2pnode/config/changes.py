@@ -140,6 +140,7 @@ def next_genesis(genesis: Genesis, change: ChangeDocument, step: int) -> Genesis
     values = genesis.model_dump()
     values |= {
         "f": genesis.f if change.f is None else change.f,
+        "recipe": genesis.recipe.with_stated_collusion(genesis.committee).model_dump(),
         "training": values["training"] | change.model_dump(include=set(SCHEDULE), exclude_none=True),
         "previous": previous.model_dump(),
         "members": _members(genesis, change),

@@ -66,6 +66,7 @@ class Consensus:
         outer_lr, outer_momentum: of the Nesterov step along the aggregate. With 1 and 0 the aggregate is just added.
         revision: see `REVISION`.
         overlap: see `p2pnode.training.overlap`.
+        collusion: t of secure aggregation, which replaces the codec; 0 without it.
     """
 
     codec: str = "int4"
@@ -73,6 +74,7 @@ class Consensus:
     outer_momentum: float = 0.95
     revision: int = REVISION
     overlap: bool = False
+    collusion: int = 0
 
 
 def resolve_consensus(

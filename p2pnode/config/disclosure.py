@@ -36,12 +36,23 @@ def _of_training(genesis: Genesis) -> Iterator[tuple[str, str]]:
         kinds = {"gradient" if exchange.what == "gradient" else "model" for exchange in recipe.exchanges}
         sent = f"In each step, this site's {' and '.join(sorted(kinds))}."
         sent += " Also an estimate of the inverse Hessian of its loss." * recipe.preconditioned
+    if t := recipe.collusion:
+        sent += (
+            f" It is masked: members see only the sum of {max(t + 2, genesis.f + 1)} or more sites' changes, and their "
+            f"lengths without names. Any {t + 1} members together can read it."
+        )
     if training.privacy is None:
-        yield "updates", f"{sent} No noise is added, so a member may reconstruct samples from them."
+        yield (
+            "updates",
+            f"{sent} No noise is added, so a member may reconstruct samples from {'sums' if t else 'them'}.",
+        )
     else:
         limit = f"ε = {training.privacy:g}, δ = {training.delta:g}"
         yield "updates", f"{sent} Noise limits what they reveal about any one sample: {limit}."
-    if recipe.consensus is not None:
+    if t:
+        yield "counts", "Whether this site trained in each round."
+        yield "not masked", "All else in this list, such as statistics of columns and of BatchNorm layers, and scores."
+    elif recipe.consensus is not None:
         weighted = training.average_samples is not None
         counts = f"The number of local steps in each update{', and of training samples' * weighted}."
         yield "counts", counts + " With fixed epochs, it shows the size of the data." * bool(training.loop_rounds)

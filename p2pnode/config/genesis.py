@@ -166,6 +166,9 @@ class RecipeSettings(Settings):
         outer_lr: the rate of the step that consensus takes along the aggregate of the updates.
         outer_momentum: the Nesterov momentum of that step.
         overlap: whether sites of consensus take the next round's local steps while a round is exchanged.
+        secure_aggregation: whether consensus masks updates, so that members see only their sum.
+        collusion: t, the members that together still cannot read a masked update; by default f and at least 1, as far
+            as the number of members allows. A new genesis states it.
         revision: of the computation in rounds; by default 1. A new genesis with rounds has 3.
     """
 
@@ -189,6 +192,8 @@ class RecipeSettings(Settings):
     outer_lr: Annotated[float, Field(gt=0, le=10)] | None = None
     outer_momentum: Annotated[float, Field(ge=0, le=0.99)] | None = None
     overlap: bool = False
+    secure_aggregation: bool = Field(False, exclude_if=lambda wanted: not wanted)  # earlier releases refuse both keys
+    collusion: Annotated[int, Field(ge=1, lt=MEMBERS_MAX)] | None = Field(None, exclude_if=lambda t: t is None)
     revision: Annotated[int, Field(ge=1, le=REVISION)] | None = Field(None, description="upgrade p2pnode")
 
     @model_serializer(mode="wrap")
@@ -208,7 +213,7 @@ class RecipeSettings(Settings):
 
     @property
     def _leaves_rule_open(self) -> bool:
-        return self.name == "consensus" and self.rule is None
+        return self.name == "consensus" and self.rule is None and not self.secure_aggregation
 
     def for_new_network(self, *, certify: bool = False) -> Self:
         """These settings, stating each default that differs from what its absence means in a genesis."""
@@ -220,6 +225,10 @@ class RecipeSettings(Settings):
         if self.revision is None and (certify or self.name == "consensus"):
             stated["revision"] = REVISION
         return self.model_copy(update=stated)
+
+    def with_stated_collusion(self, committee: Committee) -> Self:
+        """These settings with the t of these members, so that no change of members can lower it."""
+        return self.model_copy(update={"collusion": self.recipe(committee).collusion or None})
 
     def recipe(self, committee: Committee, *, guarded: bool = True) -> Recipe:
         """The recipe with all options resolved.

@@ -145,6 +145,11 @@ class NodeKey:
         """32 bytes."""
         return self._key.public_key().public_bytes_raw()
 
+    @property
+    def private_bytes(self) -> bytes:
+        """32 bytes, which also open the boxes of secure aggregation. Never log or store them."""
+        return self._key.private_bytes_raw()
+
     def sign(self, statement: bytes) -> Signature:
         """The 64-byte signature, deterministic (RFC 8032)."""
         return self._signing.sign(statement).signature

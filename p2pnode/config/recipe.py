@@ -22,6 +22,7 @@ from p2pnode.config.consensus import (
     resolve_patience,
 )
 from p2pnode.config.recipe_templates import MODEL_RECIPES, RECIPES, ExchangeTemplate, Placement, What
+from p2pnode.config.secure_aggregation import MASKED_RULE, refuse_reading, resolve_collusion
 from p2pnode.config.settings import require_known
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.best_effort import BestEffortBroadcast
@@ -162,6 +163,11 @@ class Recipe:
         return WIRES[self.wire_dtype]
 
     @property
+    def collusion(self) -> int:
+        """t of secure aggregation; 0 without it."""
+        return 0 if self.consensus is None else self.consensus.collusion
+
+    @property
     def total(self) -> bool:
         """Whether any broadcast is total, so that a slow member may need any member's vector."""
         return any(BROADCASTS[exchange.broadcast].total for exchange in self.exchanges)
@@ -278,6 +284,8 @@ def build_recipe(
     outer_lr: float | None = None,
     outer_momentum: float | None = None,
     overlap: bool = False,
+    secure_aggregation: bool | None = None,
+    collusion: int | None = None,
     guarded: bool = True,
 ) -> Recipe:
     """The recipe of this name; arguments that are not None replace its defaults.
@@ -320,21 +328,26 @@ def build_recipe(
                 "circle": circle,
             }
         )
+        if secure_aggregation:
+            refuse_reading(None if rule is None else own_rule.name, codec)
+            own_rule = rules.find(MASKED_RULE)
         require_reproducible(own_rule)
         if guarded:
             require_quorums(committee)
         patience_s, patience_max_s = resolve_patience(patience, patience_max)
+        consensus = resolve_consensus(local_steps or template.local_steps, codec, outer_lr, outer_momentum, overlap)
         return Recipe(
             name,
             (Exchange("model", broadcast, own_rule.name, (1,)),),
             local_steps=local_steps or template.local_steps,
             patience_s=patience_s,
             patience_max_s=patience_max_s,
-            consensus=resolve_consensus(local_steps or template.local_steps, codec, outer_lr, outer_momentum, overlap),
+            consensus=replace(consensus, collusion=resolve_collusion(committee, secure_aggregation, collusion)),
         )
     refuse_consensus_options(
         name, {"codec": codec, "outer_lr": outer_lr, "outer_momentum": outer_momentum, "patience_max": patience_max}
     )
+    refuse_consensus_options(name, {"secure_aggregation": secure_aggregation or None, "collusion": collusion})
     dealt = resolve_circle(committee, template.circle if circle is None else circle, guarded=guarded)
     committee = dealt or committee
     allowed = _stragglers_allowed(committee, gather, redundancy)

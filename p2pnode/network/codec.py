@@ -65,10 +65,13 @@ from p2pnode.protocols.rounds.messages import (
     Listing,
     Missing,
     ModelCertificate,
+    Pieces,
     RoundMessage,
     Seal,
+    Seeds,
     UnionOffer,
     Vouch,
+    WantSeeds,
 )
 
 MESSAGE_BYTES_MAX = 128 * 1024
@@ -82,6 +85,9 @@ _BALLOT_MAX = 2**32 - 1
 
 _NBYTES_MAX = 8 * LENGTH_MAX
 """Bound for the bytes of a vector, in any dtype."""
+
+MASKS_WIRE_VERSION = 6
+"""It added the bodies of secure aggregation. A release without it refuses such a genesis, and so never gets them."""
 
 EVIDENCE_MAGIC = b"p2pnode evidence 1\n"
 
@@ -411,6 +417,9 @@ _BODIES = {
     9: _Kind(Missing, "missing", (_members,)),
     10: _Kind(Seal, "seal", (_digest, _signature)),
     11: _Kind(ModelCertificate, "model certificate", (_digest, _signatures)),
+    12: _Kind(WantSeeds, "want seeds", (_member, _digest)),
+    13: _Kind(Seeds, "seeds", (_member, _document)),
+    14: _Kind(Pieces, "pieces", (lambda value: tuple(map(_digest, _tuple(value))),)),
     16: _Kind(UnionOffer, "offer", (_ballot, _choice, _statements(_members))),
     17: _Kind(Renewal, "renewal", (_ballot, _prepared_choice)),
     19: _Kind(Commit, "commit", (_prepared_choice, _signature)),

@@ -37,7 +37,7 @@ class WireVersions:
         return f"the peer has wire version {theirs}, this node {self}, none in common. Remedy: upgrade p2pnode {older}"
 
 
-WIRE_VERSIONS = WireVersions(1, 5)
+WIRE_VERSIONS = WireVersions(1, 6)
 """The versions that this release has. `p2pnode.network.codec.ADDED_IN` tells which messages came with each."""
 
 

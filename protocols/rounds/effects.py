@@ -12,6 +12,22 @@ from p2pnode.protocols.rounds.messages import Choice, Members, ModelCertificate,
 
 
 @dataclass(frozen=True, slots=True)
+class MasksSummed:
+    """The answer to `SumMasks`. Without pieces and without a lack, the round has no sum to open.
+
+    Args:
+        pieces: as in `Pieces`.
+        lacking: the origins and updates of which the member lacks seeds.
+        record: the digest under which the disk has the seeds of those pieces.
+    """
+
+    slot: Slot
+    pieces: tuple[Digest, ...] = ()
+    lacking: tuple[tuple[PeerId, Digest], ...] = ()
+    record: Digest | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Kept:
     """What a member's disk has of its rounds.
 
@@ -19,6 +35,7 @@ class Kept:
         updates: for each round, the base state of each stored update, by its digest.
         own: the member's last update of each round.
         unsigned: the first step for which its signer has signed nothing.
+        summed, pieces: of masked rounds, the pieces that it has computed, and those that it has fetched.
     """
 
     updates: Mapping[Slot, Mapping[Digest, Digest]] = field(default_factory=dict)
@@ -26,6 +43,8 @@ class Kept:
     votes: Mapping[Slot, Votes[Choice]] = field(default_factory=dict)
     certificate: ModelCertificate | None = None
     unsigned: int = 0
+    summed: Mapping[Slot, MasksSummed] = field(default_factory=dict)
+    pieces: Mapping[Slot, tuple[Digest, ...]] = field(default_factory=dict)
 
 
 class Wait(Enum):
@@ -125,8 +144,38 @@ class Removed:
     """This member is not in the next network, whose members will not talk to it."""
 
 
+@dataclass(frozen=True, slots=True)
+class UpdateChecked:
+    """The answer to `CheckUpdate`."""
+
+    slot: Slot
+    origin: PeerId
+    digest: Digest
+    sound: bool
+
+
+@dataclass(frozen=True, slots=True)
+class SeedsSealed:
+    """The answer to `SealSeeds`."""
+
+    to: PeerId
+    slot: Slot
+    origin: PeerId
+    sealed: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class PieceKept:
+    """A piece that the member asked for is stored."""
+
+    slot: Slot
+    digest: Digest
+
+
+MaskEvent: TypeAlias = UpdateChecked | MasksSummed | SeedsSealed | PieceKept
+
 RoundEvent: TypeAlias = (
-    RoundTimer | RoundReceived | Receiving | StateReady | UpdateKept | StateArrived | PeerMoved | Removed
+    RoundTimer | RoundReceived | Receiving | StateReady | UpdateKept | StateArrived | PeerMoved | Removed | MaskEvent
 )
 
 # Jobs of the worker, to be done in their order.
@@ -147,11 +196,12 @@ class MakeUpdate:
 
 @dataclass(frozen=True, slots=True)
 class ApplyChoice:
-    """Compute the next state from these stored updates, and `save` it if told to. Answer: `StateReady`."""
+    """Compute the next state from these stored updates and `pieces`, and `save` it if told to. Answer: `StateReady`."""
 
     slot: Slot
     choice: Choice
     save: bool
+    pieces: tuple[Digest, ...] = field(default=(), compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,6 +225,39 @@ class SendState:
 
 RoundJob: TypeAlias = InspectState | MakeUpdate | ApplyChoice | AdoptState | SendState
 
+# Jobs on masked updates, in their order too. They need no state, and must not wait for the worker's training.
+
+
+@dataclass(frozen=True, slots=True)
+class CheckUpdate:
+    """Check that a stored update is this origin's, has true seeds for the member, and is within the bound."""
+
+    slot: Slot
+    origin: PeerId
+    digest: Digest
+
+
+@dataclass(frozen=True, slots=True)
+class SumMasks:
+    """Compute the member's pieces of a round's decision. `seeds` has the origin and the bytes of each `Seeds`."""
+
+    slot: Slot
+    choice: Choice
+    seeds: tuple[tuple[PeerId, bytes], ...]
+
+
+@dataclass(frozen=True, slots=True)
+class SealSeeds:
+    """Encrypt for a peer those seeds of a stored update that it may know."""
+
+    to: PeerId
+    slot: Slot
+    origin: PeerId
+    update: Digest
+
+
+MaskJob: TypeAlias = CheckUpdate | SumMasks | SealSeeds
+
 # Other effects.
 
 
@@ -188,7 +271,7 @@ class SendRound:
 
 @dataclass(frozen=True, slots=True)
 class SendUpdate:
-    """Send a stored update, from byte `offset` on."""
+    """Send a stored update or a piece, from byte `offset` on."""
 
     to: PeerId
     slot: Slot
@@ -237,7 +320,7 @@ class RoundsOver:
     """The final model is certified, or the member can go on to the next network."""
 
 
-RoundAction: TypeAlias = RoundJob | SendRound | SendUpdate | Hurry | Keep | Forget
+RoundAction: TypeAlias = RoundJob | MaskJob | SendRound | SendUpdate | Hurry | Keep | Forget
 """The effects that a node's core hands on as they are."""
 
 RoundEffect: TypeAlias = RoundAction | After | ReportFault | Notice | RoundsOver

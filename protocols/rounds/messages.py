@@ -134,9 +134,33 @@ class ModelCertificate:
         return all_signed(self.signatures, seal(network, steps, self.model), committee, verify)
 
 
+@dataclass(frozen=True, slots=True)
+class WantSeeds:
+    """member → all: the origin of this masked update gave me false seeds."""
+
+    origin: PeerId
+    update: Digest
+
+
+@dataclass(frozen=True, slots=True)
+class Seeds:
+    """peer → member: the seeds of this origin's update that we both may know, encrypted for you."""
+
+    origin: PeerId
+    sealed: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Pieces:
+    """member → all: the digest of the summed masks of each set of members without me, in the order of the sets."""
+
+    digests: tuple[Digest, ...]
+
+
+Unmask: TypeAlias = WantSeeds | Seeds | Pieces
 Broadcasting: TypeAlias = Proposal | Echo | Certificate | UncertifiedHeader
 Choosing: TypeAlias = Listing | Missing | UnionOffer | Vote[Choice]
-Body: TypeAlias = Vouch | Broadcasting | Choosing | Fetch | Lacks | Seal | ModelCertificate
+Body: TypeAlias = Vouch | Broadcasting | Choosing | Fetch | Lacks | Seal | ModelCertificate | Unmask
 
 
 @dataclass(frozen=True, slots=True)

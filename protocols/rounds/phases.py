@@ -2,6 +2,8 @@
 
     STARTING → COLLECTING → WAITING → VOTING → FETCHING → APPLYING → COLLECTING → … → SEALING → FINISHED
 
+With secure aggregation, UNMASKING comes between FETCHING and APPLYING.
+
 `Rounds` runs the rules of its present phase. A rule may name a cause, and `PHASES` has the phase that follows. A cause
 that the table lacks is a bug. Training overlaps the phases of a round, since the others do not wait for a slow member
 forever. So it has its own states, in `TRAININGS`.
@@ -21,6 +23,7 @@ class Phase(Enum):
     WAITING = "waiting for slow members"
     VOTING = "voting on the updates that count"
     FETCHING = "fetching the updates that count"
+    UNMASKING = "opening the sum of the masked updates"
     APPLYING = "computing the next state"
     ADOPTING = "adopting the state of its peers"
     SEALING = "signing the final model"
@@ -36,7 +39,8 @@ class Cause(Enum):
     QUORUM = "the member has n−f certificates"
     LISTED = "the member waits for no more updates"
     DECIDED = "a quorum has chosen the updates"
-    COMPLETE = "all chosen updates are here"
+    MASKED = "all chosen updates are here, and their masks are still on"
+    COMPLETE = "all that the next state needs is here"
     FETCHED = "a state that the member needs is here"
     OVER = "the model is certified, or the next network begins"
 
@@ -50,7 +54,8 @@ PHASES: Final[Mapping[Phase, Mapping[Cause, Phase]]] = {
     Phase.COLLECTING: {Cause.QUORUM: Phase.WAITING, Cause.DECIDED: Phase.FETCHING, **_INTERRUPTED},
     Phase.WAITING: {Cause.LISTED: Phase.VOTING, Cause.DECIDED: Phase.FETCHING, **_INTERRUPTED},
     Phase.VOTING: {Cause.DECIDED: Phase.FETCHING, **_INTERRUPTED},
-    Phase.FETCHING: {Cause.COMPLETE: Phase.APPLYING, **_INTERRUPTED},
+    Phase.FETCHING: {Cause.COMPLETE: Phase.APPLYING, Cause.MASKED: Phase.UNMASKING, **_INTERRUPTED},
+    Phase.UNMASKING: {Cause.COMPLETE: Phase.APPLYING, **_INTERRUPTED},
     Phase.APPLYING: _REPORTED,
     Phase.ADOPTING: _REPORTED,
     Phase.SEALING: _INTERRUPTED,

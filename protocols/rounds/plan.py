@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from math import comb
 
 from p2pnode.protocols.header import Slot
 
@@ -35,6 +36,8 @@ class Plan:
         patience_s: seconds that a member with n−f updates waits for the others.
         patience_max_s: in long rounds the patience grows up to this, if it is larger.
         log_bytes: room for updates on this member's disk; None if only their number is bounded. Members may differ.
+        collusion: t of secure aggregation, the members that together cannot read an update; 0 without masks.
+        piece_bytes: the length of a piece of the sum; see `p2pnode.protocols.rounds.unmasking`.
     """
 
     first_step: int
@@ -44,6 +47,17 @@ class Plan:
     patience_s: float
     patience_max_s: float = 0.0
     log_bytes: int | None = None
+    collusion: int = 0
+    piece_bytes: int = 0
+
+    def masks(self, slot: Slot) -> bool:
+        """Whether the updates of this round are masked."""
+        return self.collusion > 0 and slot.exchange == TRAINING
+
+    def round_bytes(self, n: int) -> int:
+        """What one of n members stores in a training round."""
+        pieces = comb(n - 1, self.collusion - 1) if self.collusion else 0
+        return n * self.update_bytes[TRAINING] + pieces * self.piece_bytes
 
     def patience(self, quorum_s: float) -> float:
         """The patience of a round in which n−f updates were trained, sent and certified in so many seconds.

@@ -1,5 +1,6 @@
 """Decides how many past rounds a member keeps on its disk: a fixed number, or fewer if their bytes do not fit."""
 
+from dataclasses import replace
 from typing import NamedTuple, Self
 
 from p2pnode.protocols.committee import Committee
@@ -17,6 +18,9 @@ FORGET_EVERY = 8
 HOME_MODELS, HOME_SPARE_BYTES = 12, 32 * 2**20
 """The large files of a home should take at most so many times the exchanged parameters, and these bytes."""
 
+MASKED_ROUNDS_MIN = 3
+"""Rounds for which a log with masks has room: the present one, the last one, and the updates of equivocators."""
+
 
 def log_room(model_bytes: int, state_bytes: int, own_bytes: int) -> int:
     """The bytes that a home has for updates while it replaces its checkpoint.
@@ -29,6 +33,13 @@ def log_room(model_bytes: int, state_bytes: int, own_bytes: int) -> int:
     """
     free = (HOME_MODELS - 2) * model_bytes + HOME_SPARE_BYTES - 2 * (state_bytes + own_bytes)
     return max(free - state_bytes, min(free, state_bytes), 0)
+
+
+def with_room_for_masks(plan: Plan, n: int) -> Plan:
+    """The last round must stay on disk. A slower member may need its pieces while too few have the next state."""
+    if not plan.collusion or plan.log_bytes is None:
+        return plan
+    return replace(plan, log_bytes=max(plan.log_bytes, MASKED_ROUNDS_MIN * plan.round_bytes(n)))
 
 
 class Retention(NamedTuple):
@@ -48,7 +59,7 @@ class Retention(NamedTuple):
     def of(cls, plan: Plan, committee: Committee) -> Self:
         if plan.log_bytes is None or TRAINING not in plan.update_bytes:
             return cls(RETAINED_ROUNDS, UNSAVED_ROUNDS_MAX, FORGET_EVERY)
-        return cls.within(plan.log_bytes // (committee.n * plan.update_bytes[TRAINING]))
+        return cls.within(plan.log_bytes // plan.round_bytes(committee.n))
 
     @classmethod
     def within(cls, fitting: int) -> Self:

@@ -3,6 +3,9 @@
 A member proposes and echoes nothing until n−f members vouch for its state. So a member with a wrong state has not yet
 spent its one proposal when it learns of that. It echoes only valid updates that name this state and are on its disk.
 So a certificate proves that an honest member can serve the update, even after a power cut.
+
+A masked update is echoed only after its check. That may fail at some members and pass at others. So an update with a
+certificate is valid whatever the member's own check said.
 """
 
 from collections.abc import Mapping
@@ -14,7 +17,7 @@ from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.protocol import Context
 from p2pnode.protocols.rounds.choosing import RoundBallots
-from p2pnode.protocols.rounds.effects import RoundEffect, SendRound
+from p2pnode.protocols.rounds.effects import CheckUpdate, RoundEffect, SendRound
 from p2pnode.protocols.rounds.messages import Broadcasting, Choice, Choosing, RoundMessage
 from p2pnode.protocols.signed_echo import SignedEchoBroadcast
 
@@ -26,9 +29,17 @@ class Round:
         party: the member it acts as, with the length of this round's updates.
         votes: the last that were stored.
         bases: the base of each update that has arrived; None for an invalid one. The caller adds to them.
+        collusion: as in `Plan`, if this round's updates are masked.
     """
 
-    def __init__(self, party: Context, slot: Slot, votes: Votes[Choice], bases: Mapping[Digest, Digest | None]) -> None:
+    def __init__(
+        self,
+        party: Context,
+        slot: Slot,
+        votes: Votes[Choice],
+        bases: Mapping[Digest, Digest | None],
+        collusion: int = 0,
+    ) -> None:
         self.party = party
         self.slot = slot
         self.certificates: dict[PeerId, Certificate] = {}
@@ -36,12 +47,16 @@ class Round:
         self.unchecked: dict[PeerId, Digest] = {}
         """The announced update of each member, until it has arrived and is checked."""
         self.checked: dict[PeerId, Digest] = {}
+        self.verdicts: dict[tuple[PeerId, Digest], bool | None] = {}
+        """The outcome of each `CheckUpdate`; None while it runs."""
         self.announced: set[PeerId] = set()
         self.faulty: set[PeerId] = set()
         self.proposed = False
         self.listed = False
         self._bases = bases
-        self._broadcasts = {origin: SignedEchoBroadcast(party, slot, origin) for origin in party.committee.members}
+        self._masked = collusion > 0
+        quorum = party.committee.masked_echo_quorum(collusion) if collusion else None
+        self._broadcasts = {one: SignedEchoBroadcast(party, slot, one, quorum) for one in party.committee.members}
 
     @property
     def choice(self) -> Choice | None:
@@ -72,8 +87,14 @@ class Round:
         out: list[RoundEffect] = []
         for origin, digest in list(self.unchecked.items()):
             if self.ballots.base is not None and digest in self._bases:
-                del self.unchecked[origin]
                 broadcast, valid = self._broadcasts[origin], self._bases[digest] == self.ballots.base
+                if valid and self._masked and origin not in self.certificates:
+                    if (origin, digest) not in self.verdicts:
+                        out.append(CheckUpdate(self.slot, origin, digest))
+                    if (verdict := self.verdicts.setdefault((origin, digest), None)) is None:
+                        continue
+                    valid = verdict
+                del self.unchecked[origin]
                 if valid:
                     self.checked[origin] = digest
                 effects = broadcast.payload_received(digest) if valid else broadcast.payload_invalid(digest)

@@ -14,6 +14,7 @@ waits for a later round, and memory depends on n alone. A peer in an earlier rou
 - **Restarts.** The disk has all decisions and updates since the last checkpoint, and the member applies them again.
 - **State transfer.** A member fetches a state for which f+1 members vouch if it has none, has computed another one, or
   needs a round that its peers have forgotten.
+- **Masks.** With secure aggregation, a member opens only the sum; see `p2pnode.protocols.rounds.unmasking`.
 - **Changes.** Honest members bring the last state to the next network; see `p2pnode.protocols.rounds.handover`.
 """
 
@@ -39,8 +40,10 @@ from p2pnode.protocols.rounds.effects import (
     Keep,
     Kept,
     MakeUpdate,
+    MasksSummed,
     Notice,
     PeerMoved,
+    PieceKept,
     Receiving,
     Removed,
     RoundEffect,
@@ -48,25 +51,30 @@ from p2pnode.protocols.rounds.effects import (
     RoundReceived,
     RoundsOver,
     RoundTimer,
+    SeedsSealed,
     SendRound,
     StateArrived,
     StateReady,
+    UpdateChecked,
     UpdateKept,
     Wait,
 )
 from p2pnode.protocols.rounds.ending import Ending
+from p2pnode.protocols.rounds.holdings import Holdings
 from p2pnode.protocols.rounds.lagging import Lagging
 from p2pnode.protocols.rounds.leaders import Leaders
 from p2pnode.protocols.rounds.messages import (
     BYTES,
     PREFIX_BYTES,
     Body,
+    Choice,
     Fetch,
     Lacks,
     Members,
     ModelCertificate,
     RoundMessage,
     Seal,
+    Unmask,
     Vouch,
 )
 from p2pnode.protocols.rounds.patience import Attendance, Patience
@@ -77,6 +85,7 @@ from p2pnode.protocols.rounds.retention import Retention
 from p2pnode.protocols.rounds.round import Round
 from p2pnode.protocols.rounds.sealing import Sealing
 from p2pnode.protocols.rounds.serving import Held, Serving
+from p2pnode.protocols.rounds.unmasking import Unmasking
 from p2pnode.protocols.rounds.waits import Waits
 
 START_PATIENCES = 4
@@ -112,12 +121,10 @@ class Rounds:
         self.attendance = Attendance(party.me)
         self.downloads = Downloads(party.committee, offset)
         self.sealing = Sealing(party, plan.final, kept.certificate)
-        self._bases: dict[Slot, dict[Digest, Digest | None]] = {slot: {**of} for slot, of in kept.updates.items()}
-        self._own = dict(kept.own)
-        self._votes = dict(kept.votes)
+        self._disk = Holdings(kept)
+        self.unmasking = Unmasking(party, plan, kept, self._disk, self.attendance.connected)
         self._unsigned = kept.unsigned
         self._saved = position
-        self._forgotten = 0
         self._model: Digest | None = None
         self._vouch: RoundMessage | None = None
         self._serial = 0
@@ -135,7 +142,8 @@ class Rounds:
             Phase.COLLECTING: (self._contribute, self._collect, self._vote, self._leave),
             Phase.WAITING: (self._contribute, self._list, self._vote, self._leave),
             Phase.VOTING: (self._contribute, self._vote, self._leave),
-            Phase.FETCHING: (self._apply, self._leave),
+            Phase.FETCHING: (self._fetch, self._leave),
+            Phase.UNMASKING: (self._unmask, self._leave),
             Phase.SEALING: (self._leave,),
         }
 
@@ -183,7 +191,7 @@ class Rounds:
     @property
     def memory_use(self) -> int:
         """The number of rounds of which anything is kept."""
-        return len({*self._bases, *self._own, *self._votes, *self._serving.slots})
+        return len({*self._disk.slots, *self.unmasking.slots, *self._serving.slots})
 
     # Inputs.
 
@@ -201,6 +209,7 @@ class Rounds:
         self.attendance.starting.discard(peer)
         if self._vouch is not None:
             self._out.append(SendRound(self._vouch, (peer,)))
+        self._emit(self.unmasking.ask([peer]))
 
     def disconnected(self, peer: PeerId) -> None:
         self.attendance.connected.discard(peer)
@@ -218,13 +227,18 @@ class Rounds:
                 self._receive(sender, slot, body)
             case Receiving(peer, digest, filled):
                 self.downloads.progressed(peer, digest, filled, now)
-            case UpdateKept(slot, digest, base, own) if slot.step >= self._forgotten:
-                self._bases.setdefault(slot, {})[digest] = base
+            case UpdateKept(slot, digest, _, own) if slot.step >= self._disk.forgotten:
+                self._disk.add(event)
                 self.downloads.arrived(digest, now)
                 if own:
-                    self._own[slot] = digest
                     self._patience.trained(now)
                     self._train(Signal.END)
+            case UpdateChecked(slot, origin, digest, sound) if self.round is not None and slot == self.round.slot:
+                self.round.verdicts[origin, digest] = sound
+            case MasksSummed() | SeedsSealed() | PieceKept():
+                if isinstance(event, PieceKept):
+                    self.downloads.arrived(event.digest, now)
+                self._emit(self.unmasking.take(event))
             case StateReady():
                 self._enter(event, now)
             case StateArrived(slot, digest, payload) if slot >= self.position and digest != self.state:
@@ -256,6 +270,8 @@ class Rounds:
                 self.downloads.refused(sender, digest)
             case Seal() | ModelCertificate():
                 self._emit(self.sealing.handle(sender, body))
+            case _ if isinstance(body, Unmask):
+                self._emit(self.unmasking.handle(sender, slot, body))
             case _ if self.round is not None and slot == self.round.slot:
                 self._emit(self.round.handle(sender, body))
 
@@ -263,17 +279,15 @@ class Rounds:
         """Send a peer what it needs in the round that it has entered."""
         if slot == self.plan.final:
             self._emit(self.sealing.retransmit(peer))
-        elif slot in self._votes and (decision := self._votes[slot].decision) is not None:
-            self._out.append(SendRound(RoundMessage(slot, decision), (peer,)))
+        elif slot in self._disk.votes and (decision := self._disk.votes[slot].decision) is not None:
+            self._out += [SendRound(RoundMessage(slot, decision), (peer,)), *self.unmasking.retransmit(peer, slot)]
         elif self.round is not None and slot == self.round.slot:
             self._emit(self.round.retransmit(peer))
 
-    def _find(self, slot: Slot, digest: Digest) -> Held | None:
+    def _find(self, peer: PeerId, slot: Slot, digest: Digest) -> Held | None:
         if (slot, digest) == self.held:
             return Held.STATE
-        if self._bases.get(slot, {}).get(digest) is None:
-            return None
-        return Held.OWN_UPDATE if self._own.get(slot) == digest else Held.UPDATE
+        return self._disk.find(slot, digest) or self.unmasking.find(peer, slot, digest)
 
     def _expire(self, slot: Slot, what: Wait | BallotTimer | DownloadTimer) -> None:
         match what:
@@ -301,6 +315,7 @@ class Rounds:
         self.position, self.state, self._saved, self._model = slot, ready.digest, ready.saved, ready.model
         self._told = set()
         self._waits.enter(slot)
+        self.unmasking.enter(slot)
         self._patience.enter(now)
         self._serial += 1
         self._vouch = RoundMessage(slot, Vouch(ready.digest, self._serial))
@@ -308,7 +323,8 @@ class Rounds:
         self._out.append(SendRound(self._vouch, tuple(sorted(self.attendance.connected))))
         if self.round is None and slot != self.plan.final:
             party = replace(self.party, dtype=BYTES, length=PREFIX_BYTES + self.plan.update_bytes[slot.exchange])
-            self.round = Round(party, slot, self._votes.get(slot, Votes()), self._bases.setdefault(slot, {}))
+            votes, bases = self._disk.votes.get(slot, Votes()), self._disk.bases.setdefault(slot, {})
+            self.round = Round(party, slot, votes, bases, self.plan.collusion * self.plan.masks(slot))
             if slot.step < self._unsigned and self.round.ballots.abstain_if_votes_are_lost():
                 self._once(Notice("votes lost", "the disk lost votes of this round, so the node casts no more in it"))
         self._forget(min(self._saved.step, slot.step - self.retention.rounds))
@@ -320,14 +336,10 @@ class Rounds:
             self._leaders.refill()
 
     def _forget(self, step: int) -> None:
-        if step < self._forgotten + self.retention.batch:
-            return
-        self._forgotten = step
-        for table in (self._bases, self._own, self._votes):
-            for slot in [slot for slot in table if slot.step < step]:
-                del table[slot]
-        self._serving.forget(step)
-        self._out.append(Forget(step))
+        if step >= self._disk.forgotten + self.retention.batch:
+            for part in (self._disk, self._serving, self.unmasking):
+                part.forget(step)
+            self._out.append(Forget(step))
 
     # Rules: each acts once when its condition holds, and may name the cause that ends the phase.
 
@@ -360,11 +372,11 @@ class Rounds:
             current.ballots.base = self.state if self._confirmed else None
         self._emit(current.check_updates())
         if not (current.proposed or self.training or self._at_end or self.vouches.frontier > slot):
-            if slot not in self._own or self._bases[slot][self._own[slot]] != self.state:
+            if (own := self._disk.own_update(slot, self.state)) is None:
                 self._train(Signal.BEGIN)
                 self._out.append(MakeUpdate(slot, self.state))
             elif current.ballots.base is not None:
-                self._emit(current.propose(self._own[slot]))
+                self._emit(current.propose(own))
         if self.training and self._patience.must_hurry(slot, now):
             self._train(Signal.HURRY)
         if self.party.me in current.certificates:
@@ -397,19 +409,25 @@ class Rounds:
         able = {member for member in awaited if not self._leaders.budget.is_spent(member)}
         return able.intersection(current.certificates) if current.listed else able
 
-    def _apply(self, now: float) -> Cause | None:
-        choice, slot = self._current.choice, self.position
-        assert choice is not None
+    def _fetch(self, now: float) -> Cause | None:
         self._patience.fetching(now)
         self._train(Signal.HURRY)
-        if choice.base != self.state or any(self._bases[slot].get(digest) is None for _, digest in choice.updates):
+        if self._choice.base != self.state or not self._disk.has_all(self.position, self._choice):
             return None
+        return Cause.MASKED if self.plan.masks(self.position) else self._apply()
+
+    def _unmask(self, now: float) -> Cause | None:
+        self._emit(self.unmasking.proceed(self._choice))
+        return self._apply() if self.unmasking.is_complete else None
+
+    def _apply(self) -> Cause | None:
+        choice, slot = self._choice, self.position
         if self._lagging.awaits_state(slot):
             return None
         self.attendance.counted(set(choice.origins) - self._patience.late)
         following = self.plan.after(slot)
         save = following.step >= min(self._ending.step, self._saved.step + self.retention.unsaved)
-        self._change_state(ApplyChoice(slot, choice, save))
+        self._change_state(ApplyChoice(slot, choice, save, self.unmasking.pieces))
         return Cause.COMPLETE
 
     def _change_state(self, job: ApplyChoice | AdoptState) -> None:
@@ -446,9 +464,9 @@ class Rounds:
 
     def _wanted(self, now: float) -> dict[bytes, list[Source]]:
         """The missing bytes and their sources."""
-        wanted: dict[bytes, list[Source]] = {}
+        wanted = self.unmasking.wanted()
         if self.round is not None:
-            wanted = sources.of_updates(self.round, self._bases[self.position], self.attendance.connected)
+            wanted |= sources.of_updates(self.round, self._disk.bases[self.position], self.attendance.connected)
         if self._needs_state(now) is not None:
             nbytes = PREFIX_BYTES + self.plan.state_bytes
             wanted[STATE] = sources.of_states(self.vouches, self.party.me, self.position, self.state, nbytes)
@@ -492,6 +510,11 @@ class Rounds:
         assert self.round is not None
         return self.round
 
+    @property
+    def _choice(self) -> Choice:
+        assert self._current.choice is not None
+        return self._current.choice
+
     def _once(self, effect: RoundEffect) -> None:
         """Give an effect once for each state."""
         if effect not in self._told:
@@ -501,7 +524,7 @@ class Rounds:
     def _emit(self, effects: list[RoundEffect]) -> None:
         for effect in effects:
             if isinstance(effect, Keep) and isinstance(effect.record, Votes):
-                self._votes[effect.slot] = effect.record
+                self._disk.votes[effect.slot] = effect.record
             if isinstance(effect, SendRound) and effect.to is None:
                 self._out.append(SendRound(effect.message, self.vouches.present(effect.message.slot)))
             else:

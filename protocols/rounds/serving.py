@@ -1,6 +1,7 @@
 """Answers requests for updates and states, and charges each answer to the asker. A new link renews nothing.
 
 A peer gets each of the member's own updates once for free: the round needs its echo, and it needs no more to catch up.
+So it gets each piece of a masked sum that it lacks.
 Every other answer costs one from the peer's budget, also if it resumes a transfer, since the member reads all bytes.
 
 Requests beyond the budget wait, and are not refused: an honest peer would not ask again. The budgets refill with each
@@ -35,18 +36,19 @@ class Held(Enum):
     STATE = auto()
     OWN_UPDATE = auto()
     UPDATE = auto()
+    PIECE = auto()
 
 
 class Serving:
-    """One member's answers. `find` tells what it has now, if anything."""
+    """One member's answers. `find` tells what it has for a peer now, if anything."""
 
-    def __init__(self, committee: Committee, plan: Plan, find: Callable[[Slot, Digest], Held | None]) -> None:
+    def __init__(self, committee: Committee, plan: Plan, find: Callable[[PeerId, Slot, Digest], Held | None]) -> None:
         self._plan = plan
         self._faulty = max(1, committee.f)
         self._find = find
         self._budgets = {Wait.UPDATE_BUDGET: Budget(UPDATES_MIN + 2 * committee.f), Wait.STATE_BUDGET: Budget(STATES)}
-        self._given: dict[Slot, set[PeerId]] = {}
-        """The peers that have had the member's update of each round."""
+        self._given: dict[Slot, set[tuple[PeerId, Digest]]] = {}
+        """The free answers of each round."""
         self._waiting: dict[PeerId, dict[tuple[Slot, Digest], int]] = {}
         """The offset of each request that waits. A peer has at most one for each update or state that is here."""
         self._timers: set[Wait] = set()
@@ -57,11 +59,11 @@ class Serving:
         return {*self._given, *(slot for requests in self._waiting.values() for slot, _ in requests)}
 
     def request(self, peer: PeerId, slot: Slot, fetch: Fetch) -> list[RoundEffect]:
-        held = self._find(slot, fetch.digest)
+        held = self._find(peer, slot, fetch.digest)
         if held is None:
             return [SendRound(RoundMessage(slot, Lacks(fetch.digest)), (peer,))]
-        if held is Held.OWN_UPDATE and peer not in self._given.setdefault(slot, set()):
-            self._given[slot].add(peer)
+        if held in (Held.OWN_UPDATE, Held.PIECE) and (peer, fetch.digest) not in self._given.setdefault(slot, set()):
+            self._given[slot].add((peer, fetch.digest))
             return [SendUpdate(peer, slot, fetch.digest, fetch.offset)]
         kind = Wait.STATE_BUDGET if held is Held.STATE else Wait.UPDATE_BUDGET
         if not self._budgets[kind].is_spent(peer):
@@ -93,7 +95,7 @@ class Serving:
         return self._retry()
 
     def forget(self, step: int) -> None:
-        self._given = {slot: peers for slot, peers in self._given.items() if slot.step >= step}
+        self._given = {slot: given for slot, given in self._given.items() if slot.step >= step}
 
     def _retry(self) -> list[RoundEffect]:
         waiting, self._waiting = self._waiting, {}

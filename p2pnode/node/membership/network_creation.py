@@ -144,7 +144,7 @@ def genesis_of(values: Mapping[str, Any], members: Sequence[Mapping[str, Any]]) 
     genesis = Genesis.checked(scoring.with_defaults(values), "settings")
     deal = None if genesis.resolved_recipe.circle is None else genesis.deal
     recipe = genesis.recipe.for_new_network(certify=genesis.certify) if genesis.version > 1 else genesis.recipe
-    return genesis.model_copy(update={"deal": deal, "recipe": recipe})
+    return genesis.model_copy(update={"deal": deal, "recipe": recipe.with_stated_collusion(genesis.committee)})
 
 
 def create_network(

@@ -10,6 +10,8 @@ from numpy.typing import NDArray
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import NonFinite
+from p2pnode.node.rounds.masked.member import MaskingMember
+from p2pnode.node.rounds.masked.updates import MaskedUpdates
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.scores.scoreboard import Scoreboard
 from p2pnode.protocols.header import Digest, PeerId, Slot
@@ -24,7 +26,7 @@ from p2pnode.updates.common_model import CommonModel, Contribution
 from p2pnode.updates.payload import Claim
 from p2pnode.vectors import digest_of
 
-OUTER_MOMENTUM, ROUND = "outer_momentum", "round"
+OUTER_MOMENTUM, BOUND, ROUND = "outer_momentum", "bound", "round"
 RESULTS = {OPENING: "opening", CLOSING: "closing"}
 """Names in a checkpoint, beside `model` and the learner's own. `ROUND` is the next round's kind, and the network."""
 
@@ -45,6 +47,7 @@ class LearningReplica:
         network, first_step: the network's hash, and the step with which it begins.
         opening, closing: the node's part in the rounds before and after training; None if there is no such round.
         scores: adds the sites' scores of the common model to the rounds; None has none.
+        masking: the node's keys for secure aggregation; None sends updates in the clear.
         local_steps: this node's own limit, if it takes fewer than the recipe.
         log_bytes: as in `Plan`; by default its `default_log_bytes`.
         store: makes a checkpoint durable. Its arrays are valid during the call only.
@@ -67,6 +70,7 @@ class LearningReplica:
         opening: Opening | None = None,
         closing: Opening | None = None,
         scores: Scoreboard | None = None,
+        masking: MaskingMember | None = None,
         local_steps: int | None = None,
         log_bytes: int | None = None,
         store: Callable[[Checkpoint], None] = lambda _: None,
@@ -74,6 +78,8 @@ class LearningReplica:
     ) -> None:
         self.learner = learner
         self.model = CommonModel(learner.vector.numpy(), recipe, training, f)
+        self.masked = None if masking is None else MaskedUpdates(masking, training.average_samples)
+        self._format = self.masked or self.model.format
         self.contributions: dict[PeerId, Contribution] = {}
         self.steps_taken = 0
         self._residual = np.zeros(learner.length, np.float32)
@@ -85,7 +91,7 @@ class LearningReplica:
         pooling = CLOSING if scores is None or scores.pooling is None else scores.pooling
         self._parts = {kind: part for kind, part in ((OPENING, opening), (pooling, closing)) if part is not None}
         self._results = {kind: np.zeros(part.result_length, np.uint8) for kind, part in self._parts.items()}
-        lengths = {TRAINING: self.model.format.nbytes} | {kind: part.length for kind, part in self._parts.items()}
+        lengths = {TRAINING: self._format.nbytes} | {kind: part.length for kind, part in self._parts.items()}
         self._trailers = {} if scores is None else scores.trailers
         lengths |= {kind: lengths.get(kind, 0) + length for kind, length in self._trailers.items()}
         state_bytes = sum(array.nbytes for array in self.state())
@@ -94,6 +100,7 @@ class LearningReplica:
             log_bytes = default_log_bytes(learner.length, state_bytes, own_bytes, trainer=isinstance(learner, Trainer))
         patience = recipe.patience_s, recipe.patience_max_s
         self.plan = Plan(first_step, training.steps, lengths, state_bytes, *patience, log_bytes)
+        self.plan = self.plan if self.masked is None else self.masked.planned(self.plan)
         self.position = self.saved = Slot(0, min(lengths))
         self._unsaved = True
 
@@ -103,7 +110,7 @@ class LearningReplica:
         return getattr(self.learner, "local_steps", self._fixed_steps)
 
     def is_valid(self, slot: Slot, update: Payload) -> bool:
-        return slot.exchange != TRAINING or self.model.format.is_valid(self._body(slot, update))
+        return slot.exchange != TRAINING or self._format.is_valid(self._body(slot, update))
 
     def propose(self, slot: Slot, hurry: Callable[[], bool]) -> Payload:
         assert slot == self.position
@@ -135,10 +142,10 @@ class LearningReplica:
             steps = 0
             self._discarded(slot.step, str(error))
         self.steps_taken = steps
-        if not steps:
-            return np.zeros(self.model.format.nbytes, np.uint8)
-        samples = self.learner.samples if self._weighted else None
-        return self.model.format.take(self._residual, Claim(steps, samples or 0))
+        claim = Claim(steps, (self.learner.samples or 0) if self._weighted else 0)
+        if self.masked is not None:
+            return self.masked.take(slot.step, self._residual, claim)
+        return self.model.format.take(self._residual, claim) if steps else np.zeros(self._format.nbytes, np.uint8)
 
     def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
         assert slot == self.position
@@ -147,7 +154,9 @@ class LearningReplica:
             trailers = {member: update[-length:].tobytes() for member, update in updates.items()}
             must_save = self._scores.apply(slot, trailers, self.model.vector)
             updates = {member: self._body(slot, update) for member, update in updates.items()}
-        if kind == TRAINING:
+        if kind == TRAINING and self.masked is not None:
+            self.contributions = self.masked.advance(slot.step, self.model)
+        elif kind == TRAINING:
             self.contributions = self.model.advance(slot.step, updates)
         elif kind in self._parts:
             result = self._parts[kind].combine([updates[member].tobytes() for member in sorted(updates)], self._f)
@@ -224,6 +233,7 @@ class LearningReplica:
 
     def _common(self) -> dict[str, NDArray[Any]]:
         arrays: dict[str, NDArray[Any]] = {"model": self.model.vector, OUTER_MOMENTUM: self.model.momentum}
+        arrays |= {} if self.masked is None else {BOUND: self.masked.bound.view(np.uint8)}
         arrays |= {RESULTS[min(kind, CLOSING)]: result for kind, result in self._results.items()}
         arrays |= {} if self._scores is None else self._scores.common()
         return {name: array for name, array in arrays.items() if len(array)}

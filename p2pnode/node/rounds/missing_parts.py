@@ -19,8 +19,10 @@ def arrived(rounds: Rounds) -> Collection[PeerId]:
 def missing_parts(rounds: Rounds) -> dict[PeerId, str]:
     """What a member that neither trains nor computes needs next of each peer."""
     current, downloads, quorum = rounds.round, rounds.downloads, rounds.party.committee.gather_quorum
-    if downloads.requests and (rounds.phase is Phase.FETCHING or STATE in downloads.asking):
+    if downloads.requests and (rounds.phase in (Phase.FETCHING, Phase.UNMASKING) or STATE in downloads.asking):
         return {source.peer: "bytes" for source in downloads.requests}
+    if rounds.phase is Phase.UNMASKING:
+        return rounds.unmasking.missing
     if current is None:
         vouched = len(rounds.vouches.holders(rounds.position, rounds.state)) >= quorum
         return dict.fromkeys(rounds.missing, "signature" if vouched else "state")
@@ -35,6 +37,6 @@ def missing_parts(rounds: Rounds) -> dict[PeerId, str]:
 
 
 def _part_of_update(current: Round, peer: PeerId) -> str:
-    if peer in current.unchecked:
+    if peer in current.unchecked and (peer, current.unchecked[peer]) not in current.verdicts:
         return "bytes"
     return "confirmation" if peer in current.announced else "announcement"

@@ -1,6 +1,7 @@
 """Handles the bytes of rounds, which the protocol knows by their digests. Real and simulated nodes both run this."""
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from threading import Event
@@ -14,6 +15,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.errors import WireError
 from p2pnode.network.codec import decode_kept, encode_kept
 from p2pnode.node.events import VectorSend
+from p2pnode.node.rounds.masked.record import pieces_in
 from p2pnode.node.rounds.replica import Payload, Replica
 from p2pnode.node.rounds.round_engine import RoundHandler
 from p2pnode.protocols.header import Digest, Slot
@@ -24,6 +26,7 @@ from p2pnode.protocols.rounds.effects import (
     Keep,
     Kept,
     MakeUpdate,
+    MasksSummed,
     RoundEvent,
     RoundJob,
     SendState,
@@ -38,8 +41,8 @@ from p2pnode.storage import scratch
 from p2pnode.storage.round_log import Record, RoundLog
 from p2pnode.vectors import digest_of
 
-PEER_UPDATE, OWN_UPDATE, VOTES = 1, 2, 3
-"""Kinds of records."""
+PEER_UPDATE, OWN_UPDATE, VOTES, PIECE, SUMMED = 1, 2, 3, 4, 5
+"""Kinds of records. The last two are those of `p2pnode.node.rounds.masked.work`."""
 
 Outcome: TypeAlias = StateReady | Record | VectorSend
 
@@ -101,7 +104,7 @@ class RoundWork:
         self.log.add(Record(VOTES, action.slot, digest_of(data), data))
 
     def sending(self, action: SendUpdate) -> VectorSend:
-        return _sending(action, self.log.read(action.slot, action.digest))
+        return sending(action, self.log.read(action.slot, action.digest))
 
     def hurry(self) -> None:
         self._hurry.set()
@@ -139,7 +142,7 @@ class RoundWork:
             case SendState(digest=digest):
                 if (copy := self._copies.get(digest)) is None:
                     copy = self._copies[digest] = scratch.joined(self._state(), self._folder)
-                return _sending(job, copy)
+                return sending(job, copy)
         self._limit_log(spare=replica.plan.state_bytes)
         hasher = blake3.blake3()
         for part in self._state():
@@ -169,22 +172,25 @@ class CorruptsRounds(Protocol):
 def recover(log: Records) -> Kept:
     """Read the log. It knows nothing of `Kept.unsigned`."""
     updates: dict[Slot, dict[Digest, Digest]] = {}
-    own, votes, certificate = {}, {}, None
+    pieces: dict[Slot, tuple[Digest, ...]] = {}
+    own, votes, certificate, summed = {}, {}, None, {}
     for kind, slot, digest, data in log.recover():
-        if kind != VOTES:
+        if kind == PIECE:
+            pieces[slot] = (*pieces.get(slot, ()), digest)
+        elif kind == SUMMED:
+            summed[slot] = MasksSummed(slot, pieces_in(data), record=digest)
+        elif kind != VOTES:
             updates.setdefault(slot, {})[digest] = data[:PREFIX_BYTES].tobytes()
             if kind == OWN_UPDATE:
                 own[slot] = digest
-            continue
-        try:
-            kept = decode_kept(data.tobytes())
-        except WireError:  # as if the disk had lost it
-            continue
-        if isinstance(kept, ModelCertificate):
-            certificate = kept
         else:
-            votes[slot] = kept
-    return Kept(updates, own, votes, certificate)
+            with suppress(WireError):  # as if the disk had lost it
+                kept = decode_kept(data.tobytes())
+                if isinstance(kept, ModelCertificate):
+                    certificate = kept
+                else:
+                    votes[slot] = kept
+    return Kept(updates, own, votes, certificate, summed=summed, pieces=pieces)
 
 
 def own_update(slot: Slot, base: Digest, update: Payload) -> Record:
@@ -193,6 +199,7 @@ def own_update(slot: Slot, base: Digest, update: Payload) -> Record:
     return Record(OWN_UPDATE, slot, digest_of(data), data)
 
 
-def _sending(action: SendUpdate | SendState, data: Payload) -> VectorSend:
+def sending(action: SendUpdate | SendState, data: Payload) -> VectorSend:
+    """The answer with these bytes."""
     # An offset beyond the end continues other bytes, which a liar began under this digest.
     return VectorSend(action.to, action.slot, action.digest, data, action.offset if action.offset < len(data) else 0)

@@ -8,12 +8,14 @@ from p2pnode.config.consensus import collusion_risk
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.secure_aggregation import collusion_note
 from p2pnode.errors import Interrupted
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.node.rounds.certified.final_model import FinalModel
 from p2pnode.node.rounds.learning import LearningReplica
+from p2pnode.node.rounds.masked.member import MaskingMember
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.examiner import Examiner, TrainerExaminer
@@ -50,6 +52,7 @@ class RoundWorker(Worker, LearningReplica):
         *,
         opening: Opening | None = None,
         examiner: Examiner | None = None,
+        masking: MaskingMember | None = None,
     ) -> None:
         Worker.__init__(self, home, genesis, config, learner, phases, history, log, on_step, stopped)
         self.final: FinalModel = FinalModel(home, genesis, learner, log)
@@ -71,6 +74,7 @@ class RoundWorker(Worker, LearningReplica):
             genesis.network,
             genesis.first_step,
             opening=opening,
+            masking=masking,
             closing=self.final if self.final.needs_round else None,
             scores=self.scores,
             local_steps=config.local_steps,
@@ -85,6 +89,8 @@ class RoundWorker(Worker, LearningReplica):
         self._warned: set[str] = set()
         if risk := collusion_risk(self._recipe.exchanges[0].rule, genesis.f):
             self._warn_once("weak rule", risk)
+        if note := collusion_note(genesis.f, self._recipe.collusion):
+            self._warn_once("weak secrecy", note)
 
     @property
     def exchanged_model(self) -> Vector:
@@ -127,9 +133,10 @@ class RoundWorker(Worker, LearningReplica):
                 self._history.record_round(slot.step, self.contributions, self.learner.batch_loss)
         elif self.steps_taken:  # else the node's loop has ended, or its update was discarded already
             self.work.discard(slot.step)
+            hiding = f", and a masked sum needs {self.masked.member.scheme.least_summed}" if self.masked else ""
             self._warn_once(
                 "model unchanged",
-                "too few members had an update: the others' training has ended or diverged. "
+                f"too few members had an update{hiding}: the others' training has ended or diverged. "
                 "Remedy: let every site train for all steps of the network, or lower the learning rate",
             )
         self._end_step(self.model_step)

@@ -25,6 +25,7 @@ from p2pnode.monitoring.run_warnings import OPENED
 from p2pnode.node.assembly import CoreStart, RoundsStart, assemble
 from p2pnode.node.events import Action
 from p2pnode.node.membership.decisions import latest_genesis, load_memory
+from p2pnode.node.rounds.masked.member import MaskingMember
 from p2pnode.node.rounds.payloads import CorruptsRounds, recover
 from p2pnode.node.rounds.round_worker import RoundWorker
 from p2pnode.node.rounds.scores.examiner import Examiner
@@ -166,8 +167,11 @@ def build_node(
         of_steps = ComputeWorker(home, genesis, config, me, trainer, proposals, *watchers)
         resumed = resume_steps(of_steps, checkpoint, home, genesis, round_log, signer.min_step, log)
     else:
-        of_rounds = RoundWorker(home, genesis, config, trainer, *watchers, opening=opening, examiner=examiner)
-        resumed = resume_rounds(of_rounds, checkpoint, home, genesis, round_log)
+        masking = MaskingMember.of(genesis, me, key, trainer.length)
+        of_rounds = RoundWorker(
+            home, genesis, config, trainer, *watchers, opening=opening, examiner=examiner, masking=masking
+        )
+        resumed = resume_rounds(of_rounds, checkpoint, home, genesis, round_log, kept)
     worker, rounds = resumed.worker, resumed.rounds
     reached = max(genesis.first_step, worker.model_step, outbox.next_step - 1)
     worker.work.resume(reached, trained=worker.model_step > 0)

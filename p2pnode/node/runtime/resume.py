@@ -13,6 +13,8 @@ from p2pnode.monitoring.log import Log
 from p2pnode.node.assembly import Assembly
 from p2pnode.node.rounds.certified.closing import ClosingReplica
 from p2pnode.node.rounds.certified.final_model import FinalModel
+from p2pnode.node.rounds.masked.driver import MaskedDriver
+from p2pnode.node.rounds.masked.work import MaskedWork
 from p2pnode.node.rounds.payloads import RoundWork
 from p2pnode.node.rounds.round_driver import ConsensusDriver, RoundDriver
 from p2pnode.node.rounds.round_worker import RoundWorker
@@ -21,6 +23,7 @@ from p2pnode.node.runtime.worker import Worker
 from p2pnode.node.steps.step_driver import StepDriver
 from p2pnode.node.steps.step_worker import ComputeWorker
 from p2pnode.protocols.header import Digest, Slot
+from p2pnode.protocols.rounds.effects import Kept
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.storage.round_log import RoundLog
 
@@ -42,7 +45,9 @@ class Resumed:
     def drivers(self, engines: Assembly, keys: VerificationCache) -> list[Callable[[Shell], Driver]]:
         """One for each engine of the node."""
         drivers: list[Callable[[Shell], Driver]] = []
-        if engines.rounds is not None:
+        if engines.rounds is not None and isinstance(self.rounds, MaskedWork):
+            drivers.append(partial(MaskedDriver, self.rounds, engines.rounds))
+        elif engines.rounds is not None:
             assert self.rounds is not None
             drivers.append(partial(RoundDriver if engines.steps else ConsensusDriver, self.rounds, engines.rounds))
         if engines.steps is not None:
@@ -52,12 +57,15 @@ class Resumed:
 
 
 def resume_rounds(
-    worker: RoundWorker, checkpoint: Checkpoint | None, home: Home, genesis: Genesis, round_log: RoundLog
+    worker: RoundWorker, checkpoint: Checkpoint | None, home: Home, genesis: Genesis, round_log: RoundLog, kept: Kept
 ) -> Resumed:
     """Of `consensus`. The checkpoint is of this network, or of one that it continues."""
     if checkpoint is not None:
         worker.restore(checkpoint)
-    rounds = RoundWork(worker, round_log, genesis.network, home.path)
+    if (masked := worker.masked) is None:
+        rounds = RoundWork(worker, round_log, genesis.network, home.path)
+    else:
+        rounds = MaskedWork(worker, round_log, masked, kept, home.path)
     return Resumed(worker, max(genesis.first_step, worker.model_step), rounds)
 
 

@@ -76,7 +76,7 @@ from p2pnode.testbed.attacks.label_flipping import poisoned
 from p2pnode.testbed.attacks.registry import ON_THE_DATA, ON_THE_PROTOCOL, check_attacks, parse, require_rounds
 from p2pnode.testbed.attacks.rounds.attacker import RoundAttacker
 from p2pnode.testbed.attacks.rounds.links import LinkDriver
-from p2pnode.testbed.attacks.rounds.updates import FalseUpdates
+from p2pnode.testbed.attacks.rounds.masks import Shown, false_updates
 from p2pnode.testbed.attacks.strategies import AttackStrategy, strategy_of
 from p2pnode.testbed.attacks.vector_attacks import AttackContext
 from p2pnode.vectors import Vector, digest_of, from_wire, to_wire
@@ -460,12 +460,15 @@ def round_attacker(
     attacks: Sequence[str],
     colluders: Collection[PeerId],
     seed: int,
+    shown: Shown | None = None,
 ) -> RoundAttacker:
     """The attacks of a `ByzantineNode` in a node's rounds."""
     require_rounds(attacks, recipe.name)
     me = rounds.party.me
     colluders, (random, generator) = frozenset(colluders) | {me}, _randomness(seed, me)
-    updates = FalseUpdates(rounds, work, recipe, _strategies(attacks), colluders, generator)
+    updates = false_updates(
+        rounds, work, recipe, _strategies(attacks), colluders, generator, _parameters(attacks), shown
+    )
     return RoundAttacker(rounds, work, updates, sign, _parameters(attacks), colluders, random)
 
 

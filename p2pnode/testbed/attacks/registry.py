@@ -63,14 +63,25 @@ ATTACKS: dict[str, str] = {
     "scores-better": "consensus: claims that every common model is far better than the best one so far",
     "scores-worse": "consensus: claims that every common model is far worse than the best one so far",
     "scores-opposite": "consensus: claims that good common models are bad, and bad ones good",
+    "false-length": "secure aggregation: masks a far too long update, with a proof that convinces 2t honest members",
+    "out-of-range": "secure aggregation: masks integers whose squares overflow, with such a proof",
+    "false-seeds": "secure aggregation: gives some members false seeds, also when they ask for others' seeds",
+    "false-piece": "secure aggregation: names and serves a false piece of the sum",
+    "withhold-piece": "secure aggregation: names the true pieces of the sum, and never sends them",
+    "two-sums": "secure aggregation: as a leader, offers two sets of updates; asks for all seeds and pieces",
 }
 """Name of each attack → what a Byzantine node does."""
 
 ON_SCORES = frozenset({"scores-better", "scores-worse", "scores-opposite"})
 
-ON_ROUNDS = ON_SCORES | frozenset(
+ON_MASKS = frozenset({"false-length", "out-of-range", "false-seeds", "false-piece", "withhold-piece", "two-sums"})
+"""Attacks on secure aggregation."""
+
+ON_ROUNDS = frozenset(
     {"censor", "split", "stall", "false-base", "false-state", "zero-steps"}
     | {"ignore-requests", "unfinished", "trickle", "just-in-time", "request-flood"}
+    | ON_SCORES
+    | ON_MASKS
 )
 """Attacks on what only the recipe `consensus` has."""
 
@@ -265,6 +276,19 @@ def require_rounds(names: Iterable[str], recipe: str) -> None:
             raise ConfigError(
                 f"attack = {name!r}: {recipe} trains without leaders and without a common state. Remedy: choose "
                 "--recipe consensus, or another attack"
+            )
+
+
+def require_masks(names: Iterable[str], *, masked: bool) -> None:
+    """Check that updates are `masked` if the attacks aim at that.
+
+    Raises:
+        ConfigError: if an attack would do nothing.
+    """
+    for name in () if masked else names:
+        if parse(name).name in ON_MASKS:
+            raise ConfigError(
+                f"attack = {name!r}: no update is masked. Remedy: add --secure-aggregation, or choose another attack"
             )
 
 

@@ -41,7 +41,7 @@ from p2pnode.config.scoring import require_scoring
 from p2pnode.config.settings import Settings, check, load
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
-from p2pnode.testbed.attacks.registry import check_attacks, require_rounds
+from p2pnode.testbed.attacks.registry import check_attacks, require_masks, require_rounds
 from p2pnode.testbed.experiments.provenance import provenance
 from p2pnode.testbed.simulation.schedules import SCHEDULES
 from p2pnode.testbed.simulation.trial import Trial
@@ -96,6 +96,8 @@ class Options(Settings):
         codec: how consensus encodes an update.
         outer_lr: the rate of the step that consensus takes along the aggregate of the updates.
         outer_momentum: the Nesterov momentum of that step.
+        secure_aggregation: whether consensus masks updates. In the simulator, attacks on vectors still see them.
+        collusion: the members that together still cannot read a masked update; default f, and at least 1.
     """
 
     gather: Literal["quorum", "all"] | None = Field(None, description="choose quorum or all")
@@ -118,6 +120,8 @@ class Options(Settings):
     codec: str | None = Field(None, description=f"choose one of {', '.join(CODECS)}")
     outer_lr: Annotated[float, Field(gt=0, le=10)] | None = Field(None, description="choose a rate above 0, up to 10")
     outer_momentum: Annotated[float, Field(ge=0, le=0.99)] | None = Field(None, description="choose from 0 to 0.99")
+    secure_aggregation: bool | None = Field(None, description="choose true or false")
+    collusion: Annotated[int, Field(ge=1, lt=MEMBERS_MAX)] | None = Field(None, description="choose at least 1")
 
 
 class TrialSettings(Settings):
@@ -252,6 +256,7 @@ class TrialSettings(Settings):
         named = [name for name in attack if name != "twins"]
         check_attacks(named)
         require_rounds(named, self.recipe)
+        require_masks(named, masked=bool(self.options.secure_aggregation))
 
 
 def _canonical_rule(text: str) -> str:

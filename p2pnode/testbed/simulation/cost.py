@@ -3,7 +3,9 @@
 from dataclasses import dataclass
 
 from p2pnode.config.recipe import Exchange
+from p2pnode.masking.scheme import Scheme
 from p2pnode.network.codec import Done, Have, WireMessage, encode
+from p2pnode.node.rounds.masked.member import scheme_of
 from p2pnode.protocols.effects import (
     Certificate,
     Echo,
@@ -23,6 +25,7 @@ from p2pnode.protocols.rounds.messages import (
     Choice,
     Fetch,
     Listing,
+    Pieces,
     RoundMessage,
     UnionOffer,
     Vouch,
@@ -60,7 +63,9 @@ def fault_free_cost(scenario: Scenario, length: int) -> Cost:
 def of_step(scenario: Scenario, length: int, step: int) -> Cost:
     """The part of `fault_free_cost` for one step, counted from 0. `scenario.steps` has no effect."""
     if (consensus := scenario.recipe.consensus) is not None:
-        return _of_round(scenario, UpdateFormat(consensus.codec, length).nbytes, Slot(step))
+        scheme = scheme_of(scenario.recipe, scenario.committee, length)
+        cost = _of_round(scenario, (scheme or UpdateFormat(consensus.codec, length)).nbytes, Slot(step))
+        return cost if scheme is None else _with_opening(cost, scheme, Slot(step))
     receivers, vector_bytes = scenario.exchanging.n - 1, wire_bytes(length, scenario.recipe.dtype)
     messages, size = 0, 0
     origins = 1 if scenario.alone else scenario.nodes
@@ -86,6 +91,16 @@ def _of_round(scenario: Scenario, update_bytes: int, slot: Slot) -> Cost:
     offer = UnionOffer(0, choice, tuple((member, members, signature) for member in members[scenario.f :]))
     size = PREFIX_BYTES + update_bytes + sum(len(encode(RoundMessage(slot, body))) for body in each)
     return Cost((n - 1) * (n * len(each) + 1), (n - 1) * (n * size + len(encode(RoundMessage(slot, offer)))))
+
+
+def _with_opening(cost: Cost, scheme: Scheme, slot: Slot) -> Cost:
+    """Each member names its pieces to all others, and fetches those that it lacks."""
+    n, digest, fetched = scheme.n, bytes(DIGEST_BYTES), len(scheme.lacked_by(0))
+    named, fetch = (
+        len(encode(RoundMessage(slot, one))) for one in (Pieces((digest,) * len(scheme.held_by(0))), Fetch(digest))
+    )
+    size = (n - 1) * named + fetched * (fetch + scheme.piece_bytes)
+    return Cost(cost.messages + n * (n - 1 + fetched), cost.bytes + n * size)
 
 
 def _message_counts(scenario: Scenario, exchange: Exchange, slot: Slot) -> list[tuple[Message, int]]:

@@ -26,7 +26,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.monitoring.cores import usable_cores
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.protocols.header import PeerId
-from p2pnode.testbed.attacks.registry import check_attacks, has_backdoor, require_rounds
+from p2pnode.testbed.attacks.registry import check_attacks, has_backdoor, require_masks, require_rounds
 from p2pnode.testbed.simulation.computers import CommittedModel
 from p2pnode.testbed.simulation.diagram import diagram
 from p2pnode.testbed.simulation.invariants import Violation
@@ -77,6 +77,21 @@ ROUND_ATTACKS_IN_TURN = (
     ("request-flood",),
 )
 """The same for `consensus`."""
+
+MASK_ATTACKS_IN_TURN = (
+    ("false-length",),
+    ("false-seeds",),
+    ("false-piece",),
+    ("two-sums",),
+    ("out-of-range",),
+    ("withhold-piece",),
+    ("false-seeds", "false-piece"),
+    ("false-seeds", "equivocate", "selective"),
+    ("two-sums", "false-seeds", "withhold-piece"),
+    ("huge", "false-state"),
+    *ROUND_ATTACKS_IN_TURN,
+)
+"""The same with secure aggregation."""
 
 ROUND_SCHEDULES_IN_TURN = tuple(
     name for index, faulty in enumerate(SCHEDULES) for name in (TIMELY_SCHEDULE, faulty)[bool(index % 3) :]
@@ -190,7 +205,9 @@ class Sweep:
                 "--broadcast and --sub-rounds, or choose a recipe"
             )
         self.scenario(0).recipe.gradient_steps(self.steps)  # raises if there are none
-        require_rounds((name for attacks in self.attacks for name in attacks if name != "twins"), self.recipe)
+        named = [name for attacks in self.attacks for name in attacks if name != "twins"]
+        require_rounds(named, self.recipe)
+        require_masks(named, masked=self.plan().collusion > 0)
         self._check_options_of_rounds()
         if self.keep_best:
             require_scoring(self.recipe, 1, None, keep_best=True, private=False)
@@ -205,7 +222,7 @@ class Sweep:
             raise ConfigError(f"{nominal}: it needs the simulator's own small model. Remedy: leave out --train")
         if self.changes and any("twins" in attacks for attacks in self.attacks):
             raise ConfigError("--change: twins cannot move to the next network. Remedy: choose another attack")
-        possible = possible_changes(self.nodes, self.byzantine, self.f)
+        possible = possible_changes(self.nodes, self.byzantine, self.f, self.plan().collusion)
         for change in self.changes:
             if require_known("change", change, (ALL, *CHANGES)) not in possible:
                 raise ConfigError(
@@ -248,7 +265,9 @@ def _scenario(sweep: Sweep, attacks: tuple[str, ...], schedule: str) -> Scenario
     arguments += ["--broadcast", sweep.broadcast] if sweep.broadcast else []
     arguments += ["--rule", sweep.rule] if sweep.rule else []
     arguments += ["--sub-rounds", str(sweep.sub_rounds)] if sweep.sub_rounds else []
-    arguments += [word for name, value in sweep.options for word in (f"--{name.replace('_', '-')}", str(value))]
+    for name, value in sweep.options:
+        flag = f"--{name.replace('_', '-')}"
+        arguments += [flag] * value if isinstance(value, bool) else [flag, str(value)]
     arguments += ["--task", sweep.source or sweep.train.task] if sweep.train else []
     arguments += ["--data-dir", str(sweep.data_dir)] if sweep.data_dir else []
     arguments += ["--device", sweep.device] if sweep.device != "cpu" else []

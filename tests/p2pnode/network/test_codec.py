@@ -67,10 +67,13 @@ from p2pnode.protocols.rounds.messages import (
     Listing,
     Missing,
     ModelCertificate,
+    Pieces,
     RoundMessage,
     Seal,
+    Seeds,
     UnionOffer,
     Vouch,
+    WantSeeds,
 )
 from p2pnode.protocols.rounds.plan import ROUND_MEMBERS_MAX
 
@@ -121,6 +124,9 @@ IN_ROUNDS = [
         Missing((0, 200)),
         Seal(b"m" * 32, b"s" * 64),
         ModelCertificate(b"m" * 32, SIGNATURES),
+        WantSeeds(200, b"d" * 32),
+        Seeds(200, b"box" * 40),
+        Pieces((b"d" * 32, b"e" * 32)),
         Wish(2),
         UnionOffer(1, CHOSEN.change, ((0, (0, 200), b"s" * 64),)),
         Renewal(2, CHOSEN),

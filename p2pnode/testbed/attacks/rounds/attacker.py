@@ -30,6 +30,7 @@ from p2pnode.protocols.votes import Commit, Decision, Prepare, Renewal, Wish
 from p2pnode.testbed.attacks.forged_messages import Sign, UnrestrictedSigner, echo_of
 from p2pnode.testbed.attacks.rounds.ballots import FalseVotes
 from p2pnode.testbed.attacks.rounds.delays import Delays
+from p2pnode.testbed.attacks.rounds.masks import FalseOpening
 from p2pnode.testbed.attacks.rounds.updates import FalseUpdates
 
 _RECORDED_MAX = 128
@@ -57,7 +58,8 @@ class RoundAttacker:
         self._work = work
         self._updates = updates
         self._sign = sign
-        self._attacks = frozenset(attacks)
+        self._attacks = frozenset(attacks).union(["split"] if "two-sums" in attacks else ())
+        self._opening = FalseOpening(rounds, attacks, colluders, self._hold, random)
         self._equivocates_from = attacks.get("equivocate", inf)
         self._delays = Delays(rounds, attacks, colluders)
         self._colluders = colluders
@@ -94,7 +96,7 @@ class RoundAttacker:
                 self._recorded.append(message)
                 if message.slot == self._slot:
                     self._answer(sender, message.body)
-        self._rounds.take(event, now)
+        self._rounds.take(self._opening.take(event), now)
 
     def proceed(self, now: float) -> list[RoundEffect]:
         self._now = now
@@ -121,7 +123,7 @@ class RoundAttacker:
 
     def _tamper(self, effects: list[RoundEffect]) -> None:
         attacks = self._attacks
-        for effect in effects:
+        for effect in self._opening.tamper(effects):
             match effect:
                 case ReportFault():
                     pass

@@ -15,6 +15,7 @@ from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.testbed.attacks.strategies import AttackStrategy
 from p2pnode.testbed.attacks.vector_attacks import AttackContext
 from p2pnode.updates.payload import UpdateFormat
+from p2pnode.vectors import Vector
 
 
 class FalseUpdates:
@@ -51,13 +52,13 @@ class FalseUpdates:
 
     def compute(self, slot: Slot, updates: dict[PeerId, Digest]) -> Payload:
         """The false update, from honest ones: of other members, or the node's own. It makes their largest claim."""
-        strategy, form, committee = self.strategy(slot), self._format, self._rounds.party.committee
+        strategy, committee = self.strategy(slot), self._rounds.party.committee
         assert strategy is not None
-        payloads = [self.read(slot, digest) for digest in updates.values()]
-        rows = torch.from_numpy(np.stack([form.decode(payload) for payload in payloads]))
+        decoded = self._decoded(slot, updates)
+        rows = torch.from_numpy(np.stack(list(decoded.values())))
         context = AttackContext(
             honest=rows,
-            members=tuple(updates),
+            members=tuple(decoded),
             slot=Slot(slot.step),
             n=committee.n,
             f=committee.f,
@@ -65,12 +66,18 @@ class FalseUpdates:
             rule=self._recipe.exchanges[0].rule,
             generator=self._generator,
             own=rows[0] if strategy.wants_own else None,
-            centre=torch.zeros(form.length),
-            gathered=len(updates) + len(self._colluders),
+            centre=torch.zeros(rows.shape[1]),
+            gathered=len(decoded) + len(self._colluders),
             rank=sum(one < self._rounds.party.me for one in self._colluders),
             steps=self._rounds.plan.steps,
         )
-        vector = strategy.compute(context).numpy()
+        return self._encoded(slot, strategy.compute(context).numpy(), updates)
+
+    def _decoded(self, slot: Slot, updates: dict[PeerId, Digest]) -> dict[PeerId, Vector]:
+        return {origin: self._format.decode(self.read(slot, digest)) for origin, digest in updates.items()}
+
+    def _encoded(self, slot: Slot, vector: Vector, updates: dict[PeerId, Digest]) -> Payload:
+        form, payloads = self._format, [self.read(slot, digest) for digest in updates.values()]
         payload = form.encode(vector[: form.length], max(map(form.claim, payloads)))
         return np.concatenate([payload, vector[form.length :].view(np.uint8)])
 
@@ -91,16 +98,20 @@ class FalseUpdates:
     def read(self, slot: Slot, digest: Digest) -> Payload:
         """An update; of a training round, without the trailer of scores."""
         update = self._work.log.read(slot, digest)[PREFIX_BYTES:]
-        return update[: self._format.nbytes] if slot.exchange == TRAINING else update
+        return update[: self._body_bytes] if slot.exchange == TRAINING else update
 
     def completed(self, slot: Slot, update: Payload, own: Digest | None = None) -> Payload:
         """With the trailer of the node's `own` update, or an empty one."""
         if slot.exchange != TRAINING:
             return update
-        trailer = np.zeros(self._rounds.plan.update_bytes[TRAINING] - self._format.nbytes, np.uint8)
+        trailer = np.zeros(self._rounds.plan.update_bytes[TRAINING] - self._body_bytes, np.uint8)
         if own is not None and len(trailer):
             trailer = self._work.log.read(slot, own)[-len(trailer) :]
         return np.concatenate([update, trailer])
+
+    @property
+    def _body_bytes(self) -> int:
+        return self._format.nbytes
 
     @property
     def _format(self) -> UpdateFormat:

@@ -27,7 +27,6 @@ from p2pnode.testbed.simulation.invariants import Violation
 from p2pnode.testbed.simulation.learners import ComputeConfig
 from p2pnode.testbed.simulation.links import Delivery
 from p2pnode.testbed.simulation.process import Disk, Process
-from p2pnode.testbed.simulation.rounds.machine import HashReplica
 from p2pnode.testbed.simulation.rounds.network import RoundNetwork
 from p2pnode.testbed.simulation.scenario import Scenario
 
@@ -69,15 +68,29 @@ CHANGES: dict[str, Callable[[int, int, int], Shift]] = {
 """Name → the change of a network with n members, so many Byzantine ones, and the bound f."""
 
 
-def possible_changes(n: int, byzantine: int, f: int) -> tuple[str, ...]:
+def shift_of(change: str, n: int, byzantine: int, f: int, collusion: int) -> Shift:
+    """With masks, a change of f keeps or adds as many members as they need."""
+    shift = CHANGES[change](n, byzantine, f)
+    lacking = max(0, _shortfall(shift, n, collusion))
+    if change == "lower-f":
+        return shift._replace(honest=max(0, shift.honest - lacking))
+    return shift._replace(joining=shift.joining + lacking) if change == "raise-f" else shift
+
+
+def _shortfall(shift: Shift, n: int, collusion: int) -> int:
+    return 2 * shift.f + 2 * collusion + 1 - (n - shift.honest - shift.liars + shift.joining) if collusion else 0
+
+
+def possible_changes(n: int, byzantine: int, f: int, collusion: int = 0) -> tuple[str, ...]:
     """The changes after which enough members stay for the guarantees."""
 
     def is_covered(shift: Shift) -> bool:
         staying = n - shift.honest - shift.liars
         enough = staying >= staying_min(f, shift.f) and staying + shift.joining > 3 * shift.f
+        enough &= _shortfall(shift, n, collusion) <= 0
         return enough and byzantine <= f and 0 <= byzantine - shift.liars <= shift.f
 
-    return tuple(name for name, shift in CHANGES.items() if is_covered(shift(n, byzantine, f)))
+    return tuple(name for name in CHANGES if is_covered(shift_of(name, n, byzantine, f, collusion)))
 
 
 class ChangingNetwork(RoundNetwork):
@@ -101,7 +114,8 @@ class ChangingNetwork(RoundNetwork):
         self.moved: dict[PeerId, _Held] = {}
         self.decision: Decision | None = None
         self._next_steps = scenario.steps
-        self._shift = shift = CHANGES[scenario.change](scenario.nodes, scenario.byzantine, scenario.f)
+        collusion = scenario.recipe.collusion
+        self._shift = shift = shift_of(scenario.change, scenario.nodes, scenario.byzantine, scenario.f, collusion)
         self._last_state: tuple[Slot, bytes] | None = None
         self._memories: dict[PeerId, Memory] = {}
         self._deaf: set[tuple[PeerId, PeerId]] = set()
@@ -289,7 +303,7 @@ class _NextNetwork(RoundNetwork):
 
     def _replica(self, member: PeerId, disk: Disk) -> Replica:
         disk.checkpoint = disk.checkpoint or self._brought.get(member)
-        return HashReplica(self._plan, self._format, disk, Slot(0, TRAINING), self._draws, None)
+        return self._hash_replica(member, disk, Slot(0, TRAINING), None)
 
     def _check_state(self, process: Process, job: RoundJob, ready: StateReady) -> None:
         state = self._work[process.disk].replica.state()[0].tobytes()

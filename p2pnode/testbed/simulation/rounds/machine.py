@@ -6,10 +6,11 @@ from random import Random
 
 import numpy as np
 
+from p2pnode.node.rounds.masked.updates import MaskedUpdates
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.protocols.header import STEP_MAX, Digest, PeerId, Signature, SigningRequest, Slot
 from p2pnode.protocols.rounds.plan import TRAINING, Plan
-from p2pnode.storage.round_log import Record
+from p2pnode.storage.round_log import Forgotten, Record
 from p2pnode.testbed.simulation.process import Disk
 from p2pnode.updates.payload import Claim, UpdateFormat
 
@@ -42,6 +43,8 @@ class SimulatedLog:
 
     def read(self, slot: Slot, digest: Digest) -> Payload:
         unwritten = [one.data for one in self._unwritten if (one.slot, one.digest) == (slot, digest)]
+        if not unwritten and (slot, digest) not in self.durable:
+            raise Forgotten(slot)
         return unwritten[0] if unwritten else self.durable[slot, digest]
 
     def release(self, before: Slot) -> None:
@@ -85,12 +88,21 @@ class HashReplica:
         first: its position without a checkpoint.
         random: draws its updates, other ones after each restart.
         errs_in: a round whose result it computes wrongly, as with faulty hardware.
+        masked: replaces the `form`. Its bound stays 0.
     """
 
     def __init__(
-        self, plan: Plan, form: UpdateFormat, disk: Disk, first: Slot, random: Random, errs_in: Slot | None
+        self,
+        plan: Plan,
+        form: UpdateFormat,
+        disk: Disk,
+        first: Slot,
+        random: Random,
+        errs_in: Slot | None,
+        masked: MaskedUpdates | None = None,
     ) -> None:
         self.plan = plan
+        self.masked = masked
         start: tuple[Slot, bytes] = (first, b"\1" * STATE_BYTES) if disk.checkpoint is None else disk.checkpoint[1]
         self.position, self._state = start
         self.saved: Slot = self.position
@@ -100,13 +112,15 @@ class HashReplica:
         self._errs_in = errs_in
 
     def is_valid(self, slot: Slot, update: Payload) -> bool:
-        return slot.exchange != TRAINING or self._format.is_valid(update)
+        return slot.exchange != TRAINING or (self.masked or self._format).is_valid(update)
 
     def propose(self, slot: Slot, hurry: Callable[[], bool]) -> Payload:
         assert slot == self.position
         if slot.exchange != TRAINING:
             return np.frombuffer(self._random.randbytes(self.plan.update_bytes[slot.exchange]), np.uint8)
         vector = np.array([self._random.random() for _ in range(self._format.length)], np.float32)
+        if self.masked is not None:
+            return self.masked.take(slot.step, vector, Claim())
         return self._format.encode(vector, Claim())
 
     def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:

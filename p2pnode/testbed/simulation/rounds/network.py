@@ -9,10 +9,15 @@ from dataclasses import replace
 from math import inf
 from typing import Any
 
+import numpy as np
+
 from p2pnode.network.peer_scores import PeerScores, bans_max
 from p2pnode.node.core import NodeCore
 from p2pnode.node.events import Action, VectorSend
 from p2pnode.node.rounds.learning import LearningReplica
+from p2pnode.node.rounds.masked.member import scheme_of
+from p2pnode.node.rounds.masked.updates import MaskedUpdates
+from p2pnode.node.rounds.masked.work import MaskedWork
 from p2pnode.node.rounds.payloads import Outcome, RoundWork, recover
 from p2pnode.node.rounds.replica import Replica
 from p2pnode.node.rounds.round_engine import RoundEngine
@@ -28,6 +33,7 @@ from p2pnode.protocols.rounds.effects import (
     Hurry,
     Keep,
     MakeUpdate,
+    MaskJob,
     RoundJob,
     RoundReceived,
     SendRound,
@@ -38,7 +44,7 @@ from p2pnode.protocols.rounds.effects import (
 from p2pnode.protocols.rounds.handover import Succession
 from p2pnode.protocols.rounds.messages import PREFIX_BYTES, Lacks, ModelCertificate, RoundMessage
 from p2pnode.protocols.rounds.plan import CLOSING, OPENING, TRAINING, Plan
-from p2pnode.protocols.rounds.retention import log_room
+from p2pnode.protocols.rounds.retention import log_room, with_room_for_masks
 from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.storage.partial_transfers import PartialTransfers
@@ -51,6 +57,7 @@ from p2pnode.testbed.simulation.network import SimulatedNetwork
 from p2pnode.testbed.simulation.process import SCORE_HALF_LIFE_S, Disk, Learner, Process
 from p2pnode.testbed.simulation.rounds.invariants import RoundChecker
 from p2pnode.testbed.simulation.rounds.machine import STATE_BYTES, HashReplica, RoundDisk
+from p2pnode.testbed.simulation.rounds.masks import MaskChecker
 from p2pnode.testbed.simulation.rounds.timing import CostChecker
 from p2pnode.testbed.simulation.rounds.transfers import PacedNetwork
 from p2pnode.testbed.simulation.scenario import Scenario
@@ -92,6 +99,8 @@ class RoundNetwork(PacedNetwork):
         assert scenario.recipe.consensus is not None
         self.scenario, self.seed = scenario, seed
         self.round_checks = RoundChecker(scenario)
+        self.mask_checks: MaskChecker | None = None
+        self._masks_busy: dict[Process, float] = {}
         self._committed = committed
         self._work: dict[Disk, RoundWork] = {}
         self._learners: dict[Disk, Learner] = {}
@@ -111,10 +120,12 @@ class RoundNetwork(PacedNetwork):
         super().__init__(scenario, seed, watch, machine, committed)
         real, nominal = self._work[self._processes[0].disk].replica.plan, self._processes[0].rounds.plan
         self._update_bytes = PREFIX_BYTES + nominal.update_bytes[TRAINING]
-        self._nominal = {
+        self._nominal: dict[int, int] = {
             PREFIX_BYTES + real.update_bytes[TRAINING]: self._update_bytes,
             PREFIX_BYTES + real.state_bytes: PREFIX_BYTES + nominal.state_bytes,
         }
+        if real.collusion:
+            self._nominal[real.piece_bytes] = nominal.piece_bytes
         self.costs = CostChecker(scenario, nominal)
         self.speeds = TIMELY if scenario.train else random.choice(SPEEDS)
         self.fault_stretch = random.choice((1, 4, 4 * min(scenario.steps, 64)))
@@ -159,6 +170,9 @@ class RoundNetwork(PacedNetwork):
         self._learners[disk] = learner
         if member in self._honest:
             self.round_checks.logs[member] = disk.log
+        scheme = scheme_of(self.scenario.recipe, self.scenario.committee, learner.length)
+        if scheme is not None and self.mask_checks is None:
+            self.mask_checks = MaskChecker(scheme, self._network, self.round_checks, self._stream("masks"))
         return Process(member, disk, learner, self._core(member, disk, learner.length))
 
     def _restore(self, process: Process) -> None:
@@ -171,10 +185,14 @@ class RoundNetwork(PacedNetwork):
         plan = self._nominal_plan(member, replica.plan)
         if isinstance(replica, LearningReplica):  # `_has_dropped` stands in for the limit of a real log
             replica.plan = replace(replica.plan, log_bytes=None)
-        work = self._work[disk] = RoundWork(replica, disk.log, self._network)
         party = Context(member, committee, self._network, recipe.dtype, length, disk, self._verify)
         partials: PartialTransfers[Any] = PartialTransfers()
         kept = replace(recover(disk.log), unsigned=disk.unsigned)
+        if isinstance(replica, HashReplica | LearningReplica) and replica.masked is not None:
+            work: RoundWork = MaskedWork(replica, disk.log, replica.masked, kept)
+        else:
+            work = RoundWork(replica, disk.log, self._network)
+        self._work[disk] = work
         rounds = Rounds(party, plan, replica.position, kept, partials.offset)
         scores = PeerScores(committee.n, bans_max(committee, recipe), self._ban_s, SCORE_HALF_LIFE_S)
         attacks = [attack for attack in scenario.attacks if attack != "twins" and member not in self._honest]
@@ -182,8 +200,8 @@ class RoundNetwork(PacedNetwork):
             rounds, partials, None if attacks else EvidencePool(party, disk.evidence), self._succession
         )
         if attacks:
-            colluders = scenario.byzantine_members
-            engine.handler = round_attacker(rounds, work, recipe, disk.sign_anything, attacks, colluders, self.seed)
+            liars, shown = scenario.byzantine_members, self.mask_checks and self.mask_checks.shown
+            engine.handler = round_attacker(rounds, work, recipe, disk.sign_anything, attacks, liars, self.seed, shown)
         return NodeCore(party, engine, partials, scores, inf, self._changes(engine))
 
     def _changes(self, engine: RoundEngine) -> Reconfiguration | None:
@@ -197,23 +215,32 @@ class RoundNetwork(PacedNetwork):
         parameters, consensus = self.scenario.parameters, self.scenario.recipe.consensus
         if consensus is None or parameters <= LENGTH:
             return plan
-        lengths = {**plan.update_bytes, TRAINING: UpdateFormat(consensus.codec, parameters).nbytes}
+        scheme = scheme_of(self.scenario.recipe, self.scenario.committee, parameters)
+        lengths = {**plan.update_bytes, TRAINING: (scheme or UpdateFormat(consensus.codec, parameters)).nbytes}
         model, optimizer = PARAMETER_BYTES * parameters, self._stream(f"disk {member}").choice(self._optimizer_models)
         room = log_room(model, STATE_MODELS * model, optimizer * model)
-        return replace(plan, update_bytes=lengths, state_bytes=STATE_MODELS * model, log_bytes=room)
+        plan = replace(plan, update_bytes=lengths, state_bytes=STATE_MODELS * model, log_bytes=room)
+        return plan if scheme is None else with_room_for_masks(replace(plan, piece_bytes=scheme.piece_bytes), scheme.n)
+
+    def _hash_replica(self, member: PeerId, disk: Disk, first: Slot, errs_in: Slot | None) -> HashReplica:
+        plan, masked = self._plan, None if self.mask_checks is None else MaskedUpdates(self.mask_checks.members[member])
+        if masked is not None:
+            plan = masked.planned(replace(plan, update_bytes={**plan.update_bytes, TRAINING: masked.nbytes}))
+        return HashReplica(plan, self._format, disk, first, self._draws, errs_in, masked)
 
     def _replica(self, member: PeerId, disk: Disk) -> Replica:
         scenario, learner, is_victim = self.scenario, self._learners[disk], member == self._victim
         if scenario.train is None:
             first = Slot(0, OPENING) if is_victim and self._joins else self._plan.first
-            return HashReplica(self._plan, self._format, disk, first, self._draws, self._errs_in if is_victim else None)
+            return self._hash_replica(member, disk, first, self._errs_in if is_victim else None)
 
         def store(checkpoint: Checkpoint) -> None:
             disk.checkpoint = checkpoint.step, _copied(checkpoint)
 
         assert isinstance(learner, SimulatedTrainer)
+        masking = None if self.mask_checks is None else self.mask_checks.members[member]
         replica = LearningReplica(
-            learner.trainer, scenario.recipe, scenario.train, scenario.f, self._network, store=store
+            learner.trainer, scenario.recipe, scenario.train, scenario.f, self._network, masking=masking, store=store
         )
         if disk.checkpoint is None:
             replica.save()  # the trainer outlives a crash, so a restart must find the first model
@@ -249,6 +276,8 @@ class RoundNetwork(PacedNetwork):
             case SendRound(message, to):
                 if me in self._honest:
                     self.round_checks.said(me, message)
+                    if self.mask_checks is not None:
+                        self.mask_checks.said(me, message, to or ())
                 self._send(process, to or (), message, RoundReceived(me, message))
             case SendUpdate(to, slot, digest) if self._has_dropped(process, slot):
                 self._perform(process, SendRound(RoundMessage(slot, Lacks(digest)), (to,)))
@@ -263,6 +292,12 @@ class RoundNetwork(PacedNetwork):
                 work.hurry()
             case Forget(step) if isinstance(process.disk, RoundDisk):
                 process.disk.forget(step)
+                if isinstance(work, MaskedWork):
+                    work.forget(step)
+            case _ if isinstance(action, MaskJob):
+                seconds = self._draws.expovariate(1 / COMPUTE_S) * self.speeds.message_s
+                done = self._masks_busy[process] = max(self.now, self._masks_busy.get(process, 0.0)) + seconds
+                self._at_time(done, self._run_mask_job, process, process.epoch, action)
             case _ if isinstance(action, RoundJob):
                 seconds = self._draws.expovariate(1 / COMPUTE_S) * self.speeds.message_s
                 seconds += self.speeds.gradient_s.get(me, 0.0) if isinstance(action, MakeUpdate) else 0.0
@@ -284,12 +319,22 @@ class RoundNetwork(PacedNetwork):
             self._check_state(process, job, result)
         self._enqueue(process, result)
 
+    def _run_mask_job(self, process: Process, epoch: int, job: MaskJob) -> None:
+        work = self._work[process.disk]
+        assert isinstance(work, MaskedWork)
+        if process.epoch != epoch or self._has_dropped(process, job.slot):
+            return
+        if (event := work.computed(work.compute(job))) is not None:
+            self._enqueue(process, event)
+
     def _check_state(self, process: Process, job: RoundJob, ready: StateReady) -> None:
         me, checks, work = process.member, self.round_checks, self._work[process.disk]
         if isinstance(job, AdoptState):
             checks.adopts(me, job.slot, ready.digest)
         if isinstance(job, ApplyChoice):
             checks.applies(me, job.slot, job.choice, work)
+            if self.mask_checks is not None and isinstance(work, MaskedWork) and job.slot.exchange == TRAINING:
+                self.mask_checks.opened(me, job.slot, work.masked.opened)
             self.checks.completed(job.slot.step)
             if self._committed is not None and isinstance(work.replica, LearningReplica):
                 self._committed(me, ready.slot.step, work.replica.model.vector.copy())
@@ -311,6 +356,8 @@ class RoundNetwork(PacedNetwork):
     def _serve(self, process: Process, answer: SendUpdate | SendState, sent: VectorSend) -> None:
         if process.member in self._honest:
             self.costs.served(process.member, process.epoch, sent.to, self._nbytes(sent.vector), self.now)
+            if self.mask_checks is not None and isinstance(answer, SendUpdate):
+                self.mask_checks.served(process.member, sent.to, sent.slot, sent.vector.view(np.uint8))
         self._transfer(process, replace(sent, offset=answer.offset), self._throttles.pop((process, sent.to), None))
 
     def _store_vector(self, process: Process, source: PeerId, sent: VectorSend, vector: WireVector) -> None:

@@ -5,6 +5,7 @@ The bounds are promises to users, so they are not computed from the protocol's t
 
 from collections import Counter
 from itertools import pairwise
+from math import comb
 
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.rounds.messages import PREFIX_BYTES
@@ -15,6 +16,9 @@ from p2pnode.testbed.simulation.speeds import Speeds
 
 MESSAGES = 24
 """Mean message delays that a calm round takes at most. It has ten in a row."""
+
+OPENING_MESSAGES = 12
+"""Further ones with masks: the checks, the seeds that were false, and the pieces."""
 
 LEADER_S = 2.0
 """Seconds that a Byzantine leader may cost."""
@@ -39,6 +43,8 @@ class CostChecker:
     def __init__(self, scenario: Scenario, plan: Plan) -> None:
         self._scenario = scenario
         self._plan = plan
+        self._pieces = comb(scenario.nodes - 1, plan.collusion - 1) if plan.collusion else 0
+        """That a member fetches in a round."""
         self._ends: dict[Slot, float] = {}
         """When the first node decided each round, and when the last one had the certificate."""
         self._served = Counter[tuple[PeerId, int, PeerId]]()
@@ -61,6 +67,7 @@ class CostChecker:
         update, state = PREFIX_BYTES + self._plan.update_bytes[TRAINING], PREFIX_BYTES + self._plan.state_bytes
         rounds, served = len(self._ends) + 1, self._served[me, life, peer]
         most = (2 * self._scenario.f + 10 + 3 * rounds) * update + (4 + rounds / 16) * state
+        most += rounds * self._pieces * self._plan.piece_bytes
         most += now * (SERVED_BYTES_PER_S + (update + state) / SERVED_AGAIN_S)
         if served > most:
             raise Violation("bytes served", f"{me} reads {served:,} bytes for {peer}; the bound is {most:,.0f}")
@@ -69,8 +76,9 @@ class CostChecker:
         """Check the time of each round from `since` on, and of all together. A node may have needed a state."""
         plan, liars = self._plan, self._scenario.byzantine
         calm = max(speeds.gradient_s.values(), default=0.0) + 2 * speeds.vector_s + MESSAGES * speeds.message_s
+        calm += self._pieces * speeds.vector_s + bool(self._pieces) * OPENING_MESSAGES * speeds.message_s
         state_s = speeds.vector_s * plan.state_bytes / plan.update_bytes[TRAINING]
-        quorum_s = calm + liars.bit_length() * (WAVE_S + 2 * speeds.vector_s)
+        quorum_s = calm + (2 if self._pieces else 1) * liars.bit_length() * (WAVE_S + 2 * speeds.vector_s)
         if fetches_state:
             quorum_s += calm + 2 * state_s + liars * (STATE_HOLDER_S + 2 * state_s)
         worst = quorum_s + plan.patience(quorum_s) + liars * LEADER_S

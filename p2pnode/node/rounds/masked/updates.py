@@ -1,0 +1,89 @@
+"""Masks a member's updates, and moves the common model along the sum that a round has opened."""
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from p2pnode.masking.opening import Sum
+from p2pnode.node.rounds.masked.member import MaskingMember
+from p2pnode.protocols.header import PeerId
+from p2pnode.protocols.rounds.plan import Plan
+from p2pnode.protocols.rounds.retention import with_room_for_masks
+from p2pnode.updates import kernels
+from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes
+from p2pnode.updates.common_model import CommonModel, Contribution
+from p2pnode.updates.payload import Claim
+from p2pnode.vectors import Vector
+
+UNKNOWN = Contribution(None, math.nan)
+"""Nobody knows how far a masked update was clipped, or how far it is from the others."""
+
+
+@dataclass(frozen=True)
+class Opened:
+    """The sum of a round, and the members whose updates are in it."""
+
+    members: tuple[PeerId, ...]
+    total: Sum
+
+
+class MaskedUpdates:
+    """Stands between a replica and its `CommonModel`, in place of the codec and the rule.
+
+    Attributes:
+        bound: (1,), β. It is part of the common state.
+        opened: of the round that is about to be applied; None if too few members trained. `MaskedWork` sets it.
+    """
+
+    def __init__(self, member: MaskingMember, average_samples: float | None = None) -> None:
+        self.member = member
+        self.nbytes = member.scheme.nbytes
+        self.bound = np.zeros(1, np.float64)
+        self.opened: Opened | None = None
+        self._average_samples = average_samples
+
+    def planned(self, plan: Plan) -> Plan:
+        """The plan with masks."""
+        scheme = self.member.scheme
+        return with_room_for_masks(replace(plan, collusion=scheme.t, piece_bytes=scheme.piece_bytes), scheme.n)
+
+    def is_valid(self, update: Bytes) -> bool:
+        return self.member.is_well_formed(update)
+
+    def take(self, step: int, update: Vector, claim: Claim) -> Bytes:
+        """Mask an update, and set it to zero. What clipping removed is dropped: it would link the sums of two rounds.
+
+        The weight applies before the rounding, so the integers of all members have one unit. The claim is not sent.
+        """
+        np.clip(update, -MAGNITUDE_MAX, MAGNITUDE_MAX, out=update)
+        if not claim.steps:
+            update.fill(0)
+        elif self._average_samples is not None and claim.samples:
+            update *= np.float32(claim.samples / self._average_samples)
+        payload = self.member.masked(step, update, float(self.bound[0]))
+        update.fill(0)
+        return payload
+
+    def advance(self, step: int, model: CommonModel) -> dict[PeerId, Contribution]:
+        """Take the outer step along the opened sum, if there is one. Returns the members that counted."""
+        if (opened := self.opened) is None:
+            return {}
+        mean = opened.total.mean(float(self.bound[0]))
+        model.move(step, _Chunks(mean), opened.total.median)
+        self.bound[0] = opened.total.next_bound
+        return dict.fromkeys(opened.members, UNKNOWN)
+
+
+@dataclass(frozen=True)
+class _Chunks:
+    """A vector as a `Direction`."""
+
+    vector: Vector
+
+    def __iter__(self) -> Iterator[tuple[slice, Vector]]:
+        for chunk in kernels.chunks(len(self.vector)):
+            values = np.zeros(kernels.padded(chunk.stop - chunk.start), np.float32)
+            values[: chunk.stop - chunk.start] = self.vector[chunk]
+            yield chunk, values

@@ -1,0 +1,168 @@
+"""Checks masked updates and opens their sum, for `p2pnode.protocols.rounds.unmasking`. The simulator runs this too."""
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TypeAlias
+
+import numpy as np
+
+from p2pnode.masking.opening import Opening, piece, summed
+from p2pnode.masking.payload import Payload
+from p2pnode.masking.seeds import Seeds
+from p2pnode.node.events import VectorSend
+from p2pnode.node.rounds import replica
+from p2pnode.node.rounds.masked.record import Head, heads_in, pack
+from p2pnode.node.rounds.masked.updates import MaskedUpdates, Opened
+from p2pnode.node.rounds.payloads import PIECE, SUMMED, Outcome, Records, RoundWork, sending
+from p2pnode.protocols.header import Digest, PeerId, Slot
+from p2pnode.protocols.rounds.downloads import Incoming
+from p2pnode.protocols.rounds.effects import (
+    ApplyChoice,
+    CheckUpdate,
+    Kept,
+    MaskEvent,
+    MaskJob,
+    MasksSummed,
+    PieceKept,
+    RoundEvent,
+    RoundJob,
+    SealSeeds,
+    SeedsSealed,
+    SendUpdate,
+    SumMasks,
+    UpdateChecked,
+)
+from p2pnode.protocols.rounds.messages import PREFIX_BYTES
+from p2pnode.storage.round_log import Forgotten, Record
+from p2pnode.vectors import digest_of
+
+
+@dataclass(frozen=True)
+class _OwnPieces:
+    """The outcome of `SumMasks` with all seeds: the sum without the fetched pieces, and the record for the disk."""
+
+    summed: MasksSummed
+    members: tuple[PeerId, ...]
+    opening: Opening
+    record: Record
+
+
+MaskOutcome: TypeAlias = MaskEvent | _OwnPieces | None
+
+
+class MaskedWork(RoundWork):
+    """A member keeps no piece that it can compute. One small record of each round lets it compute them on request.
+
+    Args:
+        masked: the worker's. It gets the sum of a round just before the worker applies that round.
+    """
+
+    def __init__(
+        self, worker: replica.Replica, log: Records, masked: MaskedUpdates, kept: Kept, folder: Path | None = None
+    ) -> None:
+        super().__init__(worker, log, masked.member.network, folder)
+        self.masked, self.member = masked, masked.member
+        self._summed = dict(kept.summed)
+        self._latest: _OwnPieces | None = None
+
+    def arrived(self, incoming: Incoming, payload: replica.Payload) -> RoundEvent:
+        slot, digest, is_state = incoming
+        if is_state or not self.replica.plan.masks(slot) or len(payload) != self.member.scheme.piece_bytes:
+            return super().arrived(incoming, payload)
+        self.log.add(Record(PIECE, slot, digest, payload))
+        return PieceKept(slot, digest)
+
+    def sending(self, action: SendUpdate) -> VectorSend:
+        own = self._summed.get(action.slot)
+        if own is None or action.digest not in own.pieces:
+            return super().sending(action)
+        index = self.member.scheme.held_by(self.member.me)[own.pieces.index(action.digest)]
+        return sending(action, piece(*self._recorded(own), index))
+
+    def forget(self, step: int) -> None:
+        self._summed = {slot: own for slot, own in self._summed.items() if slot.step >= step}
+
+    def compute(self, job: MaskJob) -> MaskOutcome:
+        """The work of a job, in any one thread. Pass its outcome to `computed`."""
+        try:
+            match job:
+                case CheckUpdate(slot, origin, digest):
+                    payload = self._read(slot, origin, digest)
+                    return UpdateChecked(slot, origin, digest, payload.check(self.member.me, self._seeds(payload)))
+                case SealSeeds(to, slot, origin, update):
+                    payload = self._read(slot, origin, update)
+                    return SeedsSealed(to, slot, origin, self._seal(payload, self._seeds(payload), to))
+                case SumMasks():
+                    return self._sum_masks(job)
+        except Forgotten:  # the node has left that round far behind
+            return None
+
+    def computed(self, outcome: MaskOutcome) -> MaskEvent | None:
+        """The event for the core, if there is one."""
+        if not isinstance(outcome, _OwnPieces):
+            return outcome
+        if outcome.summed.slot not in self._summed:
+            self.log.add(outcome.record)
+            self._summed[outcome.summed.slot] = outcome.summed
+        self._latest = outcome
+        return outcome.summed
+
+    def _perform(self, job: RoundJob) -> Outcome:
+        if isinstance(job, ApplyChoice) and self.replica.plan.masks(job.slot):
+            self.masked.opened = self._open(job) if job.pieces else None
+        return super()._perform(job)
+
+    def _open(self, job: ApplyChoice) -> Opened:
+        own, self._latest = self._latest, None
+        assert own is not None
+        assert own.summed.slot == job.slot
+        for index, digest in zip(sorted(own.opening.missing), job.pieces, strict=True):  # any order has this sum
+            own.opening.add(index, self.log.read(job.slot, digest))
+        return Opened(own.members, own.opening.result())
+
+    def _sum_masks(self, job: SumMasks) -> MaskOutcome:
+        me, scheme, slot = self.member.me, self.member.scheme, job.slot
+        updates = dict(job.choice.updates)
+        payloads = summed(scheme, {origin: self._read(slot, origin, digest) for origin, digest in updates.items()})
+        if not payloads:
+            return MasksSummed(slot)
+        held, given = scheme.held_by(me), {origin: self._seeds(payload) for origin, payload in payloads.items()}
+        seeds = (
+            self._recorded(self._summed[slot])[1] if slot in self._summed else {one: {**given[one]} for one in given}
+        )
+        for origin, sealed in job.seeds:
+            seeds[origin] |= payloads[origin].unseal(sealed, me, self.member.secret)
+        if lacking := [PeerId(origin) for origin in payloads if len(seeds[origin]) < len(held)]:
+            return MasksSummed(slot, lacking=tuple((origin, updates[origin]) for origin in lacking))
+        opening = Opening(payloads)
+        pieces = tuple(opening.add_own(seeds, held).values())
+        data = pack(pieces, [self._head(one, seeds[origin], given[origin]) for origin, one in payloads.items()])
+        record = Record(SUMMED, slot, digest_of(data), data)
+        return _OwnPieces(
+            MasksSummed(slot, pieces, record=record.digest), tuple(map(PeerId, payloads)), opening, record
+        )
+
+    def _head(self, payload: Payload, seeds: Seeds, given: Seeds) -> Head:
+        sealed = b"" if seeds == given else self._seal(payload, seeds, self.member.me)
+        return Head(PeerId(payload.place.origin), payload.data[: payload.scheme.layout.low.start].tobytes(), sealed)
+
+    def _recorded(self, own: MasksSummed) -> tuple[dict[int, Payload], dict[int, Seeds]]:
+        """The summed payloads without their y, and the member's seeds of each."""
+        assert own.record is not None
+        member, payloads, seeds = self.member, {}, {}
+        for origin, head, sealed in heads_in(self.log.read(own.slot, own.record)):
+            payload = Payload(member.scheme, member.place(own.slot.step, origin), np.frombuffer(head, np.uint8))
+            payloads[origin] = payload
+            seeds[origin] = self._seeds(payload) | payload.unseal(sealed, member.me, member.secret)
+        return payloads, seeds
+
+    def _read(self, slot: Slot, origin: PeerId, digest: Digest) -> Payload:
+        payload = self.member.parse(slot.step, origin, self.log.read(slot, digest)[PREFIX_BYTES:])
+        assert payload is not None, "the log has only well-formed updates"
+        return payload
+
+    def _seeds(self, payload: Payload) -> Seeds:
+        return payload.own_seeds(self.member.me, self.member.secret)
+
+    def _seal(self, payload: Payload, seeds: Seeds, to: PeerId) -> bytes:
+        return payload.seal(seeds, to, self.member.public_keys[to], self.member.random)

@@ -1,0 +1,182 @@
+"""The keys of simulated members with secure aggregation, and the checks of its guarantees.
+
+The checker has every key. It unmasks each payload by itself, and computes every threshold by itself.
+"""
+
+from collections.abc import Mapping
+from itertools import combinations
+from random import Random
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pnode.config.keys import NodeKey
+from p2pnode.masking.payload import Payload
+from p2pnode.masking.scheme import ENTRY_BITS, KEY_BYTES, SEED_BYTES, VOTES, Scheme, chunks
+from p2pnode.masking.seeds import Mask, Seeds, Stream, unbox
+from p2pnode.node.rounds.masked.member import MaskingMember
+from p2pnode.node.rounds.masked.updates import Opened
+from p2pnode.protocols.effects import Certificate, Proposal
+from p2pnode.protocols.header import Digest, PeerId, Slot
+from p2pnode.protocols.rounds import messages
+from p2pnode.protocols.rounds.messages import PREFIX_BYTES, Pieces, RoundMessage
+from p2pnode.protocols.rounds.plan import TRAINING
+from p2pnode.testbed.simulation.invariants import Violation
+from p2pnode.testbed.simulation.rounds.invariants import RoundChecker
+from p2pnode.vectors import digest_of
+
+Integers = NDArray[np.int64]
+
+_STREAM_BYTES = 2**16
+
+
+class _Sum(NamedTuple):
+    """The one sum that a round may open: its origins, the digest of each set's piece, and Σ x."""
+
+    origins: tuple[PeerId, ...]
+    pieces: dict[tuple[int, ...], Digest]
+    total: Integers
+
+
+class MaskChecker:
+    """Checks one run. Its methods take what honest nodes do. `random` stands in for the operating system's."""
+
+    def __init__(self, scheme: Scheme, network: bytes, rounds: RoundChecker, random: Random) -> None:
+        secrets = [random.randbytes(KEY_BYTES) for _ in range(scheme.n)]
+        keys = [NodeKey.of_seed(secret).public_key for secret in secrets]
+        self.members = [
+            MaskingMember(scheme, network, PeerId(me), secret, keys, random.randbytes)
+            for me, secret in enumerate(secrets)
+        ]
+        self.scheme = scheme
+        self._rounds = rounds
+        self._sets = list(combinations(range(scheme.n), scheme.t))
+        self._sums: dict[Slot, _Sum] = {}
+        self._forbidden: list[set[bytes]] = [set() for _ in secrets]
+        """For each member, the honest origins' seeds of the sets that contain it."""
+        self._proposed: set[Digest] = set()
+        self._seeds: dict[bytes, Seeds] = {}
+        """All seeds of each payload, by its bytes before y."""
+
+    def shown(self, payload: Payload) -> Integers:
+        """x, for attackers."""
+        return _y(payload) + sum(self._masks(payload))
+
+    def said(self, me: PeerId, message: RoundMessage, to: tuple[PeerId, ...]) -> None:
+        slot, scheme = message.slot, self.scheme
+        match message.body:
+            case Proposal(signed) if slot.exchange == TRAINING and signed.header.digest not in self._proposed:
+                self._proposed.add(signed.header.digest)
+                self._check_boxes(me, self._payload(slot, me, signed.header.digest))
+            case Certificate(_, echoes) if slot.exchange == TRAINING and len(echoes) < scheme.f + 2 * scheme.t:
+                raise Violation("quorum", f"{me} takes {len(echoes) + 1} signatures for a masked update's certificate")
+            case messages.Seeds(origin, sealed):
+                for peer in to:
+                    place, secret = self.members[peer].place(slot.step, origin), self.members[peer].secret
+                    self._check_seeds(
+                        me, peer, unbox("answer", sealed[KEY_BYTES:], sealed[:KEY_BYTES], place, peer, secret)
+                    )
+            case Pieces(digests):
+                true = self._sum(me, slot).pieces
+                if list(digests) != [digest for members, digest in true.items() if me not in members]:
+                    raise Violation("one sum", f"{me} names pieces of another sum than the decided one in {slot}")
+
+    def served(self, me: PeerId, peer: PeerId, slot: Slot, data: NDArray[np.uint8]) -> None:
+        if slot.exchange == TRAINING and len(data) == self.scheme.piece_bytes:
+            pieces = self._sum(me, slot).pieces
+            if digest_of(data) not in [digest for members, digest in pieces.items() if peer in members]:
+                raise Violation("one sum", f"{me} sends {peer} another piece than those of the decided sum in {slot}")
+
+    def opened(self, me: PeerId, slot: Slot, opened: Opened | None) -> None:
+        true = self._sum(me, slot)
+        if (() if opened is None else opened.members) != true.origins:
+            raise Violation("one sum", f"{me} does not open the sum of {list(true.origins)} in {slot}")
+        if opened is not None:
+            total = np.concatenate([opened.total.histogram, opened.total.integers])
+            if not np.array_equal(total, true.total[: self.scheme.update.stop]):
+                raise Violation("exact sum", f"{me} opens another sum than that of the rounded updates in {slot}")
+
+    def _sum(self, me: PeerId, slot: Slot) -> _Sum:
+        if (choice := self._rounds.choices.get(slot)) is None:
+            raise Violation("one sum", f"{me} opens a sum of {slot} before any decision")
+        if slot not in self._sums:
+            payloads = {origin: self._payload(slot, origin, digest) for origin, digest in choice.updates}
+            self._sums[slot] = self._added(slot, {origin: one for origin, one in payloads.items() if one.trained})
+        return self._sums[slot]
+
+    def _added(self, slot: Slot, trained: Mapping[PeerId, Payload]) -> _Sum:
+        scheme = self.scheme
+        total, pieces = np.zeros(scheme.entries, np.int64), np.zeros((len(self._sets), scheme.update.stop), np.uint32)
+        if len(trained) < max(scheme.t + 2, scheme.f + 1):
+            return _Sum((), {}, total)
+        for origin, payload in trained.items():
+            masks = self._masks(payload)
+            x = _y(payload) + sum(masks)
+            if abs(x).max() > scheme.radius or x[:VOTES] @ x[:VOTES] != 1 or x[VOTES:] @ x[VOTES:] > scheme.radius**2:
+                raise Violation("bound", f"the update of {origin} counts in {slot}, and is beyond the bound")
+            total += x
+            pieces += np.stack(masks)[:, : scheme.update.stop].astype(np.uint32)
+        digests = (digest_of(piece.view(np.uint8)) for piece in pieces)
+        return _Sum(tuple(trained), dict(zip(self._sets, digests, strict=True)), total)
+
+    def _check_boxes(self, me: PeerId, payload: Payload) -> None:
+        layout, data = self.scheme.layout, payload.data
+        for index, seed in self._all_seeds(payload).items():
+            if any(seed in known for known in self._forbidden):
+                raise Violation("fresh masks", f"{me} uses a seed for the second time")
+            for member in self._sets[index]:
+                self._forbidden[member].add(seed)
+        for member, box in zip(self.members, data[layout.boxes].reshape(self.scheme.n, -1), strict=True):
+            content = unbox(
+                "payload", box.tobytes(), data[layout.sender].tobytes(), payload.place, member.me, member.secret
+            )
+            self._check_seeds(me, member.me, content)
+
+    def _check_seeds(self, me: PeerId, peer: PeerId, content: bytes) -> None:
+        if any(content[at : at + SEED_BYTES] in self._forbidden[peer] for at in range(len(content))):
+            raise Violation("secrecy", f"{me} gives {peer} the seed of a set that contains {peer}")
+
+    def _payload(self, slot: Slot, origin: PeerId, digest: Digest) -> Payload:
+        data = next(log.durable[slot, digest] for log in self._rounds.logs.values() if (slot, digest) in log.durable)
+        payload = self.members[0].parse(slot.step, origin, data[PREFIX_BYTES:])
+        assert payload is not None
+        return payload
+
+    def _all_seeds(self, payload: Payload) -> Seeds:
+        seeds = self._seeds.setdefault(payload.data[: self.scheme.layout.low.start].tobytes(), {})
+        for member in self.members:
+            if len(seeds) < len(self._sets):
+                seeds |= payload.own_seeds(member.me, member.secret)
+        if len(seeds) < len(self._sets):
+            raise Violation("no veto", f"no member has one of the seeds of {payload.place.origin}")
+        return seeds
+
+    def _masks(self, payload: Payload) -> list[Integers]:
+        scheme, seeds = self.scheme, self._all_seeds(payload)
+        masks = (Mask(seeds[index], payload.place, index) for index in range(len(self._sets)))
+        unused = ENTRY_BITS - scheme.mask_bits
+        return [
+            _joined(_read(one.low(), 4 * scheme.entries), _read(one.high(), 3 * scheme.entries), unused)
+            for one in masks
+        ]
+
+
+def _y(payload: Payload) -> Integers:
+    return _joined(payload.data[payload.scheme.layout.low], payload.data[payload.scheme.layout.high], 0)
+
+
+def _read(stream: Stream, nbytes: int) -> NDArray[np.uint8]:
+    out = np.empty(nbytes, np.uint8)
+    for chunk in chunks(slice(0, nbytes), _STREAM_BYTES):
+        stream.fill(out[chunk])
+    return out
+
+
+def _joined(low: NDArray[np.uint8], high: NDArray[np.uint8], unused_bits: int) -> Integers:
+    """Entries from their low four bytes, and their high three, which are signed."""
+    words = np.zeros((len(high) // 3, 4), np.uint8)
+    words[:, 1:] = high.reshape(-1, 3)
+    top = words.view("<i4")[:, 0].astype(np.int64) >> (8 + unused_bits)
+    entries: Integers = (top << 32) + low.view("<u4")
+    return entries
