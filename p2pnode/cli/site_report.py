@@ -99,7 +99,7 @@ def _setting(genesis: Genesis, plain: Callable[[str], str]) -> dict[str, Any]:
         "network": short_name(genesis),
         "task": plain(training.task) if target is None else f"predicting {target.name} from a table",
         "recipe": recipe.name,
-        "rule": recipe.exchanges[0].rule,
+        "rule": "secure aggregation of bounded updates" if recipe.collusion else recipe.exchanges[0].rule,
         "f": genesis.f,
         "unit": "step" if recipe.consensus is None else "round",
         "steps": training.steps,

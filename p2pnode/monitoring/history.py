@@ -190,6 +190,7 @@ class History:
         self._me = me
         self._exchanges = recipe.exchanges
         self._beside = " and pre-conditioner" if recipe.preconditioned else ""
+        self._masked = bool(recipe.collusion)
         self._f = f
         self._exchanging = recipe.exchanging(Committee(len(names), f))
         self.usage = UsageBook(me, len(names), f)
@@ -261,8 +262,7 @@ class History:
         distances, excluded = np.full((2, len(self._names)), np.nan)
         for peer, (share, distance) in used.items():
             distances[peer], excluded[peer] = distance, np.nan if share is None else max(0.0, 1 - share)
-        readable = not np.isnan(distances).all()  # masked updates have no distances
-        self._keep(Slot(step), ExchangeSnapshot(frozenset(used), readable, distances, excluded, set()), loss)
+        self._keep(Slot(step), ExchangeSnapshot(frozenset(used), not self._masked, distances, excluded, set()), loss)
 
     def _keep(self, slot: Slot, view: ExchangeSnapshot, loss: float | None) -> None:
         with self._lock:
@@ -364,6 +364,7 @@ class History:
                 "name": self._names[self._me],
                 "members": self._names,
                 "f": self._f,
+                "masked": self._masked,
                 "length": self._length,
                 "sampled": len(self._sampled),
                 "time_share": _short(self._time_share),
