@@ -27,7 +27,9 @@ from p2pnode.protocols.rounds.messages import Body, Fetch, Listing, RoundMessage
 from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.protocols.signed_echo import SignedEchoBroadcast
 from p2pnode.protocols.votes import Commit, Decision, Prepare, Renewal, Wish
+from p2pnode.testbed.attacks.false_scores import with_false_scores
 from p2pnode.testbed.attacks.forged_messages import Sign, UnrestrictedSigner, echo_of
+from p2pnode.testbed.attacks.registry import ON_SCORES
 from p2pnode.testbed.attacks.rounds.ballots import FalseVotes
 from p2pnode.testbed.attacks.rounds.delays import Delays
 from p2pnode.testbed.attacks.rounds.masks import FalseOpening
@@ -81,6 +83,8 @@ class RoundAttacker:
         self._second: SignedEchoBroadcast | None = None
         self._false_state: Digest | None = None
         self._offered = False
+        self._own: tuple[Digest, Digest] | None = None
+        """The base and the digest of an own update that waits for the honest ones."""
         self._few = self._random.sample(self._honest, len(self._honest) // 2)
         """The honest peers that get the second of two messages."""
 
@@ -88,9 +92,16 @@ class RoundAttacker:
         if self._delays.take(event):
             return
         match event:
+            case UpdateKept(self._slot, digest, bytes(base), True) if self._updates.wants_peers(self._slot):
+                self._own = base, digest
+                return
             case UpdateKept(slot, digest, bytes(base), True) if self._updates.strategy(slot) is not None:
                 event = self._store(slot, base, self._updates.compute(slot, {self._me: digest}), digest)
-            case UpdateKept(slot, digest, bytes(base), True) if self._attacks & {"false-base", "zero-steps"}:
+            case UpdateKept(slot, digest, bytes(base), True) if self._attacks & {
+                "false-base",
+                "zero-steps",
+                *ON_SCORES,
+            }:
                 event = self._store(slot, base, self._updates.read(slot, digest), digest)
             case RoundReceived(sender, message):
                 self._recorded.append(message)
@@ -106,6 +117,10 @@ class RoundAttacker:
         if (job := self._job) is not None and job.base == self._rounds.state and (honest := self._updates.honest()):
             self._job = None
             self._rounds.take(self._store(job.slot, job.base, self._updates.compute(job.slot, honest)), now)
+            self._tamper(self._rounds.proceed(now))
+        if self._own is not None and (honest := self._updates.honest()):
+            (base, own), slot, self._own = self._own, self._slot, None
+            self._rounds.take(self._store(slot, base, self._updates.compute(slot, {self._me: own, **honest}), own), now)
             self._tamper(self._rounds.proceed(now))
         out, self._out = self._out, []
         return cast(list[RoundEffect], self._delays.tamper(out, now))  # the engine hands a `LinkAction` on as it is
@@ -216,6 +231,7 @@ class RoundAttacker:
         if "zero-steps" in self._attacks:
             update = self._updates.without_steps(slot, update)
         update = self._updates.completed(slot, update, own)
+        update = with_false_scores(self._work.replica, slot, update, self._attacks)
         return replace(self._work.store(own_update(slot, named, update)), base=base)
 
     def _hold(self, prefix: bytes, data: Payload) -> Digest:

@@ -85,7 +85,7 @@ class FalseMaskedUpdates(FalseUpdates):
 
     def strategy(self, slot: Slot) -> AttackStrategy | None:
         if (strategy := super().strategy(slot)) is not None:
-            return strategy if self._shown else replace(strategy, wants_own=True)
+            return replace(strategy, wants_own=strategy.wants_own or not self._shown, wants_peers=False)
         lies = slot.exchange == TRAINING and any(name in self._attacks for name in (*_BEYOND, "false-seeds"))
         return _OWN if lies else None
 

@@ -42,6 +42,11 @@ class FalseUpdates:
             return None
         return self._strategies[slot.step % len(self._strategies)]
 
+    def wants_peers(self, slot: Slot) -> bool:
+        """Whether this round's attack needs the honest updates beside the node's own."""
+        strategy = self.strategy(slot)
+        return strategy is not None and strategy.wants_peers
+
     def honest(self) -> dict[PeerId, Digest]:
         """The honest updates of the present round, once all that are worth waiting for are here."""
         current = self._rounds.round

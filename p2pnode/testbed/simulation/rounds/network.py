@@ -61,6 +61,7 @@ from p2pnode.testbed.simulation.rounds.masks import MaskChecker
 from p2pnode.testbed.simulation.rounds.timing import CostChecker
 from p2pnode.testbed.simulation.rounds.transfers import PacedNetwork
 from p2pnode.testbed.simulation.scenario import Scenario
+from p2pnode.testbed.simulation.scores import scoreboard
 from p2pnode.testbed.simulation.schedules import TIMELY_SCHEDULE
 from p2pnode.testbed.simulation.speeds import Speeds, draw_timely
 from p2pnode.updates.payload import UpdateFormat
@@ -240,7 +241,14 @@ class RoundNetwork(PacedNetwork):
         assert isinstance(learner, SimulatedTrainer)
         masking = None if self.mask_checks is None else self.mask_checks.members[member]
         replica = LearningReplica(
-            learner.trainer, scenario.recipe, scenario.train, scenario.f, self._network, masking=masking, store=store
+            learner.trainer,
+            scenario.recipe,
+            scenario.train,
+            scenario.f,
+            self._network,
+            masking=masking,
+            store=store,
+            scores=scoreboard(scenario, member, learner.trainer),
         )
         if disk.checkpoint is None:
             replica.save()  # the trainer outlives a crash, so a restart must find the first model
@@ -336,7 +344,7 @@ class RoundNetwork(PacedNetwork):
             if self.mask_checks is not None and isinstance(work, MaskedWork) and job.slot.exchange == TRAINING:
                 self.mask_checks.opened(me, job.slot, work.masked.opened)
             self.checks.completed(job.slot.step)
-            if self._committed is not None and isinstance(work.replica, LearningReplica):
+            if self._committed and isinstance(work.replica, LearningReplica) and job.slot.exchange == TRAINING:
                 self._committed(me, ready.slot.step, work.replica.model.vector.copy())
         erred = me == self._victim and self._errs_in is not None and ready.slot == self._plan.after(self._errs_in)
         checks.holds(me, ready, erred=erred)
