@@ -4,6 +4,8 @@ from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
 from p2pnode.protocols.rounds.budget import RETRY_EVERY, Budget
 from p2pnode.protocols.rounds.choosing import BALLOT_S, RoundBallots
+from p2pnode.protocols.rounds.patience import Attendance
+from p2pnode.protocols.rounds.round import Round
 
 FREE_SHARE = 0.5
 """A ballot costs its leader nothing if it ends within this share of `BALLOT_S`. One whole stall spends the budget."""
@@ -23,6 +25,13 @@ class Leaders:
 
     def refill(self) -> None:
         self.budget.refill(self._refill)
+
+    def able(self, current: Round, attendance: Attendance) -> set[PeerId]:
+        """The others are passed over while the members still train, so a leader that is down costs no time."""
+        if current.ballots.base is None:  # the links may be just opening
+            return set(current.party.committee.members)
+        able = {one for one in attendance.awaited(current.slot, current.announced) if not self.budget.is_spent(one)}
+        return able.intersection(current.certificates) if current.listed else able
 
     def watch(self, ballots: RoundBallots, now: float) -> None:
         """Call this whenever the ballots have proceeded."""

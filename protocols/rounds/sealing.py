@@ -26,6 +26,12 @@ class Sealing:
         committee, most = self._party.committee, Counter(one.model for one in self.seals.values()).most_common(1)
         return any(equal + committee.n - len(self.seals) < committee.echo_quorum for _, equal in most)
 
+    def is_over(self, model: Digest, *, confirmed: bool) -> bool:
+        """Whether a member with this model may stop. It is `confirmed` once n−f members have its state."""
+        if self.certificate is None:
+            return confirmed and self.is_split
+        return confirmed or self.certificate.model == model
+
     def sign(self, model: Digest) -> list[RoundEffect]:
         party = self._party
         if self.certificate is not None or party.me in self.seals:

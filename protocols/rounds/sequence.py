@@ -70,7 +70,6 @@ from p2pnode.protocols.rounds.messages import (
     Choice,
     Fetch,
     Lacks,
-    Members,
     ModelCertificate,
     RoundMessage,
     Seal,
@@ -174,19 +173,6 @@ class Rounds:
     def held(self) -> tuple[Slot, Digest] | None:
         """The round and the state for which the member vouches."""
         return None if self.state is None else (self.position, self.state)
-
-    @property
-    def missing(self) -> Members:
-        """The peers whose vouch, update, list or seal the member lacks, whichever it needs next."""
-        if self.finished or self.busy or self.training:
-            return ()
-        if not self._confirmed or self._at_end:
-            here = self.vouches.holders(self.position, self.state)
-        elif self.round is None:
-            here = set(self.sealing.seals)
-        else:
-            here = set(self.round.ballots.lists if self.round.listed else self.round.certificates)
-        return tuple(peer for peer in self.party.committee.receivers(self.party.me) if peer not in here)
 
     @property
     def memory_use(self) -> int:
@@ -369,9 +355,9 @@ class Rounds:
         if current.choice is not None:
             return
         if current.ballots.base != self.state:
-            current.ballots.base = self.state if self._confirmed else None
+            current.ballots.base = self.state if self.confirmed else None
         self._emit(current.check_updates())
-        if not (current.proposed or self.training or self._at_end or self.vouches.frontier > slot):
+        if not (current.proposed or self.training or self.at_end or self.vouches.frontier > slot):
             if (own := self._disk.own_update(slot, self.state)) is None:
                 self._train(Signal.BEGIN)
                 self._out.append(MakeUpdate(slot, self.state))
@@ -397,17 +383,9 @@ class Rounds:
 
     def _vote(self, now: float) -> Cause | None:
         current = self._current
-        self._emit(current.ballots.proceed(self._able_to_lead(current)))
+        self._emit(current.ballots.proceed(self._leaders.able(current, self.attendance)))
         self._leaders.watch(current.ballots, now)
         return None if current.choice is None else Cause.DECIDED
-
-    def _able_to_lead(self, current: Round) -> set[PeerId]:
-        """The others are passed over while the members still train, so a leader that is down costs no time."""
-        if current.ballots.base is None:  # the links may be just opening
-            return set(self.party.committee.members)
-        awaited = self.attendance.awaited(current.slot, current.announced)
-        able = {member for member in awaited if not self._leaders.budget.is_spent(member)}
-        return able.intersection(current.certificates) if current.listed else able
 
     def _fetch(self, now: float) -> Cause | None:
         self._patience.fetching(now)
@@ -451,14 +429,9 @@ class Rounds:
 
     def _sealing_is_over(self) -> bool:
         """Sign the final model, once n−f members have its state. Returns whether a quorum has signed one, or cannot."""
-        if self._model is None:
-            return False
-        if self._confirmed:
+        if self._model is not None and self.confirmed:
             self._emit(self.sealing.sign(self._model))
-        certificate = self.sealing.certificate
-        if certificate is None:
-            return self._confirmed and self.sealing.is_split
-        return self._confirmed or certificate.model == self._model
+        return self._model is not None and self.sealing.is_over(self._model, confirmed=self.confirmed)
 
     # Catching up.
 
@@ -485,7 +458,7 @@ class Rounds:
     def _diverged(self) -> bool:
         if self.round is not None and self.round.choice is not None:
             return self.round.choice.base != self.state
-        if self._confirmed or (known := len(self.vouches.states(self.position))) < self.party.committee.gather_quorum:
+        if self.confirmed or (known := len(self.vouches.states(self.position))) < self.party.committee.gather_quorum:
             return False
         vouched = self.vouches.vouched(self.position)
         if vouched is None and known == self.party.committee.n:
@@ -495,14 +468,15 @@ class Rounds:
     # Parts of the rules.
 
     @property
-    def _confirmed(self) -> bool:
+    def confirmed(self) -> bool:
         """Whether n−f members vouch for this member's state."""
         if self.round is not None and self.state is not None and self.round.ballots.base == self.state:
             return True
         return len(self.vouches.holders(self.position, self.state)) >= self.party.committee.gather_quorum
 
     @property
-    def _at_end(self) -> bool:
+    def at_end(self) -> bool:
+        """Whether this round may belong to the next network."""
         return self._ending.is_reached(self.position)
 
     @property

@@ -16,6 +16,19 @@ def arrived(rounds: Rounds) -> Collection[PeerId]:
     return current.certificates.keys() if current.choice is None else {*current.certificates, *current.choice.origins}
 
 
+def missing(rounds: Rounds) -> list[PeerId]:
+    """The peers whose vouch, update, list or seal a member lacks, whichever it needs next."""
+    if rounds.finished or rounds.busy or rounds.training:
+        return []
+    if not rounds.confirmed or rounds.at_end:
+        here = rounds.vouches.holders(rounds.position, rounds.state)
+    elif rounds.round is None:
+        here = set(rounds.sealing.seals)
+    else:
+        here = set(rounds.round.ballots.lists if rounds.round.listed else rounds.round.certificates)
+    return [peer for peer in rounds.party.committee.receivers(rounds.party.me) if peer not in here]
+
+
 def missing_parts(rounds: Rounds) -> dict[PeerId, str]:
     """What a member that neither trains nor computes needs next of each peer."""
     current, downloads, quorum = rounds.round, rounds.downloads, rounds.party.committee.gather_quorum
@@ -25,15 +38,15 @@ def missing_parts(rounds: Rounds) -> dict[PeerId, str]:
         return rounds.unmasking.missing
     if current is None:
         vouched = len(rounds.vouches.holders(rounds.position, rounds.state)) >= quorum
-        return dict.fromkeys(rounds.missing, "signature" if vouched else "state")
+        return dict.fromkeys(missing(rounds), "signature" if vouched else "state")
     if rounds.phase is Phase.WAITING:
         return {peer: _part_of_update(current, peer) for peer in sorted(rounds.awaited - {rounds.party.me})}
     if rounds.phase is Phase.VOTING:
         leader = current.ballots.leader
         if len(current.ballots.lists) >= quorum and leader != rounds.party.me:
             return {leader: "decision"}
-        return dict.fromkeys(rounds.missing, "vote")
-    return {peer: _part_of_update(current, peer) if current.proposed else "state" for peer in rounds.missing}
+        return dict.fromkeys(missing(rounds), "vote")
+    return {peer: _part_of_update(current, peer) if current.proposed else "state" for peer in missing(rounds)}
 
 
 def _part_of_update(current: Round, peer: PeerId) -> str:

@@ -24,7 +24,7 @@ from p2pnode.node.events import (
     TimerExpired,
     VectorIncomplete,
 )
-from p2pnode.node.rounds.missing_parts import arrived, missing_parts
+from p2pnode.node.rounds.missing_parts import arrived, missing, missing_parts
 from p2pnode.protocols.change import Change
 from p2pnode.protocols.effects import Effect, Evidence, ReportFault, Send, SendAll
 from p2pnode.protocols.evidence import EvidencePool
@@ -152,11 +152,11 @@ class RoundEngine:
     @property
     def waiting(self) -> Waiting | None:
         rounds, committee = self.rounds, self.rounds.party.committee
-        if self.phase != "waiting" or not (missing := missing_parts(rounds)):
+        if self.phase != "waiting" or not (parts := missing_parts(rounds)):
             return None
         proposed = rounds.round is not None and rounds.round.proposed
-        received = len(arrived(rounds)) if proposed else committee.n - len(rounds.missing)
-        return Waiting(received, committee.gather_quorum, self._delays.deadline(rounds.position), missing)
+        received = len(arrived(rounds)) if proposed else committee.n - len(missing(rounds))
+        return Waiting(received, committee.gather_quorum, self._delays.deadline(rounds.position), parts)
 
     def late(self, now: float) -> Sequence[Straggler]:
         """A peer is late from the first round that lacked its update, until a round has one again."""
