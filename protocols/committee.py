@@ -199,6 +199,11 @@ NEAREST_NEIGHBOUR_OVER_PLAIN = Bound(11, 0, "MoNNA, arXiv 2209.10931, one sub-ro
 NEAREST_NEIGHBOUR = Bound(5, 1, "MoNNA, arXiv 2209.10931; contraction at most 3f/(n−2f)")
 
 
+def masking(collusion: int) -> Bound:
+    """The committees whose honest members alone check a masked update at 2t+1 points."""
+    return Bound(2, 2 * collusion + 1, "proof in docs/reference/secure-aggregation.md")
+
+
 def gathering(factor: int, offset: int, source: str) -> Bound:
     """The committees in which a member gathers n−f ≥ factor·f + offset vectors.
 

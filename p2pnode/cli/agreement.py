@@ -12,6 +12,7 @@ from p2pnode.config.disclosure import disclosures
 from p2pnode.config.genesis import Genesis, loopback_among_remote
 from p2pnode.config.home import START
 from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.secure_aggregation import collusion_note
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.node.membership.founding.terms import short_name
 from p2pnode.sitedata.wording import listed
@@ -91,8 +92,10 @@ def require_consent(*, given: bool, kept: str) -> None:
 
 
 def note_f(genesis: Genesis) -> None:
-    """Warn of f = 0, and name the members that this recipe needs for f = 1."""
+    """Warn of f = 0, and name the members that this recipe needs for f = 1. Warn of masks that f members can lift."""
     n = len(genesis.members)
+    if note := collusion_note(genesis.f, genesis.resolved_recipe.collusion):
+        print_status("[yellow]note[/]", note)
     if genesis.f or n == 1:
         return
     enough = next((count for count in range(n, n + _MEMBERS_TRIED) if _tolerates_one(genesis, count)), None)

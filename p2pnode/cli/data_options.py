@@ -114,7 +114,7 @@ class DataPlan:
         """The default of --clip."""
         return None if self.schema is None else schedule.clip(self.schema, private=self.private)
 
-    def average_samples(self, learning: "Learning", f: int, rule: str | None) -> float | None:
+    def average_samples(self, learning: "Learning", f: int, rule: str | None, *, masked: bool = False) -> float | None:
         """The genesis' setting. Unequal tables get weights where that is exact and weakens no defence, else a note."""
         if learning.average_samples is not None or not self.rows or max(self.rows) <= _UNEQUAL * min(self.rows):
             return learning.average_samples or None
@@ -122,15 +122,17 @@ class DataPlan:
         sizes = f"the sites train on {min(self.rows):,} to {max(self.rows):,} rows"
         weighable = self.recipe == "consensus" and not self.private
         if weighable and not f and rule is None:
+            told = "" if masked else ", and states their number to its peers"
             print_status(
                 "[yellow]note[/]",
-                f"{sizes}, so each counts by its rows, as in a pooled analysis, and states their number to its peers. "
+                f"{sizes}, so each counts by its rows, as in a pooled analysis{told}. "
                 "With --average-samples 0 all count alike",
             )
             return float(average)
         remedy = "adjust them to a site's patients by `p2pnode predict --calibrate TABLE`"
         if weighable:
             limit = ", up to a third of the weight for any f sites" if f else ""
+            limit = ", but none more than the median site" if f and masked else limit
             remedy = f"--average-samples {average} counts sites by their rows{limit}. Or {remedy}"
         print_status(
             "[yellow]note[/]", f"{sizes}, but count alike, so predictions lean towards small sites. Remedy: {remedy}"

@@ -173,7 +173,7 @@ def genesis_values(
             "clip_samples": learning.clip_samples,
             "privacy": learning.privacy,
             "delta": learning.delta,
-            "average_samples": data.average_samples(learning, f, exchange.rule),
+            "average_samples": data.average_samples(learning, f, exchange.rule, masked=exchange.secure_aggregation),
             "proximal": learning.proximal,
             **balance_options.balance_values(
                 learning, spec, data, consensus=named is not None and bool(named.consensus)

@@ -17,6 +17,7 @@ from p2pnode.cli.founding import Site
 from p2pnode.cli.genesis_options import Exchange, Learning, flatten_options, genesis_values
 from p2pnode.cli.members import NewF
 from p2pnode.config import scoring
+from p2pnode.config.disclosure import repetition_note
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.home import Home, load_genesis, load_member
 from p2pnode.config.node_config import NodeConfig
@@ -78,7 +79,10 @@ def propose(
         for name in scoring.not_to_keep(kept, given, same_recipe=recipe == present.recipe.name):
             del kept[name]
         learning = _keeping(learning, kept, given | {"task", *_SCHEDULE})
-        exchange = _keeping(exchange, dict(present.recipe), given) if recipe == present.recipe.name else exchange
+        replaced = {"rule", "codec"} if exchange.secure_aggregation else set()
+        exchange = (
+            _keeping(exchange, dict(present.recipe), given | replaced) if recipe == present.recipe.name else exchange
+        )
     with applicant.held(), TemporaryDirectory(dir=applicant.home.founding) as folder:
         if same_task:
             learning, data = _present_task(applicant.home, present, config, learning, data, Path(folder))
@@ -97,6 +101,8 @@ def propose(
         founding.check_own(applicant, terms.draft, applicant.config(settings), script, plan)
         print_offer(terms.draft, applicant.config(settings), labelled("changes", changes(present, terms.draft)))
         note_f(draft)
+        if note := repetition_note(present, draft):
+            print_status("[yellow]note[/]", note)
 
         def ready() -> None:
             print_status("[bold]proposed[/]", "each other site now runs `p2pnode next approve HOME`")

@@ -39,6 +39,8 @@ def plan(
     codec: options.Codec = None,
     outer_momentum: options.OuterMomentum = None,
     overlap: options.Overlap = False,
+    secure_aggregation: options.SecureAggregation = False,
+    collusion: options.Collusion = None,
     task: options.Task = "digits",
     data_dir: options.DataDir = None,
     steps: options.Steps = None,
@@ -91,6 +93,10 @@ def plan(
                 raise ConfigError(f"--{name}: the genesis sets it. Remedy: leave it out")
         network = Genesis.load(genesis)
         nodes, byzantine, recipe = len(network.members), network.f, recipe or network.recipe.name
+        secure_aggregation, collusion = (
+            secure_aggregation or network.recipe.secure_aggregation,
+            collusion or network.recipe.collusion,
+        )
         relays = [str(relay) for relay in sole_relays(network)]
         print_status(
             "[bold]genesis[/]", f"{nodes} nodes, f = {byzantine}, {recipe}; the training is that of the options"
@@ -108,12 +114,14 @@ def plan(
         codec=codec,
         outer_momentum=outer_momentum,
         overlap=overlap,
+        secure_aggregation=secure_aggregation,
+        collusion=collusion,
     )
     learning = Learning(task, data_dir, steps=steps, local_batch=local_batch, momentum=momentum, vectors=vectors)
     learning = replace(learning, privacy=privacy, delta=delta, certify=certify, balance=balance, keep_best=keep_best)
     folder = data_folder(task, data_dir)
     script = scripts.script_of(context)
-    recipe = recipe or (scripts.RECIPE if script or keep_best or balance or overlap else "trimmed")
+    recipe = recipe or (scripts.RECIPE if script or keep_best or balance or exchange.needed_recipe else "trimmed")
     spec, own = (
         scripts.script_spec(script, recipe, exchange, learning, nodes, _TIMED_STEPS, colocated=link is None)
         if script

@@ -106,6 +106,8 @@ def summary(result: dict[str, Any], width: int) -> Table:
     padding = (0, 1) if width >= _ROOMY_COLUMNS else (0, 0)
     byzantine = f"{result['byzantine']} Byzantine ({result['attack']})" if result["byzantine"] else "all honest"
     exchanges = ", then ".join(f"{one['what']} by {one['rule']} over {one['broadcast']}" for one in result["exchanges"])
+    if t := result.get("collusion"):
+        exchanges = f"mean of masked, bounded updates, hidden from t = {t}"
     title = f"{result['recipe']} on {result['task']}: {result['nodes']} nodes, {byzantine}, f = {result['f']}"
     legend = "used, weight: how often and how much the peers counted a node"
     table = Table(
@@ -222,7 +224,7 @@ def _backdoor(result: dict[str, Any]) -> str:
 
 
 def _attacker(row: dict[str, Any], result: dict[str, Any]) -> str:
-    rule = result["exchanges"][0]["rule"]
+    rule = "bounded sum" if result.get("collusion") else result["exchanges"][0]["rule"]
     unit = "steps" if row["exchanges"] == result["steps"] else "exchanges"
     text = f"its false vectors reached the {rule} in {row['aggregated']} of {row['exchanges']} {unit}"
     if row["excluded"] is None:
@@ -390,6 +392,13 @@ def _costs(plan: dict[str, Any]) -> Table:
             f"{_WORK.get(name, name)} {_duration(seconds)}" for name, seconds in plan["share"].items()
         ),
     }
+    if masks := plan.get("secure_aggregation"):
+        t, bits = masks["collusion"], 8 * masks["update_bytes"] / plan["parameters"]
+        rows["secure aggregation"] = (
+            f"t = {t}, of at most {masks['collusion_max']}: any {t + 1} members together can read updates\n"
+            f"a sum has {masks['least_summed']} updates or more\n"
+            f"{bits:.0f} bits a parameter to each peer, and {masks['piece_bytes'] / 1e6:.3g} MB to open the sum"
+        ) + f"\n{masks['warning']}" * bool(masks["warning"])
     if closing := plan.get("closing_round"):
         time = "" if closing["seconds"] is None else f"; at least {_duration(closing['seconds'])}"
         rows["--certify, once"] = f"{closing['bytes'] / 1e6:.3g} MB more to send, receive, hold and store{time}"

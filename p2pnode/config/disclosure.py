@@ -27,6 +27,16 @@ def disclosures(genesis: Genesis, config: NodeConfig | None = None) -> list[Disc
     return [Disclosure(topic, text) for topic, text in found]
 
 
+def repetition_note(earlier: Genesis, genesis: Genesis) -> str | None:
+    """A warning if a masked run may begin with the updates of an earlier run. Fresh masks do not hide a repetition."""
+    if not genesis.recipe.secure_aggregation or genesis.seed != earlier.seed:
+        return None
+    return (
+        "with the same seed, sites may repeat the first updates of the last run. If a site is missing from one of the "
+        "two sums, their difference shows its update. Remedy: choose another --seed"
+    )
+
+
 def _of_training(genesis: Genesis) -> Iterator[tuple[str, str]]:
     recipe, training = genesis.resolved_recipe, genesis.training
     if recipe.consensus is not None:
@@ -39,7 +49,7 @@ def _of_training(genesis: Genesis) -> Iterator[tuple[str, str]]:
     if t := recipe.collusion:
         sent += (
             f" It is masked: members see only the sum of {max(t + 2, genesis.f + 1)} or more sites' changes, and their "
-            f"lengths without names. Any {t + 1} members together can read it."
+            f"lengths without names. Any {t + 1} members together can read it. Sums without this site reveal more."
         )
     if training.privacy is None:
         yield (

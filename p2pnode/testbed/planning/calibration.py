@@ -28,8 +28,12 @@ from p2pnode.config.recipe import Recipe
 from p2pnode.monitoring.cores import usable_cores
 from p2pnode.network.tls import client_context, server_context
 from p2pnode.node.membership.network_creation import MemberSpec, create_network
+from p2pnode.node.rounds.masked.member import scheme_of
+from p2pnode.node.rounds.masked.updates import Chunks
+from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.planning.cost_model import OUTER_STEP, Aggregation, Calibration
+from p2pnode.testbed.planning.masks import masked_round
 from p2pnode.testbed.planning.subject import Subject
 from p2pnode.training.local_step import aggregate_received
 from p2pnode.updates.common_model import CommonModel
@@ -143,6 +147,9 @@ def _aggregation(aggregation: Aggregation, recipe: Recipe, length: int, f: int) 
 
 def _outer_step(recipe: Recipe, rows: list[Vector], f: int) -> Callable[[], object]:
     model = CommonModel(np.zeros_like(rows[0]), recipe, Training(steps=1, local_batch=1, momentum=0.0, lr=1.0), f)
+    if (scheme := scheme_of(recipe, Committee(len(rows), f), len(rows[0]))) is not None:
+        masked = masked_round(scheme, rows[0])
+        return lambda: model.move(0, Chunks(masked()), 1.0)
     updates = {PeerId(member): model.format.encode(row, Claim()) for member, row in enumerate(rows)}
 
     def step() -> object:

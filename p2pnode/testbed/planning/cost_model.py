@@ -11,8 +11,11 @@ from dataclasses import dataclass
 from p2pnode.config.batch_signatures import HASH_BYTES, signatures
 from p2pnode.config.recipe import Recipe, proven
 from p2pnode.errors import ConfigError
+from p2pnode.masking.scheme import Scheme
+from p2pnode.node.rounds.masked.member import scheme_of
 from p2pnode.protocols.circle import RISK_MAX, most_byzantine
 from p2pnode.protocols.committee import Committee
+from p2pnode.testbed.planning.masks import fetched_bytes, opening_bytes
 from p2pnode.testbed.simulation.cost import of_step
 from p2pnode.testbed.simulation.scenario import Scenario
 from p2pnode.updates.payload import UpdateFormat
@@ -97,7 +100,14 @@ class Workload:
     def held_bytes(self) -> int:
         """Of a peer's vector in memory. Updates stay encoded."""
         consensus = self.recipe.consensus
-        return 4 * self.length if consensus is None else UpdateFormat(consensus.codec, self.length).nbytes
+        if consensus is None:
+            return 4 * self.length
+        return (self.scheme or UpdateFormat(consensus.codec, self.length)).nbytes
+
+    @property
+    def scheme(self) -> Scheme | None:
+        """Of secure aggregation."""
+        return scheme_of(self.recipe, self.committee, self.length)
 
     @property
     def aggregations(self) -> tuple[Aggregation, ...]:
@@ -158,7 +168,8 @@ def tally(network: Workload) -> OperationCounts:
     if network.recipe.consensus is not None:
         # It signs its header, n−1 echoes, a listing and two votes. It checks a quorum of each, and n certificates.
         checks = (n + 3) * network.committee.echo_quorum
-        return OperationCounts(cost.messages // n, cost.bytes // n, (n - 1) * network.held_bytes, n + 3, checks, 1)
+        vectors = (n - 1) * network.held_bytes + fetched_bytes(network.scheme)
+        return OperationCounts(cost.messages // n, cost.bytes // n, vectors, n + 3, checks, 1)
     signed = checked = slots = names = 0
     for exchange in network.recipe.exchanges:
         rounds = exchange.sub_rounds(last)
@@ -183,7 +194,7 @@ def memory(network: Workload) -> tuple[int, int]:
     others, slots = network.exchanging.n - 1, network.recipe.slots(network.steps - 1)
     if (consensus := network.recipe.consensus) is not None:
         state = 4 * network.length * (3 if consensus.outer_momentum else 2)  # with the model and the residual
-        held = state + (others + 1) * network.held_bytes
+        held = state + (others + 1) * network.held_bytes + opening_bytes(network.scheme)
         return held, held + others * network.held_bytes
     level = others + slots + 4 * network.recipe.slices  # of the node's own, four are as long as the model
     return 4 * network.length * level, 4 * network.length * (level + others)

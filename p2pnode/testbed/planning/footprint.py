@@ -7,7 +7,10 @@ from dataclasses import dataclass
 
 from p2pnode.config.recipe import Recipe
 from p2pnode.node.rounds.learning import default_log_bytes
-from p2pnode.protocols.rounds.retention import Retention
+from p2pnode.node.rounds.masked.member import scheme_of
+from p2pnode.protocols.committee import Committee
+from p2pnode.protocols.rounds.retention import MASKED_ROUNDS_MIN, Retention
+from p2pnode.testbed.planning.masks import fetched_bytes, opening_bytes
 from p2pnode.updates.payload import UpdateFormat
 from p2pnode.vectors import wire_bytes
 
@@ -58,11 +61,15 @@ def footprint(
         state, memory = model, 3 * model + (2 * (nodes - 1) + slots) * vector
         kept = saving = between = min(steps, 1 + recipe.retained_steps) * slots * vector
     else:
-        updates = nodes * UpdateFormat(recipe.consensus.codec, parameters).nbytes
+        scheme = scheme_of(recipe, Committee(nodes, 0), parameters)  # no size depends on f
+        updates = nodes * (scheme or UpdateFormat(recipe.consensus.codec, parameters)).nbytes
         state = model * (2 if recipe.consensus.outer_momentum else 1) + model * keep_best
         # With the residual. The own update exists only between passes, when the loop is below its peak.
         memory = state + model * (1 + recipe.consensus.overlap) + updates - updates // nodes
         room = default_log_bytes(parameters, state, trainer_bytes or 0, trainer=trainer_bytes is not None)
+        if scheme is not None:
+            memory, updates = memory + scheme.nbytes + opening_bytes(scheme), updates + fetched_bytes(scheme)
+            room = max(room, MASKED_ROUNDS_MIN * updates)
         kept, saving, between = (min(steps, rounds) * updates for rounds in _logged_rounds(steps, updates, room, state))
     checkpoint = state + (trainer_bytes or 0)
     running = SMALL_FILE_BYTES + 2 * start_bytes + checkpoint

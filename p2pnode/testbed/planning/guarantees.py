@@ -25,7 +25,10 @@ ROBUSTNESS = Claim("robustness", "f false vectors move an aggregate by at most a
 CONTRACTION = Claim("contraction", "each exchange brings the exchanged parameters of honest nodes closer together")
 ONE_MODEL = Claim("one model", "honest nodes decide on the same updates, and so on the same model, under any delay")
 CONVERGENCE = Claim("convergence", "training approaches a stationary point, up to an error from the sites' differences")
+SECRECY = Claim("secrecy", "t members learn only each round's sum, and the lengths of its updates without names")
+BOUNDED_UPDATES = Claim("bounded updates", "no update in a sum is longer than a bound that honest updates set")
 
+FEW_COLLUDERS = Claim("at most t colluders", "no more members pool their keys; the scheme has no outside audit")
 FEW_FAULTS = Claim("at most f faults", "at most f members are Byzantine or offline; signatures and digests hold")
 NO_FAULTS = Claim("no faults", "all members are honest and online")
 NO_FALSE_VECTORS = Claim("no false vectors", "the mean is no defence against a member that sends one")
@@ -72,7 +75,9 @@ def guarantees(recipe: Recipe, committee: Committee, training: Training | None =
     has_proof: dict[Claim, bool] = {}
     if committee.f and all(BROADCASTS[one.broadcast].consistent for one in recipe.exchanges):
         has_proof[CONSISTENCY] = True
-    if committee.f and not _is_undefended(recipe):
+    if recipe.collusion:
+        has_proof |= {SECRECY: True, BOUNDED_UPDATES: True} | ({ROBUSTNESS: False} if committee.f else {})
+    elif committee.f and not _is_undefended(recipe):
         has_proof[ROBUSTNESS] = not weighted and all(_has_error_bound(one) for one in recipe.exchanges)
     if recipe.consensus is not None:
         has_proof[ONE_MODEL] = True
@@ -92,6 +97,7 @@ def _assumptions(recipe: Recipe, committee: Committee, training: Training | None
     short_monna = last.rule == "nearest-neighbour" and last.rounds == (1,)
     needed = {
         FEW_FAULTS: committee.f > 0,
+        FEW_COLLUDERS: recipe.collusion > 0,
         NO_FAULTS: committee.f == 0,
         NO_FALSE_VECTORS: committee.f > 0 and _is_undefended(recipe),
         BOUNDED_DELAYS: recipe.consensus is not None,
@@ -104,7 +110,7 @@ def _assumptions(recipe: Recipe, committee: Committee, training: Training | None
 
 
 def _is_undefended(recipe: Recipe) -> bool:
-    return any(one.rule.rpartition("+")[2] == "mean" for one in recipe.exchanges)
+    return not recipe.collusion and any(one.rule.rpartition("+")[2] == "mean" for one in recipe.exchanges)
 
 
 def _has_error_bound(exchange: Exchange) -> bool:

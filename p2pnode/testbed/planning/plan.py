@@ -27,6 +27,7 @@ from p2pnode.testbed.planning.cost_model import (
 from p2pnode.testbed.planning.footprint import footprint
 from p2pnode.testbed.planning.guarantees import guarantees
 from p2pnode.testbed.planning.hiding import propose_overlap
+from p2pnode.testbed.planning.masks import described
 from p2pnode.testbed.planning.privacy import privacy_plan
 from p2pnode.testbed.planning.proposal import propose
 from p2pnode.testbed.planning.subject import of_script, of_task
@@ -124,6 +125,7 @@ def plan(
         "cores": machine.cores,
         "share": asdict(share(network, machine)),
         "privacy": private,
+        "secure_aggregation": network.scheme and described(network.scheme),
         "limits": [asdict(limit) for limit in limits(network.exchanging.n, network.exchanging.f)],
     }
 

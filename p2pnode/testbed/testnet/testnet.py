@@ -370,6 +370,7 @@ class Testnet:
             "byzantine": self.plan.byzantine,
             "f": self.genesis.f,
             "recipe": self.genesis.recipe.name,
+            "collusion": recipe.collusion,
             "exchanges": [
                 {
                     "what": exchange.what,

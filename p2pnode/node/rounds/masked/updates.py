@@ -71,13 +71,13 @@ class MaskedUpdates:
         if (opened := self.opened) is None:
             return {}
         mean = opened.total.mean(float(self.bound[0]))
-        model.move(step, _Chunks(mean), opened.total.median)
+        model.move(step, Chunks(mean), opened.total.median)
         self.bound[0] = opened.total.next_bound
         return dict.fromkeys(opened.members, UNKNOWN)
 
 
 @dataclass(frozen=True)
-class _Chunks:
+class Chunks:
     """A vector as a `Direction`."""
 
     vector: Vector

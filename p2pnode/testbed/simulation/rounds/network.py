@@ -61,8 +61,8 @@ from p2pnode.testbed.simulation.rounds.masks import MaskChecker
 from p2pnode.testbed.simulation.rounds.timing import CostChecker
 from p2pnode.testbed.simulation.rounds.transfers import PacedNetwork
 from p2pnode.testbed.simulation.scenario import Scenario
-from p2pnode.testbed.simulation.scores import scoreboard
 from p2pnode.testbed.simulation.schedules import TIMELY_SCHEDULE
+from p2pnode.testbed.simulation.scores import scoreboard
 from p2pnode.testbed.simulation.speeds import Speeds, draw_timely
 from p2pnode.updates.payload import UpdateFormat
 from p2pnode.vectors import WireVector
