@@ -15,6 +15,7 @@ from benchmarks import (  # noqa: F401  registers its commands
     loops,
     monitoring,
     nonlinear,
+    overlap,
     own_optimizer,
     poisons,
     pretrained,

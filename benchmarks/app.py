@@ -73,6 +73,10 @@ def main() -> None:
 
     scripts/bench slow-links --data-dir data/mnist  a training over 20 Mbit/s, compared with torch
 
+    scripts/bench accelerator                  the share of the time that imitated GPUs compute, compared with torch
+
+    scripts/bench overlap-accuracy             accuracy with steps that run ahead, compared with none
+
     scripts/bench silence                      networks with f silent nodes, compared with none
 
     scripts/bench delays                       simulated rounds of consensus under each attack, compared with calm ones

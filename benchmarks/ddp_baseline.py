@@ -115,7 +115,7 @@ def _train(rank: int, run: Run, task: Task) -> None:
             optimizer.param_groups[0]["lr"] = run.lr / (1 + step // (run.local_steps or 1) // run.lr_decay_every)
         optimizer.step()
         if run.local_steps and (step + 1) % run.local_steps == 0:
-            _average(model, WIRES[run.wire])
+            average_models(model, WIRES[run.wire])
         if run.accuracy is not None and step > warm and (step + 1) % every == 0:
             paused = time.perf_counter()
             enough = torch.tensor(rank == 0 and _accuracy(model, task) >= run.accuracy)
@@ -135,7 +135,7 @@ def _train(rank: int, run: Run, task: Task) -> None:
 
 
 @torch.no_grad()
-def _average(model: nn.Module, dtype: torch.dtype) -> None:
+def average_models(model: nn.Module, dtype: torch.dtype) -> None:
     """Average stand-ins of the parameters: the averager would change their layout, and has no other number format."""
     sent = [nn.Parameter(parameter.to(dtype)) for parameter in model.parameters()]
     for parameter in sent:

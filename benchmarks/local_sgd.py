@@ -1,10 +1,12 @@
 """`consensus` beside torch's local SGD, with the same model, batches, learning rate and local steps.
 
 Five honest nodes tolerate one fault, and use TLS. torch's ranks tolerate none, and use plain TCP. The first round
-counts for neither. Nodes lay images out channels last; torch runs with that layout, and on loopback also without.
+counts for neither, nor does the last one of the nodes, which overlap shortens. Nodes lay images
+out channels last; torch runs with that layout, and on loopback also without.
 """
 
 import asyncio
+import json
 import time
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
@@ -18,6 +20,8 @@ import typer
 from benchmarks.app import AsJson, BenchFailed, DataDir, Quick, Repeats, app, report, tracked
 from benchmarks.ddp_baseline import LR, MOMENTUM, Run
 from benchmarks.rounds import run_ddp
+from p2pnode.cli.options import names
+from p2pnode.config.home import Home
 from p2pnode.testbed.testnet.netns import NetnsProvider
 from p2pnode.testbed.testnet.provider import PORTS, free_ports
 from p2pnode.testbed.testnet.testnet import Testnet, TestnetConfig
@@ -25,6 +29,7 @@ from p2pnode.training import registry
 
 NODES, F = 5, 1
 ROUNDS, QUICK_ROUNDS = 12, 2
+OVERLAP = "consensus --overlap"
 
 _STALL_S = 600.0
 _SEARCHED_ROUNDS = (6, 8, 10, 12, 16, 24, 32, 64)
@@ -54,6 +59,7 @@ def local_sgd(
     local_steps: Annotated[int, typer.Option(min=2, help="Gradients in a round.")] = 16,
     link_mbit: Annotated[float | None, typer.Option(min=1, help="10⁶ bits a second. Default: loopback.")] = None,
     accuracy: Annotated[float | None, typer.Option(min=0, max=1, help="Also time how long this takes.")] = None,
+    skip: Annotated[str, typer.Option(help="A list of rows to leave out, such as torch,trimmed.")] = "",
     repeats: Repeats = None,
     quick: Quick = False,
     as_json: AsJson = False,
@@ -66,15 +72,17 @@ def local_sgd(
         peers = {"torch": run, "torch, channels last": replace(run, channels_last=True)}
         if hosts is not None:
             peers = {"torch, channels last, float16": replace(run, channels_last=True, wire="float16")}
-        systems = [*peers, "consensus", *(["trimmed"] if hosts is None else [])]
+        peers = {name: peer for name, peer in peers.items() if peer.channels_last or name not in names(skip)}
+        systems = [*peers, "consensus", OVERLAP, *(["trimmed"] if hosts is None else [])]
+        systems = [system for system in systems if system not in names(skip)]
         taken: dict[str, list[float]] = {system: [] for system in systems}
         sent, learned = {}, {}
         for system in tracked(systems * (repeats or 1)):
             if system in peers:
                 taken[system].append(local_steps * _run_torch(peers[system], hosts))
             else:
-                summary = _run_nodes(system, run, 1 + rounds, hosts)
-                taken[system].append(1 / summary["steps_per_second"])
+                summary = _run_nodes(system, run, 2 + rounds, hosts)
+                taken[system].append(summary["seconds_per_round"])
                 sent[system] = round(fmean(node["bytes_sent"] for node in summary["honest"]) / summary["steps"])
         if accuracy is not None:
             for system, peer in peers.items():
@@ -90,18 +98,26 @@ def local_sgd(
 def _run_torch(run: Run, hosts: NetnsProvider | None) -> float:
     if hosts is None:
         return run_ddp(replace(run, store=f"127.0.0.1:{free_ports(1)[0]}")).seconds
-    names = tuple(map(hosts.namespace, range(NODES)))
-    return run_ddp(replace(run, store=f"{hosts.address(0)}:{PORTS[2]}", hosts=names)).seconds
+    namespaces = tuple(map(hosts.namespace, range(NODES)))
+    return run_ddp(replace(run, store=f"{hosts.address(0)}:{PORTS[2]}", hosts=namespaces)).seconds
 
 
-def _run_nodes(recipe: str, run: Run, rounds: int, hosts: NetnsProvider | None) -> dict[str, Any]:
+def _run_nodes(system: str, run: Run, rounds: int, hosts: NetnsProvider | None) -> dict[str, Any]:
     training = {"task": run.task, "steps": rounds, "local_batch": run.batch, "lr": LR, "momentum": MOMENTUM}
-    values = {"f": F, "recipe": {"name": recipe, "local_steps": run.local_steps}, "training": training}
+    recipe = {"name": system.split()[0], "local_steps": run.local_steps, "overlap": system == OVERLAP}
+    values = {"f": F, "recipe": recipe, "training": training}
     data = None if run.data_dir is None else str(Path(run.data_dir).resolve())
     with TemporaryDirectory(prefix="p2pnode-") as folder:
         plan = TestnetConfig(Path(folder) / "net", values, NODES, 0, (), data, _STALL_S, evaluations=0, poll_s=1.0)
         net = Testnet(plan if hosts is None else replace(plan, provider=hosts), time.time(), lambda _: None)
-        return asyncio.run(net.run())
+        summary = asyncio.run(net.run())
+        homes = [Home(plan.out / node["name"]) for node in summary["honest"]]
+        return summary | {"seconds_per_round": fmean(map(_seconds_per_round, homes))}
+
+
+def _seconds_per_round(home: Home) -> float:
+    first, *_, last, _ = json.loads(home.history.read_bytes())["steps"]
+    return float((last["time"] - first["time"]) / (last["step"] - first["step"]))
 
 
 def _seconds_to(accuracy: float, run: Run, hosts: NetnsProvider | None) -> float:

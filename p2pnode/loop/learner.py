@@ -45,6 +45,7 @@ class LoopLearner:
 
     Attributes:
         local_steps: optimizer steps of a round.
+        next_steps: those of the round after it, if the rounds differ in them.
         round: the last round that the loop has begun from its common model.
         reported: the script's latest evaluation, until the node takes it.
         taken: optimizer steps since the last update.
@@ -62,6 +63,7 @@ class LoopLearner:
         self.before_gradient: Callable[[], None] = lambda: None
         self.computing: AbstractContextManager[None] = nullcontext()
         self.local_steps = 1
+        self.next_steps: int | None = None
         self.round = self._asked_round = 0
         self.reported: Evaluation | None = None
         self._model, self._warn = model, warn
@@ -102,10 +104,9 @@ class LoopLearner:
         return goes_on
 
     def _must_wait(self) -> bool:
-        request, overlap = self._request, self._overlap
+        request = self._request
         if self.ahead:
-            most = 0 if overlap is None or self._node_ended else min(overlap.steps, self.local_steps - 1)
-            if request is not None or self.taken >= most:
+            if request is not None or self._node_ended or self.taken >= self._steps_ahead():
                 return True
         elif request is None or request.enough is None or self.taken >= self.local_steps:
             return True
@@ -114,6 +115,11 @@ class LoopLearner:
         except Interrupted:
             return True
         return request is not None and request.enough is not None and request.enough(self.taken)
+
+    def _steps_ahead(self) -> int:
+        if (overlap := self._overlap) is None:
+            return 0
+        return overlap.steps if self.next_steps is None else self.next_steps - 1
 
     def _answer(self, *, trains: bool) -> bool:
         while True:
@@ -183,7 +189,7 @@ class LoopLearner:
         def hand_over() -> tuple[int, bool]:
             self.before_gradient()
             self._model.require_same_parameters()
-            if self._may_run_ahead and self.local_steps > 1 and self._overlap and self._overlap.follows(t):
+            if self._may_run_ahead and self._overlap and self._overlap.follows(t) and self._steps_ahead():
                 self._progress.mark(self.exchanged, t)
                 self._own_at_update, self.ahead = self._copy_own(), True
             elif self.taken:

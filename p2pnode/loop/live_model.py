@@ -10,13 +10,11 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError, ShapeMismatch
-from p2pnode.training.flat_model import exchanged_parameters, require_finite, trainable_parameters
+from p2pnode.training.flat_model import exchanged_parameters, trainable_parameters
 from p2pnode.training.normalisation import norm_layers
 from p2pnode.training.personal import Personal, is_personal, personal_part
+from p2pnode.training.transfers import Transfers, chunks
 from p2pnode.training.weights import content, plain_names
-
-CHUNK = 2**18
-"""Numbers that are handled at once, unless one row of a parameter is longer. It bounds temporary memory."""
 
 
 class LiveModel:
@@ -46,6 +44,7 @@ class LiveModel:
         self.length = sum(parameter.numel() for parameter in self._exchanged.values())
         self.norm_layers = list(norm_layers(self.module).values())
         self._layout = self._present_layout()
+        self._transfers = Transfers()
 
     @contextmanager
     def thawed(self, frozen: Sequence[nn.Parameter]) -> Iterator[None]:
@@ -88,7 +87,7 @@ class LiveModel:
     def read(self) -> Tensor:
         """A copy of the exchanged parameters."""
         vector = torch.empty(self.length, dtype=torch.float32, device="cpu")
-        for values, place in self._chunks():
+        for values, place in chunks(self.exchanged):
             vector[place].view(values.shape).copy_(values)
         return vector
 
@@ -100,8 +99,7 @@ class LiveModel:
         """
         if vector.shape != (self.length,) or vector.dtype != torch.float32:
             raise ShapeMismatch(f"a vector has shape {tuple(vector.shape)} and {vector.dtype}, the model {self.length}")
-        for values, place in self._chunks():
-            values.copy_(vector[place].view(values.shape))
+        self._transfers.write(vector, self.exchanged)
         torch.clear_autocast_cache()  # inside torch.autocast, the next pass would use the old weights
         if self.common:
             self.remember()
@@ -118,10 +116,8 @@ class LiveModel:
         Raises:
             NonFinite: naming round t, if a parameter has NaN or infinity; `into` is unchanged.
         """
-        for values, _ in self._chunks():
-            require_finite(values.float(), t)
-        for values, place in self._chunks():
-            into[place] += values.to("cpu", torch.float32).flatten() - base[place].to(values.dtype).float()
+        self._transfers.follow(self.exchanged)
+        self._transfers.add_difference(self.exchanged, base, into, t)
 
     def require_same_parameters(self) -> None:
         """Check that the loop trains only the parameters that it attached, in the layout that all members sign.
@@ -161,15 +157,6 @@ class LiveModel:
 
     def _present_layout(self) -> set[tuple[str, torch.dtype, torch.Size]]:
         return {(name, tensor.dtype, tensor.shape) for name, tensor in self._weights().items()}
-
-    def _chunks(self) -> Iterator[tuple[Tensor, slice]]:
-        """Views of some rows of each parameter, and their place in the vector."""
-        begin = 0
-        for parameter in self._exchanged.values():
-            whole = parameter.detach() if parameter.ndim else parameter.detach().unsqueeze(0)
-            for values in torch.split(whole, max(1, CHUNK * len(whole) // max(1, whole.numel()))):
-                yield values, slice(begin, begin + values.numel())
-                begin += values.numel()
 
 
 def _unwrapped(model: object) -> nn.Module:

@@ -164,7 +164,9 @@ class NodeThread:
             if self._zeros.lost(self._model.exchanged):
                 self.warn(NOT_KEPT)
             if self._pace is not None:
-                learner.local_steps = self._pace.local_steps(learner.round, self._counted - learner.taken)
+                before = self._counted - learner.taken
+                learner.local_steps = self._pace.local_steps(learner.round, before)
+                learner.next_steps = self._pace.local_steps(learner.round + 1, before + learner.local_steps)
             return self._position(State.TRAINS, learner.round)
         self._thread.join()
         self._conclude()
@@ -307,7 +309,7 @@ class NodeThread:
             node.complete_result = partial(with_earlier_report, self._home)
         self._genesis = load_genesis(self._home, self._config)
         self._learner.local_steps = self._config.local_steps or self._genesis.resolved_recipe.local_steps
-        self._pace = Pace.of(self._genesis, self._config, self._steps)
+        self._pace, self._learner.next_steps = Pace.of(self._genesis, self._config, self._steps), None
         loop = asyncio.get_running_loop()
         self._stop_node = lambda: loop.call_soon_threadsafe(node.stop)
         if self._stopping:

@@ -155,6 +155,10 @@ class RoundLog(RecordFile):
                     raise Forgotten(slot) from None
             raise
 
+    def is_in_memory(self, slot: Slot, digest: Digest) -> bool:
+        """Whether `read` needs no disk, until the next `release`."""
+        return (slot, digest) in self._in_memory
+
     def release(self, before: Slot) -> None:
         """Keep the bytes of earlier rounds on disk only."""
         with self._tables:

@@ -42,6 +42,7 @@ from p2pnode.training.run_ahead import RunAhead
 from p2pnode.training.sample_gradients import SampleGradients
 from p2pnode.training.scoring import Evaluation, Scorer, vocabulary
 from p2pnode.training.task import Task
+from p2pnode.training.transfers import Transfers
 
 # Larger batches leave the caches: 1,000 samples at a time took 1.5 times as long.
 EVALUATION_BATCH = 200
@@ -133,6 +134,7 @@ class Trainer:
         """Called before each gradient. It may raise to give up the step, which leaves `state` unchanged."""
         self.computing: AbstractContextManager[None] = nullcontext()
         self._ahead: RunAhead | None = None
+        self._transfers = Transfers()
         self._start = self._model.exchanged, self._model.personal
         """The model at which the last `add_update` began."""
         self._vocabulary = vocabulary(module)
@@ -277,15 +279,17 @@ class Trainer:
         """See `Learner.add_update`. Without overlap, θ does not move, and the round may be repeated until `adopt`."""
         self._halt()
         model, ahead = self._model, self._ahead
-        self._start = base, model.personal.clone()
-        start, taken = base.to(self._device), 0 if ahead is None else ahead.resume(t)
+        goes_on = ahead is not None and ahead.follows(t)
+        start = base if goes_on and self._schedule.proximal is None else base.to(self._device)
+        self._start = base if goes_on else start, model.personal.clone()
+        taken = 0 if ahead is None else ahead.resume(t)
         with self._new_step(resumed=taken > 0), ExitStack() as in_the_end:
             in_the_end.callback(self._return_to_start)
             while taken < self._recipe.local_steps and not (taken and enough(taken)):
                 self._local_step(t, taken, start)
                 taken += 1
             self._next_personal = model.personal.clone()
-            if ahead is not None and ahead.follows(t):
+            if ahead is not None and goes_on:
                 self._optimiser.adopt()  # a checkpoint must hold no gradient that a restart would compute again
                 in_the_end.pop_all()
                 ahead.hand_over(t, base, into)
@@ -310,8 +314,14 @@ class Trainer:
             self._return_to_start()
 
     def _return_to_start(self) -> None:
-        base, personal = self._start
-        self._model.load(torch.cat([base.to(self._device), personal]) if len(personal) else base)
+        self._load(*self._start)
+
+    def _load(self, exchanged: Tensor, personal: Tensor) -> None:
+        model = self._model
+        model.reattach()
+        self._transfers.write(exchanged, [model.exchanged])
+        model.personal.copy_(personal)
+        model.refresh()
 
     def direction(self, t: int, at: Tensor | None = None) -> Tensor:
         """The momentum m advanced by the gradient of batch t; the gradient itself for β = 0 or placement "update".
@@ -411,12 +421,11 @@ class Trainer:
         Raises:
             ShapeMismatch: if the vector has another shape or dtype; θ is unchanged.
         """
-        whole, ahead = self._whole(vector), self._ahead
-        require_like(whole, self._model.vector)
-        if ahead is not None:
+        require_like(vector, self._model.exchanged)
+        if (ahead := self._ahead) is not None:
             ahead.halt()
             ahead.awaits_model = False
-        self._model.load(whole)
+        self._load(vector, self._next_personal)
         if ahead is None or not ahead.began:
             self._optimiser.adopt()
         self._common_statistics = False

@@ -65,8 +65,8 @@ class CudaLane(Lane):
         return buffer
 
     def upload(self, source: Tensor, values: Tensor) -> None:
-        buffer = self._buffer(len(source)).copy_(source)
-        values.copy_(buffer.view(values.shape).to(values.device, non_blocking=True))
+        staged = self._buffer(len(source)).copy_(source) if source.is_cpu else source
+        values.copy_(staged.view(values.shape).to(values.device, non_blocking=True))
 
     def _buffer(self, length: int) -> Tensor:
         self._stream.synchronize()  # an upload may still read it

@@ -22,7 +22,7 @@ from p2pnode.protocols.rounds.effects import (
 )
 from p2pnode.protocols.rounds.messages import Lacks, RoundMessage
 from p2pnode.protocols.rounds.plan import TRAINING
-from p2pnode.storage.round_log import Forgotten
+from p2pnode.storage.round_log import Forgotten, RoundLog
 from p2pnode.vectors import WireVector
 
 
@@ -76,10 +76,11 @@ class RoundDriver(Driver):
 
     async def _serve(self, action: SendUpdate) -> None:
         """Read one update for each peer at a time. A peer that asks for many then delays another by one read."""
-        shell = self._shell
+        shell, log, read = self._shell, self._work.log, partial(self._work.sending, action)
         async with self._turns[action.to]:
             try:
-                shell.stream(await shell.threads.read(partial(self._work.sending, action)))
+                at_hand = isinstance(log, RoundLog) and log.is_in_memory(action.slot, action.digest)
+                shell.stream(read() if at_hand else await shell.threads.read(read))
             except Forgotten:
                 shell.mesh.send(action.to, RoundMessage(action.slot, Lacks(action.digest)))
 

@@ -5,14 +5,13 @@ import torch
 from torch import nn
 
 from p2pnode.errors import NonFinite
-from p2pnode.loop import live_model
 from p2pnode.loop.live_model import LiveModel
 from p2pnode.training.flat_model import FlatModel
 
 
 @pytest.fixture
 def module(monkeypatch):
-    monkeypatch.setattr(live_model, "CHUNK", 7)
+    monkeypatch.setattr("p2pnode.training.transfers.CHUNK", 7)
     layers = nn.Sequential(nn.Conv2d(3, 4, 2), nn.Linear(3, 5).bfloat16(), nn.Linear(3, 5).bfloat16(), nn.Linear(2, 2))
     layers[2].weight, layers.scale = layers[1].weight, nn.Parameter(torch.tensor(2.0))
     layers[3].bias.requires_grad = False

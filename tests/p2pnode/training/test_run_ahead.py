@@ -52,6 +52,19 @@ def test_loops_take_their_planned_steps_and_see_the_same_model_after_each_round(
     torch.testing.assert_close(one, other, rtol=0, atol=0)
 
 
+def test_sites_of_unequal_size_take_their_last_step_in_the_last_round(tmp_path):
+    model = a_model()
+    homes = homes_for(model, tmp_path, 2, training={"loop_rounds": 3}, overlap=True, **EXACT)
+
+    def site(home, steps):
+        loop = Loop(model, steps)
+        with loop.attach(home, steps=steps) as network:
+            return [loop.train() and network.finished for _ in range(steps)]
+
+    for finished in results(started(site, home, steps) for home, steps in zip(homes, (4, 29), strict=True)):
+        assert finished == [False] * (len(finished) - 1) + [True]
+
+
 def test_other_ranks_follow_each_change_that_the_node_makes(tmp_path, monkeypatch):
     """The second model takes the same steps as the first, as under DDP, and all broadcasts."""
     loop = Loop(a_model())

@@ -1,0 +1,106 @@
+"""Copies between devices and the vector. Without a GPU, imitated streams check the order of the calls."""
+
+from contextlib import contextmanager
+
+import pytest
+import torch
+
+from p2pnode.errors import NonFinite
+from p2pnode.training import transfers
+from p2pnode.training.overlap import Progress
+from p2pnode.training.transfers import CudaLane, Transfers
+from tests.loops import results, started
+
+needs_gpu = pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device")
+
+
+@pytest.fixture(autouse=True)
+def small_chunks(monkeypatch):
+    monkeypatch.setattr(transfers, "CHUNK", 16)
+
+
+@pytest.fixture
+def calls(monkeypatch):
+    """Gives the CPU a `CudaLane`, and lists what that asks of CUDA."""
+    made, empty = [], torch.empty
+
+    class Stream:
+        def __init__(self, _device=None, name="own"):
+            self.name = name
+
+        def wait_stream(self, other):
+            made.append(f"{self.name} follows {other.name}")
+
+        def synchronize(self):
+            made.append(f"host follows {self.name}")
+
+    @contextmanager
+    def on(stream):
+        made.append(f"on {stream.name}")
+        yield
+
+    def pinning(*size, pin_memory=False, **options):
+        made.extend([f"pins {size[0]}"] * pin_memory)
+        return empty(*size, **options)
+
+    monkeypatch.setattr(torch.cuda, "Stream", Stream)
+    monkeypatch.setattr(torch.cuda, "current_stream", lambda _: Stream(name="training"))
+    monkeypatch.setattr(torch.cuda, "stream", on)
+    monkeypatch.setattr(torch, "empty", pinning)
+    monkeypatch.setattr(transfers, "lane_to", CudaLane)
+    return made
+
+
+def tensors(device="cpu"):
+    convolution = torch.zeros(3, 2, 2, 2, device=device).to(memory_format=torch.channels_last)
+    return [convolution, torch.zeros(5, 4, dtype=torch.bfloat16, device=device), torch.zeros((), device=device)]
+
+
+@pytest.mark.parametrize("device", ["cpu", "imitated", pytest.param("cuda", marks=needs_gpu)])
+def test_any_layout_and_dtype_is_written_and_read_in_the_vectors_order(device, request):
+    if device == "imitated":
+        request.getfixturevalue("calls")
+    live, way, base = tensors(device.replace("imitated", "cpu")), Transfers(), torch.arange(45.0)
+    way.write(base, live)
+    assert torch.equal(torch.cat([each.cpu().float().flatten() for each in live]), base)
+    for each in live:
+        each *= 2
+    way.follow(live)
+    way.add_difference(live, base, into := torch.ones(45), 0)
+    assert torch.equal(into, base + 1)
+    live[-1].fill_(torch.inf)
+    way.follow(live)
+    with pytest.raises(NonFinite):
+        way.add_difference(live, base, into, 0)
+    assert torch.equal(into, base + 1)
+
+
+def test_training_follows_an_upload_that_reuses_one_pinned_chunk(calls):
+    Transfers().write(torch.ones(32), [torch.zeros(32)])
+    chunk = ["on own", "host follows own"]
+    assert calls == ["own follows training", *chunk, "pins 16", *chunk, "training follows own"]
+
+
+def test_download_follows_the_mark_and_never_makes_training_wait(calls):
+    progress = Progress()
+    progress.mark([torch.ones(32)], 0)
+    assert calls == ["own follows training"]
+    progress.add_update(torch.zeros(32), torch.zeros(32), 0)
+    assert set(calls[1:]) == {"on own", "host follows own", "pins 16"}
+    assert calls[-1] == "host follows own"
+
+
+@needs_gpu
+def test_update_has_the_marked_weights_while_the_gpu_trains_on():
+    live, progress, update = [torch.zeros(64, device="cuda")], Progress(), torch.zeros(64)
+    with torch.cuda.stream(torch.cuda.Stream()):
+        torch.cuda._sleep(10**8)
+        live[0] += 1
+        progress.mark(live, 0)
+        torch.cuda._sleep(10**9)
+        live[0] += 2
+        results([started(progress.add_update, torch.zeros(64), update, 0)])
+        progress.set_aside(live)
+        Transfers().write(torch.full((64,), 10.0), live)
+        progress.put_back(live, 1)
+        assert (update.unique().tolist(), live[0].unique().tolist()) == ([1], [12])
