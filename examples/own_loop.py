@@ -27,15 +27,22 @@ if distributed.is_torchelastic_launched():
 loader = DataLoader(data, batch_size=32, shuffle=sampler is None, sampler=sampler)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
 
-with p2pnode.attach(model, optimizer) as network:
+
+def evaluate(model: nn.Module) -> dict[str, torch.Tensor]:
+    """Score a model on the held-out images."""
+    outputs, truth = model(images[1400:]), labels[1400:]
+    return {
+        "loss": nn.functional.cross_entropy(outputs, truth),
+        "accuracy": (outputs.argmax(1) == truth).float().mean(),
+    }
+
+
+with p2pnode.attach(model, optimizer, evaluate=evaluate) as network:
     while not network.finished:
         for x, y in loader:
             nn.functional.cross_entropy(model(x), y).backward()
             optimizer.step()
             optimizer.zero_grad()
 
-with torch.no_grad():
-    outputs, truth = model(images[1400:]), labels[1400:]
-network.report(accuracy=(outputs.argmax(1) == truth).float().mean(), loss=nn.functional.cross_entropy(outputs, truth))
 if distributed.is_initialized():
     distributed.destroy_process_group()

@@ -72,7 +72,7 @@ def task_and_data(
         recipe = recipe or RECIPE
         refuse_with_script({"table": data.table})
     spec = spec_of(script, recipe, exchange, learning)
-    return spec, plan_data(data, learning, recipe, spec)
+    return spec, plan_data(data, learning, recipe or exchange.needed_recipe, spec)
 
 
 def spec_of(

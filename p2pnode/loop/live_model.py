@@ -169,6 +169,8 @@ def _unwrapped(model: object) -> nn.Module:
     kinds = {type(part).__name__ for part in (*model.modules(), *model.parameters())}
     if kinds & {"FullyShardedDataParallel", "FlatParameter", "DTensor", "DeepSpeedEngine"}:
         raise ConfigError("model: its parameters are sharded, but the node needs all. Remedy: use DDP within a site")
+    if lazy := next((name for name, each in model.named_buffers() if nn.parameter.is_lazy(each)), None):
+        raise ConfigError(f"model: {lazy} has no shape yet. Remedy: run the model once on a batch")
     if offloaded := next((name for name, each in model.named_parameters() if each.is_meta), None):
         raise ConfigError(
             f"model: {offloaded} is offloaded or not loaded, but the node needs all weights. Remedy: load the model "

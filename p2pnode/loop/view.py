@@ -2,7 +2,7 @@
 
 Between two exchanges the weights are this site's own, and fit its data better than the network's model does. A script
 that kept its best checkpoint would keep such a local model. So the model takes the last round's outcome for a pass
-without gradients and for `state_dict()`, and gets its own weights back before it trains on.
+without gradients, for `state_dict()` and for torch's `AveragedModel`. It gets its own weights back before it trains on.
 
 What happens more than twice in a round is part of training: pseudo-labels, a moving average, a GAN's samples. It sees
 the site's own weights. Each layer and mode is judged by itself, so validation beside such passes is still recognised.
@@ -12,10 +12,13 @@ import math
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import cache, wraps
+from inspect import getattr_static
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.optim.swa_utils import AveragedModel
 
 from p2pnode.loop.live_model import LiveModel
 
@@ -23,8 +26,8 @@ _SAMPLED = 5
 """Parameters by which the view tells whether the script has loaded other weights."""
 
 TOO_OFTEN = (
-    "the script validates more than twice in a round, so it scores and saves this site's own weights. Remedy: "
-    "validate less often, give the network fewer --local-steps, or validate and save inside `with "
+    "the script validates more than twice in a round, so it scores this site's own weights, but saves the network's. "
+    "Remedy: validate less often, give the network fewer --local-steps, or validate inside `with "
     "network.common_model():`"
 )
 
@@ -117,32 +120,50 @@ class View:
         """Inside, the script's passes and calls of `state_dict` decide what the model shows."""
         exchanged = set(self._model.exchanged)
         with ExitStack() as hooks:
+            _follow_averages()
+            _views.append(self)
+            hooks.callback(_views.remove, self)
             for layer in {*self._model.wrappers, *_entries(self._model.module)} if self._shows else ():
                 if not exchanged.isdisjoint(layer.parameters()) and not isinstance(layer, torch.jit.ScriptModule):
                     passes = layer.register_forward_pre_hook(self._before_pass)
                     saves = layer.register_state_dict_pre_hook(self._before_saving)  # type: ignore[no-untyped-call]
                     for handle in (passes, saves):
                         hooks.enter_context(handle)
-                        hooks.enter_context(_left_out_of_copies(handle.hooks_dict_ref(), handle.id))
+                        hooks.enter_context(
+                            _left_out_of_copies(handle.hooks_dict_ref(), handle.id, scripted=handle is passes)
+                        )
             yield
+
+    def before_averaging(self, source: nn.Module) -> None:
+        """An `AveragedModel` is about to read this module."""
+        if (
+            not self._held
+            and not set(self._model.exchanged).isdisjoint(source.parameters())
+            and self._is_rare(AveragedModel)
+        ):
+            self.show()
 
     def _before_pass(self, layer: nn.Module, _: object) -> None:
         if torch.compiler.is_compiling() or self._held:
             return
-        if torch.is_grad_enabled():
+        if torch.jit.is_tracing():  # type: ignore[attr-defined,no-untyped-call]
+            self._seen[layer, layer.training] = self._steps  # the check of the trace must get the same weights
+        elif torch.is_grad_enabled():
             self.hide()
-        elif self._is_rare((layer, layer.training)):
-            self.show()
-        elif not layer.training:
-            self._scored_own = True
+        elif self._seen.get((layer, layer.training)) != self._steps:  # the first batch decides
+            if self._is_rare((layer, layer.training)):
+                self.show()
+            elif not layer.training:
+                self._scored_own = True
 
     def _before_saving(self, layer: nn.Module, _: str, keep_vars: bool) -> None:
         if self._held or keep_vars:  # the node reads the layout so, from any thread
             return
-        if self._scored_own and not self.common:
-            self._warn(TOO_OFTEN)
-        elif self._is_rare(layer):
+        scored_own = self._scored_own and not self.common
+        if self._is_rare(layer) or scored_own:
             self.show()
+        if scored_own and self.common:
+            self._warn(TOO_OFTEN)
 
     def _is_replaced(self) -> bool:
         """Whether most weights are others than after the last step, as with a checkpoint or an average swapped in."""
@@ -168,6 +189,22 @@ class View:
         torch.clear_autocast_cache()
 
 
+_views: list[View] = []
+
+
+@cache
+def _follow_averages() -> None:
+    update = AveragedModel.update_parameters
+
+    @wraps(update)
+    def update_parameters(average: AveragedModel, model: nn.Module) -> None:
+        for view in tuple(_views):
+            view.before_averaging(model)
+        update(average, model)
+
+    AveragedModel.update_parameters = update_parameters  # type: ignore[method-assign,assignment]  # it has no hook
+
+
 def _first_row(parameter: Tensor) -> Tensor:
     return parameter.detach()[0] if parameter.ndim > 1 and len(parameter) else parameter.detach()
 
@@ -179,21 +216,27 @@ def _unless_set(own: Tensor, common: Tensor, now: Tensor) -> Tensor:
 def _entries(module: nn.Module, *, outermost: bool = True) -> Iterator[nn.Module]:
     """The layers that a script calls. Hooks on all layers would cost time, and turn off torch's fused ones."""
     yield module
-    holder = type(module).forward is nn.Module.forward
+    holder = getattr_static(module, "forward", None) is nn.Module.forward
     if holder or (outermost and not type(module).__module__.startswith("torch.nn.")):
         for child in module.children():
             yield from _entries(child, outermost=False)
 
 
 @contextmanager
-def _left_out_of_copies(hooks: Any, key: int) -> Iterator[None]:  # noqa: ANN401  an OrderedDict of torch
-    """Inside, copies and pickles of a layer lack this hook, which would drag the node along."""
+def _left_out_of_copies(hooks: Any, key: int, *, scripted: bool) -> Iterator[None]:  # noqa: ANN401  an OrderedDict
+    """Inside, copies and pickles of a layer lack this hook, which would drag the node along.
 
-    def without(_: int) -> tuple[object, ...]:
-        return OrderedDict, (), None, None, iter([item for item in hooks.items() if item[0] != key])
+    Args:
+        scripted: whether `torch.jit.script` would compile it. That reads `values()`, and a pass reads `items()`.
+    """
 
-    hooks.__reduce_ex__ = without
+    def others() -> list[tuple[int, object]]:
+        return [item for item in hooks.items() if item[0] != key]
+
+    hooks.__reduce_ex__ = lambda _: (OrderedDict, (), None, None, iter(others()))
+    if scripted:
+        hooks.values = lambda: [hook for _, hook in others()]
     try:
         yield
     finally:
-        vars(hooks).pop("__reduce_ex__", None)
+        vars(hooks).clear()

@@ -8,8 +8,10 @@ from tests.loops import Loop, a_model, homes_for, vector, warnings_of
 
 
 def test_copies_of_a_fresh_model_begin_with_the_networks_weights(tmp_path):
-    [home] = homes_for(first := a_model(), tmp_path)
-    loop, other = Loop(a_model()), a_model()
+    first, loop, other = a_model(), Loop(a_model()), a_model()
+    for model in (first, loop.model):
+        torch.nn.init.xavier_normal_(model[0].weight)
+    [home] = homes_for(first, tmp_path)
     average, precise = AveragedModel(loop.model), copy.deepcopy(loop.model).double().requires_grad_(False)
     shadows, unrelated = [each.detach().clone() for each in loop.model[0].parameters()], vector(other)
     loop.run(home)

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pnode.errors import NonFinite
+from p2pnode.errors import ConfigError, NonFinite
 from p2pnode.loop.live_model import LiveModel
 from p2pnode.training.flat_model import FlatModel
 
@@ -44,3 +44,12 @@ def test_infinite_parameter_leaves_the_residual_unchanged(module):
     with pytest.raises(NonFinite):
         live.add_difference(torch.ones(live.length), into, 0)
     assert not into.any()
+
+
+@pytest.mark.parametrize(
+    ("layer", "words"),
+    [(nn.Linear(2, 2, device="meta"), "1.weight is offloaded"), (nn.LazyBatchNorm1d(affine=False), "no shape yet")],
+)
+def test_weights_without_values_are_refused(layer, words):
+    with pytest.raises(ConfigError, match=words):
+        LiveModel(nn.Sequential(nn.Linear(2, 2), layer))

@@ -32,7 +32,12 @@ def save(model):
     return torch.cat([each.flatten() for each in model.state_dict().values()])
 
 
-@pytest.mark.parametrize("look", [validate, save])
+def average(model):
+    (averaged := torch.optim.swa_utils.AveragedModel(a_model())).update_parameters(model)
+    return vector(averaged)
+
+
+@pytest.mark.parametrize("look", [validate, save, average])
 def test_look_inside_a_round_has_the_common_model_and_leaves_training_alone(loop, home, look):
     alone = Loop(loop.model)
     with loop.attach(home) as network:
@@ -77,17 +82,20 @@ def test_saving_after_frequent_validation_is_reported_and_has_a_remedy(loop, hom
             loop.model(X)
             assert torch.equal(save(loop.model), common)
         assert warnings_of(home) == []
-        assert not torch.equal(save(loop.model), common)
+        assert torch.equal(save(loop.model), common)
         assert warnings_of(home) == [TOO_OFTEN]
 
 
 def test_weights_that_the_script_swaps_in_are_validated(loop, home):
-    average = a_model()
+    smooth = a_model()
     with loop.attach(home):
         loop.train(3)
-        for own, other in zip(loop.model.parameters(), average.parameters(), strict=True):
+        for own, other in zip(loop.model.parameters(), smooth.parameters(), strict=True):
             own.data.copy_(other)
-        assert torch.equal(validate(loop.model), validate(average))
+        for _ in range(2):
+            assert torch.equal(validate(loop.model), validate(smooth))
+        assert torch.equal(save(loop.model), vector(smooth))
+        assert warnings_of(home) == []
 
 
 def test_pruning_after_validation_stays(loop, home):
@@ -121,3 +129,13 @@ def test_copies_and_pickles_lack_the_hooks(loop, home):
     for each in (*copies, loop.model):
         assert (list(each._forward_pre_hooks.values()), len(each._state_dict_pre_hooks)) == ([print], 0)
     assert torch.equal(vector(copies[0]), vector(copies[1]))
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_torchscript_works_inside_the_block_and_can_be_attached(loop, home, tmp_path):
+    with loop.attach(home):
+        loop.train(3)
+        for exported in (torch.jit.trace(loop.model, X), torch.jit.script(loop.model)):
+            assert torch.equal(exported(X), loop.model(X))
+    loop.model = torch.jit.script(loop.model)
+    assert loop.run(homes_for(loop.model, tmp_path / "scripted")[0]).finished
