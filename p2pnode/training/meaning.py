@@ -22,6 +22,9 @@ _OF_THE_BODY = re.compile(
 )
 """Settings of transformers and peft. Sites may differ in the others, such as dropout and the cache."""
 
+_CONFIGS = {"PretrainedConfig", "PreTrainedConfig", "PeftConfigMixin"}
+"""Their classes. A script's own configuration may hold a site's choices under the same names."""
+
 _LABELS = ("id2label", "label2id", "class_to_idx", "class_names", "classes")
 """Where a configuration or a module keeps the names of its outputs."""
 
@@ -63,10 +66,11 @@ def _settings(module: nn.Module, *, outputs: bool) -> Iterator[tuple[str, object
         prefix, own = f"{path}.".replace("_orig_mod.", "").lstrip("."), vars(layer)
         adapters = own.get("peft_config", own.get("_peft_config"))
         configs = {f"{name}.": each for name, each in adapters.items()} if isinstance(adapters, Mapping) else {}
+        configs = {"": own.get("config"), **configs}
         if outputs and (labels := _labels(own)):
             yield f"{prefix}labels", labels
-        for name, config in {"": own.get("config"), **configs}.items():
-            if hasattr(config, "to_dict") and id(config) not in seen:
+        for name, config in configs.items():
+            if _CONFIGS & {kind.__name__ for kind in type(config).__mro__} and id(config) not in seen:
                 seen.add(id(config))
                 for key, value in _of_config(config.to_dict(), outputs=outputs):
                     yield prefix + name + key, value
@@ -94,7 +98,7 @@ def _labels(values: Mapping[str, Any]) -> list[str]:
 
 
 def _shown(value: object) -> str:
-    plain = json.loads(json.dumps(value, default=lambda _: None), parse_float=_number)
+    plain = json.loads(json.dumps(value, skipkeys=True, default=lambda _: None), parse_float=_number)
     text = json.dumps(plain, sort_keys=True)
     return text if len(text) <= _SHOWN else f"{text[:_SHOWN]}... ({blake3.blake3(text.encode()).hexdigest(8)})"
 

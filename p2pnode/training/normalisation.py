@@ -45,7 +45,7 @@ def load_statistics(layers: Collection[_NormBase], statistics: Tensor) -> None:
             layer.num_batches_tracked.zero_()
 
 
-def unlike_statistics(module: nn.Module, layers: Collection[_NormBase], own: Tensor, common: Tensor) -> str | None:
+def unlike_statistics(module: nn.Module, layers: Collection[nn.Module], own: Tensor, common: Tensor) -> str | None:
     """A warning, if the final model's `running_statistics` change what the layers gave at this site in training."""
     (mean, variance), (centre, spread) = (each.double().view(2, -1) for each in (own, common))
     spread, variance = spread + _EPSILON, variance + _EPSILON

@@ -9,7 +9,8 @@ import numpy as np
 
 from p2pnode.vectors import Vector, WireVector, from_wire
 
-_CHUNK = 2**15
+_CHUNK, _CHUNKS_MAX = 2**14, 16
+"""Of a larger weight, only so many evenly spaced chunks are looked at."""
 
 _DROPPED_MIN = 16
 """Fewer numbers of a weight justify no warning."""
@@ -28,7 +29,7 @@ def dropped_changes(sizes: Mapping[str, int], rows: Sequence[WireVector], own: i
     end = 0
     for name, size in sizes.items():
         begin, end, changed, dropped = end, end + size, 0, 0
-        for first in range(begin, end, _CHUNK):
+        for first in range(begin, end, max(_CHUNK, size // _CHUNKS_MAX)):
             at = np.arange(first, min(first + _CHUNK, end))
             values = np.array([from_wire(row, at) for row in rows])
             others = np.delete(values, own, axis=0)

@@ -1,14 +1,18 @@
 """Finds the files from which transformers loaded a model, and the frozen weights that are not in them."""
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from importlib import import_module
+from itertools import islice
 from pathlib import Path
 
 import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
+
+from p2pnode.errors import ConfigError
+from p2pnode.user_files import RESULTS_BYTES_MAX, read_json
 
 _HEAD = 16
 """Numbers by which a weight is recognized."""
@@ -22,22 +26,27 @@ _OTHERS_BYTES_MAX = 2**26
 
 def stored_files(module: nn.Module) -> Iterator[tuple[Path, str | None]]:
     """Each safetensors file of the module's pretrained models, and its repository on the hub. Uses no network."""
+    for folder, repository in _folders(module):
+        yield from ((path, repository) for path in sorted(folder.glob("*.safetensors")))
+
+
+def _folders(module: nn.Module) -> Iterator[tuple[Path, str | None]]:
     named = [layer for layer in module.modules() if vars(layer).get("name_or_path")]
     origins = {str(each.name_or_path): getattr(getattr(each, "config", None), "_commit_hash", None) for each in named}
     for origin, revision in origins.items():
         if Path(origin).is_dir():
-            yield from ((path, None) for path in sorted(Path(origin).absolute().glob("*.safetensors")))
+            yield Path(origin).absolute(), None
             continue
         with suppress(ImportError, OSError, ValueError):
             config = import_module("huggingface_hub").try_to_load_from_cache(origin, "config.json", revision=revision)
-            paths = sorted(Path(config).parent.glob("*.safetensors")) if isinstance(config, str) else []
-            yield from ((path, origin) for path in paths)
+            if isinstance(config, str):
+                yield Path(config).parent, origin
 
 
 def made_here(module: nn.Module) -> set[nn.Parameter]:
     """The frozen parameters of pretrained models that their files lack: resized embeddings, or a new pooler.
 
-    They are random, so nobody can load them again. Without readable files, the result is empty.
+    They are random, so nobody can load them again. Without safetensors files, only embeddings are found.
     """
     models = [layer for layer in module.modules() if vars(layer).get("name_or_path")]
     frozen = {
@@ -50,10 +59,22 @@ def made_here(module: nn.Module) -> set[nn.Parameter]:
     stored = _stored_heads(module, {tuple(each.shape) for each in frozen}) if frozen else {}
     new = {each for each in frozen if not _is_among(_head(each), stored.get(tuple(each.shape), []))}
     if len(new) == len(frozen):
-        return set()
+        resized = set(_new_vocabularies(models)) if frozen else set()
+        return {each for each in frozen if len(each) in resized}
     tokens = {layer.num_embeddings for model in models for layer in model.modules() if isinstance(layer, nn.Embedding)}
     embeddings = {each for each in new if len(each) in tokens}
     return new if sum(each.nbytes for each in new - embeddings) <= _OTHERS_BYTES_MAX else embeddings
+
+
+def _new_vocabularies(models: Iterable[nn.Module]) -> Iterator[int]:
+    """The numbers of tokens that differ from those in the models' stored configurations."""
+    for model in models:
+        now = getattr(getattr(model, "config", None), "vocab_size", None)
+        for folder, _ in islice(_folders(model), 1):
+            with suppress(ConfigError, AttributeError):
+                stored = read_json(folder / "config.json", RESULTS_BYTES_MAX, "make it readable")
+                if isinstance(now, int) and stored.get("vocab_size", now) != now:
+                    yield now
 
 
 def _stored_heads(module: nn.Module, shapes: Collection[tuple[int, ...]]) -> dict[tuple[int, ...], list[Tensor]]:

@@ -5,14 +5,18 @@ import transformers
 from safetensors.torch import load_file, load_model
 from torch import nn
 
-from p2pnode import fit
+from p2pnode import attach, fit
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
 from p2pnode.export.trained_model import export_from_home, save_final
+from p2pnode.node.rounds.certified.certificate import NotCertified, verify_model
 from p2pnode.node.runtime.task_setup import describe_task, load_start
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
 from p2pnode.training import weights
+from p2pnode.training.custom.notices import seem_trained
+from p2pnode.training.pretrained_files import made_here
 from p2pnode.user_code import import_object
+from tests.loops import homes_for
 from tests.own_code import found_own, modules_as_before  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("modules_as_before")
@@ -38,6 +42,14 @@ def lora():
 
 def tied_half():
     return peft.get_peft_model(full().bfloat16(), peft.LoraConfig(r=2, fan_in_fan_out=True))
+
+def more_tokens():
+    model = full()
+    model.resize_token_embeddings(20_002, mean_resizing=False)
+    return peft.get_peft_model(model, peft.LoraConfig(r=2, fan_in_fan_out=True))
+
+def new_frozen_head():
+    return peft.get_peft_model(classifier(), peft.LoraConfig(r=2, fan_in_fan_out=True))
 
 def wrapped():
     return nn.Sequential(lora())
@@ -170,3 +182,50 @@ def test_weights_of_a_newer_release_are_refused(tmp_path):
     weights.write(tmp_path / "w", nn.Linear(1, 1), {"weights_version": "3"})
     with pytest.raises(ConfigError, match="weights format 3 is from a later release"):
         weights.read(tmp_path / "w")
+
+
+@pytest.mark.parametrize("name", ["more_tokens", "new_frozen_head"])
+def test_adapter_brings_the_random_frozen_weights_that_its_base_lacks(code, tmp_path, name, monkeypatch):
+    monkeypatch.setattr(weights, "_SAVING_MIN", 1)
+    make = import_object(f"{code}:{name}")
+    [home] = homes_for(make(), tmp_path / "net", rounds=1)
+    module, folder = make().eval(), tmp_path / "out"  # with other random weights
+    optimizer = torch.optim.SGD(module.parameters(), 1.0)
+    with attach(module, optimizer, home.path):
+        module(TOKENS).logits.sum().backward()
+        optimizer.step()
+    assert "certificate" in export_from_home(home, folder, folder=True)
+    assert len(load_file(folder / "adapter_model.safetensors")) == 3
+    loaded = peft.PeftModel.from_pretrained(make().unload(), folder)
+    torch.testing.assert_close(loaded.eval()(TOKENS).logits, module(TOKENS).logits)
+    tensors = load_file(folder / "adapter_model.safetensors")
+    tensors[next(name for name in tensors if "lora" not in name)][-1] += 1
+    weights.write_tensors(folder / "adapter_model.safetensors", tensors, {})
+    with pytest.raises(NotCertified, match="other values"):
+        verify_model(folder, Genesis.load(home.genesis))
+
+
+def test_auto_class_loads_an_adapter_without_a_task_type(code, tmp_path):
+    export_from_home(finished(code, "tied_half")[0], tmp_path / "out", folder=True)
+    assert type(peft.AutoPeftModel.from_pretrained(tmp_path / "out").get_base_model()).__name__ == "GPT2LMHeadModel"
+
+
+def test_genesis_holds_the_labels_and_the_scale_of_an_adapter(code):
+    module = import_object(f"{code}:lora")()
+    module.config.id2label = dict(enumerate("abc"))
+    lines = {line.rpartition(".")[2] for line in weights.fingerprint(module).meaning}
+    assert lines >= {'labels = ["a", "b", "c"]', "lora_alpha = 8", "n_head = 1"}
+
+
+def test_fresh_adapters_and_heads_do_not_seem_trained(code):
+    make = import_object(f"{code}:lora")
+    start, module = make().state_dict(), make()
+    assert not seem_trained(module, start)
+    next(each for name, each in module.named_parameters() if "lora_B" in name).data += 1e-4
+    assert seem_trained(module, start)
+
+
+def test_resized_embeddings_are_found_without_safetensors_files(code, tmp_path):
+    modules = [import_object(f"{code}:{name}")() for name in ("more_tokens", "lora")]
+    (tmp_path / "base/model.safetensors").rename(tmp_path / "base/pytorch_model.bin")
+    assert [[len(each) for each in made_here(module)] for module in modules] == [[20_002], []]

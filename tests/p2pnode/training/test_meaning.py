@@ -12,10 +12,14 @@ from tests.loops import Loop, a_model, homes_for
 SETTINGS = {"id2label": {0: "ill", 1: "well"}, "hidden_act": "gelu", "rope_theta": 100, "dropout": 0.1}
 
 
+class PreTrainedConfig(SimpleNamespace):
+    pass
+
+
 def configured(alpha=8, **changes):
     model = a_model()
-    model.config = SimpleNamespace(to_dict=(SETTINGS | changes).copy)
-    model.peft_config = {"default": SimpleNamespace(to_dict={"lora_alpha": alpha}.copy)}
+    model.config = PreTrainedConfig(to_dict=(SETTINGS | changes).copy)
+    model.peft_config = {"default": PreTrainedConfig(to_dict={"lora_alpha": alpha}.copy)}
     return model
 
 

@@ -499,9 +499,9 @@ def test_non_finite_local_step_keeps_model_and_momentum(digits):
 
 
 @pytest.mark.parametrize(("limit", "samples"), [(None, 360), (7, 7), (10_000, 360)])
-def test_evaluation_is_the_mean_over_the_first_test_samples(digits, limit, samples):
+def test_evaluation_is_the_mean_over_the_chosen_test_samples(digits, limit, samples):
     trainer = a_trainer(digits)
-    features, labels = digits.test.take(torch.arange(samples))
+    features, labels = digits.test.take(torch.cat(digits.test.batches(360, limit)))
     outputs = digits.model(3)(features).detach()
     evaluation = trainer.evaluate(limit)
     assert evaluation.accuracy == pytest.approx(float((outputs.argmax(1) == labels).double().mean()))
@@ -538,7 +538,7 @@ def test_aborted_evaluation_returns_the_samples_so_far(digits, monkeypatch):
     trainer = a_trainer(digits)
     answers = iter([False, True])
     partial = trainer.evaluate(abort=lambda: next(answers))
-    assert partial == trainer.evaluate(limit=200)
+    assert partial == a_trainer(replace(digits, test=Samples(digits.test.take(torch.arange(200))))).evaluate()
     assert partial.samples == 200
 
 
@@ -667,7 +667,7 @@ def test_samples_may_be_mappings_and_the_loss_the_models_own(digits, options):
     def named(samples):
         return Samples([{"x": x, "labels": y} for x, y in zip(*samples.take(torch.arange(300)), strict=True)])
 
-    plain = replace(digits, factory=lambda: nn.Linear(64, 10), test=digits.train)
+    plain = replace(digits, factory=lambda: nn.Linear(64, 10), test=Samples(digits.train.take(torch.arange(300))))
     own = replace(digits, factory=lambda: Own(64, 10), loss=loss, train=named(digits.train), test=named(digits.train))
     one, other = (a_trainer(task, indices=torch.arange(200), **options) for task in (plain, own))
     for t in range(3):
