@@ -6,6 +6,7 @@ from benchmarks import (  # noqa: F401  registers its commands
     crypto,
     delays,
     disk,
+    false_scores,
     flood,
     goodhart,
     hospitals,

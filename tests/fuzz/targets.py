@@ -51,6 +51,7 @@ from p2pnode.node.membership.founding import messages as founding
 from p2pnode.node.membership.founding.invitation import Invitation
 from p2pnode.node.membership.founding.roll import Memory, Roll, Seat
 from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified
+from p2pnode.node.rounds.scores import claims
 from p2pnode.protocols.ballots import Votes
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import SigningRequest, Slot
@@ -604,6 +605,14 @@ def _reads_update(data):
     return bool(valid)
 
 
+def _reads_scores(data):
+    claim = claims.decode(data[: claims.TRAILER_BYTES].ljust(claims.TRAILER_BYTES, b"\0"))
+    if claim is not None:
+        assert abs(claim.change or 0) <= claims.WORST
+        json.dumps(claims.over_all([claim.score] * 2).shown(), allow_nan=False)
+    return claim is not None
+
+
 def _reads_model_certificate(data):
     try:
         certificate = Certificate.load(_file(data))
@@ -684,6 +693,9 @@ TARGETS = {
     ),
     "masked-update": Target(masks.reads_payload, masks.payloads, masks.WORDS, masks.of_full_length),
     "sealed-seeds": Target(masks.reads_answer, masks.answers, masks.WORDS, masks.boxed),
+    "scores": Target(
+        _reads_scores, lambda: [claims.encode(claims.Claim(claims.Score(0.5, 9, {"f1": 0.5}), -3))], (b"\xff" * 8,)
+    ),
     "invitation": Target(
         _reads_invitation, lambda: [test_invitation.INVITATION.text.encode()], (b"_", b"\n", b"a"), _as_invitation
     ),

@@ -140,3 +140,16 @@ def test_keep_best_ends_with_the_personal_layers_and_statistics_of_the_best_roun
     results([waiting])
     for name, tensor in loops[0].model.state_dict().items():
         assert torch.equal(again.model.state_dict()[name], tensor), name
+
+
+@pytest.mark.parametrize(("losses", "best", "kinds"), [((3, 1, 2), 1, []), ((1, 2, 3), 0, ["no better"])])
+def test_keep_best_by_handed_in_scores_says_that_the_last_model_had_none(tmp_path, losses, best, kinds):
+    [home], loop = homes_for(model := a_model(), tmp_path, scoring={"keep_best": True}), Loop(model)
+    models = []
+    with loop.attach(home) as network:
+        for loss in losses:
+            network.score(loss=loss)
+            models.append(loop.vector)
+            loop.train(4)
+    assert torch.equal(loop.vector, models[best])
+    assert [verdict.kind for verdict in network.result.verdicts] == [*kinds, "not chosen"]

@@ -1,10 +1,13 @@
 """Measures the live model on a site's held-out data."""
 
+import math
 from collections.abc import Callable
 from typing import Protocol
 
 from p2pnode.errors import Interrupted
 from p2pnode.node.rounds.scores.claims import Score
+from p2pnode.sitedata.comparison import Scores
+from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.training.learner import Learner
 from p2pnode.training.scoring import Evaluation
 from p2pnode.training.trainer import Trainer
@@ -29,7 +32,7 @@ class Examiner(Protocol):
 
 
 class TrainerExaminer:
-    """Scores on the test data of a task, or on the first `limit` of them.
+    """Scores on the test data of a task, or on `limit` of them.
 
     Attributes:
         whole: the last evaluation on all of them.
@@ -47,10 +50,19 @@ class TrainerExaminer:
             raise Interrupted("the node stops")
         if whole:
             self.whole = seen
-        return Score(seen.loss, seen.samples, dict(seen.metrics), held_out=task.test is not task.train)
+        metrics = dict(seen.metrics)
+        if isinstance(task, SiteTask) and task.is_table and seen.samples == len(task.test) and math.isfinite(seen.loss):
+            metrics = _means(task.score(self._trainer.module))
+        return Score(seen.loss, seen.samples, metrics, held_out=task.test is not task.train)
 
     def local_score(self, step: int) -> None:
         """The trainer is back at θ. `compare` trains a model at the site alone."""
 
     def handed_in(self, step: int) -> None:
         """A task has no script."""
+
+
+def _means(scores: Scores) -> dict[str, float]:
+    """The measures of a table that are means over rows. AUC and R² of all rows do not follow from the sites'."""
+    means = {name: estimate.value for name, estimate in scores.estimates.items() if name == "Brier score"}
+    return {scores.measure: float(scores.values.mean()), **means}

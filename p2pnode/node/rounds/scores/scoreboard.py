@@ -36,6 +36,9 @@ from p2pnode.vectors import Vector
 
 FLATTERING = "This round was chosen on the same data, so its scores are flattering. Test it on other data."
 
+_LAST, _EARLIER, _UNOPPOSED = range(3)
+"""The model to export: the last one; or an earlier one, which has beaten it or lacks enough of its scores."""
+
 _RECORD, _CLOSED = "scores", "closing_scores"
 """Names in a checkpoint."""
 
@@ -112,7 +115,7 @@ class Scoreboard:
         self.pooling = CLOSING + terms.keep_best if pools else None
         self._exporting = CLOSING + terms.keep_best + pools if self._shared else None
         self._closed = np.zeros(1 + TRAILER_BYTES * len(self._names) if self._shared else 0, np.uint8)
-        """Whether an earlier round beat the last one, and each member's trailer on the exported model."""
+        """The model to export, and each member's trailer on the exported model."""
         self.record = Record()
         self.exported: Score | None = None
         self._own: Score | None = None
@@ -185,28 +188,23 @@ class Scoreboard:
     def apply(self, slot: Slot, trailers: Mapping[PeerId, bytes], model: Vector) -> bool:
         """Take a round's agreed trailers, before θ moves. Returns whether a checkpoint should follow."""
         step, best = slot.step, self.best
-        if slot.exchange == TRAINING and self.stop_at is not None:
-            return False
         if slot.exchange == self._exporting:
             for member, trailer in trailers.items():
                 self._closed[1:].reshape(-1, TRAILER_BYTES)[member] = np.frombuffer(trailer, np.uint8)
             return False
         claims = {self._names[member]: claim for member, one in trailers.items() if (claim := decode(one)) is not None}
-        expected = step % self.every == 0 or step in (self._terms.first_step, self._steps) or step in self.record.rounds
-        if len(claims) <= (0 if expected else self._terms.f):  # liars alone must not crowd out the record
-            return False
-        sites, changes = {name: one.score for name, one in claims.items()}, [one.change for one in claims.values()]
-        own = self.record.rounds.get(step, Entry()).own or sites.get(self._terms.me)  # a restart may have lost it
-        self.record.add(step, Entry(own, sites), best and best.round)
-        if best is not None and slot.exchange == self._choosing:
-            self._closed[0] = best.round is not None and not best.is_beaten(changes)
-        elif best is not None and best.challenge(step, model, changes, counts=step % self.every == 0):
+        own = self._record(step, {name: claim.score for name, claim in claims.items()})
+        changes, is_best = [claim.change for claim in claims.values()], False
+        if best is not None and slot.exchange == self._choosing and best.round is not None:
+            self._closed[0] = {True: _LAST, False: _EARLIER, None: _UNOPPOSED}[best.is_beaten(changes)]
+        elif best is not None and slot.exchange == TRAINING and self.stop_at is None:
+            is_best = best.challenge(step, model, changes, counts=step % self.every == 0)
+        if best is not None and is_best:
             best.keep_own(self._learner)
             self.record.kept, self.record.at_best = step, own and (step, own.loss)
+        if claims:
             self._publish(slot)
-            return bool(best.own)  # no peer can supply them after a crash
-        self._publish(slot)
-        return False
+        return is_best and best is not None and bool(best.own)  # no peer can supply these after a crash
 
     def closed(self, slot: Slot) -> None:
         """After `apply` in a closing round of scores."""
@@ -236,7 +234,13 @@ class Scoreboard:
             found += verdicts.of_own_scores(record, exported, keep_best=self.best is not None)
         found = found or list(verdicts.of_claims(record, claims, self._terms.f))
         if self.best is not None:
-            found += verdicts.of_the_choice(record, self._terms.f, chosen=self.best.round is not None)
+            step = None if self.best.round is None else self.exported_round
+            if step == 0 and not found:
+                found.append(verdicts.INITIAL)
+            mixed = self._learner.personal is not None and step not in (None, self._steps, record.kept)
+            found += verdicts.of_the_choice(
+                record, self._terms.f, step, unopposed=self._closed[0] == _UNOPPOSED, mixed=mixed
+            )
         if exported is None and not claims and self.exported_round not in record.rounds:
             found.append(verdicts.NOT_CHECKED)
         return found
@@ -265,6 +269,14 @@ class Scoreboard:
     def _score(self, step: int, *, whole: bool = False, common: bool = True) -> Score | None:
         with self._timed():
             return self._examiner.score(step, whole=whole, common=common)
+
+    def _record(self, step: int, sites: Mapping[str, Score]) -> Score | None:
+        """Note a round's claims, unless liars alone could crowd out the record with them. Returns the own score."""
+        expected = step % self.every == 0 or step in (self._terms.first_step, self._steps) or step in self.record.rounds
+        own = self.record.rounds.get(step, Entry()).own or sites.get(self._terms.me)  # a restart may have lost it
+        if len(sites) > (0 if expected else self._terms.f):
+            self.record.add(step, Entry(own, sites), self.best and self.best.round)
+        return own
 
     def _note(self, step: int, score: Score | None) -> None:
         if score is not None:

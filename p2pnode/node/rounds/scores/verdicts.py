@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Literal
 
-from p2pnode.node.rounds.scores.claims import WORST, Score, change, is_better
+from p2pnode.node.rounds.scores.claims import WORST, Score, change
 from p2pnode.node.rounds.scores.record import Record
 from p2pnode.sitedata.wording import listed
 
@@ -31,6 +31,12 @@ NOT_CHECKED = Verdict(
     "not checked",
     "nobody checked the model: this site has no score of it, and no peer shared one. Remedy: give "
     'attach(…, evaluate=function), where function(model) returns {"loss": …} on held-out data',
+)
+
+INITIAL = Verdict(
+    "no better",
+    "keep-best: no scored round beat the initial model, so that one is exported. The learning rate is probably too "
+    "high, or the sites scored too seldom. Remedy: check both",
 )
 
 
@@ -78,9 +84,7 @@ def of_claims(record: Record, exported: Mapping[str, Score], f: int) -> Iterator
     """The same by what these peers claim."""
     start = record.rounds[0].sites if 0 in record.rounds else {}
     both = [name for name in exported if name in start]
-    if is_better([1 if _is_no_better(exported[name], start[name]) else -1 for name in both], f) is False and (
-        len(both) > 2 * f
-    ):
+    if sum(_is_no_better(exported[name], start[name]) for name in both) > max(f, len(both) // 2):
         yield Verdict(
             "no better",
             "most peers find the exported model no better than the initial one. The learning rate is probably too high "
@@ -100,14 +104,25 @@ def of_claims(record: Record, exported: Mapping[str, Score], f: int) -> Iterator
         )
 
 
-def of_the_choice(record: Record, f: int, *, chosen: bool) -> Iterator[Verdict]:
-    """With `keep_best`: whether enough sites took part."""
+def of_the_choice(record: Record, f: int, step: int | None, *, unopposed: bool, mixed: bool) -> Iterator[Verdict]:
+    """With `keep_best`: whether the choice of this round is all that it should be.
+
+    Args:
+        unopposed: too few sites scored the last model.
+        mixed: this site lacks its personal layers of that round.
+    """
     most = max((len(entry.sites) for entry in record.rounds.values()), default=0)
     remedy = f"Remedy: let at least {2 * f + 1} sites score the model, and share their scores"
-    if not chosen:
+    if step is None:
         yield Verdict("not chosen", f"keep-best: too few sites shared scores, so the model is the last one. {remedy}")
     elif 0 < most <= 2 * f:
         yield Verdict("not chosen", f"keep-best: only {most} sites shared scores, so each had a veto. {remedy}")
+    elif unopposed:
+        found = f"too few sites scored the last model, so that of round {step} won without meeting it"
+        yield Verdict("not chosen", f"keep-best: {found}. {remedy}, by attach(…, evaluate=function)")
+    if mixed:
+        found = f"this site missed round {step}, so its personal layers are from a later one"
+        yield Verdict("not chosen", f"keep-best: {found}. Remedy: train them again on the exported model")
 
 
 def _lowest(scores: Mapping[int, Score]) -> tuple[int, Score | None]:
