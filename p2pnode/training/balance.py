@@ -32,9 +32,9 @@ counted so far. None: equal shares."""
 _POWER = 1 / 3
 """Of the counts in the draws. At 1, sites learn their rare classes slowly; at 0, they memorise a few samples."""
 
-_FLOOR = 0.05
-"""The floor of q, relative to that of a site with the network's shares. A higher one brings the skew back, and lowers
-the probability of a class that many sites lack."""
+_FLOOR, _FLOOR_PER_CLASS = 0.2, 0.025
+"""The floor of q, relative to that of a site with the network's shares. Below it, classes that never meet at a site
+are told apart slowly. But it lowers the probability of a class that many sites lack, so it is less with few classes."""
 
 _UNREPORTED = 0.1
 """The share of a class that only this site knows of, relative to its share here."""
@@ -143,7 +143,7 @@ class Balance:
             for one in (given, self.counts, self._drawn)
         )
         common = torch.where(common > 0, common, _UNREPORTED * own)
-        floor = _FLOOR * common**_POWER / (common**_POWER).sum()
+        floor = min(_FLOOR, _FLOOR_PER_CLASS * classes) * common**_POWER / (common**_POWER).sum()
         return torch.where(common > 0, torch.maximum(drawn, floor) / common, 1).log()
 
     def adjust(self, logits: Tensor) -> Tensor:
