@@ -16,7 +16,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.training.balance import Balance, Shares, counts_of, require_classes
 from p2pnode.training.batches import Batch, channels_last, moved
 from p2pnode.training.custom.read_ahead import ReadAhead
-from p2pnode.training.partition import Stream, batch, growing_batch_size
+from p2pnode.training.partition import Stream, batch, cumulative, growing_batch_size, weighted_batch
 from p2pnode.training.privacy import PrivateSums
 from p2pnode.training.randomness import Seeder
 from p2pnode.training.task import Task
@@ -53,8 +53,8 @@ class MiniBatches:
                 f"local_batch: {schedule.local_batch} samples cannot be drawn from this node's {len(indices)}. "
                 f"Remedy: choose {len(indices)} or fewer; local_batch in its node.toml is for this node alone"
             )
-        self._weights = None if task.train.weights is None else task.train.weights[indices]
-        if self._weights is not None and not self._weights.any():
+        weights = None if task.train.weights is None else task.train.weights[indices]
+        if weights is not None and not weights.any():
             raise ConfigError(
                 "data: its sampler gives weight 0 to all of this node's samples. Remedy: leave such samples out"
             )
@@ -62,8 +62,9 @@ class MiniBatches:
         """The loss in training."""
         if schedule.balance and task.may_balance:
             schedule.require_balance()
-            self._balance = Balance(require_classes(task.train)[indices], _shares(task, schedule), self._weights)
-            self._weights, self.loss = self._balance.weights, self._balance.adjusted(task.loss)
+            self._balance = Balance(require_classes(task.train)[indices], _shares(task, schedule), weights)
+            weights, self.loss = self._balance.weights, self._balance.adjusted(task.loss)
+        self._cumulative = None if weights is None else cumulative(weights)
         self._task = task
         self._indices = indices
         self._seed = seed
@@ -144,7 +145,9 @@ class MiniBatches:
     def _drawn(self, t: int) -> Tensor:
         part = len(self._indices)
         size = growing_batch_size(part, self._size, t) if self._grow else self._size
-        return batch(part, size, self._seed, self._node, t, self._weights)
+        if self._cumulative is not None:
+            return weighted_batch(self._cumulative, size, self._seed, self._node, t)
+        return batch(part, size, self._seed, self._node, t)
 
     def features(self, features: Batch) -> Batch:
         """Features on the device, in the layout that the task wants."""

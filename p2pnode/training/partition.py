@@ -79,11 +79,22 @@ def batch(samples: int, size: int, seed: int, node: int, t: int, weights: Tensor
     Args:
         weights: (samples,) ≥ 0, not all 0. Positions are then drawn in proportion to them, and may repeat.
     """
-    rng = np.random.default_rng(seed_sequence(seed, Stream.BATCH, node, t))
     if weights is not None:
-        shares = weights.double().cumsum(0)
-        return torch.searchsorted(shares / shares[-1], torch.from_numpy(rng.random(size)), right=True)
+        return weighted_batch(cumulative(weights), size, seed, node, t)
+    rng = np.random.default_rng(seed_sequence(seed, Stream.BATCH, node, t))
     return torch.from_numpy(rng.choice(samples, size, replace=False, shuffle=False))
+
+
+def cumulative(weights: Tensor) -> Tensor:
+    """The share of the weights up to each one; float64."""
+    sums = weights.double().cumsum(0)
+    return sums / sums[-1]
+
+
+def weighted_batch(shares: Tensor, size: int, seed: int, node: int, t: int) -> Tensor:
+    """`batch` for `cumulative` weights, without a pass over all samples."""
+    rng = np.random.default_rng(seed_sequence(seed, Stream.BATCH, node, t))
+    return torch.searchsorted(shares, torch.from_numpy(rng.random(size)), right=True)
 
 
 def growing_batch_size(samples: int, least: int, t: int) -> int:
