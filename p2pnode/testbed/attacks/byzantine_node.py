@@ -258,7 +258,11 @@ class ByzantineNode:
         extra = self._extra_messages(slot) if proposed is not None else []
         own = self._vectors.get(proposed) if proposed is not None else None
         if attacks and own is not None:
-            return self._attack(slot, {self._me: from_wire(own)}) + extra
+            searches = (strategy := self._strategy(slot)) and strategy.wants_peers and slot == Slot(slot.step)
+            return (
+                self._attack(slot, {self._me: from_wire(own), **(self._forecast(slot.step) if searches else {})})
+                + extra
+            )
         if proposed is not None and "forge" in self._attacks:
             return [*extra, *self._send_own_to_the_rest(), effect]
         return [effect, *extra]
