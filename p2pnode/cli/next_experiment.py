@@ -17,6 +17,7 @@ from p2pnode.cli.founding import Site
 from p2pnode.cli.genesis_options import Exchange, Learning, flatten_options, genesis_values
 from p2pnode.cli.members import NewF
 from p2pnode.config import scoring
+from p2pnode.config.class_shares import AGREED
 from p2pnode.config.disclosure import repetition_note
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.home import Home, load_genesis, load_member
@@ -74,8 +75,8 @@ def propose(
     recipe = recipe or (None if fresh else present.recipe.name)
     if not fresh:
         kept = {**dict(present), **dict(present.training)}
-        if not same_task or "balance" in given or recipe != present.recipe.name:
-            del kept["class_shares"]  # their default follows the task and the recipe
+        if kept["class_shares"] == AGREED or ("balance" in given and not learning.balance):
+            del kept["class_shares"]  # their default follows the recipe
         for name in scoring.not_to_keep(kept, given, same_recipe=recipe == present.recipe.name):
             del kept[name]
         learning = _keeping(learning, kept, given | {"task", *_SCHEDULE})
