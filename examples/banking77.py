@@ -5,6 +5,8 @@
 Adam divides by the noise of its small batches, so the mean of the sites' updates is shorter than a step on pooled data.
 `--outer-lr 1` makes up for that in this short run. Leave it out where the learning rate is already near its limit.
 
+With `--balance` after the folder, each site corrects for its skew of intents, and an attacker costs less.
+
 It needs the extra `transformers`. The folder has train.csv, test.csv and categories.json of Banking77, from
 https://github.com/PolyAI-LDN/task-specific-datasets (CC BY 4.0; Casanueva et al., arXiv 2003.04807).
 """
@@ -26,6 +28,8 @@ parser.add_argument("--intents", type=int, default=20)
 parser.add_argument("--steps", type=int, default=120)
 parser.add_argument("--batch", type=int, default=8)
 parser.add_argument("--lr", type=float, default=2e-4)
+parser.add_argument("--frozen", type=int, help="keep the embeddings and so many of the six layers fixed")
+parser.add_argument("--balance", action="store_true")
 parser.add_argument("--bf16", action="store_true")
 parser.add_argument("--cpu", action="store_true")
 
@@ -44,8 +48,12 @@ def make_trainer(options: argparse.Namespace) -> Trainer:
                 if row["category"] in intents
             ]
 
+    model = AutoModelForSequenceClassification.from_pretrained(options.model, num_labels=len(intents))
+    if options.frozen is not None:
+        model.base_model.embeddings.requires_grad_(False)
+        model.base_model.encoder.layer[: options.frozen].requires_grad_(False)
     return Trainer(
-        AutoModelForSequenceClassification.from_pretrained(options.model, num_labels=len(intents)),
+        model,
         TrainingArguments(
             "runs/trainer",
             max_steps=options.steps,
@@ -64,9 +72,15 @@ def make_trainer(options: argparse.Namespace) -> Trainer:
 
 
 if __name__ == "__main__":
-    trainer = make_trainer(parser.parse_args())
+    options = parser.parse_args()
+    trainer = make_trainer(options)
     data = trainer.train_dataset  # a real site loads only its own
     trainer.train_dataset = [data[i] for i in p2pnode.shard([sample["labels"] for sample in data])]
+    if options.balance:  # Trainer takes no sampler, so all samples are drawn beforehand
+        own = trainer.train_dataset
+        labels, draws = [sample["labels"] for sample in own], options.steps * options.batch
+        sampler, trainer.compute_loss_func = p2pnode.balance(labels, draws=draws)
+        trainer.train_dataset = [own[i] for i in sampler]
     trainer.add_callback(P2PNodeCallback())
     trainer.train()
     print(trainer.evaluate())
