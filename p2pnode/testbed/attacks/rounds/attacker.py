@@ -61,7 +61,7 @@ class RoundAttacker:
         self._updates = updates
         self._sign = sign
         self._attacks = frozenset(attacks).union(["split"] if "two-sums" in attacks else ())
-        self._opening = FalseOpening(rounds, attacks, colluders, self._hold, random)
+        self._opening = FalseOpening(rounds, attacks, colluders, self._hold, work.replica.plan.piece_bytes, random)
         self._equivocates_from = attacks.get("equivocate", inf)
         self._delays = Delays(rounds, attacks, colluders)
         self._colluders = colluders

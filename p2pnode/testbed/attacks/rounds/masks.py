@@ -166,7 +166,10 @@ def false_updates(
 
 
 class FalseOpening:
-    """Filters the events and effects of one node. `hold` serves a prefix and bytes to any peer, under their digest."""
+    """Filters the events and effects of one node. `hold` serves a prefix and bytes to any peer, under their digest.
+
+    `piece_bytes` is the real length of a piece. The simulator's rounds see a nominal one.
+    """
 
     def __init__(
         self,
@@ -174,10 +177,11 @@ class FalseOpening:
         attacks: Collection[str],
         colluders: Collection[PeerId],
         hold: Callable[[bytes, Payload], Digest],
+        piece_bytes: int,
         random: Random,
     ) -> None:
         self._rounds, self._attacks, self._colluders = rounds, frozenset(attacks), colluders
-        self._hold, self._random = hold, random
+        self._hold, self._piece_bytes, self._random = hold, piece_bytes, random
         self._honest = tuple(member for member in rounds.party.committee.members if member not in colluders)
         self._proposed: SignedHeader | None = None
         self._echoes: dict[PeerId, Signature] = {}
@@ -214,7 +218,7 @@ class FalseOpening:
             case Seeds(origin, sealed) if "false-seeds" in self._attacks:
                 return Seeds(origin, self._random.randbytes(len(sealed)))
             case Pieces(digests) if "false-piece" in self._attacks and slot == self._rounds.position:
-                zeros = np.zeros(self._rounds.plan.piece_bytes - PREFIX_BYTES, np.uint8)  # the same for all colluders
+                zeros = np.zeros(self._piece_bytes - PREFIX_BYTES, np.uint8)  # the same for all colluders
                 return Pieces((self._hold(bytes(PREFIX_BYTES), zeros),) * len(digests))
         return body
 

@@ -109,7 +109,7 @@ class FalseUpdates:
         """With the trailer of the node's `own` update, or an empty one."""
         if slot.exchange != TRAINING:
             return update
-        trailer = np.zeros(self._rounds.plan.update_bytes[TRAINING] - self._body_bytes, np.uint8)
+        trailer = np.zeros(self._work.replica.plan.update_bytes[TRAINING] - self._body_bytes, np.uint8)
         if own is not None and len(trailer):
             trailer = self._work.log.read(slot, own)[-len(trailer) :]
         return np.concatenate([update, trailer])

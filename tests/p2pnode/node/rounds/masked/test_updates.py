@@ -1,0 +1,70 @@
+"""The bound follows the honest updates at once, and weights act before the rounding."""
+
+from random import Random
+
+import numpy as np
+import pytest
+
+from p2pnode.config.genesis import Training
+from p2pnode.config.recipe import build_recipe
+from p2pnode.masking.opening import summed
+from p2pnode.masking.scheme import Scheme
+from p2pnode.node.rounds.masked.member import MaskingMember
+from p2pnode.node.rounds.masked.updates import MaskedUpdates, Opened
+from p2pnode.protocols.committee import Committee
+from p2pnode.updates.common_model import CommonModel
+from p2pnode.updates.payload import Claim
+from tests.masking import KEYS, NETWORK, SECRETS, opened
+
+D = 200
+UNIT = np.full(D, D**-0.5, np.float32)
+
+
+class Sites:
+    def __init__(self, n, f, average_samples=None):
+        self.scheme, random = Scheme(n, f, 1, D), Random(0).randbytes
+        members = (MaskingMember(self.scheme, NETWORK, me, SECRETS[me], KEYS[:n], random) for me in range(n))
+        self.sites = [MaskedUpdates(member, average_samples) for member in members]
+        self.recipe = build_recipe("consensus", Committee(n, f), secure_aggregation=True, outer_momentum=0.0)
+
+    def move(self, updates, claims=None):
+        """The change of the model in a round."""
+        payloads, training = {}, Training(steps=9, local_batch=1, momentum=0.0, lr=1.0)
+        for site, update, claim in zip(self.sites, updates, claims or [Claim()] * len(updates), strict=True):
+            data = site.take(7, left := update.astype(np.float32), claim)
+            assert not left.any(), "nothing carries over into another sum"
+            payloads[site.member.me] = site.member.parse(7, site.member.me, data)
+        trained = summed(self.scheme, payloads)
+        for site in self.sites:
+            site.opened = Opened(tuple(trained), opened(self.scheme, trained)) if trained else None
+            model = CommonModel(np.zeros(D, np.float32), self.recipe, training, self.scheme.f)
+            assert list(site.advance(7, model)) == list(trained)
+        return model.vector
+
+
+@pytest.mark.parametrize(("n", "f"), [(3, 0), (5, 1)])
+def test_first_round_warm_up_and_jumps_of_the_rate_lose_no_step(n, f):
+    sites = Sites(n, f)
+    for rate in (0.0, 1e-7, 2e-7, 1e-3, 0.0, 50.0, 5.0, 5.0):
+        assert sites.move([rate * UNIT] * n) @ UNIT == pytest.approx(rate, rel=0.04)
+
+
+def test_attacker_moves_the_model_no_further_than_an_honest_member():
+    sites, sideways = Sites(5, 1), UNIT * np.resize([1, -1], D)
+    for _ in range(3):
+        assert sites.move([UNIT] * 4 + [1e30 * sideways]) @ sideways == pytest.approx(1 / 5, rel=0.04)
+
+
+def test_weights_by_samples_give_the_weighted_mean():
+    sites, updates, samples = Sites(3, 0, average_samples=20), np.eye(3, D), (10, 15, 35)
+    for _ in range(2):
+        moved = sites.move(updates, [Claim(1, count) for count in samples])
+    assert moved[:3] == pytest.approx([count / 60 for count in samples], rel=0.01)
+    assert not moved[3:].any()
+
+
+def test_round_with_too_few_updates_changes_nothing_and_one_abstainer_has_no_veto():
+    sites, idle = Sites(5, 1), Claim(0)
+    assert sites.move([UNIT] * 5, [Claim()] * 3 + [idle] * 2) @ UNIT == pytest.approx(1, rel=0.04)
+    assert not sites.move([9 * UNIT] * 5, [Claim()] * 2 + [idle] * 3).any()
+    assert sites.sites[0].bound[0] == 1
