@@ -41,6 +41,7 @@ nav:
       - how-to/site-data.md
       - how-to/speed.md
       - how-to/privacy.md
+      - how-to/secure-aggregation.md
       - how-to/scores.md
       - how-to/certify.md
       - how-to/ports.md

@@ -14,6 +14,7 @@ from benchmarks import (  # noqa: F401  registers its commands
     link,
     local_sgd,
     loops,
+    marks,
     monitoring,
     nonlinear,
     overlap,

@@ -93,6 +93,8 @@ def main() -> None:
 
     scripts/bench secure-aggregation           a member's time for masks; with --flower, beside Flower's SecAgg+
 
+    scripts/bench marks-in-sums                how often masked sums show which site has a word
+
     scripts/bench taggants                     audits of models that were trained on signed data
 
     scripts/bench poisons                      accuracy with 0 to 3 % of poisons, undefended and defended

@@ -13,13 +13,13 @@ from importlib import import_module
 from importlib.metadata import version
 
 import numpy as np
-from flwr.common import ndarrays_to_parameters
-from flwr.common.secure_aggregation.secaggplus_constants import Key
-
-client = import_module("flwr.client.mod.secure_aggregation.secaggplus_mod")
 
 
 def one_round(clients: int, parameters: int) -> dict[str, object]:
+    from flwr.common import ndarrays_to_parameters
+    from flwr.common.secure_aggregation.secaggplus_constants import Key
+
+    client = import_module("flwr.client.mod.secure_aggregation.secaggplus_mod")
     settings = {
         Key.SAMPLE_NUMBER: clients,
         Key.SHARE_NUMBER: clients,

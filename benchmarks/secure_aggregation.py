@@ -6,6 +6,7 @@ Neither side has a network. Their rounds alternate, and each figure is the media
 
 import json
 import os
+import shutil
 import statistics
 import subprocess
 import time
@@ -22,6 +23,7 @@ import typer
 
 from benchmarks.app import AsJson, BenchFailed, Quick, Repeats, app, report, tracked
 from p2pnode.config.keys import NodeKey
+from p2pnode.errors import ConfigError
 from p2pnode.masking.opening import Opening, piece
 from p2pnode.masking.origin import mask
 from p2pnode.masking.payload import Payload
@@ -35,7 +37,7 @@ MEMBERS, ME = 5, 2
 
 Flower = Annotated[
     Path | None,
-    typer.Option(exists=True, dir_okay=False, help="The Python of an environment with flwr. Default: no comparison."),
+    typer.Option(help="The Python of an environment with flwr. Default: no comparison."),
 ]
 
 
@@ -69,6 +71,8 @@ def secure_aggregation(
     flower: Flower = None, repeats: Repeats = None, quick: Quick = False, as_json: AsJson = False
 ) -> None:
     """A member's time, bytes and memory for masks, compared with Flower's SecAgg+."""
+    if flower is not None and not shutil.which(flower):
+        raise ConfigError(f"--flower {flower}: no such program. Name the Python of an environment with flwr.")
     rows = _measure(QUICK_SIZES if quick else SIZES, repeats or (QUICK_REPEATS if quick else REPEATS), flower)
     report(rows, as_json, f"Secure aggregation at one of {MEMBERS} members")
 

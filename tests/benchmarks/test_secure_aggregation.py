@@ -2,6 +2,7 @@ import pytest
 
 from benchmarks.app import BenchFailed
 from benchmarks.secure_aggregation import QUICK_SIZES
+from p2pnode.errors import ConfigError
 
 
 def program(tmp_path, text):
@@ -21,3 +22,5 @@ def test_member_is_compared_with_the_client(bench, tmp_path):
 def test_environment_without_flower_is_reported(bench, tmp_path):
     with pytest.raises(BenchFailed, match="Install flwr"):
         bench("secure-aggregation", "--flower", program(tmp_path, "exit 1"))
+    with pytest.raises(ConfigError, match="no such program"):
+        bench("secure-aggregation", "--flower", str(tmp_path / "missing"))
