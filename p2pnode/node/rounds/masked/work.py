@@ -149,7 +149,9 @@ class MaskedWork(RoundWork):
     def _recorded(self, own: MasksSummed) -> tuple[dict[int, Payload], dict[int, Seeds]]:
         """The summed payloads without their y, and the member's seeds of each."""
         assert own.record is not None
-        member, payloads, seeds = self.member, {}, {}
+        member = self.member
+        payloads: dict[int, Payload] = {}
+        seeds: dict[int, Seeds] = {}
         for origin, head, sealed in heads_in(self.log.read(own.slot, own.record)):
             payload = Payload(member.scheme, member.place(own.slot.step, origin), np.frombuffer(head, np.uint8))
             payloads[origin] = payload

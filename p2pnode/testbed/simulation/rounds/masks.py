@@ -125,8 +125,8 @@ class MaskChecker:
         for index, seed in self._all_seeds(payload).items():
             if any(seed in known for known in self._forbidden):
                 raise Violation("fresh masks", f"{me} uses a seed for the second time")
-            for member in self._sets[index]:
-                self._forbidden[member].add(seed)
+            for lacking in self._sets[index]:
+                self._forbidden[lacking].add(seed)
         for member, box in zip(self.members, data[layout.boxes].reshape(self.scheme.n, -1), strict=True):
             content = unbox(
                 "payload", box.tobytes(), data[layout.sender].tobytes(), payload.place, member.me, member.secret

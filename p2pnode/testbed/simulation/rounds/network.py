@@ -201,7 +201,7 @@ class RoundNetwork(PacedNetwork):
             rounds, partials, None if attacks else EvidencePool(party, disk.evidence), self._succession
         )
         if attacks:
-            liars, shown = scenario.byzantine_members, self.mask_checks and self.mask_checks.shown
+            liars, shown = scenario.byzantine_members, None if self.mask_checks is None else self.mask_checks.shown
             engine.handler = round_attacker(rounds, work, recipe, disk.sign_anything, attacks, liars, self.seed, shown)
         return NodeCore(party, engine, partials, scores, inf, self._changes(engine))
 
