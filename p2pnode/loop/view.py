@@ -146,7 +146,7 @@ class View:
     def _before_pass(self, layer: nn.Module, _: object) -> None:
         if torch.compiler.is_compiling() or self._held:
             return
-        if torch.jit.is_tracing():  # type: ignore[attr-defined,no-untyped-call]
+        if torch.jit.is_tracing():
             self._seen[layer, layer.training] = self._steps  # the check of the trace must get the same weights
         elif torch.is_grad_enabled():
             self.hide()
