@@ -59,7 +59,7 @@ def balance(
     """Correct your own loop for this site's skew of labels: `sampler, loss = p2pnode.balance(labels)`.
 
     Call it before `attach`, and train with both. The model's plain outputs are then calibrated for the shares of the
-    classes in the whole network; see `--class-shares`.
+    classes in the whole network; see `--class-shares`. Without `attach`, they are for equal shares.
 
     Args:
         labels: the class of each of this site's training samples, numbered from 0, in the order of its data set.

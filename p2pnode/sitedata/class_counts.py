@@ -26,8 +26,8 @@ _SUM = np.dtype("<u8")
 _SPREADS = 2.0
 """How far a site may be above the (f+1)-th largest, in distances of the (f+1)-th farthest site from the median."""
 
-_LIMITED = 0.5
-"""A site is told if the network counts less than this part of its samples of a class."""
+_OFF = 0.15
+"""The sites are told if the limits change the share of a class by more than this part of it."""
 
 
 def report(counts: Sequence[float]) -> bytes:
@@ -78,18 +78,27 @@ class CommonCounts:
         return report(self._own)
 
     def combine(self, payloads: Sequence[bytes], f: int) -> bytes:
-        return combine(payloads, f)
+        result = combine(payloads, f)
+        counted, reported = (np.frombuffer(one, _SUM).astype(float) for one in (result, combine(payloads, 0)))
+        counted, reported = counted / (counted.sum() or 1), reported / (reported.sum() or 1)
+        worst = int((errors := np.abs(counted - reported) / np.maximum(counted, 1e-9)).argmax())
+        if errors[worst] > _OFF:
+            self._doubt(
+                f"the sites report that {reported[worst]:.2%} of all samples are of class {worst}, but the network "
+                f"counts {counted[worst]:.2%}: it limits a report that is far from the others, as it may be false"
+            )
+        return result
 
     def apply(self, result: bytes) -> None:
-        common = tuple(map(float, np.trim_zeros(np.frombuffer(result, _SUM), "b").tolist())) or self._own
-        if common == self._common:
-            return
-        self._common = common
-        for number, (own, counted) in enumerate(zip(self._own, (*common, *[0] * len(self._own)), strict=False)):
-            if counted < _LIMITED * own:
-                self._warn(
-                    f"this site has {own:,.0f} samples of class {number}, but the network counts {counted:,.0f} in "
-                    "all: it limits a report that is far from the others, and omits a late one. Probabilities are for "
-                    "the shares that it counts. Remedy: state the true ones by --class-shares"
-                )
-                return
+        counted = np.frombuffer(result, _SUM)
+        self._common = tuple(map(float, np.trim_zeros(counted, "b").tolist())) or self._own
+        if len(lost := np.flatnonzero(counted[: len(self._own)] < np.array(self._own) / 2)):
+            self._doubt(
+                f"this site has {self._own[lost[0]]:,.0f} samples of class {lost[0]}, but the network counts "
+                f"{counted[lost[0]]:,} in all: this site's report came late, or was limited"
+            )
+
+    def _doubt(self, cause: str) -> None:
+        """Warn once."""
+        warn, self._warn = self._warn, lambda _: None
+        warn(f"{cause}. Probabilities are for the counted shares. Remedy: state the true ones by --class-shares")

@@ -137,10 +137,9 @@ class Balance:
                 f"class_shares: {len(shares)} numbers, but the model has outputs for {classes} classes. Remedy: give "
                 "one for each class"
             )
-        given = torch.ones(classes) if shares is None else torch.tensor(shares[:classes])  # a liar may report more
+        given = self.counts.new_tensor([1.0] * classes if shares is None else shares[:classes])  # a liar may count more
         common, own, drawn = (
-            functional.pad(one.double() / (one.sum() or 1), (0, classes - len(one)))
-            for one in (given, self.counts, self._drawn)
+            functional.pad(one / (one.sum() or 1), (0, classes - len(one))) for one in (given, self.counts, self._drawn)
         )
         common = torch.where(common > 0, common, _UNREPORTED * own)
         floor = min(_FLOOR, _FLOOR_PER_CLASS * classes) * common**_POWER / (common**_POWER).sum()

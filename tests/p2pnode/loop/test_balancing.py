@@ -1,5 +1,7 @@
 """A script's sampler and loss follow the shares of the classes in its network."""
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 from torch import nn
@@ -7,6 +9,7 @@ from torch.nn import functional
 
 import p2pnode
 from p2pnode.errors import ConfigError
+from p2pnode.loop import balancing
 from tests.loops import homes_for, results, started, warnings_of
 
 AGREED = {"balance": True, "class_shares": "agreed"}
@@ -68,3 +71,16 @@ def test_ranks_draw_different_samples(monkeypatch):
 def test_labels_must_be_numbered_classes(labels):
     with pytest.raises(ConfigError, match="Remedy"):
         p2pnode.balance(labels)
+
+
+def test_other_ranks_take_the_shares_of_rank_0():
+    sent, logits = [], torch.zeros(1, 3)
+    first = p2pnode.balance([0, 1]).loss
+    balancing.active().shares = (5.0, 1.0, 2.0)
+    balancing.share(SimpleNamespace(several=True, leads=True, numbers=lambda one: [one], tensors=sent.extend))
+    second = p2pnode.balance([0, 1]).loss
+    assert not torch.equal(first.adjust(logits), second.adjust(logits))
+    balancing.share(
+        SimpleNamespace(several=True, leads=False, numbers=lambda _: [1], tensors=lambda own: own[0].copy_(sent[0]))
+    )
+    assert torch.equal(first.adjust(logits), second.adjust(logits))

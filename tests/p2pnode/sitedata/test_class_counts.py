@@ -39,12 +39,19 @@ def test_liar_moves_a_risk_of_two_percent_by_less_than_a_third(lie):
     assert ill / (healthy + ill) == pytest.approx(0.0205, rel=0.3)
 
 
-def test_site_whose_report_is_limited_is_told_once():
+@pytest.mark.parametrize(
+    ("own", "others", "words"),
+    [
+        ([982, 18], [[982, 18], *ALIKE], None),
+        ([982, 18], [[982, 18], *ALIKE[1:], [400, 600]], "report that 13.60% of all samples are of class 1"),
+        ([3996, 4], [[3996, 4], *ALIKE], "report that 1.07% of all samples are of class 1"),
+        ([400, 600], ALIKE, "this site has 600 samples of class 1"),
+    ],
+    ids=["alike", "an outlier", "a large site", "late"],
+)
+def test_site_is_told_once_if_the_counted_shares_are_not_the_reported_ones(own, others, words):
     notes = []
-    site = CommonCounts([400, 600], notes.append)
-    result = site.combine([site.propose(), *map(report, ALIKE)], 1)
-    site.apply(result)
-    site.apply(result)
-    (note,) = notes
-    assert "600 samples of class 1" in note
-    assert "--class-shares" in note
+    site = CommonCounts(own, notes.append)
+    for _ in range(2):
+        site.apply(site.combine([*map(report, others)], 1))
+    assert [words in note and "--class-shares" in note for note in notes] == [True] * bool(words)
