@@ -38,6 +38,7 @@ nav:
       - how-to/install.md
       - how-to/choose-a-recipe.md
       - how-to/unequal-sites.md
+      - how-to/skewed-labels.md
       - how-to/site-data.md
       - how-to/speed.md
       - how-to/privacy.md
