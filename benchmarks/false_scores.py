@@ -112,7 +112,7 @@ def _workers(
     members = [MemberSpec(f"node{i}", f"127.0.0.1:{i + 1}", {"device": "cpu", "threads": 1}) for i in range(_SITES)]
     initial = weights.to_safetensors(start, {}, start=True)
     create_network(folder, members, {**values, "recipe": recipe, "training": training}, initial)
-    log = structlog.make_filtering_bound_logger(logging.CRITICAL)(None, [], {})
+    log = structlog.wrap_logger(None, wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     for site, member in enumerate(members):
         own = partition(labels[:_TRAINING_ROWS], site, _SITES, seed, alpha)
         train, test = ((images[rows], labels[rows]) for rows in (own[torch.arange(len(own)) % 5 > 0], own[::5]))

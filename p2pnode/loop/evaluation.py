@@ -140,7 +140,7 @@ class Evaluator:
             raise error
         if error is not None:
             self._warn(f"{error}. The training goes on without this score")
-        return score and (position.round, score)
+        return None if score is None else (position.round, score)
 
     def _call(self, position: Position) -> tuple[Score | None, ConfigError | None]:
         """All ranks have an error if rank 0 has one."""

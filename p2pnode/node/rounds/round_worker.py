@@ -196,7 +196,7 @@ class RoundWorker(Worker, LearningReplica):
             self.work.judge_round(self._steps, updates=1, counted=1)  # a later divergence has not ruined this model
         if isinstance(self._examiner, TrainerExaminer):
             return self._note_evaluation(self._steps, self._examiner.whole)
-        return self._note_evaluation(self._steps, scores.exported and scores.exported.as_evaluation())
+        return self._note_evaluation(self._steps, None if scores.exported is None else scores.exported.as_evaluation())
 
     def _warn_once(self, event: str, reason: str) -> None:
         if event not in self._warned:

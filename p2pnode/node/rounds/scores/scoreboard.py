@@ -201,7 +201,7 @@ class Scoreboard:
             is_best = best.challenge(step, model, changes, counts=step % self.every == 0)
         if best is not None and is_best:
             best.keep_own(self._learner)
-            self.record.kept, self.record.at_best = step, own and (step, own.loss)
+            self.record.kept, self.record.at_best = step, None if own is None else (step, own.loss)
         if claims:
             self._publish(slot)
         return is_best and best is not None and bool(best.own)  # no peer can supply these after a crash
@@ -228,7 +228,7 @@ class Scoreboard:
 
     def verdicts(self, exported: Score | None) -> list[Verdict]:
         """On the exported model, of which this is the score from `conclude`."""
-        record, found = self.record, []
+        record, found = self.record, list[Verdict]()
         claims = {name: score for name, score in self.final_claims.items() if name != self._terms.me}
         if exported is not None:
             found += verdicts.of_own_scores(record, exported, keep_best=self.best is not None)
@@ -270,18 +270,22 @@ class Scoreboard:
         with self._timed():
             return self._examiner.score(step, whole=whole, common=common)
 
+    @property
+    def _best_round(self) -> int | None:
+        return None if self.best is None else self.best.round
+
     def _record(self, step: int, sites: Mapping[str, Score]) -> Score | None:
         """Note a round's claims, unless liars alone could crowd out the record with them. Returns the own score."""
         expected = step % self.every == 0 or step in (self._terms.first_step, self._steps) or step in self.record.rounds
         own = self.record.rounds.get(step, Entry()).own or sites.get(self._terms.me)  # a restart may have lost it
         if len(sites) > (0 if expected else self._terms.f):
-            self.record.add(step, Entry(own, sites), self.best and self.best.round)
+            self.record.add(step, Entry(own, sites), self._best_round)
         return own
 
     def _note(self, step: int, score: Score | None) -> None:
         if score is not None:
-            self._own, best = score, self.best and self.best.round
-            self.record.add(step, replace(self.record.rounds.get(step, Entry()), own=score), best)
+            self._own = score
+            self.record.add(step, replace(self.record.rounds.get(step, Entry()), own=score), self._best_round)
             self._measured(step, score)
             self._publish(Slot(step))
 
@@ -295,7 +299,7 @@ class Scoreboard:
             score = self._score(best.round, common=False)
         finally:
             self._learner.adopt(torch.from_numpy(model))
-        self.record.at_best = score and (best.round, score.loss)
+        self.record.at_best = None if score is None else (best.round, score.loss)
 
     def _publish(self, position: Slot, *, final: bool = False) -> None:
         best, last = self.best, Entry(self.exported, self.final_claims)
@@ -304,7 +308,7 @@ class Scoreboard:
             "every": self.every,
             "shared": self._shared,
             "rounds": [entry.shown(step) for step, entry in sorted(self.record.rounds.items())],
-            "final": last.shown(self.exported_round) if final and last != Entry() else None,
+            "final": last.shown(min(self.exported_round, position.step)) if final and last != Entry() else None,
             "best": None if best is None or best.round is None else {"round": chosen, "note": FLATTERING},
             "stopped_after": best and best.stopped_after,
         }
