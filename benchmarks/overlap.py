@@ -22,6 +22,7 @@ from p2pnode.cli.options import names, one_of
 from p2pnode.config.genesis import RecipeSettings, Training
 from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.protocols.committee import Committee
+from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.testnet.netns import NetnsProvider
 from p2pnode.testbed.testnet.provider import PORTS
 from p2pnode.training.overlap import Overlap
@@ -159,7 +160,7 @@ def _learn(task: Task, settings: RecipeSettings, training: Training, ahead: int,
     for t in range(training.steps):
         slot, updates = sites[0].position, {}
         for member, replica in enumerate(sites):
-            updates[member] = replica.propose(slot, lambda: False)
+            updates[PeerId(member)] = replica.propose(slot, lambda: False)
             steps.wait_for(recipe.local_steps + ahead * ((t + 1 < training.steps) - (t > 0)))
         for replica in sites:
             replica.apply(slot, updates)

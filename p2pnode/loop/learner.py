@@ -152,6 +152,7 @@ class LoopLearner:
             self._progress.set_aside(self.exchanged)
             self._outcome = None
             self._write(outcome)
+            self._own = self._copy_own()  # those with which this model is scored
 
     def _write(self, vector: Tensor) -> None:
         self._model.write(vector)

@@ -300,8 +300,10 @@ class Trainer:
     def overlap(self, overlap: Overlap | None) -> None:
         """See `Learner.overlap`."""
         self._halt()
-        if self._ahead is not None and self._ahead.awaits_model and self.private is not None:
-            self._optimiser.restore({})  # it knows the gradients of an update that may be lost, and made again
+        if (ahead := self._ahead) is not None and ahead.began:
+            self.abandon_step()
+            if ahead.awaits_model and self.private is not None:
+                self._optimiser.restore({})  # it knows the gradients of an update that may be lost, and made again
         self._ahead = None if overlap is None else RunAhead(overlap, self._model, self._local_step, self.notices.add)
 
     def _local_step(self, t: int, taken: int, start: Tensor) -> None:

@@ -12,9 +12,9 @@ from p2pnode.errors import ConfigError
 from p2pnode.loop import ranks
 from p2pnode.protocols.committee import Committee
 from p2pnode.training.run_ahead import RunAhead
-from tests.loopback import found_network
+from tests.loopback import found_network, until
 from tests.loops import EXACT, Loop, a_model, homes_for, results, started, warnings_of
-from tests.running_nodes import run_homes
+from tests.running_nodes import make, run_all, run_homes
 
 
 def test_built_in_trainers_run_ahead_and_certify_one_model(tmp_path, monkeypatch):
@@ -25,6 +25,39 @@ def test_built_in_trainers_run_ahead_and_certify_one_model(tmp_path, monkeypatch
     assert 0 < max(resumed) < 10
     assert all(end.certified and end.accuracy > 0.7 and 0 < end.computing_share <= 1 for end in ends)
     assert len({load_file(home.checkpoint)["model"].tobytes() for home in homes}) == 1
+
+
+def test_private_trainer_that_is_stopped_while_ahead_resumes_and_keeps_its_budget(tmp_path):
+    recipe, training = {"name": "consensus", "local_steps": 3, "overlap": True}, {"task": "digits", "privacy": 8.0}
+    _, homes = found_network(tmp_path, 2, steps=3, recipe=recipe, training=training)
+
+    async def stop_during_the_first_exchange():
+        node = make(homes[0])
+        start, running = node.worker.trainer.vector, asyncio.ensure_future(run_all(node))
+        await until(lambda: node.status()["gradients"] == 5)
+        node.stop()
+        await running
+        assert torch.equal(node.worker.trainer.vector, start)
+
+    asyncio.run(stop_during_the_first_exchange())
+    assert not load_file(homes[0].checkpoint)["momentum"].any()
+    for end in asyncio.run(run_homes(homes)):
+        assert (end.certified, end.aggregated) == (True, {"node0": 3, "node1": 3})
+        assert 7.9 < end.privacy["epsilon"] <= 8
+
+
+def test_masked_loops_learn_and_share_their_scores(tmp_path):
+    model, options = a_model(), {"overlap": True, "secure_aggregation": True, "scoring": {"score_every": 2}}
+    loops, homes = [Loop(model, seed) for seed in range(5)], homes_for(model, tmp_path, 5, 1, rounds=6, **options)
+
+    def evaluate(module):
+        return {"loss": Loop(module).loss(200)}
+
+    ends = results([started(loop.run, home, evaluate=evaluate) for loop, home in zip(loops, homes, strict=True)])
+    assert all(end.result.certified for end in ends)
+    assert all(torch.equal(loop.vector, loops[0].vector) for loop in loops)
+    scores = ends[0].result.scores
+    assert scores["final"]["all"]["loss"] < scores["rounds"][0]["all"]["loss"] / 2
 
 
 def test_loops_take_their_planned_steps_and_see_the_same_model_after_each_round(tmp_path):
@@ -63,6 +96,18 @@ def test_sites_of_unequal_size_take_their_last_step_in_the_last_round(tmp_path):
 
     for finished in results(started(site, home, steps) for home, steps in zip(homes, (4, 29), strict=True)):
         assert finished == [False] * (len(finished) - 1) + [True]
+
+
+def test_best_model_has_the_personal_layers_with_which_it_was_scored(tmp_path):
+    loop, scored = Loop(a_model()), []
+    [home] = homes_for(loop.model, tmp_path, rounds=4, personal="2", scoring={"keep_best": True}, overlap=True)
+
+    def evaluate(_):
+        scored.append(loop.vector)
+        return {"loss": 1 + abs(len(scored) - 3)}
+
+    assert loop.run(home, personal="2", evaluate=evaluate).best_round == 2
+    assert torch.equal(loop.vector, scored[2])
 
 
 def test_other_ranks_follow_each_change_that_the_node_makes(tmp_path, monkeypatch):
