@@ -78,10 +78,11 @@ class Kernel:
         machine = llvm.Target.from_default_triple().create_target_machine(
             cpu=llvm.get_host_cpu_name(), features=llvm.get_host_cpu_features().flatten(), opt=2
         )
-        self._engine = llvm.create_mcjit_compiler(llvm.parse_assembly(assembly), machine)  # owns the code: keep it
-        self._engine.finalize_object()
+        engine = llvm.create_mcjit_compiler(llvm.parse_assembly(assembly), machine)
+        engine.finalize_object()
         signature = ctypes.CFUNCTYPE(ctypes.c_bool, *[ctypes.c_void_p] * 3, *[ctypes.c_int64] * 3)
-        self._call = signature(self._engine.get_function_address("kernel"))
+        self._call = signature(engine.get_function_address("kernel"))
+        vars(self._call)["engine"] = engine  # it owns the code, which a bound call needs after the kernel is dropped
 
     def bind(
         self, rows: Sequence[int], outs: Sequence[int], weights: Sequence[float] = ()

@@ -1,0 +1,16 @@
+import gc
+
+import numpy as np
+
+from p2pnode.aggregation.kernels import llvm
+
+
+def test_bound_call_outlives_its_kernel():
+    """Of two threads that compile a kernel at once, a cache keeps only one result."""
+    row, out = np.ones(128, np.float32), np.zeros(128, np.float32)
+    kernel = llvm.kernel.__wrapped__(llvm.FLOAT32, 1, 1, llvm.mean_of_ranks(0, 1))
+    call = kernel.bind([row.ctypes.data], [out.ctypes.data])
+    del kernel
+    gc.collect()
+    call(0, 128)
+    assert out.all()
