@@ -95,7 +95,7 @@ class Learner(Protocol):
         """Take the members' common running statistics. They hold until the next `adopt`."""
 
     def evaluate(self, limit: int | None = None, abort: Callable[[], bool] = ...) -> Evaluation | None:
-        """The quality of θ on the first `limit` test samples; None if the learner has no test data."""
+        """The quality of θ on `limit` test samples; None if the learner has no test data."""
 
     def local_state(self) -> dict[str, Tensor]:
         """What a checkpoint needs beside θ, as of the last `adopt`, on the CPU. Valid until the next call."""

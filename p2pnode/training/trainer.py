@@ -452,7 +452,7 @@ class Trainer:
         """Evaluate θ on the test set with the module's present running statistics.
 
         Args:
-            limit: use only the first samples, ≥ 1. None: all.
+            limit: use only so many samples, from all over the test set, ≥ 1. None: all.
             abort: called after every batch of samples; true ends the evaluation early.
         """
         assert limit is None or limit >= 1, f"limit={limit} leaves nothing to evaluate"

@@ -84,6 +84,7 @@ peer is not read any more."""
 
 PHASES = ("gradient", "aggregation", "hash", "evaluation", "monitoring", "journal", "signatures", "messages")
 """What a node spends its time on. Of phases that overlap, the first in this order counts: the worker's come first.
+In rounds, `aggregation` includes encoding.
 `monitoring` is `p2pnode.monitoring.history`, `journal` writes that a step waits for, `messages` handling and sending.
 At rest a node is `waiting` for its peers, or `idle`."""
 
