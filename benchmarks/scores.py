@@ -1,10 +1,9 @@
-"""What scoring the common model costs a run of real nodes, at the default interval."""
+"""What scoring the common model costs a run, at the default interval. Two real nodes run in one process."""
 
-import json
+import asyncio
+import logging
 import statistics
-import subprocess
-import sys
-from collections.abc import Sequence
+import time
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -12,15 +11,12 @@ from typing import Annotated
 
 import typer
 
-from benchmarks.app import AsJson, BenchFailed, Repeats, app, report, tracked
-
-NETWORKS = ("--task digits", "--task digits --keep-best")
-"""Options of `testnet`."""
+from benchmarks.app import AsJson, Repeats, app, report, tracked
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """Medians over pairs of runs. The time is from the first round's end to the result.
+    """Medians over runs of a task's default length.
 
     Args:
         ratio: of the times with and without scores, which is noisy on a busy machine.
@@ -28,7 +24,7 @@ class Row:
             closing rounds of scores, each taken as long as a training round without its gradients.
     """
 
-    network: str
+    keep_best: bool
     rounds: int
     with_s: float
     without_s: float
@@ -38,7 +34,7 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """Seconds of a node, as the mean over all."""
+    """Seconds of the whole run, of a node's evaluations, and of one of its rounds without gradients."""
 
     rounds: int
     seconds: float
@@ -48,39 +44,54 @@ class Run:
 
 @app.command("scores")
 def scores(
-    network: Annotated[list[str] | None, typer.Option(help="Options of a testnet, instead of the usual two.")] = None,
+    task: Annotated[str, typer.Option(help="A built-in task.")] = "digits",
+    data_dir: Annotated[Path | None, typer.Option(help="The folder of its files.")] = None,
     repeats: Repeats = None,
     as_json: AsJson = False,
 ) -> None:
     """Measure what scoring the common model costs, with two sites."""
-    rows = (_measure(one, repeats or 3) for one in tracked(network or NETWORKS))
-    report(rows, as_json, "Scores at the default interval, and none")
+    _run(task, data_dir, None, steps=2)  # compiles the kernels
+    runs = [{kind: _run(task, data_dir, kind) for kind in (None, False, True)} for _ in tracked(range(repeats or 3))]
+
+    def row(keep_best: bool) -> Row:
+        pairs, median = [(one[keep_best], one[None]) for one in runs], statistics.median
+        return Row(
+            keep_best,
+            pairs[0][0].rounds,
+            median(on.seconds for on, _ in pairs),
+            median(off.seconds for _, off in pairs),
+            median(on.seconds / off.seconds for on, off in pairs),
+            median((on.evaluation - off.evaluation + (1 + keep_best) * on.exchange) / on.seconds for on, off in pairs),
+        )
+
+    report([row(False), row(True)], as_json, f"{task}: scores at the default interval, and none")
 
 
-def _measure(network: str, repeats: int) -> Row:
-    options = network.split()
-    plain = ["--score-every=0", "--evaluations=0", *(one for one in options if one != "--keep-best")]
-    pairs = [(_run(["--evaluations=1", *options]), _run(plain)) for _ in range(repeats)]
-    closing, median = 1 + ("--keep-best" in options), statistics.median
-    return Row(
-        network,
-        pairs[0][0].rounds,
-        median(on.seconds for on, _ in pairs),
-        median(off.seconds for _, off in pairs),
-        median(on.seconds / off.seconds for on, off in pairs),
-        median((on.evaluation - off.evaluation + closing * on.exchange) / on.seconds for on, off in pairs),
-    )
+def _run(task: str, data_dir: Path | None, keep_best: bool | None, steps: int | None = None) -> Run:
+    """With `keep_best` None, the sites evaluate at the end only, and share nothing."""
+    import structlog
+    import uvloop
 
+    from p2pnode.cli.genesis_options import Exchange, Learning, genesis_values
+    from p2pnode.config.home import Home
+    from p2pnode.node.membership.network_creation import MemberSpec, create_network
+    from p2pnode.node.runtime.build import build_node
+    from p2pnode.testbed.testnet.provider import free_ports
 
-def _run(options: Sequence[str]) -> Run:
+    learning = Learning(task, steps=steps, keep_best=bool(keep_best), score_every=0 if keep_best is None else None)
+    settings: dict[str, object] = {"device": "cpu", "threads": 1, "data_dir": data_dir and str(data_dir.resolve())}
+    settings["evaluate_every"] = 0 if keep_best is None else 10**9  # no curve beside the scores
+    members = [MemberSpec(f"node{i}", f"127.0.0.1:{port}", settings) for i, port in enumerate(free_ports(2))]
+    log = structlog.wrap_logger(None, wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
+
+    async def run(folder: Path) -> Run:
+        nodes = [build_node(Home(folder / member.name), log) for member in members]
+        began = time.monotonic()
+        result, _ = await asyncio.gather(*(node.run() for node in nodes))
+        assert result is not None
+        seconds, evaluation = time.monotonic() - began, result.phases["evaluation"]
+        return Run(result.steps, seconds, evaluation, (seconds - result.phases["gradient"] - evaluation) / result.steps)
+
     with TemporaryDirectory() as folder:
-        command = [sys.executable, "-m", "p2pnode", "testnet", "--recipe=consensus", "--nodes=2", "--byzantine=0"]
-        done = subprocess.run([*command, "--f=0", f"--out={folder}/net", *options], capture_output=True, check=False)
-        if done.returncode:
-            raise BenchFailed(f"testnet {' '.join(options)}: {done.stderr[-500:].decode(errors='replace')}")
-        files = sorted(Path(folder).glob("net/*/result.json"))
-        results, ends = [json.loads(file.read_text()) for file in files], [file.stat().st_mtime for file in files]
-    mean, rounds = statistics.mean, results[0]["steps"]
-    seconds = mean(end - result["first_step_at"] for result, end in zip(results, ends, strict=True))
-    evaluation, gradient = (mean(result["phases"][name] for result in results) for name in ("evaluation", "gradient"))
-    return Run(rounds, seconds, evaluation, max(0.0, seconds - gradient - evaluation) / rounds)
+        create_network(Path(folder), members, genesis_values(0, "consensus", Exchange(), learning))
+        return uvloop.run(run(Path(folder)))
