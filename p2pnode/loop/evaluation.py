@@ -1,5 +1,6 @@
 """Runs a script's `evaluate` function without disturbing its training, and brings the scores to the node."""
 
+import math
 import random
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -151,6 +152,11 @@ class Evaluator:
             error = failure
         finally:
             self.running = None
+        if score is not None and position.common and not position.round and not math.isfinite(score.loss):
+            self._warn(
+                f"evaluate: the loss of the initial model is {score.loss}, and such a final one fails the run. Remedy: "
+                "check that this site has held-out data, and that they have no NaN"
+            )
         [failed] = self._ranks.numbers(error is not None)
         return score, (error or ConfigError("evaluate: it fails. Remedy: see the error of rank 0")) if failed else None
 

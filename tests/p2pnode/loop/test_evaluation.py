@@ -8,7 +8,7 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, RunFailed
 from p2pnode.loop.evaluation import measure
 from tests.loops import EXACT, Loop, a_model, homes_for, results, started, vector, warnings_of
 
@@ -153,3 +153,10 @@ def test_keep_best_by_handed_in_scores_says_that_the_last_model_had_none(tmp_pat
             loop.train(4)
     assert torch.equal(loop.vector, models[best])
     assert [verdict.kind for verdict in network.result.verdicts] == [*kinds, "not chosen"]
+
+
+def test_loss_that_is_never_finite_is_named_before_the_training_and_fails_the_run(tmp_path):
+    [home], loop = homes_for(model := a_model(), tmp_path), Loop(model)
+    with pytest.raises(RunFailed, match="loss is nan"):
+        loop.run(home, evaluate=lambda module: error(module, HELD_OUT[:0]))
+    assert "has held-out data" in warnings_of(home)[0]

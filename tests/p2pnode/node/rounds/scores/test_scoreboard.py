@@ -38,10 +38,10 @@ def make(home):
     return build_node(home, LogBook(), task=task)
 
 
-def homes_for(folder, nodes=4, f=1, steps=9, **scoring):
+def homes_for(folder, nodes=4, f=1, steps=9, recipe=None, **scoring):
     training = {"task": "halves", "model": asdict(weights.fingerprint(model := a_model(), None))}
     settings = {"training": training, "start": weights.to_safetensors(model, {}, start=True)}
-    recipe, scoring = {"name": "consensus", "local_steps": 3}, {"score_every": 1, **scoring}
+    recipe, scoring = {"name": "consensus", "local_steps": 3, **(recipe or {})}, {"score_every": 1, **scoring}
     return found_network(folder, nodes, f, steps=steps, recipe=recipe, scoring=scoring, **settings)[1]
 
 
@@ -89,6 +89,13 @@ def test_without_keep_best_the_result_says_that_the_model_diverged(tmp_path):
     [verdict] = result.verdicts
     assert "diverged or overfitted after round" in verdict.text
     assert result.scores["final"]["all"]["loss"] == result.loss
+
+
+def test_masked_network_stops_early_with_its_best_model(tmp_path):
+    homes = homes_for(tmp_path, 3, 0, steps=12, recipe={"secure_aggregation": True}, stop_after=2)
+    for result in uvloop.run(to_the_end(homes)):
+        assert result.scores["best"]["round"] + 2 == result.scores["stopped_after"] < 11
+        assert (result.accuracy > 0.7, result.certified, result.failure) == (True, True, None)
 
 
 async def to_the_end(homes):
