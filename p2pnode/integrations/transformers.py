@@ -46,6 +46,7 @@ class P2PNodeCallback(TrainerCallback):
         self._home = None if home is None else Path(home).absolute()
         self._showing = ExitStack()
         self._stoppers: list[EarlyStoppingCallback] = []
+        self._scored = False
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **given: Any
@@ -57,15 +58,15 @@ class P2PNodeCallback(TrainerCallback):
         _training.get(self._home, self).close()
         data, trainer = getattr(given["train_dataloader"], "dataset", None), _running_trainer()
         known: dict[str, Any] = {"steps": max(0, state.max_steps - state.global_step) or None, "samples": _length(data)}
-        self._stoppers = []
+        self._stoppers, self._scored = [], False
         if trainer is not None and trainer.eval_dataset is not None:
             self._stoppers = [
                 each for each in trainer.callback_handler.callbacks if isinstance(each, EarlyStoppingCallback)
             ]
             waits = [each.early_stopping_patience * _interval(args, state) for each in self._stoppers]
-            known |= {"evaluate": partial(_evaluate, trainer), "keep_best": args.load_best_model_at_end}
+            known |= {"evaluate": partial(self._evaluate, trainer), "keep_best": args.load_best_model_at_end}
             known |= {"patience": min(waits, default=0) or None}
-        self.network = network = self._enter(given["model"], known | self._options)
+        network = self._enter(given["model"], known | self._options)
         _training[self._home] = self
         judged_by = (args.metric_for_best_model or "loss").removeprefix("eval_")
         if network.keeps_best and judged_by != "loss":
@@ -77,7 +78,7 @@ class P2PNodeCallback(TrainerCallback):
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **given: Any) -> None:
         assert self.network is not None
         self.network.step(given["optimizer"])
-        for stopper in self._stoppers if self.network.stops_early else ():
+        for stopper in self._stoppers if self.network.stops_early and self._scored else ():
             stopper.early_stopping_patience_counter = -1  # all sites stop together, or none
         if self.network.finished and not control.should_training_stop:
             control.should_training_stop = True
@@ -118,13 +119,27 @@ class P2PNodeCallback(TrainerCallback):
         """
         modes = {layer: layer.training for layer in model.modules()}
         try:
-            return p2pnode.attach(model.train(), None, self._home, **options).__enter__()
+            self.network = p2pnode.attach(model.train(), None, self._home, **options)
+            return self.network.__enter__()
         except ConfigError as error:
             if all(modes.values()) or "another than the genesis" not in str(error):
                 raise
         for layer, training in modes.items():
             layer.training = training
-        return p2pnode.attach(model, None, self._home, **options).__enter__()
+        self.network = p2pnode.attach(model, None, self._home, **options)
+        return self.network.__enter__()
+
+    def _evaluate(self, trainer: Trainer, _: object) -> dict[str, float] | None:
+        assert self.network is not None
+        try:
+            score = _evaluated(trainer)
+        except Exception as error:  # the script itself may never evaluate, or only a trained model
+            self.network.warn(
+                f"the evaluation for a score of the network failed: {error!r}. Remedy: let it run at any time"
+            )
+            return None
+        self._scored = score is not None
+        return score
 
     def _leave(self, error: type[BaseException] | None) -> None:
         if _training.get(self._home) is self and self.network is not None:
@@ -147,7 +162,7 @@ def _interval(args: TrainingArguments, state: TrainerState) -> int:
     return int(state.eval_steps) if by_steps else state.max_steps // max(1, int(state.num_train_epochs))
 
 
-def _evaluate(trainer: Trainer, _: object) -> dict[str, float] | None:
+def _evaluated(trainer: Trainer) -> dict[str, float] | None:
     """An evaluation of which the trainer's callbacks and history learn nothing."""
     handler, state = trainer.callback_handler, trainer.state
     before = handler.callbacks, trainer.control, state.log_history

@@ -132,3 +132,20 @@ def test_batchnorm_that_only_the_trainer_sets_to_training_is_pooled(tmp_path, po
         model, arguments, None, [{"x": x} for x in torch.randn(8, 4)], callbacks=[P2PNodeCallback(home.path)]
     ).train()
     assert (warnings_of(home) == []) is pooled
+
+
+def test_evaluation_that_the_script_never_runs_cannot_end_its_training(tmp_path):
+    from transformers import Trainer, TrainingArguments
+
+    from p2pnode.integrations.transformers import P2PNodeCallback
+
+    class Wrapper(torch.nn.Sequential):
+        def forward(self, x):
+            return {"loss": super().forward(x).square().mean()}
+
+    [home] = homes_for(model := Wrapper(a_model()), tmp_path, rounds=1)
+    arguments = TrainingArguments(tmp_path / "out", max_steps=4, use_cpu=True, save_strategy="no")
+    data, unfit = [{"x": x} for x in torch.randn(8, 4)], [{"x": torch.ones(3)}]
+    assert Trainer(model, arguments, None, data, unfit, callbacks=[P2PNodeCallback(home.path)]).train().global_step == 4
+    [text] = warnings_of(home)
+    assert "evaluation for a score of the network failed" in text
