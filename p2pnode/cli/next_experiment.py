@@ -18,7 +18,7 @@ from p2pnode.cli.genesis_options import Exchange, Learning, flatten_options, gen
 from p2pnode.cli.members import NewF
 from p2pnode.config import scoring
 from p2pnode.config.class_shares import AGREED
-from p2pnode.config.disclosure import repetition_note
+from p2pnode.config.disclosure import masking_notes
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.home import Home, load_genesis, load_member
 from p2pnode.config.node_config import NodeConfig
@@ -102,8 +102,7 @@ def propose(
         founding.check_own(applicant, terms.draft, applicant.config(settings), script, plan)
         print_offer(terms.draft, applicant.config(settings), labelled("changes", changes(present, terms.draft)))
         note_f(draft)
-        if note := repetition_note(present, draft):
-            print_status("[yellow]note[/]", note)
+        _note_masks(applicant.home, present, draft)
 
         def ready() -> None:
             print_status("[bold]proposed[/]", "each other site now runs `p2pnode next approve HOME`")
@@ -153,6 +152,7 @@ def approve(
         founding.fetch_and_check(applicant, guest, terms, applicant.config(settings), script, patience)
         changed = changes(present, terms.draft) or ["none"]
         print_offer(terms.draft, applicant.config(settings), [("from", member.name), *labelled("changes", changed)])
+        _note_masks(applicant.home, present, terms.draft)
         require_consent(given=yes, kept="The home stays as it is")
         genesis = founding.accept(guest, terms, None)
         terms.require_kept(genesis)
@@ -222,6 +222,11 @@ def _task_and_data(
     elif not (of_tables or script) and learning.data_dir is None and config.data_dir is not None:
         learning = replace(learning, data_dir=Path(config.data_dir))
     return scripts.task_and_data(script, recipe, exchange, learning, data)
+
+
+def _note_masks(home: Home, present: Genesis, draft: Genesis) -> None:
+    for note in masking_notes(present, (run.genesis for run in Runs(home).all if run.genesis is not None), draft):
+        print_status("[yellow]note[/]", note)
 
 
 def _require_new(home: Home, present: Genesis, draft: Genesis) -> None:
