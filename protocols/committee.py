@@ -54,8 +54,12 @@ class Committee:
 
     @property
     def collusion_max(self) -> int:
-        """The largest t for which the n−f honest members alone make a `masked_echo_quorum`: n ≥ 2f+2t+1."""
-        return max(0, (self.n - 2 * self.f - 1) // 2)
+        """The largest t for which the n−f honest members alone complete a masked round.
+
+        They make a `masked_echo_quorum` if n ≥ 2f+2t+1. f+1 of them vouch for each piece if n ≥ 3f+t: t lack it, and
+        f−1 may have skipped the round by fetching a state, before the others can fetch it too.
+        """
+        return max(0, min((self.n - 2 * self.f - 1) // 2, self.n - 3 * self.f))
 
     @property
     def gather_quorum(self) -> int:
@@ -199,9 +203,10 @@ NEAREST_NEIGHBOUR_OVER_PLAIN = Bound(11, 0, "MoNNA, arXiv 2209.10931, one sub-ro
 NEAREST_NEIGHBOUR = Bound(5, 1, "MoNNA, arXiv 2209.10931; contraction at most 3f/(n−2f)")
 
 
-def masking(collusion: int) -> Bound:
-    """The committees whose honest members alone check a masked update at 2t+1 points."""
-    return Bound(2, 2 * collusion + 1, "proof in docs/reference/secure-aggregation.md")
+def masking(collusion: int) -> tuple[Bound, Bound]:
+    """The committees whose honest members alone complete a masked round; see `Committee.collusion_max`."""
+    source = "proof in docs/reference/secure-aggregation.md"
+    return Bound(2, 2 * collusion + 1, source), Bound(3, collusion, source)
 
 
 def gathering(factor: int, offset: int, source: str) -> Bound:

@@ -496,7 +496,7 @@ def _bound(f: int, part: ExchangeTemplate, broadcast: str, rule: Rule, straggler
 def proven(recipe: Recipe, committee: Committee) -> tuple[Bound, ...]:
     """For each exchange, the committees for which it is proven, and the source; for f = 0 the bound at f = 1."""
     if recipe.consensus is not None:
-        bounds = (masking(recipe.collusion),) * (recipe.collusion > 0) + (SIGNED_ECHO_BROADCAST,)
+        bounds = masking(recipe.collusion) if recipe.collusion else (SIGNED_ECHO_BROADCAST,)
         return (min(bounds, key=lambda bound: bound.tolerated(committee.n)),)
     allowed = recipe.exchanges[0].stragglers_allowed
     parts = [part for part in RECIPES[recipe.name].parts if recipe.exchanges_models or part.what == "gradient"]

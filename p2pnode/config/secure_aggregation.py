@@ -40,10 +40,11 @@ def resolve_collusion(committee: Committee, secure_aggregation: bool | None, col
             f"collusion = {t}: {n} members make {comb(n, t):,} sets of {t}, and each set needs a mask; {SETS_MAX} "
             f"are allowed. Remedy: use fewer members{lower}"
         )
-    tolerated = (n - 2 * t - 1) // 2
+    tolerated = min((n - 2 * t - 1) // 2, (n - t) // 3)
+    needed = f"3f+t = {3 * f + t}" if f > t + 1 else f"2f+2t+1 = {2 * f + 2 * t + 1}"
     raise ConfigError(
-        f"secure_aggregation: hiding updates from {t} member{'s' * (t > 1)} at f = {f} needs 2f+2t+1 = "
-        f"{2 * f + 2 * t + 1} members, and there are {n}. Remedy: add members"
+        f"secure_aggregation: hiding updates from {t} member{'s' * (t > 1)} at f = {f} needs {needed} "
+        f"members, and there are {n}. Remedy: add members"
         + f", or choose f = {tolerated}" * (tolerated >= 0)
         + (lower or ", or leave secure_aggregation out")
     )

@@ -77,8 +77,8 @@ class Scheme:
     length: int
 
     def __post_init__(self) -> None:
-        if self.t < 1 or self.f < 0 or self.n < 2 * self.f + max(2 * self.t, self.f) + 1:
-            raise ValueError(f"{self}: masks need t ≥ 1, n ≥ 2f+2t+1 and n ≥ 3f+1")
+        if self.t < 1 or self.f < 0 or self.n < 2 * self.f + self.t + max(self.t + 1, self.f):
+            raise ValueError(f"{self}: masks need t ≥ 1, n ≥ 2f+2t+1 and n ≥ 3f+t")
         if math.comb(self.n, self.t) > SETS_MAX:
             raise ValueError(f"{self}: there are more than {SETS_MAX} sets of t members")
         if self.length < 1 or self.n * self.radius >= 2**31:

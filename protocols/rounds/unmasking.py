@@ -8,7 +8,7 @@ masks over the chosen updates. A member computes the pieces of the sets without 
     member: once it has all its seeds: PIECES(the digest of each piece that it can compute) → all
     member: once f+1 members name the same digest for a piece that it lacks: FETCH(digest) → one of them
 
-Guarantees, for n ≥ 3f+1 and n ≥ 2f+2t+1:
+Guarantees, for n ≥ 3f+t and n ≥ 2f+2t+1:
 
 * one sum: an honest member computes pieces only of a round's decision, and no request names a set of updates;
 * no veto: each seed of a certified update is on the disks of t+1 honest members, and more than f honest members can

@@ -18,7 +18,8 @@ MASKED = {"name": "consensus", "secure_aggregation": True}
 
 
 @pytest.mark.parametrize(
-    ("n", "f", "t"), [(3, 0, 1), (9, 0, 1), (5, 1, 1), (7, 2, 1), (9, 2, 2), (13, 3, 2), (25, 8, 1)]
+    ("n", "f", "t"),
+    [(3, 0, 1), (9, 0, 1), (5, 1, 1), (7, 2, 1), (9, 2, 2), (13, 3, 2), (13, 4, 1), (14, 4, 2), (25, 8, 1)],
 )
 def test_collusion_is_f_as_far_as_the_members_allow(n, f, t):
     assert build_recipe("consensus", Committee(n, f), secure_aggregation=True).collusion == t
@@ -40,6 +41,7 @@ def test_settings_allow_exactly_what_the_scheme_covers():
         (4, 1, {}, "= 5 members, and there are 4. Remedy: add members, or choose f = 0"),
         (7, 2, {"collusion": 2}, "or choose f = 1, or choose collusion = 1"),
         (13, 3, {"collusion": 3}, "286 sets.*choose collusion = 2"),
+        (13, 4, {"collusion": 2}, "3f.t = 14 members.*or choose f = 3, or choose collusion = 1"),
         (5, 1, {"rule": "median"}, "must read each update.*Remedy"),
         (5, 1, {"codec": "int8"}, "codec = 'int8'.*Remedy"),
         (5, 1, {"secure_aggregation": False, "collusion": 1}, "no update is masked"),

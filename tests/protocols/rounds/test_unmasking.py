@@ -1,5 +1,11 @@
 """A member trusts a piece only on f+1 words, and a peer gets only what it lacks, at a bounded cost."""
 
+from itertools import combinations
+from math import comb
+
+import pytest
+
+from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.effects import ReportFault
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.rounds.effects import Kept, MasksSummed, PieceKept, SealSeeds, SeedsSealed, SumMasks
@@ -35,6 +41,22 @@ def test_piece_is_fetched_once_two_members_name_it():
     assert not me.is_complete
     me.take(PieceKept(SLOT, PIECES[0]))
     assert (me.is_complete, me.wanted()) == (True, {})
+
+
+@pytest.mark.parametrize(("n", "f"), [(5, 1), (9, 2), (11, 3), (13, 4), (14, 4)])
+def test_pieces_arrive_although_liars_let_members_skip_the_round(n, f):
+    """Member 0 finishes. The liars vouch for its state to f−1 others, and fall silent. f vouches move nobody else."""
+    t, kept = Committee(n, f).collusion_max, Kept({})
+    plan = Plan(0, 9, {TRAINING: 99}, 8, 5.0, collusion=t, piece_bytes=40)
+    me = Unmasking(party(f, n, f), plan, kept, Holdings(kept), set(range(n - f)) - {f})
+
+    def pieces_of(peer):
+        return tuple(digest(members) for members in combinations(range(n), t) if peer not in members)
+
+    me.take(MasksSummed(SLOT, pieces_of(f)))
+    for peer in (0, *range(f + 1, n - f)):
+        me.handle(peer, SLOT, Pieces(pieces_of(peer)))
+    assert len(me.wanted()) == comb(n - 1, t - 1)
 
 
 def test_piece_goes_only_to_the_members_of_its_set_and_not_before_the_sum():

@@ -78,7 +78,8 @@ def shift_of(change: str, n: int, byzantine: int, f: int, collusion: int) -> Shi
 
 
 def _shortfall(shift: Shift, n: int, collusion: int) -> int:
-    return 2 * shift.f + 2 * collusion + 1 - (n - shift.honest - shift.liars + shift.joining) if collusion else 0
+    needed = max(2 * shift.f + 2 * collusion + 1, 3 * shift.f + collusion)
+    return needed - (n - shift.honest - shift.liars + shift.joining) if collusion else 0
 
 
 def possible_changes(n: int, byzantine: int, f: int, collusion: int = 0) -> tuple[str, ...]:
