@@ -50,7 +50,7 @@ def combine(payloads: Sequence[bytes], f: int) -> bytes:
         counts = np.ceil(roots * roots * sizes - 1e-6).astype(np.int64)
         cut = np.maximum(sizes - counts.sum(1, keepdims=True), 0)
         counts += (cut * median * median * ~above).astype(np.int64)  # the other classes fill the report up again
-    return counts.sum(0).astype(_SUM).tobytes()
+    return np.asarray(counts.sum(0), _SUM).tobytes()
 
 
 def _after(f: int, values: NDArray[np.generic]) -> NDArray[np.float64]:

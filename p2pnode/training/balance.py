@@ -149,8 +149,8 @@ class Balance:
         """The logits for the loss, in training: (batch, classes); or (batch,) or (batch, 1) for two classes."""
         if logits.dim() > 1 and logits.shape[-1] > 1:
             return logits + self.shift(logits.shape[-1], logits.device)
-        negative, positive = self.shift(2, logits.device)
-        return logits + (positive - negative)
+        shift = self.shift(2, logits.device)
+        return logits + (shift[1] - shift[0])
 
     @contextmanager
     def adjusting(self) -> Iterator[None]:
