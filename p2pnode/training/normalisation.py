@@ -58,8 +58,9 @@ def unlike_statistics(module: nn.Module, layers: Collection[nn.Module], own: Ten
     worst = max(names, key=shifts.__getitem__)
     listed = ", ".join(f'"{name}"' for name in list(names.values())[:3]) + (", …" if len(names) > 3 else "")
     return (
-        f"{names[worst]} trained on this site's statistics, but the final model has those of all sites, which shift "
-        f"its outputs by {shifts[worst]:.1f} deviations. The model may be much worse here than before the last round. "
+        f"the {type(worst).__name__} {names[worst]!r} trained on this site's statistics, but the final model has those "
+        f"of all sites, which shift its outputs by {shifts[worst]:.1f} deviations. The model may be much worse here "
+        "than before the last round. "
         f"Remedy: if the sites' inputs differ, as scanners do, keep such layers at each site by personal=[{listed}] "
         "(FedBN); or use GroupNorm"
     )
