@@ -323,7 +323,9 @@ class Network:
             self._share_scaler(self._ranks)
             balancing.share(self._ranks)
             cleanup.enter_context(self._view.following())
-            steps = Steps(self._model.module, self._optimizer, self._view.hide, lambda each: self._count_step([each]))
+            steps = Steps(
+                self._model.module, self._optimizer, self._view.hide, lambda each: self._count_step([each]), self.warn
+            )
             cleanup.enter_context(steps)
             self._cleanup = cleanup.pop_all()
         self._inside = True

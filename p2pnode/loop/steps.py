@@ -15,6 +15,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils.hooks import RemovableHandle
 
 from p2pnode.errors import ConfigError
+from p2pnode.loop.outsiders import Outsiders
 
 ALONE_STEPS = 101
 """Steps in a row from which the optimizer of another part of the model counts. A GAN's critic takes up to 100."""
@@ -53,6 +54,7 @@ class Steps:
         attached: None if the loop counts by itself.
         before: called before any optimizer of the module steps.
         count: called with the optimizer after each step that counts.
+        warn: told of `Outsiders`.
     """
 
     def __init__(
@@ -61,7 +63,9 @@ class Steps:
         attached: Optimizer | None,
         before: Callable[[], None],
         count: Callable[[Optimizer], None],
+        warn: Callable[[str], None] = lambda _: None,
     ) -> None:
+        self._outsiders = Outsiders(module, warn)
         self._parameters = set(module.parameters())
         self._attached = self._counting = attached
         self._before, self._count = before, count
@@ -75,8 +79,10 @@ class Steps:
 
     def __exit__(self, *_: object) -> None:
         _following.remove(self)
+        self._outsiders.close()
 
     def begin(self, optimizer: Optimizer) -> None:
+        self._outsiders.note_step(optimizer)
         if self._trains(optimizer):
             self._before()
             # One that is there already has raised an exception, or calls super().step().
