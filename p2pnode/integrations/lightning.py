@@ -76,7 +76,7 @@ class P2PNodeCallback(Callback):
         self._attached, self._counted, self._steps_left = True, trainer.global_step, options["steps"] or 0
         for each in _judges(trainer, "EarlyStopping") if self.network.stops_early and self._scored else ():
             if _name(each.monitor, "val") != "loss":
-                self.network.warn(f"the network stops early by the loss, not by {each.monitor}. Remedy: none")
+                self.network.warn(f"the network stops early by the loss, not by {each.monitor}")
 
     def on_train_batch_start(self, trainer: Trainer, *_: Any, **__: Any) -> None:
         self._show_own()

@@ -70,7 +70,7 @@ class P2PNodeCallback(TrainerCallback):
         _training[self._home] = self
         judged_by = (args.metric_for_best_model or "loss").removeprefix("eval_")
         if network.keeps_best and judged_by != "loss":
-            network.warn(f"the network chooses its best model by the loss, not by {judged_by}. Remedy: none")
+            network.warn(f"the network chooses its best model by the loss, not by {judged_by}")
 
     def on_step_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         self._showing.close()

@@ -145,8 +145,13 @@ class NodeThread:
 
     def count_step(self) -> bool:
         self._counted += 1
-        last = self._counted == self._steps and self._learner.round + 1 == self._genesis.training.steps
-        return self._learner.count_step() or last  # so the script's last validation has the final model
+        learner, usual = self._learner, self._learner.local_steps
+        if self._counted == self._steps and learner.round + 1 == self._genesis.training.steps:
+            learner.local_steps = 1  # this step ends the run, so the script's last validation has the final model
+        try:
+            return learner.count_step()
+        finally:
+            learner.local_steps = usual
 
     def exchange(self, *, trains: bool) -> Position:
         learner = self._learner
@@ -155,7 +160,8 @@ class NodeThread:
         if not trains and (left := self._genesis.training.steps - learner.round - learner.ahead - 1) > 0:
             self.warn(
                 f"the loop has ended with {left} rounds to go. The node stays for them without an update of its own, "
-                "and takes the final model. Remedy: train until network.finished, or give the network fewer --steps"
+                "and takes the final model. Remedy: train until network.finished, or give the network fewer --steps. "
+                "To stop early together, give attach evaluate= and patience="
             )
         self._zeros.note_own(self._model.exchanged)
         if learner.serve(trains=trains):

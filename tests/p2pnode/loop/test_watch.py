@@ -118,8 +118,7 @@ def test_metrics_of_another_checkpoint_are_not_the_result(tmp_path):
 
 
 def test_schedule_that_short_rounds_cut_is_reported(tmp_path, monkeypatch):
-    count = LoopLearner.count_step
-    monkeypatch.setattr(LoopLearner, "count_step", lambda learner: count(learner) or True)
+    monkeypatch.setattr(LoopLearner, "_must_wait", lambda _: True)
     loop, home = alone(a_model(), tmp_path)
     loop.run(home, steps=12)
     assert "after 3 of the script's 12" in warnings_of(home)[0]
