@@ -9,6 +9,7 @@ the site's own weights. Each layer and mode is judged by itself, so validation b
 """
 
 import math
+import threading
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -54,6 +55,8 @@ class View:
         self._scored_own = False
         self._after_step: list[Tensor] = []
         self._sampled: list[nn.Parameter] = []
+        self._graph_thread: int | None = None
+        """The thread that has made a pass with gradients since the last step."""
 
     @property
     def common(self) -> bool:
@@ -69,6 +72,7 @@ class View:
         """Training has given the model its present weights."""
         self.hide()
         self._at_outcome = self._scored_own = False
+        self._graph_thread = None
         self._after_step = [_first_row(each).clone() for each in self._sampled]
 
     def note_outcome(self, local_steps: int, *, written: bool) -> None:
@@ -84,6 +88,8 @@ class View:
         if self._model.common and not self.common and not self._is_replaced():
             self._own = [each.detach().to("cpu", copy=True) for each in self._model.exchanged]
             self._write(iter(self._model.common))
+            if self._graph_thread is not None:
+                _follow_backward()
 
     def hide(self) -> None:
         """Give the model its own weights back. Numbers that the script has set meanwhile, as by pruning, stay."""
@@ -143,6 +149,11 @@ class View:
         ):
             self.show()
 
+    def before_backward(self) -> None:
+        """A graph refers to the parameters, so it needs the weights of its pass again."""
+        if not self._held and self._graph_thread == threading.get_ident():
+            self.hide()
+
     def _before_pass(self, layer: nn.Module, _: object) -> None:
         if torch.compiler.is_compiling() or self._held:
             return
@@ -150,6 +161,7 @@ class View:
             self._seen[layer, layer.training] = self._steps  # the check of the trace must get the same weights
         elif torch.is_grad_enabled():
             self.hide()
+            self._graph_thread = threading.get_ident()
         elif self._seen.get((layer, layer.training)) != self._steps:  # the first batch decides
             if self._is_rare((layer, layer.training)):
                 self.show()
@@ -203,6 +215,27 @@ def _follow_averages() -> None:
         update(average, model)
 
     AveragedModel.update_parameters = update_parameters  # type: ignore[method-assign,assignment]  # it has no hook
+
+
+@cache
+def _follow_backward() -> None:
+    """`backward` and `grad` both end in this function. Only a script that looks after a pass needs the detour."""
+    autograd: Any = torch.autograd
+    eager: Any = torch.compiler.disable
+    run = autograd._engine_run_backward
+
+    def tell_all() -> None:
+        for view in tuple(_views):
+            view.before_backward()
+
+    untraced = eager(tell_all)
+
+    @wraps(run)
+    def run_backward(*arguments: object, **options: object) -> object:
+        untraced()
+        return run(*arguments, **options)
+
+    autograd._engine_run_backward = run_backward
 
 
 def _first_row(parameter: Tensor) -> Tensor:

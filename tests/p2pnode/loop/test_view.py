@@ -139,3 +139,15 @@ def test_torchscript_works_inside_the_block_and_can_be_attached(loop, home, tmp_
             assert torch.equal(exported(X), loop.model(X))
     loop.model = torch.jit.script(loop.model)
     assert loop.run(homes_for(loop.model, tmp_path / "scripted")[0]).finished
+
+
+@pytest.mark.parametrize("look", [validate, save])
+def test_look_between_a_pass_and_its_backward_leaves_the_gradient_alone(loop, home, look):
+    alone = Loop(loop.model).train(3)
+    alone.loss().backward()
+    with loop.attach(home):
+        common = look(loop.model)
+        loss = loop.train(3).loss()
+        assert torch.equal(look(loop.model), common)
+        loss.backward()
+        assert torch.equal(loop.model[0].weight.grad, alone.model[0].weight.grad)
