@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache, wraps
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 from torch import Tensor, nn
@@ -71,6 +71,8 @@ class Steps:
         self._before, self._count = before, count
         self._nested: list[Optimizer] = []
         self._uncounted = Counter[Optimizer]()
+        self._partners = WeakSet[Optimizer]()
+        """Those after which the attached one has stepped again. They take turns with it, and do not replace it."""
         self._ended = 0
 
     def __enter__(self) -> None:
@@ -110,9 +112,11 @@ class Steps:
         if self._counting is None:
             return
         steps = 1
-        if optimizer not in (self._attached, self._counting):
+        if optimizer is self._attached:
+            self._partners.update([self._counting, *self._uncounted])
+        elif optimizer is not self._counting:
             self._uncounted[optimizer] += 1
-            replaces = not set(_held(self._counting)).isdisjoint(_held(optimizer))
+            replaces = optimizer not in self._partners and not set(_held(self._counting)).isdisjoint(_held(optimizer))
             if self._uncounted[optimizer] < (2 if replaces else ALONE_STEPS):
                 return
             steps += replaces  # its first step

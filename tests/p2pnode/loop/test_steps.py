@@ -140,6 +140,12 @@ def test_optimizer_of_another_part_counts_only_once_the_attached_one_rests(loop)
     assert counted(loop, maker, *[critic.step] * (ALONE_STEPS + 1), maker.step) == [critic, critic, maker]
 
 
+def test_optimizer_that_shares_layers_and_takes_turns_with_the_attached_one_is_no_replacement(loop):
+    critic = torch.optim.SGD(loop.model[0].parameters())
+    turn = [critic.step] * 3 + [loop.optimizer.step]
+    assert counted(loop, loop.optimizer, *turn * 4) == [critic] * 3 + [loop.optimizer] * 4
+
+
 def test_steps_that_a_scaler_skips_count(loop):
     before, step = loop.vector, with_scaler(loop)
     assert len(counted(loop, loop.optimizer, step)) == 1
