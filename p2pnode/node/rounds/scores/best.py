@@ -40,7 +40,7 @@ class BestRound:
 
     @property
     def stopped_after(self) -> int | None:
-        """The last round whose score called for a stop."""
+        """The round whose score called for a stop, unless the training has gone on since."""
         return None if self._counts[_STOPPED] < 0 else int(self._counts[_STOPPED])
 
     def common(self) -> dict[str, NDArray[Any]]:
@@ -54,7 +54,7 @@ class BestRound:
 
     def challenge(self, step: int, model: Vector, changes: Collection[int | None], *, counts: bool) -> bool:
         """Returns whether the model of this round is the new best. Only one that `counts` brings a stop nearer."""
-        beaten = self.is_beaten(changes)
+        beaten, self._counts[_STOPPED] = self.is_beaten(changes), -1
         if beaten:
             self.vector[:], self._counts[_ROUND], self._counts[_WITHOUT_GAIN] = model, step, 0
         elif counts and sum(change is not None for change in changes) > 2 * self._f:

@@ -121,3 +121,4 @@ def test_network_stops_early_with_its_best_model_certified_and_can_go_on(tmp_pat
         approve(home, ChangeDocument(network=genesis.network.hex(), steps=genesis.training.steps + 1))
     again = uvloop.run(to_the_end(homes))
     assert {(result.scores["best"]["round"], result.loss) for result in again} == {(best, results[0].loss)}
+    assert {result.scores["stopped_after"] for result in again} == {None}
