@@ -8,7 +8,9 @@ function drawScores(section, scores, me, members = []) {
   if (!last) return;
   const { element, number, percent } = Draw;
   const ofSites = (entry) => ({ ...entry.own && { [me]: entry.own }, ...entry.sites });
-  const valueOf = (score, measure) => (measure === "loss" ? score?.loss : score?.metrics[measure]) ?? null;
+  // Peers choose the names, and every object inherits some, such as "constructor".
+  const metricOf = (score, name) => (score && Object.hasOwn(score.metrics, name) ? score.metrics[name] : null);
+  const valueOf = (score, measure) => (measure === "loss" ? score?.loss : metricOf(score, measure)) ?? null;
   const shown = (score, measure) => (measure === "accuracy" ? percent(valueOf(score, measure), 1) : number(valueOf(score, measure)));
   const names = [...new Set([...members, ...entries.flatMap((entry) => Object.keys(ofSites(entry)))])];
   const measures = [...new Set(["loss", ...[last.all, ...Object.values(ofSites(last))].flatMap((score) => Object.keys(score?.metrics ?? {}))])];
@@ -17,7 +19,7 @@ function drawScores(section, scores, me, members = []) {
   const isFinal = last === scores.final;
   const model = isFinal ? "The final model" : `The common model after round ${last.round}`;
   const best = scores.best ? ` The best round ${isFinal ? "was" : "so far is"} ${scores.best.round}.` : "";
-  const stopped = scores.stopped_after === null || scores.stopped_after === undefined ? "" : ` The network stopped early, after round ${scores.stopped_after}.`;
+  const stopped = scores.stopped_after === null || scores.stopped_after === undefined ? "" : ` The network stopped early, after round ${scores.stopped_after + 1}.`;
   words.textContent = `${model}, as ${last.all ? "each site measured it on its own data" : "this site measured it"}.${best}${stopped}`;
 
   const row = (label, score) => [label, String(score?.samples ?? "–"), ...measures.map((measure) => shown(score, measure))];

@@ -59,6 +59,9 @@ def test_changed_model_is_not_called_certified(homes):
 
 
 def test_browser_shows_every_part(homes, tmp_path):
+    result = json.loads(homes[0].result.read_text())
+    result["scores"]["final"]["sites"]["node1"]["metrics"]["constructor"] = 1.0  # every object of a script has one
+    homes[0].result.write_text(json.dumps(result))
     expected = {
         "#outcome": "The run finished, with",
         "#warnings": "<img src=x",
