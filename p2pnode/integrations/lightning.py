@@ -202,6 +202,7 @@ def _validated(trainer: Any) -> dict[str, Any]:
         (trainer, "_logger_connector", connector),
         (trainer, "_last_val_time", getattr(trainer, "_last_val_time", 0.0)),
         (trainer, "state", copy.copy(trainer.state)),
+        (trainer, "should_stop", trainer.should_stop),
         (loop, "batch_progress", type(loop.batch_progress)()),
         (loop, "restarting", False),
         (module, "_current_fx_name", module._current_fx_name),
@@ -210,6 +211,9 @@ def _validated(trainer: Any) -> dict[str, Any]:
         for owner, name, value in unseen:
             afterwards.callback(setattr, owner, name, getattr(owner, name, value))
             setattr(owner, name, value)
+        schedules = [vars(config.scheduler) for config in trainer.lr_scheduler_configs]
+        for values in (*schedules, *(group for each in trainer.optimizers for group in each.param_groups)):
+            afterwards.callback(values.update, dict(values))  # a module may step its schedule after each validation
         trainer.validating = True
         loop.run()
         return dict(trainer.callback_metrics)

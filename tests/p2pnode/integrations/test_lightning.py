@@ -29,6 +29,9 @@ def test_trainer_joins_by_its_callback(tmp_path):
         def validation_step(self, x):
             self.log("val_loss", self.training_step(x))
 
+        def on_validation_epoch_end(self):
+            self.lr_schedulers().step()  # as scripts do with ReduceLROnPlateau
+
         def configure_optimizers(self):
             optimizer = torch.optim.AdamW(self.parameters(), 0.02)
             return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)]
