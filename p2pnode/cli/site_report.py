@@ -28,7 +28,8 @@ _KEY_DIGITS = 16
 _FOLDERS = re.compile(
     r"""(?<![^\s'"`(=])  # at the start of a word
     (?: (?:~|\.{0,2})/ (?:[^\s/'"`]+/)* (?=[\w.])
-      | (?:[^\s/'"`:(]+/)+ (?=[^\s/]+\.[A-Za-z]) )""",
+      | (?:[^\s/'"`:(]+/)+ (?=[^\s/]+\.[A-Za-z]) )
+    | (?<=:) (?://)? / (?:[^\s/'"`]+/)+  # as in file:///a/b, but not https://a/b""",
     re.VERBOSE,
 )
 """The folders of a path in a sentence. A relative path is told from `and/or` by the suffix of its file."""

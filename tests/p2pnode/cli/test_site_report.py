@@ -25,6 +25,7 @@ def homes(tmp_path_factory):
     async def work():
         nodes = [build_node(home, log) for home, log in zip(homes, logs, strict=True)]
         logs[0].warning("data", note=f"{homes[0].path}/a.csv, (~/ward/b.csv) and ward/c.csv: 1/2 and/or {EVIL}")
+        logs[0].warning("data", note="file:///ward/e.csv, task:/ward/f.py, https://a.org:1/b/c.d")
         await run_all(*nodes)
 
     uvloop.run(work())
@@ -45,6 +46,7 @@ def test_every_site_has_the_same_scores_and_certificate(homes):
 def test_report_names_no_folder(homes):
     data = data_of(report.write(homes[0].path).read_text())
     assert data["site"]["warnings"][0]["text"].startswith("a.csv, (b.csv) and c.csv: 1/2 and/or <")
+    assert data["site"]["warnings"][1]["text"] == "file:e.csv, task:f.py, https://a.org:1/b/c.d"
     assert not any(part in json.dumps(data) for part in ("Secret", "Ward", "ward/", homes[0].path.parents[1].name))
 
 
