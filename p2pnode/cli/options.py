@@ -68,9 +68,7 @@ Codec = Annotated[
         "small models."
     ),
 ]
-Overlap = Annotated[
-    bool, typer.Option("--overlap", help="In consensus, go on with the local steps while a round is exchanged.")
-]
+Overlap = Annotated[bool, typer.Option(help="In consensus, go on with the local steps while a round is exchanged.")]
 OuterLr = Annotated[
     float | None,
     typer.Option(help=f"Rate of the outer step in consensus; default: {Consensus().outer_lr:g}; 1 without momentum."),

@@ -129,6 +129,9 @@ class LoopLearner:
                 return False
             if request.enough is not None:
                 self.round, self.ahead = self._asked_round, False
+                if not self.stepped and not self._progress.fits(self.round):  # steps taken ahead are lost
+                    self._progress.drop()
+                    self.taken = 0
                 if trains and not self.stepped:
                     return True
                 if self._progress.aside:

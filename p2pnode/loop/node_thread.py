@@ -149,9 +149,15 @@ class NodeThread:
         if self._counted == self._steps and learner.round + 1 == self._genesis.training.steps:
             learner.local_steps = 1  # this step ends the run, so the script's last validation has the final model
         try:
-            return learner.count_step()
+            return learner.count_step() or self._ends_ahead
         finally:
             learner.local_steps = usual
+
+    @property
+    def _ends_ahead(self) -> bool:
+        """Whether the script has taken all planned steps of a short last round before that round began."""
+        learner = self._learner
+        return learner.ahead and self._counted == self._steps and learner.round + 2 == self._genesis.training.steps
 
     def exchange(self, *, trains: bool) -> Position:
         learner = self._learner
@@ -164,7 +170,7 @@ class NodeThread:
                 "To stop early together, give attach evaluate= and patience="
             )
         self._zeros.note_own(self._model.exchanged)
-        if learner.serve(trains=trains):
+        if learner.serve(trains=trains and not self._ends_ahead):
             if learner.stepped:
                 return self._position(State.TRAINS, learner.round)._replace(stepped=True, written=learner.written)
             if self._zeros.lost(self._model.exchanged):

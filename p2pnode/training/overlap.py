@@ -79,9 +79,13 @@ class Progress:
                 torch.sub(tensor.detach().to(kept.device), kept, out=kept)
             self.aside = True
 
+    def fits(self, t: int) -> bool:
+        """Whether p is set aside, and was made for round t."""
+        return self.aside and t == self._round
+
     def put_back(self, live: Sequence[Tensor], t: int) -> bool:
-        """Add p to the weights, if round t is the one that it was made for. Returns whether it is."""
-        if fits := self.aside and t == self._round:
+        """Add p to the weights, if it `fits`. Returns whether it does."""
+        if fits := self.fits(t):
             for kept, tensor in zip(self.kept, live, strict=True):
                 tensor.detach().add_(kept.to(tensor.device))
             torch.clear_autocast_cache()

@@ -216,7 +216,15 @@ def test_loop_recovers_from_an_update_that_is_not_finite():
     with pytest.raises(NonFinite):
         loop.update(0, 0.0)
     loop.adopt(20.0)
-    assert loop.update(1, 20.0) == STEPS - AHEAD
+    assert loop.update(1, 20.0) == STEPS
+    loop.end()
+
+
+def test_loop_does_not_count_the_steps_for_a_round_that_the_node_skips():
+    loop = CountingLoop()
+    loop.update(0, 0.0)
+    loop.adopt(20.0)
+    assert loop.update(2, 20.0) == STEPS
     loop.end()
 
 

@@ -110,6 +110,16 @@ def test_best_model_has_the_personal_layers_with_which_it_was_scored(tmp_path):
     assert torch.equal(loop.vector, scored[2])
 
 
+@pytest.mark.parametrize("steps", [9, 11])
+def test_last_planned_step_has_the_final_model_though_the_last_round_is_short(tmp_path, steps):
+    loop = Loop(a_model())
+    [home] = homes_for(loop.model, tmp_path, overlap=True, training={"loop_rounds": 3})
+    with loop.attach(home, steps=steps) as network:
+        loop.train(steps)
+        assert (network.finished, network.round) == (True, 3)
+    assert (network.result.aggregated, warnings_of(home)) == ({"node0": 3}, [])
+
+
 def test_other_ranks_follow_each_change_that_the_node_makes(tmp_path, monkeypatch):
     """The second model takes the same steps as the first, as under DDP, and all broadcasts."""
     loop = Loop(a_model())
