@@ -122,11 +122,12 @@ class DataPlan:
         sizes = f"the sites train on {min(self.rows):,} to {max(self.rows):,} rows"
         weighable = self.recipe == "consensus" and not self.private
         if weighable and not f and rule is None:
-            told = "" if masked else ", and states their number to its peers"
+            how = "as in a pooled analysis, and states their number to its peers"
+            if masked:
+                how = "but only up to the common bound on an update's length"
             print_status(
                 "[yellow]note[/]",
-                f"{sizes}, so each counts by its rows, as in a pooled analysis{told}. "
-                "With --average-samples 0 all count alike",
+                f"{sizes}, so each counts by its rows, {how}. With --average-samples 0 all count alike",
             )
             return float(average)
         remedy = "adjust them to a site's patients by `p2pnode predict --calibrate TABLE`"
