@@ -5,7 +5,7 @@ import numpy as np
 from p2pnode.sitedata.statistics import Numbers
 
 NO_VALUE = frozenset(
-    {"nd", "n.d.", "n/d", "nk", "unk", "k.a.", "refused", "declined", "pending", "don't know"}
+    {"nd", "n.d.", "n/d", "nk", "unk", "k.a.", "n.b.", "refused", "declined", "pending", "don't know"}
     | {"#div/0!", "#value!", "#num!", "#null!"}  # SPSS writes the last one into workbooks
     | {"nask", "asku", "navu"}  # of REDCap
     | {f"not {word}" for word in ("done", "measured", "recorded", "available", "applicable", "known", "tested")}

@@ -31,6 +31,9 @@ _MARKS: dict[DecimalMark, tuple[str, str]] = {"point": (".", ","), "comma": (","
 _EITHER = r"^[-+−]?[1-9][0-9]{0,2}[.,][0-9]{3}$"
 """Numbers whose value depends on the decimal mark."""
 
+_LIMIT = r"^([<>]=?|[≤≥]) *[-+−]?[.,]?[0-9]"
+"""Results beyond what an instrument can measure, such as <0.5."""
+
 
 def matching(texts: pa.Array, pattern: str) -> NDArray[np.bool_]:
     return np.asarray(pc.match_substring_regex(texts, pattern))
@@ -114,10 +117,8 @@ class Values:
         has_types = not self.cells.delimiter
         decimal = likeliest if has_types and not either.any() else self._decimal or likeliest
         if wrong[decimal].any():
-            raise ConfigError(
-                f"{self.cells.place(column.name, int(wrong[decimal][rows].argmax()))} is not a number with a decimal "
-                f"{decimal}. Remedy: write the number alone, empty the cell, or list it under `missing` in the schema. "
-                f"If the column holds codes, add --categories {column.name!r}"
+            raise self._no_number(
+                column.name, int(wrong[decimal][rows].argmax()), texts.filter(wrong[decimal]), decimal
             )
         if self._decimal is None and either.any():
             if not any(map(np.any, wrong.values())):
@@ -127,6 +128,23 @@ class Values:
         numbers = np.full(len(texts), np.nan)
         numbers[present] = _parsed(texts.filter(present), decimal)
         return numbers[rows]
+
+    def _no_number(self, name: str, index: int, texts: pa.Array, decimal: DecimalMark) -> ConfigError:
+        """`texts` are all that do not fit, beginning with that of the cell at this index."""
+        further = [text[:60] for text in texts[1:].to_pylist()]
+        remedy = "write the number alone, empty the cell, or list it under `missing` in the schema"
+        if len(limits := texts.filter(matching(texts, _LIMIT))):
+            remedy = (
+                f"replace a limit such as {limits[0].as_py()[:60]!r} by a number, in the same way at all sites. As a "
+                "missing value it would count as typical, not as extreme"
+            )
+            if len(limits) < len(texts):
+                remedy += ". Correct or empty the other cells"
+        return ConfigError(
+            f"{self.cells.place(name, index)} is not a number with a decimal {decimal}"
+            f"{f'; nor are {listed(further)}' if further else ''}. Remedy: {remedy}. "
+            f"If the column holds codes, add --categories {name!r}"
+        )
 
     def _mark_of_file(self, name: str, index: int) -> DecimalMark:
         """The decimal mark of a column that fits both, as the cell at this index does."""

@@ -352,3 +352,23 @@ def test_schema_of_the_first_version_keeps_its_mlp(tmp_path):
         (tmp_path / "s").write_text(f"version = {version}\n{text}")
         schema = load_schema(tmp_path / "s")
         assert (schema.hidden, schema.version, f"version = {version}" in schema_text(schema)) == (hidden, version, True)
+
+
+@pytest.mark.parametrize("limit", ["<0.5", ">= 200", "≤.1"])
+def test_limit_of_measurement_is_not_advised_to_be_missing(tables, limit):
+    with pytest.raises(ConfigError, match=f"row 2, column 'x'.*replace a limit such as '{limit}'") as error:
+        tables.infer({"x": among(MASS, limit, "n.b.")})
+    assert "`missing`" not in str(error.value)
+    assert "n.b." not in str(error.value)
+
+
+def test_refusal_names_the_other_texts_among_numbers(tables):
+    with pytest.raises(ConfigError, match=r"'clotted' is not a number.*nor are '<0\.5', 'lost'.*empty the other cells"):
+        tables.infer({"x": among(MASS, "clotted", "<0.5", "lost")})
+
+
+def test_true_differs_from_empty(tables):
+    tables.infer({"x": among(["true", "", ""])})
+    schema = tables.schema.model_copy(update={"columns": (tables.columns["x"],)})
+    inputs = features(tables.read("x")[:3, None], schema, Scaler(centre=(), scale=()))
+    assert inputs.tolist() == [[1], [0], [0]]
