@@ -75,8 +75,9 @@ def propose(
     recipe = recipe or (None if fresh else present.recipe.name)
     if not fresh:
         kept = {**dict(present), **dict(present.training)}
-        if kept["class_shares"] == AGREED or ("balance" in given and not learning.balance):
-            del kept["class_shares"]  # their default follows the recipe
+        other_labels = given & {"task", "target", "schema", "classes"}
+        if other_labels or kept["class_shares"] == AGREED or ("balance" in given and not learning.balance):
+            del kept["class_shares"]  # their default follows the data and the recipe
         for name in scoring.not_to_keep(kept, given, same_recipe=recipe == present.recipe.name):
             del kept[name]
         learning = _keeping(learning, kept, given | {"task", *_SCHEDULE})

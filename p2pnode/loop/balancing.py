@@ -3,7 +3,8 @@
 import os
 import threading
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -23,6 +24,8 @@ from p2pnode.training.opening import Opening
 from p2pnode.training.scoring import BatchLoss
 
 _last = threading.local()
+"""`call` refers weakly to the correction of the last `balance`. Inside a block of `attach`, `attached` holds that with
+which the block began, or None."""
 
 
 class BalancedLoss:
@@ -67,7 +70,7 @@ def balance(
         draws: samples in one pass over the sampler. None: as many as there are labels.
 
     Raises:
-        ConfigError: if the labels are not classes.
+        ConfigError: if the labels are not classes, or the first call comes after `attach`.
     """
     if draws is not None and (not isinstance(draws, int) or draws < 1):
         raise ConfigError(f"draws = {draws!r}: not a positive integer. Remedy: give one, or leave it out")
@@ -78,6 +81,13 @@ def balance(
             "labels: not numbers. Remedy: number the classes from 0, by one list of names for all sites"
         ) from None
     correction = Balance(require_classes(numbers))
+    if hasattr(_last, "attached"):
+        if (first := _last.attached) is None:
+            raise ConfigError(
+                "p2pnode.balance: the node has started without the counts of labels. Remedy: call it before attach, "
+                "or before the trainer's train or fit"
+            )
+        correction.shares = (lambda: first.present_shares() or ()) if callable(first.shares) else first.shares
     _last.call = weakref.ref(correction)
     seed = np.random.SeedSequence([torch.initial_seed(), int(os.environ.get("RANK", 0))]).generate_state(1)
     weights: Any = correction.weights
@@ -124,6 +134,17 @@ def join(correction: Balance | None, genesis: Genesis, warn: Callable[[str], Non
         warn(EQUAL_SHARES)
     correction.shares = shares if isinstance(shares, tuple) else None
     return None
+
+
+@contextmanager
+def attached(ranks: Ranks) -> Iterator[None]:
+    """For the block of `attach`, once its node has started. Later calls of `balance` get the network's shares, too."""
+    share(ranks)
+    _last.attached = active()
+    try:
+        yield
+    finally:
+        vars(_last).pop("attached", None)
 
 
 def share(ranks: Ranks) -> None:

@@ -321,7 +321,7 @@ class Network:
             for text in self._wishes.unmet(keeps_best=self.keeps_best, stops_early=self.stops_early):
                 self.warn(text)
             self._share_scaler(self._ranks)
-            balancing.share(self._ranks)
+            cleanup.enter_context(balancing.attached(self._ranks))
             cleanup.enter_context(self._view.following())
             steps = Steps(
                 self._model.module, self._optimizer, self._view.hide, lambda each: self._count_step([each]), self.warn

@@ -39,13 +39,16 @@ are told apart slowly. But it lowers the probability of a class that many sites 
 _UNREPORTED = 0.1
 """The share of a class that only this site knows of, relative to its share here."""
 
+_IGNORED = -100
+"""The label that torch's losses skip. Any other negative one may be a class, as in ±1."""
+
 _LEAVE_OUT = "or leave balance out"
 
 _inside = ContextVar("inside", default=False)
 
 
 def classes_in(labels: Tensor) -> Tensor | None:
-    """The class of each sample, (N,) int64, negative for none. None if the labels are not one class for each sample.
+    """The class of each sample, (N,) int64, -100 for none. None if the labels are not one class for each sample.
 
     Args:
         labels: (N,) or (N, 1) whole numbers of any dtype, or (N, K) one-hot rows.
@@ -57,7 +60,8 @@ def classes_in(labels: Tensor) -> Tensor | None:
     if labels.dim() not in (1, 2) or not labels.numel():
         return None
     classes = labels.flatten().long()
-    return classes if (classes == labels.flatten()).all() and 0 <= classes.max() < CLASSES_MAX else None
+    numbered = (classes == labels.flatten()) & ((classes >= 0) | (classes == _IGNORED))
+    return classes if numbered.all() and 0 <= classes.max() < CLASSES_MAX else None
 
 
 def require_classes(labels: Tensor | Samples) -> Tensor:
@@ -157,7 +161,8 @@ class Balance:
         """Inside, torch's losses of classes see adjusted logits, whether the user's loss or the model calls them.
 
         Raises:
-            ConfigError: if none is called, or for different numbers of classes; or if the loss is balanced already.
+            ConfigError: if none is called, or for different numbers of classes; or if the loss has class weights,
+                or is balanced already.
         """
         if _inside.get():
             raise ConfigError(
@@ -207,6 +212,11 @@ class _Adjusting(TorchFunctionMode):
         kwargs: dict[str, Any] | None = None,
     ) -> object:
         if (form := _FORMS.get(function)) is not None:
+            if (kwargs or {}).get(_CLASS_WEIGHTS.get(function, "")) is not None:
+                raise ConfigError(
+                    "balance: the loss has weights for the classes, which would correct their shares a second time. "
+                    f"Remedy: remove them, and choose --class-shares equal if all should count alike; {_LEAVE_OUT}"
+                )
             self.shapes.add(tuple(size for size in args[0].shape[1:] if size > 1))
             if args[0].dim() <= 2:
                 args = (form(args[0], self._adjust), *args[1:])
@@ -229,6 +239,12 @@ def _of_one_logit(logits: Tensor, adjust: Callable[[Tensor], Tensor]) -> Tensor:
         )
     return adjust(logits)
 
+
+_CLASS_WEIGHTS: dict[object, str] = {
+    functional.cross_entropy: "weight",
+    functional.nll_loss: "weight",
+    functional.binary_cross_entropy_with_logits: "pos_weight",
+}
 
 _FORMS: dict[object, Callable[[Tensor, Callable[[Tensor], Tensor]], Tensor]] = {
     functional.cross_entropy: lambda logits, adjust: adjust(logits),

@@ -84,3 +84,18 @@ def test_other_ranks_take_the_shares_of_rank_0():
         SimpleNamespace(several=True, leads=False, numbers=lambda _: [1], tensors=lambda own: own[0].copy_(sent[0]))
     )
     assert torch.equal(first.adjust(logits), second.adjust(logits))
+
+
+def test_call_inside_the_block_gets_the_networks_shares_or_is_refused(tmp_path):
+    model, logits = nn.Linear(1, 1), torch.zeros(1, 2)
+
+    def shift_inside(home, *, also_before):
+        before = p2pnode.balance([0, 1]) if also_before else None
+        with p2pnode.attach(model, None, home.path):
+            raise LookupError(p2pnode.balance([0, 1]).loss.adjust(logits), before)
+
+    [home] = homes_for(model, tmp_path / "stated", training={"balance": True, "class_shares": (98.0, 2.0)})
+    shift, _ = started(shift_inside, home, also_before=True).exception(60).args
+    assert (shift[0, 1] - shift[0, 0]).exp().item() == pytest.approx(49)
+    [home] = homes_for(model, tmp_path / "plain")
+    assert "call it before attach" in str(started(shift_inside, home, also_before=False).exception(60))
