@@ -655,10 +655,10 @@ async def test_banned_member_loses_all_connections_and_gets_no_link_until_it_is_
         end = asyncio.create_task(reply(*await a.dial(b)))
         await until(lambda: len(b.mesh._listener._connections[a.me]) == 3, "the end of the handshake at the listener")
         for judge, banned in ((b, a), (a, b)):  # first the listener bans, then the dialer
-            links, calls = len(judge.links), judge.handshakes
+            links, ends, calls = len(judge.links), len(banned.ends), judge.handshakes
             judge.banned.add(banned.me)
             judge.mesh.disconnect_banned(banned.me, LinkError("banned"))
-            await until(lambda m=banned, n=links: len(m.ends) == n, "the end of the link")
+            await until(lambda m=banned, n=ends: len(m.ends) > n, "the end of the link")
             await asyncio.wait_for(asyncio.shield(end), PATIENCE_S)
             dialed = banned.handshakes
             await until(lambda j=judge, n=calls: j.handshakes >= n + 3, "attempts to open it again")
