@@ -59,17 +59,19 @@ def test_discarded_round_of_all_and_a_last_one_of_one_site_are_harmless(tmp_path
 
 @RECIPES
 def test_loops_that_never_call_the_attached_step_fail_unless_a_peer_trained(tmp_path, name):
-    def uncounted(home):
+    def uncounted(home, rate):
         loop = Loop(model)
-        with p2pnode.attach(loop.model, torch.optim.SGD(loop.model.parameters(), lr=0.1), home.path):
-            loop.train(3)
+        with loop.attach(home):
+            loop.loss().backward()
+            for parameter in loop.model.parameters():
+                parameter.data -= rate * parameter.grad
 
     model = a_model()
-    for site in [started(uncounted, home) for home in homes_for(model, tmp_path / "none", 2, name=name)]:
+    for site in [started(uncounted, home, 0.1) for home in homes_for(model, tmp_path / "none", 2, name=name)]:
         with pytest.raises(RunFailed, match="nobody trained"):
             results([site])
     idle, busy = homes_for(model, tmp_path / "one", 2, name=name)
-    results([started(uncounted, idle), started(Loop(model).run, busy)])
+    results([started(uncounted, idle, 0.0), started(Loop(model).run, busy)])
 
 
 def test_reported_loss_that_is_not_finite_fails_the_run(tmp_path):
