@@ -61,7 +61,7 @@ class Result:
         samples, data_notes: how many samples the node has, trains on and tests on; and its warnings about them.
         comparison: of the final model with one that the site trained alone; None unless `compare` is on.
         scores, verdicts: the sites' scores of the common model, if there is one; and what they show to be wrong.
-        computing_share: of the time between this process's first and last step, spent on local steps; else None.
+        computing_share: of the time between the latest process's first and last step, spent on local steps; else None.
         used_by_peers: how often and how much the peers used this site: `counted`, `weight`, and perhaps a `warning`.
     """
 
@@ -181,6 +181,7 @@ class NodeStatus:
             peak_rss_mib=_peak_rss_mib(),
             seconds=time.monotonic() - self._began,
             phases=self._phases.seconds(),
+            computing_share=self._computing_share,
         )
 
     def note_phase(self) -> str:
@@ -251,7 +252,6 @@ class NodeStatus:
             skipped=self._worker.work.skipped,
             discarded=self._worker.work.discarded,
             failure=self._worker.work.failure or (None if final is None else final.failure),
-            computing_share=self._computing_share,
             certified=None if final is None else final.certified,
             scores=self.scores(),
             verdicts=tuple(self._worker.verdicts),

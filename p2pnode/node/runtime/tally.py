@@ -47,6 +47,8 @@ class Totals(BaseModel, frozen=True, allow_inf_nan=False):
     peak_rss_mib: NonNegativeFloat = 0.0
     seconds: NonNegativeFloat = 0.0
     phases: dict[str, float] = {}
+    computing_share: float | None = None
+    """Of the last process that has one."""
 
     def then(self, later: "Totals") -> "Totals":
         phases = {**later.phases, **self.phases}
@@ -58,6 +60,7 @@ class Totals(BaseModel, frozen=True, allow_inf_nan=False):
             peak_rss_mib=max(self.peak_rss_mib, later.peak_rss_mib),
             seconds=self.seconds + later.seconds,
             phases={name: self.phases.get(name, 0.0) + later.phases.get(name, 0.0) for name in phases},
+            computing_share=self.computing_share if later.computing_share is None else later.computing_share,
         )
 
 
