@@ -277,7 +277,7 @@ def lets_the_origin_vouch_twice(patch):
     def lax(self, certificate):
         echoes = tuple(one for one in certificate.echoes if one[0] != self.origin)
         with pytest.MonkeyPatch.context() as fewer:
-            off("echo_quorum", -(len(echoes) < len(certificate.echoes)))(fewer)
+            fewer.setattr(self, "_quorum", self._quorum - (len(echoes) < len(certificate.echoes)))
             return holds(self, replace(certificate, echoes=echoes))
 
     patch.setattr(SignedEchoBroadcast, "_holds", lax)
@@ -286,15 +286,10 @@ def lets_the_origin_vouch_twice(patch):
 def accepts_short_certificates(patch):
     holds = SignedEchoBroadcast._holds
 
-    class Lax(Committee):
-        echo_quorum = 1
-
     def lax(self, certificate):
-        strict, self.party = self.party, replace(self.party, committee=Lax(self.party.committee.n, 1))
-        try:
+        with pytest.MonkeyPatch.context() as fewer:
+            fewer.setattr(self, "_quorum", 1)
             return holds(self, certificate)
-        finally:
-            self.party = strict
 
     patch.setattr(SignedEchoBroadcast, "_holds", lax)
 

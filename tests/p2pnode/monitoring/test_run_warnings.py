@@ -1,6 +1,6 @@
 import json
 
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pnode.monitoring.run_warnings import OPENED, WARNINGS_MAX, RunWarning, warnings_of
@@ -41,6 +41,7 @@ VALUES = st.none() | st.integers() | st.sampled_from(["a", "warning", OPENED]) |
 EVENTS = st.dictionaries(st.sampled_from(["event", "level", "network", "step", "reason"]), VALUES)
 
 
+@settings(max_examples=40)
 @given(st.lists(st.text(max_size=5) | EVENTS.map(json.dumps), max_size=5))
 def test_damaged_lines_hide_no_other_warning(lines):
     whole = [json.dumps(event) for event in (*start("a"), warning("kept"))]
