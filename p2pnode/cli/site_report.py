@@ -48,7 +48,9 @@ def site_report(home: Home) -> dict[str, Any]:
     result = {compat.FIELDS["Result"].get(key, key): value for key, value in read_results(home.result).items()}
     config = NodeConfig.load(home.config) if home.config.exists() else None
     plain = _without_folders(home, config)
-    history = compat.upgrade_history(read_results(home.history)) if home.history.exists() else None
+    result.setdefault("name", home.path.resolve().name if config is None else config.name)
+    saved = read_results(home.history) if home.history.exists() else {}
+    history = compat.upgrade_history(saved) if "steps" in saved else None
     report = {"title": result["name"], "joining": _joining(result, plain), "site": None}
     if home.genesis.exists():
         genesis = load_genesis(home, config)
@@ -86,9 +88,9 @@ def _joining(result: Mapping[str, Any], plain: Callable[[str], str]) -> dict[str
         return None
     site = {
         "name": result["name"],
-        "samples": result["samples"],
+        "samples": result.get("samples"),
         "comparison": comparison | {"advice": [plain(line) for line in comparison.get("advice") or ()]},
-        "data_notes": [plain(note) for note in result["data_notes"]],
+        "data_notes": [plain(note) for note in result.get("data_notes", ())],
     }
     return {"measure": comparison.get("measure"), "sites": [site], "all": None}
 
