@@ -249,6 +249,7 @@ def test_unfreezing_that_the_genesis_does_not_plan_is_refused(tmp_path, model):
         loop.train(4)
     with pytest.raises(P2PNodeError, match="does not run"):
         assert not network.finished, "a loop that skips failed batches would never end"
+    network.__exit__(P2PNodeError)  # else it would go on watching the optimizers of later tests
 
 
 def test_only_reports_on_the_final_model_reach_the_result(tmp_path, model, monkeypatch):
