@@ -183,7 +183,7 @@ def run_testnet(
         print_status("[yellow]note[/]", note)
     if script and not as_json:
         print_status("[bold]output[/]", f"of each script in {out}/NODE/output.txt; network.report(…) fills the table")
-    scores.print_verdicts(summary["honest"])
+    scores.print_verdicts(summary.get("honest", ()))
     for failure in summary.get("failures", ()):
         print_status("[bold red]broken[/]", failure)
     if summary.get("failures"):
