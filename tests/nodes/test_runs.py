@@ -86,7 +86,7 @@ def test_both_models_keep_their_bytes_when_the_first_genesis_returns(tmp_path, c
 def test_consensus_that_all_left_within_a_round_resumes_after_another_run(tmp_path):
     first, homes = found_network(tmp_path, 2, steps=12, recipe=CONSENSUS)
     stop_at(homes, 2)
-    give(homes, first, recipe={}, training={**first.training.model_dump(), "steps": 2})
+    give(homes, first, recipe={}, score_every=None, training={**first.training.model_dump(), "steps": 2})
     run(homes)
     give(homes, first)
     assert [(result.steps, result.certified) for result in run(homes)] == [(12, True)] * 2
