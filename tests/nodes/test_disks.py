@@ -210,7 +210,7 @@ def test_files_left_by_a_crash_are_not_reported_as_damaged(tmp_path):
     for file in (home.checkpoint, *home.outbox.iterdir(), home.journal):
         file.with_name(file.name + ".new").write_bytes(b"half of it")
     driver = make(home)
-    assert [event for event, _ in driver._log.events] == ["samples"]
+    assert [event for event, _ in driver._log.events] == ["run opened", "samples"]
     assert home.journal.read_bytes() == whole
 
 
@@ -263,7 +263,7 @@ def test_full_disk_stops_the_node_and_it_resumes_when_there_is_room(tmp_path, mo
         assert signed[-1] < 10, "it did not go on"
         assert driver._log.of("node stops")
         again = make(home)
-        assert [event for event, _ in again._log.events] == ["samples"]
+        assert [event for event, _ in again._log.events] == ["run opened", "samples"]
         assert again.core.engine.position.step <= signed[-1] + 1
         assert await asyncio.wait_for(again.run(), RUN_S)
 
