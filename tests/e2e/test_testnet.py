@@ -23,9 +23,10 @@ PATIENCE_S = 240.0  # only for failing tests
 STOP_S = 15.0
 """Limit for a node to end after SIGTERM. An idle machine needs 5 s."""
 
-CHOSEN = ["nodes", "byzantine", "f", "recipe", "exchanges", "task", "attack", "relay", "seed", "steps"]
+CHOSEN = ["nodes", "byzantine", "f", "recipe", "collusion", "exchanges", "task", "attack", "relay", "seed", "steps"]
 SPEED = ["seconds", "startup_seconds", "steps_per_second"]
-LEARNED = ["accuracy_min", "accuracy_mean", "disagreement", "data_notes", "honest", "attackers", "evidence", "failures"]
+LEARNED = ["accuracy_min", "accuracy_mean", "disagreement", "scores", "data_notes"]
+LEARNED += ["honest", "attackers", "evidence", "failures"]
 HONEST = [
     "name",
     "accuracy",
@@ -39,6 +40,7 @@ HONEST = [
     "bytes_received",
     "peak_rss_mib",
     "used_by_peers",
+    "verdicts",
     "exit",
 ]
 
@@ -114,7 +116,7 @@ def test_testnet_survives_and_proves_the_default_attack(tmp_path, call):
     assert not summary["failures"]
     assert [list(node) for node in summary["honest"]] == [HONEST] * 6
     exchange = {"what": "model", "broadcast": "signed-echo", "gathered": 6, "rule": "trimmed-mean", "sub_rounds": 1}
-    chosen = [7, 1, 1, "trimmed", [exchange], "digits", "alie,equivocate=25", None, 0, 50]
+    chosen = [7, 1, 1, "trimmed", 0, [exchange], "digits", "alie,equivocate=25", None, 0, 50]
     assert [summary[key] for key in CHOSEN] == chosen
     accuracies = [node["accuracy"] for node in summary["honest"]]
     assert summary["accuracy_min"] == min(accuracies) >= 0.9
