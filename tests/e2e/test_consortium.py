@@ -41,7 +41,8 @@ def test_two_commands_at_each_site_give_a_certified_model_and_two_more_the_next(
         founder = at("a", "invite", "a", "--site=b,c,d", place, "--f=1", "--table=a.csv", "--target=ill", "--steps=8")
         sites = [at(name, "join", text, f"--table={name}.csv", "--yes") for name, text in invitations(founder).items()]
         (first_name,) = short_names(founder, *sites)
-        for doctor in [at(name, "doctor", name, "--patience=1") for name in "abd"]:
+        at("a", "doctor", "a", "--patience=1").ends()  # alone: it opens the port for a moment, which the others probe
+        for doctor in [at(name, "doctor", name, "--patience=1") for name in "bd"]:
             doctor.ends()
         for name in SITES:  # training alone, for comparison, would take most of the test's time
             with Home(tmp_path / name).config.open("a") as settings:
