@@ -51,21 +51,20 @@ def site_report(home: Home) -> dict[str, Any]:
     result.setdefault("name", home.path.resolve().name if config is None else config.name)
     saved = read_results(home.history) if home.history.exists() else {}
     history = compat.upgrade_history(saved) if "steps" in saved else None
-    report = {"title": result["name"], "joining": _joining(result, plain), "site": None}
+    site = None
     if home.genesis.exists():
         genesis = load_genesis(home, config)
-        certificate = _certificate(home, genesis, plain)
-        report["joining"] = _joining({**result, "data_notes": ()}, plain)  # they are among the warnings
-        report["site"] = {
+        site = {
             **_setting(genesis, plain),
             **_outcome(result, plain),
             "members": _members(genesis, result, history),
             "curves": None if history is None else _curves(history),
             **_warnings(home, genesis, result, plain),
-            "certificate": certificate,
+            "certificate": _certificate(home, genesis, plain),
             "leaves": [asdict(one) for one in disclosures(genesis, config)],
         }
-    return report
+        result["data_notes"] = ()  # they are among the warnings
+    return {"title": result["name"], "joining": _joining(result, plain), "site": site}
 
 
 def _without_folders(home: Home, config: NodeConfig | None) -> Callable[[str], str]:
