@@ -1,23 +1,21 @@
 """The commands `next`: another experiment among the same members, by one proposal and one approval at each site."""
 
 import asyncio
-from collections.abc import Mapping, Sequence
-from dataclasses import fields, replace
+from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from p2pnode.cli import founding, options, scripts
+from p2pnode.cli import founding, inheritance, options, scripts
 from p2pnode.cli.agreement import labelled, note_f, print_offer, require_consent
 from p2pnode.cli.console import print_status
 from p2pnode.cli.data_options import Data, DataPlan, RecipeForData
 from p2pnode.cli.founding import Site
 from p2pnode.cli.genesis_options import Exchange, Learning, flatten_options, genesis_values
 from p2pnode.cli.members import NewF
-from p2pnode.config import scoring
-from p2pnode.config.class_shares import AGREED
 from p2pnode.config.disclosure import masking_notes
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.home import Home, load_genesis, load_member
@@ -36,13 +34,8 @@ if TYPE_CHECKING:
 
 commands = typer.Typer(help="Begin the next experiment among the same members.", no_args_is_help=True)
 
-Options = TypeVar("Options", Exchange, Learning)
 
-_SCHEDULE = ("steps", "local_batch", "momentum", "lr", "lr_decay_every")
-"""Their defaults follow the task, the model and the recipe, so they stay only while these do."""
-
-
-@commands.command(cls=scripts.TakesScript)
+@commands.command(cls=inheritance.DropsOptions)
 @flatten_options
 def propose(
     *,
@@ -59,40 +52,36 @@ def propose(
 ) -> None:
     """Propose the next experiment, and wait until every other site has approved it. Any member can propose.
 
-    Options that you leave out stay as they are in the present experiment. With a script, or another task, model or
-    recipe, the steps, batch and rates take their defaults again. Each home keeps its earlier runs.
+    Options that you leave out stay as they are in the present experiment; --no-OPTION drops one, such as
+    --no-secure-aggregation or --no-clip. With a script, or another task, model or recipe, the steps, batch and rates
+    take their defaults again. Each home keeps its earlier runs.
 
     Examples:
 
       p2pnode next propose a --model mlp
+
+      p2pnode next propose a --no-overlap --no-keep-best
 
       p2pnode next propose a --steps 100 -- python train.py
     """
     applicant, present, config = _open(Home(home), passphrase_file)
     script = scripts.script_of(context)
     given = {name for name in context.params if getattr(context.get_parameter_source(name), "name", "") != "DEFAULT"}
+    dropped = inheritance.dropped_of(context, given)
     same_task = not (fresh or script or given & {"task", "target", "schema"})
     recipe = recipe or (None if fresh else present.recipe.name)
     if not fresh:
-        kept = {**dict(present), **dict(present.training)}
-        other_labels = given & {"task", "target", "schema", "classes"}
-        if other_labels or kept["class_shares"] == AGREED or ("balance" in given and not learning.balance):
-            del kept["class_shares"]  # their default follows the data and the recipe
-        for name in scoring.not_to_keep(kept, given, same_recipe=recipe == present.recipe.name):
-            del kept[name]
-        learning = _keeping(learning, kept, given | {"task", *_SCHEDULE})
-        replaced = {"rule", "codec"} if exchange.secure_aggregation else set()
-        exchange = (
-            _keeping(exchange, dict(present.recipe), given | replaced) if recipe == present.recipe.name else exchange
-        )
+        same_recipe = recipe == present.recipe.name
+        exchange, learning = inheritance.inherit(present, exchange, learning, given, dropped, same_recipe=same_recipe)
     with applicant.held(), TemporaryDirectory(dir=applicant.home.founding) as folder:
         if same_task:
-            learning, data = _present_task(applicant.home, present, config, learning, data, Path(folder))
+            learning, data = _present_task(applicant.home, present, config, learning, data, Path(folder), dropped)
         spec, plan = _task_and_data(applicant.home, config, script, recipe, exchange, learning, data)
         values = genesis_values(present.f if f is None else f, plan.recipe, exchange, learning, spec, plan)
         if same_task and recipe == present.recipe.name and "model" not in given:
-            values["training"] |= {key: value for key, value in _schedule(present).items() if key not in given}
+            values["training"] |= {key: one for key, one in _schedule(present).items() if key not in given | dropped}
         draft = genesis_of(values, [member.model_dump() for member in present.members])
+        inheritance.require_dropped(present, draft, dropped)
         terms = founding.stage_terms(applicant, draft, spec, learning)
         card = next(member for member in present.members if member.name == config.name)
         memory = applicant.memory().proposing(terms, [member for member in present.members if member != card])
@@ -172,26 +161,23 @@ def _open(home: Home, passphrase_file: Path | None) -> tuple[Applicant, Genesis,
     return Applicant(home, config.name, ask), genesis, config
 
 
-def _keeping(chosen: Options, present: Mapping[str, Any], given: set[str]) -> Options:
-    return replace(
-        chosen, **{one.name: present[one.name] for one in fields(chosen) if one.name in present.keys() - given}
-    )
-
-
 def _schedule(genesis: Genesis) -> dict[str, Any]:
     training = genesis.training
     lr = training.lr * (1 - training.momentum) if training.lr_is_step_size else training.lr
-    return {key: getattr(training, key) for key in _SCHEDULE} | {"lr": lr}
+    return {key: getattr(training, key) for key in inheritance.SCHEDULE} | {"lr": lr}
 
 
 def _present_task(
-    home: Home, genesis: Genesis, config: NodeConfig, learning: Learning, data: Data, folder: Path
+    home: Home, genesis: Genesis, config: NodeConfig, learning: Learning, data: Data, folder: Path, dropped: set[str]
 ) -> tuple[Learning, Data]:
     """The options that name the present task and schema. The schema's file goes into `folder`."""
     training = genesis.training
     if training.data is not None and not (data.columns or data.classes):
         data = replace(data, schema=folder / "schema.toml")
-        (folder / "schema.toml").write_text(schema_text(training.data), encoding="utf-8")
+        schema = training.data
+        if "standardize" in dropped and schema.statistics == "agreed":
+            schema = schema.model_copy(update={"statistics": None})
+        (folder / "schema.toml").write_text(schema_text(schema), encoding="utf-8")
     if training.data is not None and training.data.target is not None:
         return learning, data
     if config.task is None and training.task not in registry.known():
