@@ -22,7 +22,7 @@ from p2pnode.config.consensus import (
     resolve_patience,
 )
 from p2pnode.config.recipe_templates import MODEL_RECIPES, RECIPES, ExchangeTemplate, Placement, What
-from p2pnode.config.secure_aggregation import MASKED_RULE, refuse_reading, resolve_collusion
+from p2pnode.config.secure_aggregation import MASKED_RULE, refuse_masks, refuse_reading, resolve_collusion
 from p2pnode.config.settings import require_known
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.best_effort import BestEffortBroadcast
@@ -348,7 +348,7 @@ def build_recipe(
     refuse_consensus_options(
         name, {"codec": codec, "outer_lr": outer_lr, "outer_momentum": outer_momentum, "patience_max": patience_max}
     )
-    refuse_consensus_options(name, {"secure_aggregation": secure_aggregation or None, "collusion": collusion})
+    refuse_masks(name, secure_aggregation, collusion)
     dealt = resolve_circle(committee, template.circle if circle is None else circle, guarded=guarded)
     committee = dealt or committee
     allowed = _stragglers_allowed(committee, gather, redundancy)

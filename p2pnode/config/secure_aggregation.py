@@ -28,26 +28,39 @@ def resolve_collusion(committee: Committee, secure_aggregation: bool | None, col
     if not secure_aggregation:
         if collusion is not None:
             raise ConfigError(
-                f"collusion = {collusion}: no update is masked. Remedy: add secure_aggregation, or leave it out"
+                f"--collusion {collusion}: no update is masked. Remedy: add --secure-aggregation, or leave it out"
             )
         return 0
     t = max(1, min(f, limit)) if collusion is None else collusion
     if t <= limit:
         return t
-    lower = f", or choose collusion = {limit}" * (limit > 0)
+    lower = f", or choose --collusion {limit}" * (limit > 0)
     if t <= committee.collusion_max:
         raise ConfigError(
-            f"collusion = {t}: {n} members make {comb(n, t):,} sets of {t}, and each set needs a mask; {SETS_MAX} "
+            f"--collusion {t}: {n} members make {comb(n, t):,} sets of {t}, and each set needs a mask; {SETS_MAX} "
             f"are allowed. Remedy: use fewer members{lower}"
         )
     tolerated = min((n - 2 * t - 1) // 2, (n - t) // 3)
-    needed = f"3f+t = {3 * f + t}" if f > t + 1 else f"2f+2t+1 = {2 * f + 2 * t + 1}"
+    needed = max(3 * f + t, 2 * f + 2 * t + 1)
     raise ConfigError(
-        f"secure_aggregation: hiding updates from {t} member{'s' * (t > 1)} at f = {f} needs {needed} "
-        f"members, and there are {n}. Remedy: add members"
+        f"--secure-aggregation: hiding updates from {t} member{'s' * (t > 1)} at f = {f} needs "
+        f"{needed} members, and there are {n}. Remedy: add members"
         + f", or choose f = {tolerated}" * (tolerated >= 0)
-        + (lower or ", or leave secure_aggregation out")
+        + (lower or ", or leave --secure-aggregation out")
     )
+
+
+def refuse_masks(recipe: str, secure_aggregation: bool | None, collusion: int | None) -> None:
+    """Check that a recipe without rounds has neither option.
+
+    Raises:
+        ConfigError: if it has one.
+    """
+    if secure_aggregation or collusion is not None:
+        raise ConfigError(
+            f"{'--secure-aggregation' if secure_aggregation else '--collusion'}: it acts on updates of a common model, "
+            f"and nodes of {recipe} have none. Remedy: choose the recipe consensus, or leave it out"
+        )
 
 
 def refuse_reading(rule: str | None, codec: str | None) -> None:
@@ -58,12 +71,12 @@ def refuse_reading(rule: str | None, codec: str | None) -> None:
     """
     if rule not in (None, MASKED_RULE):
         raise ConfigError(
-            f"rule = {rule!r}: it must read each update, and secure_aggregation hides them. Remedy: leave the rule "
+            f"--rule {rule}: it must read each update, and --secure-aggregation hides them. Remedy: leave the rule "
             "out; the members then take the mean of updates that are proven to be within a bound"
         )
     if codec is not None:
         raise ConfigError(
-            f"codec = {codec!r}: with secure_aggregation an update is masked integers of 56 bits. Remedy: leave out "
+            f"--codec {codec}: with --secure-aggregation an update is masked integers of 56 bits. Remedy: leave out "
             "one of the two"
         )
 
@@ -74,5 +87,5 @@ def collusion_note(f: int, t: int) -> str | None:
         return None
     return (
         f"updates are hidden from {t} member{'s' * (t > 1)}, so {t + 1} of the {f} tolerated attackers can read all "
-        "of them together. Remedy: choose a larger collusion, if the number of members allows it"
+        "of them together. Remedy: choose a larger --collusion, if the number of members allows it"
     )
