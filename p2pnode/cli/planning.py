@@ -97,6 +97,7 @@ def plan(
             secure_aggregation or network.recipe.secure_aggregation,
             collusion or network.recipe.collusion,
         )
+        overlap = overlap or (network.recipe.overlap and recipe == network.recipe.name)
         relays = [str(relay) for relay in sole_relays(network)]
         print_status(
             "[bold]genesis[/]", f"{nodes} nodes, f = {byzantine}, {recipe}; the training is that of the options"

@@ -402,20 +402,44 @@ def _costs(plan: dict[str, Any]) -> Table:
     if closing := plan.get("closing_round"):
         time = "" if closing["seconds"] is None else f"; at least {_duration(closing['seconds'])}"
         rows["--certify, once"] = f"{closing['bytes'] / 1e6:.3g} MB more to send, receive, hold and store{time}"
+    if overlap := _overlap(plan):
+        rows["overlap"] = overlap
     if proposal := plan["proposal"]:
         choices = " ".join(
             f"--{name.replace('_', '-')}" + ("" if value is True else f" {value}")
             for name, value in proposal["settings"].items()
         )
-        rows["proposal"] = (
-            f"{choices}: as many gradients in {100 * proposal['ratio']:.2g}% of the time, about as accurate"
-        )
+        rows["proposal"] = f"{choices}: as many gradients in {100 * proposal['ratio']:.2g}% of the time, {_cost(plan)}"
     for name, figure in (plan["privacy"] or {}).items():
         value = "none" if figure["value"] in (None, math.inf) else f"{figure['value']:.3g}"
         rows[_PRIVATE[name]] = f"{value}\n{figure['formula']} ({figure['source']})"
     if plan["privacy"] and "limit" not in plan["privacy"]:
         rows[_PRIVATE["limit"]] = "unknown: the rule has no known constant"
     return _pairs(f"{plan['recipe']} on {plan['task']}: {plan['nodes']} nodes, f = {plan['f']}", rows)
+
+
+def _cost(plan: dict[str, Any]) -> str:
+    """Of the proposal, in accuracy."""
+    found = plan.get("overlap")
+    if not found or found["enough"] or plan["proposal"]["settings"].get("local_steps", 0) >= found["local_steps"]:
+        return "about as accurate"
+    return "perhaps less accurate: the run is too short for rounds that hide the exchange"
+
+
+def _overlap(plan: dict[str, Any]) -> str | None:
+    """See `p2pnode.testbed.planning.hiding.Hiding`."""
+    if (found := plan.get("overlap")) is None:
+        return plan["link"] and "only consensus can train during an exchange; plan it with --recipe consensus"
+    state = "on" if found["planned"] else "off"
+    if found["local_steps"] is None:
+        return f"{state}; it saves time only between machines, so plan it with --link"
+    needs = f"an exchange takes {_duration(found['exchange_seconds'])}, and {found['local_steps']} local steps hide it"
+    if found["enough"]:
+        verdict = "the rounds have enough"
+    else:
+        verdict = "the rounds have fewer, so overlap hides less or costs some accuracy"
+    proposed = found["planned"] or plan["proposal"]
+    return f"{state}; {needs}\n{verdict}" + ("" if proposed else "\n--overlap would save less than 5% of the time")
 
 
 def simulation(result: dict[str, Any]) -> Table:

@@ -1,7 +1,7 @@
 """Proposes `--overlap` for `consensus`, with enough local steps to hide the exchange of a round."""
 
 import math
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from p2pnode.config.genesis import Training
 from p2pnode.testbed.planning.cost_model import Calibration, Workload, exchange_seconds, step_seconds
@@ -16,18 +16,46 @@ _LOCAL_STEPS_MAX = 1000
 _WORTHWHILE = 0.95
 
 
+@dataclass(frozen=True, slots=True)
+class Hiding:
+    """What overlap can do for the rounds of a network.
+
+    Args:
+        planned: whether the network has overlap.
+        exchange_seconds: of a round; None if the nodes share one machine, whose cores the exchange needs as well.
+        local_steps: that train `ROUND_PER_EXCHANGE` times as long; None likewise.
+        enough: whether the network has so many.
+    """
+
+    planned: bool
+    exchange_seconds: float | None = None
+    local_steps: int | None = None
+    enough: bool = False
+
+
+def hiding(network: Workload, machine: Calibration, link: float | None) -> Hiding | None:
+    """None for a recipe without rounds."""
+    recipe = network.recipe
+    if recipe.consensus is None:
+        return None
+    if link is None:
+        return Hiding(recipe.consensus.overlap)
+    seconds = exchange_seconds(network, machine, link)
+    local_steps = max(2, math.ceil(ROUND_PER_EXCHANGE * seconds * recipe.local_steps / machine.gradient))
+    return Hiding(recipe.consensus.overlap, seconds, local_steps, recipe.local_steps >= local_steps)
+
+
 def propose_overlap(network: Workload, training: Training, machine: Calibration, link: float | None) -> Proposal | None:
     """Settings for as many gradients, and at least `EXCHANGES_MIN` rounds unless the plan has fewer.
 
     Returns:
-        None if they save little, or if the nodes share one machine, whose cores the exchange needs as well.
+        None if they save little, or if the nodes share one machine.
     """
-    recipe = network.recipe
-    if recipe.consensus is None or link is None:
+    recipe, needed = network.recipe, hiding(network, machine, link)
+    if recipe.consensus is None or needed is None or needed.local_steps is None:
         return None
     gradients, gradient_s = network.steps * recipe.local_steps, machine.gradient / recipe.local_steps
-    hiding = math.ceil(ROUND_PER_EXCHANGE * exchange_seconds(network, machine, link) / gradient_s)
-    local_steps = max(recipe.local_steps, min(max(2, hiding), gradients // EXCHANGES_MIN, _LOCAL_STEPS_MAX))
+    local_steps = max(recipe.local_steps, min(needed.local_steps, gradients // EXCHANGES_MIN, _LOCAL_STEPS_MAX))
     rounds = math.ceil(gradients / local_steps)
     overlapped = replace(recipe, local_steps=local_steps, consensus=replace(recipe.consensus, overlap=True))
     longer = replace(network, recipe=overlapped, steps=rounds), replace(machine, gradient=local_steps * gradient_s)

@@ -26,7 +26,7 @@ from p2pnode.testbed.planning.cost_model import (
 )
 from p2pnode.testbed.planning.footprint import footprint
 from p2pnode.testbed.planning.guarantees import guarantees
-from p2pnode.testbed.planning.hiding import propose_overlap
+from p2pnode.testbed.planning.hiding import hiding, propose_overlap
 from p2pnode.testbed.planning.masks import described
 from p2pnode.testbed.planning.privacy import privacy_plan
 from p2pnode.testbed.planning.proposal import propose
@@ -121,6 +121,7 @@ def plan(
         "seconds_undefended": without,
         "slowdown": seconds / without,
         "proposal": None if proposal is None else asdict(proposal),
+        "overlap": (hidden := hiding(network, machine, link)) and asdict(hidden),
         "recipes": recipes_for(committee),
         "cores": machine.cores,
         "share": asdict(share(network, machine)),

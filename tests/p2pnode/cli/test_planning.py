@@ -1,8 +1,11 @@
 import json
+import re
+from collections import defaultdict
 
 import pytest
 
 from p2pnode.cli import planning
+from p2pnode.testbed.planning.cost_model import Calibration
 
 
 @pytest.mark.parametrize("what", planning.LISTS)
@@ -54,3 +57,23 @@ def test_invalid_plan_is_rejected_before_measuring(rejected, no_sockets):
 
 def test_plan_refuses_a_certificate_that_the_network_cannot_make(rejected):
     assert "to 128 members" in rejected("plan", "--nodes", 129, "--certify")
+
+
+def test_plan_with_overlap_says_whether_the_rounds_hide_the_exchange(call, monkeypatch):
+    machine = Calibration(0.1, defaultdict(float), 1e-4, 1e-4, 1e-9, 1e-9, 1e-5, 0.0, 2.0)
+    monkeypatch.setattr("p2pnode.testbed.planning.plan.calibrate", lambda *_, **__: machine)
+
+    def told(*options):
+        code, out, _ = call("plan", "--nodes", 4, *options)
+        assert code == 0
+        return " ".join(out.replace("│", " ").split())
+
+    slow = ("--link", "1Mbit", "--recipe", "consensus")
+    off = told(*slow, "--steps", 500)
+    [needed] = re.findall(r"overlap off; .* and (\d+) local steps hide it", off)
+    assert re.search(rf"proposal --overlap --local-steps {needed} .* about as accurate", off)
+    assert re.search("the rounds have fewer.* perhaps less accurate", told(*slow, "--overlap", "--steps", 32))
+    assert re.search("overlap on; .* the rounds have enough", told("--link", "1Gbit", "--overlap"))
+    assert "--overlap would save less" in told("--link", "1Gbit", "--recipe", "consensus", "--steps", 1)
+    assert "on; it saves time only between machines" in told("--overlap")
+    assert "plan it with --recipe consensus" in told("--link", "1Mbit", "--byzantine", 0)
