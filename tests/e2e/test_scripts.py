@@ -21,7 +21,7 @@ from tests.loops import Loop, a_model, homes_for, results, started
 ROOT = Path(__file__).parents[2]
 
 RANK = """
-import os, pathlib, sys, torch
+import itertools, os, pathlib, sys, torch
 from safetensors.torch import save_file
 from p2pnode.config.home import Home
 from tests.loops import Loop, a_model
@@ -30,9 +30,20 @@ folder, rank = pathlib.Path(sys.argv[1]), int(os.environ["RANK"])
 torch.distributed.init_process_group("gloo")
 loop = Loop(a_model(), 10 + rank)
 loop.model = torch.nn.parallel.DistributedDataParallel(loop.model)
-with loop.attach(Home(folder / "node3")) as network:
-    while not network.finished:
+
+def evaluate(model):
+    weights = [torch.empty_like(loop.vector) for _ in range(2)]
+    torch.distributed.all_gather(weights, loop.vector)
+    return {"loss": Loop(model).loss(), "apart": (weights[0] - weights[1]).abs().max()}
+
+with loop.attach(Home(folder / "node3"), evaluate=evaluate) as network:
+    first = network.round
+    for step in itertools.takewhile(lambda _: not network.finished, itertools.count(1)):
+        with loop.model.no_sync():
+            loop.loss().backward()
         loop.train()
+        assert first or step != 4 or network.round == 0, "this step hands over the update, and does not wait"
+        assert evaluate(a_model())["apart"] == 0
 save_file({"model": loop.vector}, folder / f"rank{rank}.final")
 torch.distributed.destroy_process_group()
 """
@@ -65,7 +76,7 @@ def torchrun(folder):
 
 def test_member_of_two_ranks_learns_with_three_others_is_killed_and_comes_back(tmp_path):
     model, rounds, allowed = a_model(), [0, 0, 0], [5]
-    homes = homes_for(model, tmp_path, 4, 1, rounds=16, patience=PATIENCE_S)
+    homes = homes_for(model, tmp_path, 4, 1, rounds=16, patience=PATIENCE_S, overlap=True)
 
     def site(index):
         loop = Loop(model, index)
@@ -97,6 +108,9 @@ def test_member_of_two_ranks_learns_with_three_others_is_killed_and_comes_back(t
     assert all(torch.equal(final, loop.vector) for final in finals)
     assert 10 <= result.aggregated["node3"] <= 13, "it counted before and after, and missed the rounds between"
     assert loop.loss(500) < Loop(model).loss(500) / 10
+    own = json.loads(homes[3].result.read_text())
+    assert {each["own"]["metrics"]["apart"] for each in own["scores"]["rounds"] if each["own"]} == {0}
+    assert (own["certified"], 0 < own["computing_share"] <= 1) == (True, True)
 
 
 def test_testnet_reports_loops_that_end_early(call, tmp_path):

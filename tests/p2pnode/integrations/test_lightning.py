@@ -146,3 +146,42 @@ def test_validation_scores_the_common_model_and_the_network_chooses_the_best(tmp
     assert (callback.network.best_round, scores[3]["samples"]) == (3, 40)
     assert torch.equal(vector(Diverging.load_from_checkpoint(keeper.best_model_path)), vector(model))
     assert model.loss(data).item() == pytest.approx(scores[3]["loss"])
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_trainer_runs_ahead_and_each_accumulated_step_counts_once(tmp_path):
+    import lightning
+
+    from p2pnode.integrations.lightning import P2PNodeCallback
+
+    rounds, validated = [], []
+
+    class Counting(lightning.LightningModule):
+        """Each optimizer step adds 1 to its weight."""
+
+        def __init__(self):
+            super().__init__()
+            self.weight = torch.nn.Parameter(torch.zeros(1))
+
+        def training_step(self, _):
+            rounds.append(callback.network.round)
+            return -self.weight.sum()
+
+        def validation_step(self, _):
+            validated.append((self.weight.item(), 4 * callback.network.round))
+            self.log("val_loss", 20 - self.weight.sum(), batch_size=1)
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 1.0)
+
+    [home] = homes_for(model := Counting(), tmp_path, overlap=True, scoring={"keep_best": True}, **EXACT)
+    callback, options = P2PNodeCallback(home.path), {"max_epochs": 2, "accumulate_grad_batches": 2}
+    quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False, "num_sanity_val_steps": 0}
+    trainer = lightning.Trainer(callbacks=[callback], default_root_dir=tmp_path, accelerator="cpu", **options, **quiet)
+    trainer.fit(model, DataLoader(range(12)), DataLoader([0]))
+
+    assert rounds[8] == 0, "the fifth step does not wait for the first round"
+    assert [each for each in validated if each[0] != each[1]] == [(12, 8)], "only the local score is of own weights"
+    assert [each["own"]["loss"] for each in callback.network.result.scores["rounds"]] == [20, 16, 12, 8]
+    assert model.weight == Counting.load_from_checkpoint(trainer.checkpoint_callback.best_model_path).weight == 12
+    assert (load_file(home.model)["weight"], callback.network.result.certified, warnings_of(home)) == (12, True, [])

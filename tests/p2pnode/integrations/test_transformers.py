@@ -149,3 +149,44 @@ def test_evaluation_that_the_script_never_runs_cannot_end_its_training(tmp_path)
     assert Trainer(model, arguments, None, data, unfit, callbacks=[P2PNodeCallback(home.path)]).train().global_step == 4
     [text] = warnings_of(home)
     assert "evaluation for a score of the network failed" in text
+
+
+def test_trainer_runs_ahead_and_resumes_and_each_accumulated_step_counts_once(tmp_path):
+    from transformers import Trainer, TrainingArguments
+
+    from p2pnode.integrations.transformers import P2PNodeCallback
+
+    rounds, validated, crash = [], [], [2]
+
+    class Counting(torch.nn.Module):
+        """Each optimizer step adds 1 to its weight."""
+
+        def __init__(self):
+            super().__init__()
+            self.weight = torch.nn.Parameter(torch.zeros(1))
+
+        def forward(self, labels):
+            if self.training:
+                rounds.append(callback.network.round)
+                assert callback.network.round not in crash, "a crash"
+            else:
+                validated.append((self.weight.item(), 4 * callback.network.round))
+            return {"loss": 20 - self.weight.sum()}
+
+    [home] = homes_for(Counting(), tmp_path, rounds=4, overlap=True, scoring={"keep_best": True}, **EXACT)
+    options = {"per_device_train_batch_size": 1, "gradient_accumulation_steps": 2, "max_steps": 16, "use_cpu": True}
+    options |= {"optim": "sgd", "learning_rate": 1.0, "lr_scheduler_type": "constant", "max_grad_norm": 0}
+    options |= {"eval_strategy": "steps", "eval_steps": 8, "save_steps": 8, "load_best_model_at_end": True}
+    arguments, data = TrainingArguments(tmp_path / "out", **options), [{"labels": 0}] * 8
+    callback = P2PNodeCallback(home.path)
+    with pytest.raises(AssertionError, match="a crash"):
+        Trainer(Counting(), arguments, None, data, data, callbacks=[callback]).train()
+    assert rounds[8] == 0, "the fifth step does not wait for the first round"
+    crash.clear()
+    (trainer := Trainer(Counting(), arguments, None, data, data, callbacks=[callback])).train(True)
+
+    assert [each for each in validated if each[0] != each[1]] == [(16, 12)], "only the local score is of own weights"
+    assert [each["own"]["loss"] for each in callback.network.result.scores["rounds"]] == [20, 16, 12, 8, 4]
+    kept = load_file(f"{trainer.state.best_model_checkpoint}/model.safetensors")
+    assert trainer.model.weight == kept["weight"] == load_file(home.model)["weight"] == 16
+    assert callback.network.result.certified
