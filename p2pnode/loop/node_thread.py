@@ -197,6 +197,11 @@ class NodeThread:
 
     def hand_in(self, step: int, score: Score) -> None:
         """Take the script's score of the common model after so many rounds."""
+        if self._learner.ahead:
+            self.warn(
+                "network.score: with --overlap, this model's round has left already, so the members may not get the "
+                "score. Remedy: give attach evaluate=, or check network.score_due after every step"
+            )
         self._examiner.handed = step, score
 
     def report(self, metrics: Mapping[str, float]) -> None:
@@ -230,7 +235,7 @@ class NodeThread:
             return position
         return position._replace(
             score_every=scores.every,
-            score_due=state == State.TRAINS and scores.lacks_own(step),
+            score_due=state == State.TRAINS and not self._learner.ahead and scores.lacks_own(step),
             stops_early=self._genesis.stop_after is not None,
             keeps_best=scores.best is not None,
             best_round=(scores.summary["best"] or {"round": -1})["round"],
@@ -248,7 +253,8 @@ class NodeThread:
             self.result = replace(self.result, failure=UNCOUNTED)
             self.result.save(self._home)
         self.result.require_success()
-        if self.result.scores is None and self._evaluate and (score := self._evaluate(self._completed, True)):
+        unscored = self.result.scores is None and self.result.loss is None
+        if unscored and self._evaluate and (score := self._evaluate(self._completed, True)):
             self.report({"loss": score.loss, **score.metrics})  # the recipe has no common model to score on the way
 
     def _steps_left(self, position: Position) -> int:

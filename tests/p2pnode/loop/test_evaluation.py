@@ -160,3 +160,18 @@ def test_loss_that_is_never_finite_is_named_before_the_training_and_fails_the_ru
     with pytest.raises(RunFailed, match="loss is nan"):
         loop.run(home, evaluate=lambda module: error(module, HELD_OUT[:0]))
     assert "has held-out data" in warnings_of(home)[0]
+
+
+def test_with_overlap_a_score_is_due_only_while_it_can_travel_and_a_late_one_is_named(tmp_path):
+    [home], loop = homes_for(model := a_model(), tmp_path, rounds=4, overlap=True), Loop(model)
+    with loop.attach(home) as network:
+        loop.train(4)
+        with network.common_model():
+            assert not network.score_due
+            network.score(loss=1.0)
+        while not network.finished:
+            if network.score_due:
+                network.score(loss=1.0)
+            loop.train()
+    assert {1, 2, 3} <= {one["round"] for one in network.result.scores["rounds"] if one["sites"]}
+    assert ["has left already" in text for text in warnings_of(home)] == [True]
