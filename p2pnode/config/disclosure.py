@@ -106,7 +106,9 @@ def _of_data(genesis: Genesis) -> Iterator[tuple[str, str]]:
     elif isinstance(training.class_shares, tuple):
         yield "labels", "From the site that made the genesis: the shares of the classes that it states."
     if training.model is not None and training.model.meaning:
-        yield "settings", "From the site that made the genesis: the model's settings, with any names of its labels."
+        text = "From the site that made the genesis: the model's settings, with any names of its labels"
+        words = any(line.partition(" = ")[0].endswith("vocabulary") for line in training.model.meaning)
+        yield "settings", text + ", and the size and a hash of its vocabulary" * words + "."
     if training.model is not None and (schema is None or schema.target is None):
         text = "With your own code, the names of the data's columns"
         if training.privacy is None:

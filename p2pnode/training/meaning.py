@@ -28,6 +28,9 @@ _CONFIGS = {"PretrainedConfig", "PreTrainedConfig", "PeftConfigMixin"}
 _LABELS = ("id2label", "label2id", "class_to_idx", "class_names", "classes")
 """Where a configuration or a module keeps the names of its outputs."""
 
+_VOCABULARY = ("vocabulary", "vocab", "stoi", "itos", "word2idx", "idx2word", "word_to_ix", "token_to_id")
+"""Where a module keeps the words of its inputs."""
+
 _SHOWN = 80
 """Characters of a value. A digest stands for the rest."""
 
@@ -54,6 +57,8 @@ def require_same_meaning(own: Sequence[str], agreed: Sequence[str]) -> None:
             remedy = "give the model the value of the genesis"
             if name.rpartition(".")[2] == "labels":
                 remedy = "number the labels by one list for all sites, in the model and in the data"
+            elif name.rpartition(".")[2] == "vocabulary":
+                remedy = "give all sites one file with the vocabulary, instead of building it from each site's texts"
             raise ConfigError(
                 f"model: its outputs would mean something else than at the other sites: {name} is {value} here, and "
                 f"{theirs[name]} in the genesis. Remedy: {remedy}"
@@ -69,6 +74,9 @@ def _settings(module: nn.Module, *, outputs: bool) -> Iterator[tuple[str, object
         configs = {"": own.get("config"), **configs}
         if outputs and (labels := _labels(own)):
             yield f"{prefix}labels", labels
+        if outputs and (words := _labels(own, _VOCABULARY)):
+            digest = blake3.blake3(json.dumps(words).encode()).hexdigest(8)  # the words may be private
+            yield f"{prefix}vocabulary", f"{len(words)} words ({digest})"
         for name, config in configs.items():
             if _CONFIGS & {kind.__name__ for kind in type(config).__mro__} and id(config) not in seen:
                 seen.add(id(config))
@@ -84,9 +92,9 @@ def _of_config(values: Mapping[str, Any], *, outputs: bool) -> Iterator[tuple[st
             yield key, values[key]
 
 
-def _labels(values: Mapping[str, Any]) -> list[str]:
-    """The names of the outputs in order; none if there are only transformers' placeholders."""
-    for found in (values.get(key) for key in _LABELS):
+def _labels(values: Mapping[str, Any], keys: Sequence[str] = _LABELS) -> list[str]:
+    """The names under one of these keys, in order; none if there are only transformers' placeholders."""
+    for found in (values.get(key) for key in keys):
         if isinstance(found, Mapping):
             pairs = [pair if isinstance(pair[1], str) else pair[::-1] for pair in found.items()]
             numbered = {int(number): name for number, name in pairs if str(number).isdecimal()}

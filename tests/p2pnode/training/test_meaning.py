@@ -61,3 +61,13 @@ def test_personal_head_has_labels_of_its_own():
 def test_genesis_of_a_model_without_settings_has_no_new_key(tmp_path):
     [home] = homes_for(a_model(), tmp_path)
     assert not any(key in home.genesis.read_text() for key in ("meaning", "loop_rounds"))
+
+
+def test_vocabulary_that_the_model_carries_is_compared_and_not_shown():
+    one, other = nn.Embedding(3, 1), nn.Embedding(3, 1)
+    one.vocabulary, other.stoi = ["fever", "cough", "rash"], {"rash": 2, "fever": 0, "cough": 1}
+    assert "fever" not in str(meaning(one))
+    require_same_meaning(meaning(other), meaning(one))
+    other.stoi |= {"fever": 1, "cough": 0}
+    with pytest.raises(ConfigError, match="one file with the vocabulary"):
+        require_same_meaning(meaning(other), meaning(one))

@@ -45,9 +45,9 @@ def of_own_scores(record: Record, exported: Score, *, keep_best: bool) -> Iterat
     rounds = {step: entry.own for step, entry in record.rounds.items() if entry.own is not None}
     initial, local, unpooled = rounds.pop(0, None), record.local, record.unpooled
     step, earlier = _lowest(rounds)
-    fell = earlier is not None and _is_much_worse(exported, earlier, initial)
-    lags = local is not None and _is_much_worse(exported, local, initial)
-    if unpooled is not None and _is_much_worse(exported, unpooled, initial):
+    fell = earlier is not None and is_much_worse(exported, earlier, initial)
+    lags = local is not None and is_much_worse(exported, local, initial)
+    if unpooled is not None and is_much_worse(exported, unpooled, initial):
         cause = (
             f"With this site's own BatchNorm statistics it has {_figures(unpooled)}, so the pooled ones do not fit "
             "these data. Remedy: name the BatchNorm layers in personal=, or use GroupNorm"
@@ -63,8 +63,10 @@ def of_own_scores(record: Record, exported: Score, *, keep_best: bool) -> Iterat
         )
     elif lags:
         cause = (
-            "The sites' data probably differ much, or the outer step overshoots. Remedy: keep a layer at the site by "
-            "personal=, or try --outer-momentum 0"
+            "Probably each site scales its features or numbers its words and classes in its own way. Remedy: use one "
+            "scaler (--standardize; in a loop with attach(…, data=features) and network.scaler) and one vocabulary at "
+            "all sites. If the data themselves differ much, keep a layer at the site by personal=; if the outer step "
+            "overshoots, try --outer-momentum 0"
         )
     else:
         cause = (
@@ -94,7 +96,7 @@ def of_claims(record: Record, exported: Mapping[str, Score], f: int) -> Iterator
     worse = []
     for name, score in exported.items():
         step, earlier = _lowest({step: one.sites[name] for step, one in record.rounds.items() if name in one.sites})
-        if earlier is not None and _is_much_worse(score, earlier, start.get(name)):
+        if earlier is not None and is_much_worse(score, earlier, start.get(name)):
             worse.append(f"{name} ({_figures(score)}; in round {step} {_figures(earlier)})")
     if worse:
         yield Verdict(
@@ -140,7 +142,8 @@ def _is_no_better(score: Score, initial: Score) -> bool:
     return change(score.loss, initial.loss) >= 0 and not _accuracy_lost(score, initial) < -_OTHER_ACCURACY
 
 
-def _is_much_worse(score: Score, other: Score, initial: Score | None) -> bool:
+def is_much_worse(score: Score, other: Score, initial: Score | None) -> bool:
+    """Whether the difference is too large for chance, and matters beside the gain since the `initial` model."""
     lost, gain = _accuracy_lost(score, other), 0.0 if initial is None else initial.loss - other.loss
     if lost >= _OTHER_ACCURACY and score.loss > other.loss:
         return True
