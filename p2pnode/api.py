@@ -21,6 +21,7 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.passphrase import passphrase_prompt
 from p2pnode.errors import ConfigError
 from p2pnode.export.trained_model import save_final
+from p2pnode.loop.repeats import Visit
 from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import open_log
 from p2pnode.node.runtime.build import build_node, open_run
@@ -181,6 +182,7 @@ async def _fit(
             optimiser=optimiser,
             personal=personal,
         )
+    visit = Visit.of(home, plain)
     modes = {layer: layer.training for layer in model.modules()}
     devices = {parameter.device for parameter in model.parameters()}
     with home.lock(), ExitStack() as workers:
@@ -189,6 +191,8 @@ async def _fit(
             printed.send_to(logging.getLogger("p2pnode").warning)
         log = open_log(home.log, config.name, console, bytes_max=config.log_bytes_max, watch=printed.add_event)
         open_run(home, config, log)
+        if home.result.exists():
+            visit.require_no_repeat()
         unused = [*unused, *notices.of_call(model, plain), *_replaced_weights(home, plain)]
         ask = cache(passphrase_prompt())  # for each network that the node takes part in
         try:
@@ -228,6 +232,7 @@ async def _fit(
         logging.getLogger("p2pnode").warning("%s: %s", config.name, verdict.text)
     if result is not None:
         result.require_success()
+        visit.trained(plain)
     return Fitted(
         model,
         result is not None,

@@ -100,11 +100,13 @@ class Evaluator:
 
     Attributes:
         running: during a call, the round of the model and whether it is the common one.
+        latest: the score of the latest call.
     """
 
     def __init__(self, evaluate: Evaluate, model: LiveModel, ranks: Ranks, warn: Callable[[str], None]) -> None:
         self._evaluate, self._model, self._ranks, self._warn = evaluate, model, ranks, warn
         self.running: Position | None = None
+        self.latest: Score | None = None
         self.entered = False
         self._postponed: tuple[Position, list[Tensor]] | None = None
 
@@ -151,7 +153,7 @@ class Evaluator:
         except ConfigError as failure:
             error = failure
         finally:
-            self.running = None
+            self.running, self.latest = None, score
         if score is not None and position.common and not position.round and not math.isfinite(score.loss):
             self._warn(
                 f"evaluate: the loss of the initial model is {score.loss}, and such a final one fails the run. Remedy: "

@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 
 from p2pnode.config.home import Home
 from p2pnode.errors import EXIT_GOOD, ConfigError, P2PNodeError
-from p2pnode.loop import balancing, environment
+from p2pnode.loop import balancing, environment, repeats
 from p2pnode.loop.entry import entering
 from p2pnode.loop.evaluation import Evaluate, Evaluator, score_of
 from p2pnode.loop.live_model import LiveModel
@@ -90,6 +90,7 @@ def attach(
 
     Raises:
         ConfigError: if the home is invalid, the model differs from the genesis, or the network has `--privacy`.
+            Also if the script starts another training in a finished network, as for a second fold.
         P2PNodeError: from `optimizer.step()` or the end of the block, if the node failed.
         RunFailed: likewise, if this site lost most rounds, training diverged, or nobody trained the model. The home
             still has the final model.
@@ -116,9 +117,9 @@ def attach(
     wishes, enter = Wishes(keep_best, patience), partial(entering, live, place, unfreeze)
     if environment.PROBE in os.environ:
         probe = partial(Probe, place, live, int(os.environ[environment.PROBE]), steps, shown, wishes)
-        return Network(live, counted, probe, None, enter, Wishes(), show_common=show_common)
+        return Network(live, place, counted, probe, None, enter, Wishes(), show_common=show_common)
     node = partial(NodeThread, place, live, steps, samples, console, shown)
-    return Network(live, counted, node, evaluate, enter, wishes, show_common=show_common)
+    return Network(live, place, counted, node, evaluate, enter, wishes, show_common=show_common)
 
 
 class Network:
@@ -127,6 +128,7 @@ class Network:
     def __init__(
         self,
         model: LiveModel,
+        home: Home,
         optimizer: Optimizer | None,
         make_site: Callable[..., Site],
         evaluate: Evaluate | None,
@@ -138,7 +140,9 @@ class Network:
         self._evaluate, self._entering, self._wishes = evaluate, enter, wishes
         self._view, self._termination = View(model, self.warn, shows=show_common), Termination()
         self._evaluator: Evaluator | None = None
-        self._model = model
+        self._model, self._home = model, home
+        self._visit: repeats.Visit | None = None
+        self._trains = self._seen_data = False
         self._optimizer = optimizer
         self._make_site = make_site
         self._site: Site | None = None
@@ -309,7 +313,7 @@ class Network:
             raise ConfigError("attach: its result serves one with block. Remedy: call p2pnode.attach again")
         if self._optimizer is not None:
             allow_steps(self._optimizer)
-        self._ranks = Ranks()
+        self._ranks, self._visit = Ranks(), repeats.Visit.of(self._home, self._model.module)
         if self._evaluate is not None:
             self._evaluator = Evaluator(self._evaluate, self._model, self._ranks, self.warn)
             self._make_site = partial(self._make_site, evaluate=self._evaluator.lead)
@@ -318,6 +322,10 @@ class Network:
             cleanup.callback(self._termination.close)
             with self._entering(self._ranks, self.warn):
                 self._advance(lambda site: site.start(), whole=True)
+            if self._position.state == State.FINISHED:
+                self._visit.require_no_repeat()
+                seen = repeats.has_seen(self.result, self._evaluator and self._evaluator.latest)
+                self._seen_data = self._ranks.numbers(seen) == [True]
             for text in self._wishes.unmet(keeps_best=self.keeps_best, stops_early=self.stops_early):
                 self.warn(text)
             self._share_scaler(self._ranks)
@@ -335,6 +343,7 @@ class Network:
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         assert self._watch is not None
+        assert self._visit is not None
         self._inside = False
         with self._cleanup:
             self._view.hide()
@@ -350,6 +359,8 @@ class Network:
             else:
                 self._require_running()
                 self._advance(lambda site: site.exchange(trains=False), last=True)
+        if kind is None and self._trains:
+            self._visit.trained(self._model.module)
 
     def _share_scaler(self, ranks: Ranks) -> None:
         own = None if self._site is None else self._site.scaler()
@@ -361,8 +372,11 @@ class Network:
             self._scaler, self._scaler_unused = Scaler(*map(tuple, shared.tolist())), True
 
     def _count_step(self, optimizers: Sequence[Optimizer]) -> None:
+        self._trains = True
         if self._position.state == State.FINISHED and self._watch is not None:
             self._watch.undo()
+            if self._seen_data:
+                raise ConfigError(repeats.SEEN_DATA)
             if self._inside and (not self._will_ask or time.monotonic() - self._advanced_at >= UNDONE_S):
                 self.warn(
                     f"the network has finished its {self.rounds} rounds, so further optimizer steps are "

@@ -12,7 +12,10 @@ from torch.optim import Optimizer
 
 from p2pnode.training.weights import constants, plain_names, read
 
-FINISHED = "the network has finished already, so the model is its final one and learns nothing more"
+FINISHED = (
+    "the network has finished already, so the model is its final one and learns nothing more. Another fold or trial "
+    "needs a new network"
+)
 
 _OF_EVENTS = {
     "batch size": "data: the node takes batches of {of_this_node}, not its DataLoader's {of_the_loader}. Remedy: set "
