@@ -6,10 +6,11 @@ from typing import Any, TypeVar
 
 import typer
 
+from p2pnode.cli.console import print_status
 from p2pnode.cli.genesis_options import Exchange, Learning
 from p2pnode.cli.scripts import TakesScript
 from p2pnode.config import scoring
-from p2pnode.config.class_shares import AGREED
+from p2pnode.config.class_shares import AGREED, EQUAL
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
 
@@ -29,6 +30,8 @@ _PARTS = {
     "privacy": ("delta", "clip_samples"),
 }
 """Settings that an option brings along, and that go with it."""
+
+_OTHER_CLASSES = {"task", "target", "schema", "classes"}
 
 _KEY = "p2pnode.dropped"
 
@@ -63,12 +66,23 @@ def inherit(
     unkept = {"task", *SCHEDULE, *given, *dropped}
     unkept.update(part for name in dropped if kept.get(name) for part in _PARTS.get(name, ()))
     unkept.update(scoring.not_to_keep(kept, given, same_recipe=same_recipe))
-    if given & {"task", "target", "schema", "classes"} or kept["class_shares"] == AGREED:
+    if kept["class_shares"] == AGREED or (given & _OTHER_CLASSES and kept["class_shares"] != EQUAL):
         unkept.add("class_shares")  # their default follows the data and the recipe
     if exchange.secure_aggregation:
         unkept |= {"rule", "codec"}
     kept = {name: value for name, value in kept.items() if name not in unkept}
     return _keeping(exchange, kept) if same_recipe else exchange, _keeping(learning, kept)
+
+
+def note_shares(present: Genesis, draft: Genesis, given: Collection[str], *, script: bool) -> None:
+    """Say that stated shares of the classes stay, where only the user can know whether the labels are the same."""
+    shares = draft.training.class_shares
+    kept = isinstance(shares, tuple) and shares == present.training.class_shares and "class_shares" not in given
+    if kept and (script or "table" in given or "data_dir" in given):
+        print_status(
+            "[yellow]note[/]",
+            "the stated shares of the classes stay. For other labels, give --class-shares or --no-class-shares",
+        )
 
 
 def require_dropped(present: Genesis, draft: Genesis, dropped: Collection[str]) -> None:

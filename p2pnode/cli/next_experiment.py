@@ -82,6 +82,7 @@ def propose(
             values["training"] |= {key: one for key, one in _schedule(present).items() if key not in given | dropped}
         draft = genesis_of(values, [member.model_dump() for member in present.members])
         inheritance.require_dropped(present, draft, dropped)
+        inheritance.note_shares(present, draft, given, script=bool(script))
         terms = founding.stage_terms(applicant, draft, spec, learning)
         card = next(member for member in present.members if member.name == config.name)
         memory = applicant.memory().proposing(terms, [member for member in present.members if member != card])

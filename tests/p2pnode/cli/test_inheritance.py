@@ -1,6 +1,6 @@
 import pytest
 
-from p2pnode.cli import founding
+from p2pnode.cli import founding, inheritance
 from p2pnode.config.genesis import Genesis
 from p2pnode.node.membership.founding.terms import changes
 
@@ -70,3 +70,23 @@ def test_option_that_cannot_be_dropped_is_refused(init, rejected):
     init("net", "--keep-best")
     assert "--clip is given, too" in rejected("next", "propose", "net/a", "--no-clip", "--clip=1")
     assert "also without --keep-best" in rejected("next", "propose", "net/a", "--no-keep-best", "--stop-after=2")
+
+
+@pytest.mark.parametrize(
+    ("shares", "option", "then", "noted"),
+    [
+        ("9,1", "--seed=5", (9, 1), False),
+        ("9,1", "--table=rows.csv", (9, 1), True),
+        ("9,1", "--target=old", "agreed", False),
+        ("equal", "--target=old", "equal", False),
+    ],
+)
+def test_stated_shares_of_the_classes_stay_only_with_their_target(
+    init, propose, monkeypatch, tmp_path, shares, option, then, noted
+):
+    rows = [f"{i / 7},{'yes' if i % 3 else 'no'},{'yes' if i % 2 else 'no'}" for i in range(90)]
+    (tmp_path / "rows.csv").write_text("\n".join(["x,ill,old", *rows]))
+    init("net", *["--table=rows.csv"] * 3, "--target=ill", "--balance", f"--class-shares={shares}")
+    notes = []
+    monkeypatch.setattr(inheritance, "print_status", lambda *words: notes.append(words))
+    assert (propose("net/a", option).training.class_shares, bool(notes)) == (then, noted)
