@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.nn import functional
 from torch.utils.data import WeightedRandomSampler
 
-from p2pnode.config.class_shares import AGREED, CLASSES_MAX, IN_THE_SCRIPT
+from p2pnode.config.class_shares import AGREED, IN_THE_SCRIPT
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
 from p2pnode.loop.ranks import Ranks
@@ -137,9 +137,8 @@ def join(correction: Balance | None, genesis: Genesis, warn: Callable[[str], Non
 
 
 @contextmanager
-def attached(ranks: Ranks) -> Iterator[None]:
+def attached() -> Iterator[None]:
     """For the block of `attach`, once its node has started. Later calls of `balance` get the network's shares, too."""
-    share(ranks)
     _last.attached = active()
     try:
         yield
@@ -148,15 +147,18 @@ def attached(ranks: Ranks) -> Iterator[None]:
 
 
 def share(ranks: Ranks) -> None:
-    """Give all ranks the shares of rank 0, whose node knows them."""
-    correction = active()
-    if not ranks.several or not ranks.numbers(correction is not None)[0]:
+    """Give all ranks the shares of rank 0, whose node knows them. A change of members can change them in any round."""
+    if not ranks.several:
         return
+    correction = getattr(_last, "attached", None) or active()
     own = () if correction is None else correction.present_shares() or ()
-    shared = functional.pad(torch.tensor(own, dtype=torch.float64, device="cpu"), (0, CLASSES_MAX - len(own)))
+    [classes] = ranks.numbers(len(own))
+    if not classes:
+        return
+    shared = torch.tensor(own if ranks.leads else [0] * classes, dtype=torch.float64, device="cpu")
     ranks.tensors([shared])
-    if correction is not None and not ranks.leads and shared.any():
-        common = tuple(shared[: int(shared.nonzero().max()) + 1].tolist())
+    if correction is not None and not ranks.leads:
+        common = tuple(shared.tolist())
         correction.shares = lambda: common
 
 

@@ -329,7 +329,7 @@ class Network:
             for text in self._wishes.unmet(keeps_best=self.keeps_best, stops_early=self.stops_early):
                 self.warn(text)
             self._share_scaler(self._ranks)
-            cleanup.enter_context(balancing.attached(self._ranks))
+            cleanup.enter_context(balancing.attached())
             cleanup.enter_context(self._view.following())
             steps = Steps(
                 self._model.module, self._optimizer, self._view.hide, lambda each: self._count_step([each]), self.warn
@@ -441,6 +441,7 @@ class Network:
             raise P2PNodeError("the node of this site failed. Remedy: see the error of rank 0")
         if self._position.state == State.PROBED:
             raise SystemExit(EXIT_GOOD)
+        balancing.share(ranks)
         module = self._model.module
         if shared.written:
             ranks.tensors([*module.parameters(), *module.buffers()] if whole else self._model.changing)

@@ -81,9 +81,23 @@ def test_other_ranks_take_the_shares_of_rank_0():
     second = p2pnode.balance([0, 1]).loss
     assert not torch.equal(first.adjust(logits), second.adjust(logits))
     balancing.share(
-        SimpleNamespace(several=True, leads=False, numbers=lambda _: [1], tensors=lambda own: own[0].copy_(sent[0]))
+        SimpleNamespace(several=True, leads=False, numbers=lambda _: [3], tensors=lambda own: own[0].copy_(sent[0]))
     )
     assert torch.equal(first.adjust(logits), second.adjust(logits))
+
+
+def test_ranks_follow_the_shares_when_they_change_during_the_run(tmp_path, monkeypatch):
+    sent, share, model = [], balancing.share, nn.Linear(1, 1)
+    several = SimpleNamespace(several=True, leads=True, numbers=lambda one: [one], tensors=sent.extend)
+    monkeypatch.setattr(balancing, "share", lambda _: share(several))
+    [home] = homes_for(model, tmp_path, rounds=1, training=AGREED)
+    loss, optimizer = p2pnode.balance([0, 0, 1]).loss, torch.optim.SGD(model.parameters(), lr=0.1)
+    with p2pnode.attach(model, optimizer, home.path) as network:
+        balancing.active().shares = lambda: (7.0, 3.0)  # as the node does in the network after a change of members
+        while not network.finished:
+            loss(model(torch.ones(1, 1)), torch.ones(1)).backward()
+            optimizer.step()
+    assert (sent[0].tolist(), sent[-1].tolist()) == ([2, 1], [7, 3])
 
 
 def test_call_inside_the_block_gets_the_networks_shares_or_is_refused(tmp_path):
