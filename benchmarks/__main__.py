@@ -1,6 +1,7 @@
 """`python -m benchmarks`, which `scripts/bench` runs."""
 
 from benchmarks import (  # noqa: F401  registers its commands
+    balance,
     changes,
     circles,
     crypto,
