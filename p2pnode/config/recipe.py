@@ -333,6 +333,7 @@ def build_recipe(
             refuse_reading(None if rule is None else own_rule.name, codec)
             own_rule = rules.find(MASKED_RULE)
         require_reproducible(own_rule)
+        t = resolve_collusion(committee, secure_aggregation, collusion)  # first: it needs more members than a quorum
         if guarded:
             require_quorums(committee)
         patience_s, patience_max_s = resolve_patience(patience, patience_max)
@@ -343,7 +344,7 @@ def build_recipe(
             local_steps=local_steps or template.local_steps,
             patience_s=patience_s,
             patience_max_s=patience_max_s,
-            consensus=replace(consensus, collusion=resolve_collusion(committee, secure_aggregation, collusion)),
+            consensus=replace(consensus, collusion=t),
         )
     refuse_consensus_options(
         name, {"codec": codec, "outer_lr": outer_lr, "outer_momentum": outer_momentum, "patience_max": patience_max}

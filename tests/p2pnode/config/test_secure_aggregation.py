@@ -38,6 +38,7 @@ def test_settings_allow_exactly_what_the_scheme_covers():
     ("n", "f", "options", "words"),
     [
         (2, 0, {}, "^--secure-aggregation: .* needs 3 members.*Remedy: add members, or leave --secure-agg"),
+        (3, 1, {}, "needs 5 members, and there are 3"),
         (4, 1, {}, "needs 5 members, and there are 4. Remedy: add members, or choose f = 0"),
         (7, 2, {"collusion": 2}, "or choose f = 1, or choose --collusion 1"),
         (13, 3, {"collusion": 3}, "286 sets.*choose --collusion 2"),
