@@ -324,7 +324,7 @@ class Network:
                 self._advance(lambda site: site.start(), whole=True)
             if self._position.state == State.FINISHED:
                 self._visit.require_no_repeat()
-                seen = repeats.has_seen(self.result, self._evaluator and self._evaluator.latest)
+                seen = repeats.has_seen(self.result, None if self._evaluator is None else self._evaluator.latest)
                 self._seen_data = self._ranks.numbers(seen) == [True]
             for text in self._wishes.unmet(keeps_best=self.keeps_best, stops_early=self.stops_early):
                 self.warn(text)
