@@ -81,10 +81,28 @@ def trimmed_mean(rows: Vector, trimmed: int, out: Vector) -> None:
     kernel.bind([row.ctypes.data for row in rows], [out.ctypes.data])(0, len(out))
 
 
-def nesterov(momentum: Vector, direction: Vector, inherited: float, beta: float) -> None:
-    """m ← inherited·m + g, and then g ← g + β·m, in float32."""
-    assert momentum.shape == direction.shape
-    run(_nesterov(), len(momentum), momentum, direction, np.array([inherited, beta], np.float32))
+class Nesterov:
+    """m ← inherited·m + g, and then θ ← θ + rate·(g + β·m), in float32.
+
+    Args:
+        zeroed: a weight of which θ + g leaves at most this share becomes zero. None: no weight does.
+        keeps_unchanged: whether a weight with g = 0 stays as it is. Both kinds lose their momentum.
+    """
+
+    def __init__(
+        self, inherited: float, beta: float, rate: float, zeroed: float | None, *, keeps_unchanged: bool
+    ) -> None:
+        self._factors = np.array([inherited, beta, rate, zeroed or 0], np.float32)
+        self._kernel = _nesterov(zeroed is not None, keeps_unchanged)
+
+    def __call__(self, weights: Vector, momentum: Vector, direction: Vector) -> None:
+        """Move these weights and their momentum. Only the weights may end within a block."""
+        assert len(momentum) == len(direction) == padded(len(weights))
+        missing = len(direction) - len(weights)
+        whole = np.concatenate([weights, np.zeros(missing, np.float32)]) if missing else weights
+        run(self._kernel, len(whole), whole, momentum, direction, self._factors)
+        if missing:
+            weights[:] = whole[:-missing]
 
 
 def compiled(write: Callable[..., None], arrays: int) -> llvm.Kernel:
@@ -100,9 +118,17 @@ def compiled(write: Callable[..., None], arrays: int) -> llvm.Kernel:
 
 def run(kernel: llvm.Kernel, length: int, *arrays: NDArray[Any], rows: int = 1) -> None:
     """Call a `compiled` kernel on contiguous arrays, for rows of one or more whole blocks."""
-    assert length == padded(length) > 0 < rows
+    assert rows > 0
+    bound(kernel, length, *arrays)(rows, length)
+
+
+def bound(kernel: llvm.Kernel, length: int, *arrays: NDArray[Any]) -> Callable[[int, int], object]:
+    """The kernel as a function of its first two arguments. Finding the arrays takes longer than a short call."""
+    assert length == padded(length) > 0
     assert all(array.flags.c_contiguous for array in arrays)
-    kernel.bind([array.ctypes.data for array in arrays], ())(rows, length)
+    call = kernel.bind([array.ctypes.data for array in arrays], ())
+    vars(call)["arrays"] = arrays  # it has only their addresses
+    return call
 
 
 def for_each(builder: Value, stop: Value, step: int, write: Callable[[Value], object]) -> None:
@@ -144,21 +170,32 @@ def _inner_products() -> llvm.Kernel:
 
 
 @cache
-def _nesterov() -> llvm.Kernel:
-    def write(builder: Value, _: Value, length: Value, momentum: Value, direction: Value, factors: Value) -> None:
-        inherited, beta = (splat(builder, load_at(builder, factors, index, _FLOAT), _LANES) for index in (0, 1))
+def _nesterov(zeroes: bool, keeps_unchanged: bool) -> llvm.Kernel:
+    def write(builder: Value, _: Value, length: Value, *arrays: Value) -> None:
+        *vectors, factors = arrays
+        inherited, beta, rate, share = (splat(builder, load_at(builder, factors, i, _FLOAT), _LANES) for i in range(4))
+        magnitude = ir.Function(builder.module, ir.FunctionType(_FLOATS, [_FLOATS]), f"llvm.fabs.v{_LANES}f32")
+        zero = _FLOATS(None)
 
         def lanes(position: Value) -> None:
-            addresses = [at(builder, array, position, _FLOAT) for array in (momentum, direction)]
-            m, g = (builder.load(address, typ=_FLOATS, align=1) for address in addresses)
+            addresses = [at(builder, vector, position, _FLOAT) for vector in vectors]
+            w, m, g = (builder.load(address, typ=_FLOATS, align=1) for address in addresses)
             m = builder.fadd(builder.fmul(inherited, m), g)
             m = builder.fsub(builder.fadd(m, _FLOATS(_NEGLIGIBLE)), _FLOATS(_NEGLIGIBLE))
-            builder.store(m, addresses[0], align=1)
-            builder.store(builder.fadd(g, builder.fmul(beta, m)), addresses[1], align=1)
+            moved = builder.fadd(w, builder.fmul(builder.fadd(g, builder.fmul(beta, m)), rate))
+            if keeps_unchanged:
+                still = builder.fcmp_ordered("==", g, zero)
+                moved, m = builder.select(still, w, moved), builder.select(still, zero, m)
+            if zeroes:
+                left, before = builder.call(magnitude, [builder.fadd(w, g)]), builder.call(magnitude, [w])
+                gone = builder.fcmp_ordered("<=", left, builder.fmul(share, before))
+                moved, m = builder.select(gone, zero, moved), builder.select(gone, zero, m)
+            builder.store(moved, addresses[0], align=1)
+            builder.store(m, addresses[1], align=1)
 
         for_each(builder, length, _LANES, lanes)
 
-    return compiled(write, 3)
+    return compiled(write, 4)
 
 
 @cache

@@ -22,7 +22,6 @@ from collections.abc import Iterable
 from typing import TypeAlias
 
 import numpy as np
-from numpy.typing import NDArray
 
 from p2pnode.config.consensus import Consensus
 from p2pnode.updates import kernels
@@ -38,7 +37,7 @@ LAST_RATE = 0.3
 JUMP = 3.0
 """An aggregate of more than so many lengths of the momentum is a jump. Gradient steps change their length slowly."""
 
-ZEROED = np.float32(1 / 64)
+ZEROED = 1 / 64
 """A weight was set to zero if the aggregate leaves at most this share of it. That allows for rounding to bfloat16."""
 
 Direction: TypeAlias = Iterable[tuple[slice, Vector]]
@@ -77,23 +76,15 @@ class OuterStep:
         if length > (reach := self._reach * usual_length):
             inherited *= reach / length
         left = min(1.0, 2 * (self._steps - step) / self._steps)
-        rate = np.float32(settings.outer_lr * (LAST_RATE + (1 - LAST_RATE) * left))
-        for chunk, padded in direction:
-            weights, momentum = vector[chunk], self.momentum[chunk.start :][: len(padded)]
-            change = padded[: len(weights)]
-            places, values = self._written(weights, change)
-            kernels.nesterov(momentum, padded, inherited, beta)
-            weights += np.multiply(change, rate, out=change)
-            weights[places], momentum[places] = values, 0
-
-    def _written(self, weights: Vector, change: Vector) -> tuple[NDArray[np.intp], Vector]:
-        """The places of the weights that the sites left unchanged or set to zero, and their values."""
-        if self._settings.revision < 3:
-            return np.empty(0, np.intp), np.empty(0, np.float32)
-        zeroed = np.abs(weights + change) <= ZEROED * np.abs(weights)
+        rate = settings.outer_lr * (LAST_RATE + (1 - LAST_RATE) * left)
+        heeds_writes = settings.revision >= 3
         # The sparse codec sends a zero for most weights that changed.
-        places = np.flatnonzero(zeroed if self._settings.codec == "sparse" else zeroed | (change == 0))
-        return places, np.where(zeroed[places], np.float32(0), weights[places])
+        keeps_unchanged = heeds_writes and settings.codec != "sparse"
+        move = kernels.Nesterov(
+            inherited, beta, rate, ZEROED if heeds_writes else None, keeps_unchanged=keeps_unchanged
+        )
+        for chunk, padded in direction:
+            move(vector[chunk], self.momentum[chunk.start :][: len(padded)], padded)
 
 
 def _add(vector: Vector, direction: Direction, rate: float) -> None:

@@ -2,6 +2,7 @@
 
 import struct
 from collections.abc import Iterator, Sequence
+from itertools import groupby
 from typing import NamedTuple
 
 import numpy as np
@@ -73,13 +74,14 @@ class UpdateFormat:
     def decoded(self, payloads: Sequence[Bytes]) -> Iterator[tuple[slice, Vector]]:
         """Each chunk, and its numbers in all updates: (q, k), zero beyond the model. Each overwrites the last."""
         memory = np.empty(len(payloads) * min(CHUNK, padded(self.length)), np.float32)
-        for chunk in chunks(self.length):
-            length = chunk.stop - chunk.start
+        for length, alike in groupby(chunks(self.length), lambda chunk: chunk.stop - chunk.start):
             rows = memory[: len(payloads) * padded(length)].reshape(len(payloads), -1)
-            for payload, row in zip(payloads, rows, strict=True):
-                self._codec.decode(self._blocks(payload, chunk), row)
-            rows[:, length:] = 0
-            yield chunk, rows
+            readers = [self._codec.reader(one[_CLAIM.size :], row) for one, row in zip(payloads, rows, strict=True)]
+            for chunk in alike:
+                for read in readers:
+                    read(chunk.start)
+                rows[:, length:] = 0
+                yield chunk, rows
 
     def _blocks(self, payload: Bytes, chunk: slice) -> Bytes:
         return payload[self._offset(chunk.start) : self._offset(chunk.stop)]

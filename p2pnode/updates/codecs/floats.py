@@ -2,14 +2,14 @@
 
 import numpy as np
 
-from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes
+from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes, Codec
 from p2pnode.updates.kernels import BLOCK
 from p2pnode.vectors import Vector
 
 _LARGEST = int(np.float32(MAGNITUDE_MAX).view(np.uint32))
 
 
-class Floats:
+class Floats(Codec):
     """A block is 128 float32, little endian."""
 
     block_bytes = 4 * BLOCK

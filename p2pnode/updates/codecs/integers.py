@@ -11,8 +11,8 @@ import numpy as np
 from llvmlite import ir
 
 from p2pnode.aggregation.kernels.llvm import Kernel, Value, at, type_index
-from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes
-from p2pnode.updates.kernels import BLOCK, compiled, for_each, run, splat
+from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes, Codec
+from p2pnode.updates.kernels import BLOCK, bound, compiled, for_each, splat
 from p2pnode.vectors import Vector
 
 _SCALE_BYTES = 2
@@ -26,7 +26,7 @@ def _bits(number: float) -> int:
     return int(np.float32(number).view(np.uint32))
 
 
-class Integers:
+class Integers(Codec):
     """A block is a scale s ≥ 0 in bfloat16, and 128 unsigned codes. Code c of b bits means (c − 2^(b−1))·s, exactly.
 
     With 4 bits, byte i holds number i in its lower half, and number 64 + i in its upper half. The encoder takes the
@@ -41,17 +41,27 @@ class Integers:
         self._scale_max = MAGNITUDE_MAX / self._zero
 
     def encode(self, values: Vector, out: Bytes) -> None:
-        self._run(self._encoder, values, out)
+        self._bound(self._encoder, values, out)(0)
 
     def decode(self, data: Bytes, out: Vector) -> None:
-        self._run(self._decoder, out, data)
+        self.reader(data, out)(0)
+
+    def reader(self, data: Bytes, out: Vector) -> Callable[[int], object]:
+        return self._bound(self._decoder, out, data)
 
     def is_valid(self, data: Bytes) -> bool:
         return bool(data.view("<u2")[:: self.block_bytes // _SCALE_BYTES].max() <= _bits(self._scale_max) >> 16)
 
-    def _run(self, kernel: Kernel, values: Vector, data: Bytes) -> None:
-        assert (values.dtype, data.nbytes) == (np.dtype(np.float32), len(values) // BLOCK * self.block_bytes)
-        run(kernel, len(values), values, data)
+    def _bound(self, kernel: Kernel, values: Vector, data: Bytes) -> Callable[[int], object]:
+        assert values.dtype == np.float32
+        call, length = bound(kernel, len(values), values, data), len(values)
+        last = data.nbytes // self.block_bytes * BLOCK - length
+
+        def from_number(start: int) -> object:
+            assert 0 <= start <= last
+            return call(start, length)
+
+        return from_number
 
     @cached_property
     def _encoder(self) -> Kernel:
@@ -64,9 +74,10 @@ class Integers:
     def _compiled(self, write_block: Callable[[Value, Value, Value, Value], None]) -> Kernel:
         """The loop over blocks. `write_block` takes the builder, and the addresses of numbers, scale and codes."""
 
-        def write(builder: Value, _: Value, length: Value, values: Value, data: Value) -> None:
+        def write(builder: Value, start: Value, length: Value, values: Value, data: Value) -> None:
             def block(position: Value) -> None:
-                offset = builder.mul(builder.udiv(position, type_index(BLOCK)), type_index(self.block_bytes))
+                index = builder.udiv(builder.add(start, position), type_index(BLOCK))
+                offset = builder.mul(index, type_index(self.block_bytes))
                 numbers, scale = at(builder, values, position, _FLOAT), at(builder, data, offset, _BYTE)
                 write_block(builder, numbers, scale, at(builder, scale, _SCALE_BYTES, _BYTE))
 

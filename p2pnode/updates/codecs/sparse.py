@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes
+from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes, Codec
 from p2pnode.updates.kernels import BLOCK
 from p2pnode.vectors import Vector
 
@@ -11,7 +11,7 @@ _POSITION, _NEGATIVE = BLOCK - 1, BLOCK
 _MAGNITUDE = 0x7FFF_FFFF
 
 
-class LargestSigns:
+class LargestSigns(Codec):
     """A block is a scale s ≥ 0 in bfloat16, and one byte for each of its `kept` largest numbers.
 
     The byte's lower seven bits are a position. It adds s there, or −s if its highest bit is set; these sums are exact.
