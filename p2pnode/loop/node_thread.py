@@ -246,7 +246,8 @@ class NodeThread:
             raise self._failure
         if self.result is None:
             raise P2PNodeError(f"the node left before its network finished. Remedy: see {self._home.log}")
-        save_final(self._home, self._genesis, self._model.module, self._completed)
+        if not self.result.certified:  # else the node has saved it
+            save_final(self._home, self._genesis, self._model.module, self._completed)
         if self._completed < self._genesis.training.steps:
             self.warn(f"the members removed this site after round {self._completed}. The model is that round's")
         if self._uncounted and self.result.failure is None:

@@ -357,9 +357,14 @@ def require_finite(vector: Tensor, t: int) -> None:
     Raises:
         NonFinite: if it has.
     """
-    # NaN and infinity survive every sum, which takes half the time of aminmax. Finite numbers may overflow in it, too.
-    if not math.isfinite(vector.sum()) and not vector.isfinite().all():
+    if not is_finite(vector):
         raise NonFinite(f"step {t} leads to NaN or infinity; a smaller lr may keep it finite")
+
+
+def is_finite(tensor: Tensor) -> bool:
+    """Whether it has no NaN and no infinity."""
+    # NaN and infinity survive every sum, which takes half the time of aminmax. Finite numbers may overflow in it, too.
+    return math.isfinite(abs(tensor.detach().sum().item())) or bool(tensor.isfinite().all())
 
 
 def _place(parameters: Iterable[tuple[nn.Parameter, Tensor, Tensor]]) -> None:

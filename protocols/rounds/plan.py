@@ -88,6 +88,10 @@ class Plan:
             return self.at(slot.step + (slot.exchange == TRAINING))
         return Slot(self.steps, slot.exchange + 1) if slot.exchange + 1 in self.update_bytes else self.final
 
+    def is_closing(self, slot: Slot) -> bool:
+        """Whether this is a round after the last step."""
+        return CLOSING <= slot.exchange < self.final.exchange
+
     def has(self, slot: Slot) -> bool:
         """Whether the slot names a state of this network."""
         if slot.exchange > CLOSING and slot.exchange in self.update_bytes:

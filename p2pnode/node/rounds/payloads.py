@@ -133,7 +133,7 @@ class RoundWork:
             case ApplyChoice(slot, choice, save):
                 self._limit_log(spare=0)
                 replica.apply(slot, {one: self.log.read(slot, digest)[PREFIX_BYTES:] for one, digest in choice.updates})
-                if save:
+                if save and not replica.plan.is_closing(replica.position):  # the last closing round saves
                     replica.save()
             case AdoptState(slot, _, payload):
                 self._limit_log(spare=0)

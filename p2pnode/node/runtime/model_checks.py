@@ -8,6 +8,7 @@ from numpy.typing import NDArray
 
 from p2pnode.config.recipe import Recipe
 from p2pnode.protocols.header import INT8, Slot
+from p2pnode.training.flat_model import is_finite
 from p2pnode.training.learner import Learner
 from p2pnode.updates.kernels import BLOCK, chunks
 from p2pnode.vectors import Vector, from_wire, to_wire
@@ -62,7 +63,7 @@ def weights_failure(learner: Learner) -> str | None:
     running = (buffer for layer in learner.norm_layers for buffer in layer.buffers())
     changing = {id(tensor) for tensor in (*learner.exchanged, *running)}
     for name, tensor in (*module.named_parameters(), *module.named_buffers()):
-        if (tensor.requires_grad or id(tensor) in changing) and not tensor.is_meta and not tensor.isfinite().all():
+        if (tensor.requires_grad or id(tensor) in changing) and not tensor.is_meta and not is_finite(tensor):
             return f"the final model has NaN or infinity in {name}. Remedy: {AGAINST_DIVERGENCE}"
     return None
 
