@@ -18,4 +18,7 @@ def finite(value: Any) -> Any:  # noqa: ANN401  any JSON value
 
 def dump_json(value: Any, **options: Any) -> str:  # noqa: ANN401  as `json.dumps`
     """`json.dumps`, with null for each NaN or infinity. Use it for all JSON that others read."""
-    return json.dumps(finite(value), allow_nan=False, **options)
+    try:
+        return json.dumps(value, allow_nan=False, **options)
+    except ValueError:
+        return json.dumps(finite(value), allow_nan=False, **options)

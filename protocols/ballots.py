@@ -249,10 +249,12 @@ class Ballots(ABC, Generic[C, N]):
 
     def _vote(self) -> list[Said[C, N]]:
         """Apply all rules. Returns timers, and messages for all other members."""
-        out: list[Said[C, N]] = []
-        for rule in (self._change_ballot, self._make_offer, self._prepare, self._lock):
-            out += rule()
-        self._count_commits()
+        out = self._change_ballot() if any(self._wishes.values()) else []
+        out += self._make_offer()
+        if self._offers or self._prepared is not None:
+            out += self._prepare()
+            out += self._lock()
+            self._count_commits()
         return out
 
     def _change_ballot(self) -> list[Said[C, N]]:

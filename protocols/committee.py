@@ -6,6 +6,7 @@ n is the number of members, f the number that may be Byzantine, h = n−f the nu
 from dataclasses import dataclass, replace
 from fractions import Fraction
 from math import isqrt
+from typing import cast
 
 from p2pnode.protocols.errors import UsageError
 from p2pnode.protocols.header import PeerId
@@ -31,7 +32,7 @@ class Committee:
 
     @property
     def members(self) -> tuple[PeerId, ...]:
-        return tuple(PeerId(i) for i in range(self.n))
+        return cast("tuple[PeerId, ...]", tuple(range(self.n)))
 
     def receivers(self, origin: PeerId) -> tuple[PeerId, ...]:
         """The members to which one sends its vectors, in an order that all know."""

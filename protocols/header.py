@@ -5,7 +5,7 @@ carry different domain prefixes, so a signature on one is never valid for the ot
 """
 
 import struct
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple, NewType, Protocol
 
@@ -109,12 +109,14 @@ class SignedHeader:
 class SigningRequest:
     """A statement to sign. A member signs at most one statement per key.
 
-    `slot_key` names the kind of statement, the slot and, for echoes, the origin.
+    `slot_key` names the kind of statement, the slot and, for echoes, the origin. A statement that contradicts no other
+    is not `exclusive`, so a signer need not remember it.
     """
 
     step: int
     slot_key: str
     statement: bytes
+    exclusive: bool = field(default=True, compare=False)
 
 
 class Signer(Protocol):

@@ -28,6 +28,7 @@ class PhaseTimer:
         self._seconds = dict.fromkeys(self._names, 0.0)
         self._now = len(order)
         self._since = clock()
+        self._contexts = {phase: _During(self, rank) for rank, phase in enumerate(order)}
 
     def begin(self) -> float:
         """Reset all phases, and return the time."""
@@ -38,10 +39,12 @@ class PhaseTimer:
 
     def during(self, phase: str) -> "_During":
         """A context in which the phase is active."""
-        return _During(self, self._names.index(phase))
+        return self._contexts[phase]
 
     def rest(self, phase: str) -> None:
         """Set the phase for moments in which no other is active."""
+        if phase == self._names[-1]:
+            return
         with self._lock:
             self._count()
             self._names = (*self._names[:-1], phase)

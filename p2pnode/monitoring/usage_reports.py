@@ -7,7 +7,7 @@ from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.usage import Usage, UsageBook
 from p2pnode.protocols.header import PeerId
 
-_REPORT_EVERY_S = 1.0
+_REPORT_EVERY_S = 5.0
 _WARN_EVERY_S = 3600.0
 
 

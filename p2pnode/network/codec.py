@@ -7,6 +7,7 @@ field. It then encodes the message again and rejects bytes that differ, so a mes
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from operator import call
 from typing import Any, NamedTuple, TypeAlias
 
 import msgpack
@@ -262,7 +263,7 @@ def _message(value: Any, kinds: "dict[int, _Kind]") -> Any:  # noqa: ANN401
     kind = kinds.get(tag)
     if kind is None or len(kind.fields) != len(fields):
         raise Malformed(f"no message has tag {tag} and {len(fields)} fields")
-    values = [read(field) for read, field in zip(kind.fields, fields, strict=True)]
+    values = map(call, kind.fields, fields)
     return Evidence(Equivocation(*values)) if kind.make is Evidence else kind.make(*values)
 
 
@@ -342,13 +343,15 @@ _nbytes = partial(_integer, most=_NBYTES_MAX)
 
 
 def _pairs(first: _Reader, second: _Reader) -> _Reader:
-    return lambda value: tuple(
-        (first(one), second(other)) for one, other in (_array(pair, 2) for pair in _tuple(value))
-    )
+    def read(value: Any) -> tuple[tuple[Any, Any], ...]:  # noqa: ANN401
+        pairs = [_array(pair, 2) for pair in _tuple(value)]
+        return tuple([(first(one), second(other)) for one, other in pairs])
+
+    return read
 
 
 def _record(make: Callable[..., Any], *fields: _Reader) -> _Reader:
-    return lambda value: make(*(read(one) for read, one in zip(fields, _array(value, len(fields)), strict=True)))
+    return lambda value: make(*map(call, fields, _array(value, len(fields))))
 
 
 def _statements(content: _Reader) -> _Reader:

@@ -74,6 +74,8 @@ class PartialTransfers(Generic[P]):
 
     def forget(self, wanted: Callable[[Digest], bool]) -> None:
         """Forget all vectors that are not wanted."""
+        if not self._parts and not self._rejected:
+            return
         self._parts = {digest: held for digest, held in self._parts.items() if wanted(digest)}
         self._rejected = {digest for digest in self._rejected if wanted(digest)}
 

@@ -137,6 +137,8 @@ class DurableSigner:
             known = self._signed.get(claim.slot_key)
             if known is not None or claim.step < self.min_step:
                 return known is not None and known[1] == claim.statement
+            if not claim.exclusive:
+                return True
             record = _signed(claim.step, claim.slot_key, claim.statement)
             if self._recent is not None and self.is_reserved(claim.step):
                 self._recent.append(record)

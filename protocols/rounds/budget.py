@@ -32,6 +32,10 @@ class Budget:
     def is_spent(self, peer: PeerId) -> bool:
         return self._used.get(peer, 0.0) >= self._size
 
+    @property
+    def spent(self) -> set[PeerId]:
+        return {peer for peer, used in self._used.items() if used >= self._size}
+
     def charge(self, peer: PeerId, amount: float = 1.0) -> None:
         """The last charge may leave a debt. It is bounded, so that an honest peer recovers from any outage."""
         self._used[peer] = min(self._used.get(peer, 0.0) + amount, self._size + _DEBT_MAX)

@@ -133,7 +133,7 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
                 After(RoundTimer(self.slot, one.timer), one.seconds) if isinstance(one, StartTimer) else self._send(one)
                 for one in said
             ]
-        if self.votes != self._stored:
+        if self.votes is not self._stored and self.votes != self._stored:
             self._stored = self.votes
             out = [Keep(self.slot, self.votes), *(out if self.decision is None else [self._send(self.decision)])]
         return out
@@ -164,6 +164,8 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
         return Choice(self.base, tuple((one, self._certificates[one].signed.header.digest) for one in origins))
 
     def _new_offer(self) -> UnionOffer | None:
+        if len(self.lists) < self.party.committee.gather_quorum:
+            return None
         lists = tuple(
             (member, listed.origins, listed.signature)
             for member, listed in sorted(self.lists.items())

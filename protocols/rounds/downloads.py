@@ -184,6 +184,8 @@ class Downloads:
     def want(self, wanted: Mapping[bytes, Sequence[Source]], now: float = 0.0) -> list[RoundEffect]:
         """Go on with these searches, each with its sources in the order to try, and give up all others."""
         self._now = max(self._now, now)
+        if not wanted and not self._searches:
+            return []
         self._searches = {name: self._searches.get(name) or _Search() for name in wanted}
         return [effect for name, sources in wanted.items() for effect in self._go_on(name, sources)]
 

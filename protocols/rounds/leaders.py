@@ -30,7 +30,7 @@ class Leaders:
         """The others are passed over while the members still train, so a leader that is down costs no time."""
         if current.ballots.base is None:  # the links may be just opening
             return set(current.party.committee.members)
-        able = {one for one in attendance.awaited(current.slot, current.announced) if not self.budget.is_spent(one)}
+        able = attendance.awaited(current.slot, current.announced) - self.budget.spent
         return able.intersection(current.certificates) if current.listed else able
 
     def watch(self, ballots: RoundBallots, now: float) -> None:

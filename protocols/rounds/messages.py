@@ -30,7 +30,7 @@ def round_name(network: bytes, slot: Slot) -> bytes:
 def listing(name: bytes, origins: Members) -> SigningRequest:
     """The member holds certificates of these updates. Not exclusive: after a crash, it may hold others."""
     digest = sha256(struct.pack(f">{len(origins)}H", *origins)).digest()
-    return SigningRequest(0, f"list {digest.hex()}", b"p2pnode/list/v1\0" + name + digest)
+    return SigningRequest(0, f"list {digest.hex()}", b"p2pnode/list/v1\0" + name + digest, exclusive=False)
 
 
 def seal(network: bytes, steps: int, model: Digest) -> SigningRequest:

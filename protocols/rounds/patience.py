@@ -56,7 +56,7 @@ class Attendance:
         The updates of `announced` are on their way, unless that was often untrue of their origin.
         """
         members = (self.connected | self.starting | {self._me}) - self.convicted
-        if slot.step % RETRY_EVERY == 0:
+        if slot.step % RETRY_EVERY == 0 or not self._misses:
             return members
         coming = {one for one in announced if self._undelivered[one] < MISSES_MAX}
         return {

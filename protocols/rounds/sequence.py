@@ -242,7 +242,8 @@ class Rounds:
                 self._ending.removed = True
 
     def _receive(self, sender: PeerId, slot: Slot, body: Body) -> None:
-        if not self.plan.has(slot):
+        current = self.round if self.round is not None and slot == self.round.slot else None
+        if current is None and not self.plan.has(slot):
             self._once(ReportFault(sender, Fault.OUT_OF_TURN))
             return
         match body:
@@ -258,8 +259,8 @@ class Rounds:
                 self._emit(self.sealing.handle(sender, body))
             case _ if isinstance(body, Unmask):
                 self._emit(self.unmasking.handle(sender, slot, body))
-            case _ if self.round is not None and slot == self.round.slot:
-                self._emit(self.round.handle(sender, body))
+            case _ if current is not None:
+                self._emit(current.handle(sender, body))
 
     def _welcome(self, peer: PeerId, slot: Slot) -> None:
         """Send a peer what it needs in the round that it has entered."""
@@ -331,11 +332,17 @@ class Rounds:
 
     def proceed(self, now: float) -> list[RoundEffect]:
         """All that follows from the inputs since the last call."""
-        while cause := next(filter(None, (rule(now) for rule in self._rules.get(self.phase, ()))), None):
+        while cause := self._apply_rules(now):
             self._move(cause)
         self._emit(self.downloads.want(self._wanted(now) if self.phase in self._rules else {}, now))
         out, self._out = self._out, []
         return out
+
+    def _apply_rules(self, now: float) -> Cause | None:
+        for rule in self._rules.get(self.phase, ()):
+            if cause := rule(now):
+                return cause
+        return None
 
     def _move(self, cause: Cause) -> None:
         assert cause in PHASES[self.phase], f"{self.phase} cannot end with {cause}"
@@ -357,7 +364,7 @@ class Rounds:
         if current.ballots.base != self.state:
             current.ballots.base = self.state if self.confirmed else None
         self._emit(current.check_updates())
-        if not (current.proposed or self.training or self.at_end or self.vouches.frontier > slot):
+        if not (current.proposed or self.training or self.at_end or self.vouches.have_passed(slot)):
             if (own := self._disk.own_update(slot, self.state)) is None:
                 self._train(Signal.BEGIN)
                 self._out.append(MakeUpdate(slot, self.state))
@@ -421,6 +428,8 @@ class Rounds:
 
     def _is_over(self) -> bool:
         ending, connected = self._ending, self.attendance.connected
+        if self._model is None and not ending.is_in_sight(self.position):
+            return False
         if ending.must_leave(connected):
             return True
         if self.held is not None and ending.may_hand_over(*self.held):

@@ -368,10 +368,10 @@ class NodeRuntime:
             self._history.usage.receive(peer, message)
             return
         self._status.record_message(peer, message)
-        if isinstance(message, Want | Have | Done):
-            self._post(TransferMessage(peer, message))
-        elif isinstance(message, RoundMessage):
+        if isinstance(message, RoundMessage):
             self._post(RoundReceived(peer, message))
+        elif isinstance(message, Want | Have | Done):
+            self._post(TransferMessage(peer, message))
         elif isinstance(message, Message | Hello | Evidence):
             self._post(Received(peer, message))
         elif not isinstance(message, Heartbeat):

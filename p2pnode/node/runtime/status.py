@@ -128,6 +128,7 @@ class NodeStatus:
         self._name = name
         self._genesis = genesis
         self._network = genesis.network.hex()
+        self._recipe = genesis.resolved_recipe.name
         self._names = [member.name for member in genesis.members]
         self._core = core
         self._mesh = mesh
@@ -202,7 +203,7 @@ class NodeStatus:
         return {
             "name": self._name,
             "network": self._network,
-            "recipe": self._genesis.resolved_recipe.name,
+            "recipe": self._recipe,
             "f": self._genesis.f,
             "first_step": self._genesis.first_step,
             "proposals": self._proposals(),

@@ -65,6 +65,8 @@ class RoundDisk(Disk):
         """The first step without a signature."""
 
     def reserve(self, claim: SigningRequest) -> bool:
+        if not claim.exclusive:
+            return claim.step >= self._min_step
         if claim.step != STEP_MAX:  # votes on a change belong to no step
             self.unsigned = max(self.unsigned, claim.step + 1)
         return super().reserve(claim)
