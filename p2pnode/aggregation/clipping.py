@@ -8,7 +8,7 @@ from torch import Tensor
 from p2pnode.aggregation.coordinate import median
 from p2pnode.aggregation.points import Array, RuleResult, WeightedPoints
 from p2pnode.aggregation.pre_aggregation import shortening
-from p2pnode.aggregation.reproducible import group_huber_weights, huber_weights
+from p2pnode.aggregation.reproducible import group_huber_weights, huber_weights, narrow_huber_weights
 
 STEPS_MAX = 2_000
 """Most steps of Weiszfeld's algorithm. It converges geometrically, except for medians very near a point. Then either
@@ -45,6 +45,12 @@ def group_huber_mean(points: WeightedPoints, f: int) -> RuleResult:
     """The Huber mean on which points that pull the same way share one limit; see `group_huber_weights`."""
     points = _within_reach(points) if f else points
     return points.mean(group_huber_weights(points.squared / -2, f, np.ones(len(points))))
+
+
+def narrow_huber_mean(points: WeightedPoints, f: int) -> RuleResult:
+    """The group Huber mean with a smaller radius; see `narrow_huber_weights`."""
+    points = _within_reach(points) if f else points
+    return points.mean(narrow_huber_weights(points.squared / -2, f, np.ones(len(points))))
 
 
 def _within_reach(points: WeightedPoints) -> WeightedPoints:

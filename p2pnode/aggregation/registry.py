@@ -147,6 +147,14 @@ _RULES = (
         summary="huber-mean on which up to f that pull the same way share one limit",
     ),
     Rule(
+        name="narrow-huber-mean",
+        aliases=("narrow-huber",),
+        kernel="clipping:narrow_huber_mean",
+        arguments=("f",),
+        **_unproven(MAJORITY, "centred clipping, arXiv 2012.10333, with our own limit on groups"),
+        summary="group-huber-mean on which the 2f farthest pull only as hard as the next",
+    ),
+    Rule(
         name="krum",
         kernel="krum:krum",
         arguments=("f",),

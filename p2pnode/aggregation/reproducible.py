@@ -75,12 +75,28 @@ def group_huber_weights(products: Array, f: int, prior: Array) -> Array:
     Similar honest points count as a group, too. But this cut lowers only f weights, and more than f points are honest.
     No bound on the error is proven. For f ≤ 1 these are `huber_weights`, whose arguments it takes.
     """
+    return _grouped(products, f, prior, 2 * f)
+
+
+def narrow_huber_weights(products: Array, f: int, prior: Array) -> Array:
+    """As `group_huber_weights`, but the radius is the (2f+1)-th largest distance.
+
+    False points choose their own distances, and can steer the cut of groups onto f honest points, which then lie far
+    from the mean. With the 2f-th largest distance, the radius is that of one of these 2f points. So the false ones
+    pull harder the farther they have drawn the mean, and training can diverge. One place further in, they cannot choose
+    all the distances from the radius up. No bound on the error is proven.
+    """
+    return _grouped(products, f, prior, 2 * f + 1)
+
+
+def _grouped(products: Array, f: int, prior: Array, rank: int) -> Array:
+    """The radius is the distance of this rank from the largest, but at least the (f+1)-th smallest."""
     if f <= 1:
         return huber_weights(products, f, prior)
     weights = _most_central(products, f)
     for _ in range(HUBER_STEPS):
         distances = distances_from(products, weights)
-        factors = clipping(distances, np.sort(distances)[max(f, len(prior) - 2 * f)])
+        factors = clipping(distances, np.sort(distances)[max(f, len(prior) - rank)])
         pulls = factors * distances
         support = np.sort(_alignment(products, weights, distances) * pulls)[:, 1 - f :]
         groups = pulls + total(support.T)

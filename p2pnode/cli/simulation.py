@@ -192,7 +192,9 @@ def _sweep(committee: Committee, exchange: Exchange, runs: Runs, training: Train
         broadcast,
         rule,
         sub_rounds,
-        training_settings(task, committee.recipe, runs.steps, **settings) if train else None,
+        training_settings(task, committee.recipe, runs.steps, **settings).for_new_network(committee.recipe, f)
+        if train
+        else None,
         task if is_code_reference(task) else None,
         data_dir,
         device,

@@ -11,6 +11,10 @@ CLASSES_MAX = 4096
 AGREED: Final = "agreed"
 EQUAL: Final = "equal"
 
+FLOOR, FLOOR_AMONG_COLLUDERS = 0.2, 0.05
+"""`balance_floor` if a genesis states none, and that of a new one of consensus with f ≥ 2. A site votes against the
+classes that it lacks by this weight. So honest updates oppose each other, and colluders need only tip the scales."""
+
 ClassShares: TypeAlias = (
     Literal["agreed", "equal"]
     | Annotated[
@@ -42,6 +46,11 @@ def parse(given: ClassShares | str | None) -> ClassShares | None:
         raise ConfigError(f"--class-shares {given}: not a list of numbers. Remedy: {REMEDY}") from None
 
 
+def stated_floor(recipe: str, f: int, *, balance: bool) -> float | None:
+    """The `balance_floor` of a new network."""
+    return FLOOR_AMONG_COLLUDERS if balance and recipe == "consensus" and f >= 2 else None
+
+
 def require_balance(shares: ClassShares | None, *, balance: bool, private: bool) -> None:
     """Raise `ConfigError` unless these settings fit together."""
     if shares is not None and not balance:
@@ -49,7 +58,7 @@ def require_balance(shares: ClassShares | None, *, balance: bool, private: bool)
     if balance and private:
         raise ConfigError(
             "balance: a site's draws and its loss would depend on its exact counts of labels, which the noise of "
-            "privacy does not cover. Remedy: leave out --balance or --privacy"
+            "privacy does not cover. Remedy: leave out --balance; beside that noise, it would gain little"
         )
 
 

@@ -17,7 +17,7 @@ CODECS = ("int4", "int8", "float32", "sparse")
 
 _COORDINATE_RULES = ("trimmed-mean", "median")
 
-RULES = ("group-huber-mean", "huber-mean", "geometric-median", "mean", *_COORDINATE_RULES)
+RULES = ("narrow-huber-mean", "group-huber-mean", "huber-mean", "geometric-median", "mean", *_COORDINATE_RULES)
 PRE_AGGREGATIONS = ("arc", "nnm", "clip")
 """The parts of a rule that give the same bits on every machine; see `p2pnode.updates.rule`."""
 
@@ -165,11 +165,11 @@ def require_reproducible(rule: Rule) -> None:
 
 def collusion_risk(rule: str, f: int) -> str | None:
     """A warning if f colluding members are known to defeat this rule, which a network may have without choosing it."""
-    if rule != UNSTATED_RULE or f <= 1:
+    if rule not in (UNSTATED_RULE, "group-huber-mean") or f <= 1:
         return None
     return (
         f"if the sites' data differ much, {f} colluding members can stop {rule} from learning. "
-        "Remedy: create a new genesis with --rule group-huber-mean"
+        "Remedy: create a new genesis with --rule narrow-huber-mean"
     )
 
 

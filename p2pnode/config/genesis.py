@@ -294,6 +294,9 @@ class Training(Settings):
         balance: whether each site corrects its draws and its loss for its skew of labels.
         class_shares: for which shares of the classes the balanced model's probabilities hold: a number for each class,
             `equal`, or `agreed` from the sites' counts. By default those of a data set that all share, else equal.
+        balance_floor: the least share of a class in a balanced site's loss, relative to a site with all classes. A low
+            one resists colluders better, but separates classes slowly if no site has both. By default 0.2; a new
+            genesis of consensus with f ≥ 2 has 0.05.
         loop_rounds: the rounds that the creator's script needed. While `steps` equals it, each site spreads the steps
             that its own script plans over the rounds. By default all sites take the same number of local steps.
         model: fingerprint of your own model; left out for a built-in task.
@@ -319,6 +322,7 @@ class Training(Settings):
     proximal: Annotated[float, Field(gt=0)] | None = None
     balance: bool = Field(False, exclude_if=lambda wanted: not wanted)  # earlier releases refuse these two keys
     class_shares: shares.ClassShares | None = Field(None, description=shares.REMEDY, exclude_if=lambda one: one is None)
+    balance_floor: Annotated[float, Field(gt=0, le=1)] | None = Field(None, exclude_if=lambda floor: floor is None)
     loop_rounds: Annotated[int, Field(ge=1, le=10**9)] | None = Field(None, exclude_if=lambda rounds: rounds is None)
     model: ModelFingerprint | None = None
     data: DataSchema | None = None
@@ -338,6 +342,11 @@ class Training(Settings):
     def require_balance(self) -> None:
         """Raise `ConfigError` unless `balance` fits the other settings."""
         shares.require_balance(self.class_shares, balance=self.balance, private=self.privacy is not None)
+
+    def for_new_network(self, recipe: str, f: int) -> Self:
+        """These settings, stating each default that differs from what its absence means in a genesis."""
+        floor = self.balance_floor or shares.stated_floor(recipe, f, balance=self.balance)
+        return self.model_copy(update={"balance_floor": floor})
 
     @property
     def step_size(self) -> float:

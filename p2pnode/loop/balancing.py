@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.nn import functional
 from torch.utils.data import WeightedRandomSampler
 
-from p2pnode.config.class_shares import AGREED, IN_THE_SCRIPT
+from p2pnode.config.class_shares import AGREED, FLOOR, IN_THE_SCRIPT
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
 from p2pnode.loop.ranks import Ranks
@@ -88,6 +88,7 @@ def balance(
                 "or before the trainer's train or fit"
             )
         correction.shares = (lambda: first.present_shares() or ()) if callable(first.shares) else first.shares
+        correction.floor = first.floor
     _last.call = weakref.ref(correction)
     seed = np.random.SeedSequence([torch.initial_seed(), int(os.environ.get("RANK", 0))]).generate_state(1)
     weights: Any = correction.weights
@@ -125,7 +126,7 @@ def join(correction: Balance | None, genesis: Genesis, warn: Callable[[str], Non
     """Give the script's loss the shares of this network. Returns its part in the opening round, if they are agreed."""
     if correction is None:
         return None
-    shares = genesis.training.class_shares
+    shares, correction.floor = genesis.training.class_shares, genesis.training.balance_floor or FLOOR
     if shares == AGREED:
         counts = CommonCounts(correction.counts.tolist(), warn)
         correction.shares = counts.shares
@@ -147,19 +148,19 @@ def attached() -> Iterator[None]:
 
 
 def share(ranks: Ranks) -> None:
-    """Give all ranks the shares of rank 0, whose node knows them. A change of members can change them in any round."""
+    """Give all ranks the floor and the shares of rank 0's node. A change of members can change these in any round."""
     if not ranks.several:
         return
     correction = getattr(_last, "attached", None) or active()
-    own = () if correction is None else correction.present_shares() or ()
-    [classes] = ranks.numbers(len(own))
-    if not classes:
+    own = [] if correction is None else [correction.floor, *(correction.present_shares() or ())]
+    [length] = ranks.numbers(len(own))
+    if not length:
         return
-    shared = torch.tensor(own if ranks.leads else [0] * classes, dtype=torch.float64, device="cpu")
+    shared = torch.tensor(own if ranks.leads else [0] * length, dtype=torch.float64, device="cpu")
     ranks.tensors([shared])
     if correction is not None and not ranks.leads:
-        common = tuple(shared.tolist())
-        correction.shares = lambda: common
+        correction.floor, common = float(shared[0]), tuple(shared[1:].tolist())
+        correction.shares = (lambda: common) if common else None
 
 
 def unused() -> list[str]:

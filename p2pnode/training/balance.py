@@ -20,7 +20,7 @@ from torch import Tensor
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from p2pnode.config.class_shares import CLASSES_MAX
+from p2pnode.config.class_shares import CLASSES_MAX, FLOOR
 from p2pnode.errors import ConfigError
 from p2pnode.training.samples import Samples
 from p2pnode.training.scoring import BatchLoss
@@ -32,9 +32,8 @@ counted so far. None: equal shares."""
 _POWER = 1 / 3
 """Of the counts in the draws. At 1, sites learn their rare classes slowly; at 0, they memorise a few samples."""
 
-_FLOOR, _FLOOR_PER_CLASS = 0.2, 0.025
-"""The floor of q, relative to that of a site with the network's shares. Below it, classes that never meet at a site
-are told apart slowly. But it lowers the probability of a class that many sites lack, so it is less with few classes."""
+_FLOOR_PER_CLASS = 0.025
+"""The floor lowers the probability of a class that many sites lack, so it is less with few classes."""
 
 _UNREPORTED = 0.1
 """The share of a class that only this site knows of, relative to its share here."""
@@ -95,20 +94,23 @@ class Balance:
         classes: (s,) from `require_classes`.
         shares: π.
         weights: (s,) ≥ 0, those of the user's own sampler. They keep their proportions within each class.
+        floor: of q, relative to that of a site with the network's shares; see `Training.balance_floor`.
 
     Attributes:
         counts: the site's samples of each class.
         weights: (s,) float64, how often to draw each sample, relative to the others. 0 for one without a class.
     """
 
-    def __init__(self, classes: Tensor, shares: Shares = None, weights: Tensor | None = None) -> None:
+    def __init__(
+        self, classes: Tensor, shares: Shares = None, weights: Tensor | None = None, floor: float | None = None
+    ) -> None:
         self.counts, masses = counts_of(classes), counts_of(classes, weights)
         if not masses.any():
             raise ConfigError(f"balance: none of this site's samples has a class. Remedy: label them, {_LEAVE_OUT}")
         own = (classes >= 0).double() * (1 if weights is None else weights)
         self._drawn = masses**_POWER
         self.weights = torch.where(own > 0, own * (self._drawn / masses)[classes.clamp(min=0)], 0)
-        self.shares = shares
+        self.shares, self.floor = shares, floor or FLOOR
         self._last: tuple[object, Tensor] | None = None
 
     @property
@@ -125,7 +127,7 @@ class Balance:
         Raises:
             ConfigError: if the labels or the stated shares do not fit that number.
         """
-        key = self.present_shares(), classes, device
+        key = self.present_shares(), self.floor, classes, device
         if self._last is None or self._last[0] != key:
             self._last = key, self._shift(key[0], classes).to(device, torch.float32)
         return self._last[1]
@@ -146,7 +148,7 @@ class Balance:
             functional.pad(one / (one.sum() or 1), (0, classes - len(one))) for one in (given, self.counts, self._drawn)
         )
         common = torch.where(common > 0, common, _UNREPORTED * own)
-        floor = min(_FLOOR, _FLOOR_PER_CLASS * classes) * common**_POWER / (common**_POWER).sum()
+        floor = min(self.floor, _FLOOR_PER_CLASS * classes) * common**_POWER / (common**_POWER).sum()
         return torch.where(common > 0, torch.maximum(drawn, floor) / common, 1).log()
 
     def adjust(self, logits: Tensor) -> Tensor:

@@ -62,7 +62,8 @@ class MiniBatches:
         """The loss in training."""
         if schedule.balance and task.may_balance:
             schedule.require_balance()
-            self._balance = Balance(require_classes(task.train)[indices], _shares(task, schedule), weights)
+            classes = require_classes(task.train)[indices]
+            self._balance = Balance(classes, _shares(task, schedule), weights, schedule.balance_floor)
             weights, self.loss = self._balance.weights, self._balance.adjusted(task.loss)
         self._cumulative = None if weights is None else cumulative(weights)
         self._task = task

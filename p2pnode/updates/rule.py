@@ -24,7 +24,11 @@ HEAVIEST_SHARE = Fraction(1, 3)
 SAMPLED_MAX = 2048
 """Coordinates from which the shares under a rule on single coordinates are estimated. The model never depends on it."""
 
-_WEIGHTS = {"geometric-median": reproducible.median_weights, "group-huber-mean": reproducible.group_huber_weights}
+_WEIGHTS = {
+    "geometric-median": reproducible.median_weights,
+    "group-huber-mean": reproducible.group_huber_weights,
+    "narrow-huber-mean": reproducible.narrow_huber_weights,
+}
 
 
 def counted(active: Mapping[PeerId, bool], f: int, revision: int) -> list[PeerId]:

@@ -144,7 +144,10 @@ def genesis_of(values: Mapping[str, Any], members: Sequence[Mapping[str, Any]]) 
     genesis = Genesis.checked(scoring.with_defaults(values), "settings")
     deal = None if genesis.resolved_recipe.circle is None else genesis.deal
     recipe = genesis.recipe.for_new_network(certify=genesis.certify) if genesis.version > 1 else genesis.recipe
-    return genesis.model_copy(update={"deal": deal, "recipe": recipe.with_stated_collusion(genesis.committee)})
+    recipe, training = recipe.with_stated_collusion(genesis.committee), genesis.training
+    return genesis.model_copy(
+        update={"deal": deal, "recipe": recipe, "training": training.for_new_network(recipe.name, genesis.f)}
+    )
 
 
 def create_network(

@@ -130,7 +130,7 @@ def training_settings(task: str, recipe: str, steps: int, **chosen: float | None
 
 
 def _options(train: Training) -> list[str]:
-    chosen = train.model_dump(exclude={"steps", "task"}, exclude_none=True)
+    chosen = train.model_dump(exclude={"steps", "task", "balance_floor"}, exclude_none=True)
     flags = ["--balance"] if chosen.pop("balance", False) else []
     return flags + [word for name, value in chosen.items() for word in (f"--{name.replace('_', '-')}", str(value))]
 

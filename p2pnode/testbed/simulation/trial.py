@@ -80,7 +80,7 @@ class Trial:
         chosen = {"alpha": self.alpha, "local_batch": self.local_batch, "momentum": self.momentum, "lr": self.lr}
         chosen |= {"lr_decay_every": self.lr_decay_every, "clip": self.clip, "clip_samples": self.clip_samples}
         chosen |= {"privacy": self.privacy, "delta": self.delta, "balance": self.balance}
-        return training_settings(self.task, self.recipe, self.steps, **chosen)
+        return training_settings(self.task, self.recipe, self.steps, **chosen).for_new_network(self.recipe, self.f)
 
     def sweep(self) -> Sweep:
         """The trial as a sweep of one scenario.

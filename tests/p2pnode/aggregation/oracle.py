@@ -150,13 +150,17 @@ def huber_mean(rows, f, **_):
     return at, [i for i, weight in enumerate(weights) if weight]
 
 
-def group_huber_mean(rows, f, **_):
+def narrow_huber_mean(rows, f, **_):
+    return group_huber_mean(rows, f, inside=1)
+
+
+def group_huber_mean(rows, f, inside=0, **_):
     if f <= 1:
         return huber_mean(rows, f)
     q, at = len(rows), min(rows, key=lambda at: sorted(dist(row, at) for row in rows)[-1 - f])
     for _ in range(12):
         away, far = np.subtract(rows, at), [dist(row, at) for row in rows]
-        tau = sorted(far)[max(f, q - 2 * f)]
+        tau = sorted(far)[max(f, q - 2 * f - inside)]
         parts = [tau / one if one > tau else 1 for one in far]
         groups = []
         for i in range(q):

@@ -90,7 +90,9 @@ def test_new_genesis_names_its_rule_and_one_without_keeps_the_huber_mean(tmp_pat
         return name, collusion_risk(name, f) is not None
 
     values = json.loads(found_network(tmp_path, 7, recipe={"name": "consensus"})[0].text)
-    assert rule(values) == ("group-huber-mean", False)
+    assert rule(values) == ("narrow-huber-mean", False)
+    values["recipe"]["rule"] = "group-huber-mean"
+    assert rule(values) == ("group-huber-mean", f > 1)
     values["recipe"]["rule"] = None
     assert rule(values) == ("huber-mean", f > 1)
 
@@ -108,3 +110,11 @@ def test_only_a_new_genesis_with_rounds_states_the_revision(tmp_path):
     values["recipe"]["revision"] = 4
     with pytest.raises(ConfigError, match="upgrade p2pnode"):
         Genesis.checked(values, "genesis")
+
+
+@pytest.mark.parametrize(("f", "balance", "floor"), [(1, True, None), (2, False, None), (2, True, 0.05)])
+def test_only_a_new_balanced_genesis_with_colluders_states_a_floor(tmp_path, f, balance, floor):
+    new = found_network(tmp_path, 7, f, recipe={"name": "consensus"}, training={"balance": balance})[0]
+    values = json.loads(new.text)
+    assert values["training"].pop("balance_floor", None) == floor
+    assert json.loads(Genesis.checked(values, "genesis").text) == values

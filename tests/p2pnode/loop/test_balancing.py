@@ -76,12 +76,12 @@ def test_labels_must_be_numbered_classes(labels):
 def test_other_ranks_take_the_shares_of_rank_0():
     sent, logits = [], torch.zeros(1, 3)
     first = p2pnode.balance([0, 1]).loss
-    balancing.active().shares = (5.0, 1.0, 2.0)
+    balancing.active().shares, balancing.active().floor = (5.0, 1.0, 2.0), 0.01
     balancing.share(SimpleNamespace(several=True, leads=True, numbers=lambda one: [one], tensors=sent.extend))
     second = p2pnode.balance([0, 1]).loss
     assert not torch.equal(first.adjust(logits), second.adjust(logits))
     balancing.share(
-        SimpleNamespace(several=True, leads=False, numbers=lambda _: [3], tensors=lambda own: own[0].copy_(sent[0]))
+        SimpleNamespace(several=True, leads=False, numbers=lambda _: [4], tensors=lambda own: own[0].copy_(sent[0]))
     )
     assert torch.equal(first.adjust(logits), second.adjust(logits))
 
@@ -90,14 +90,14 @@ def test_ranks_follow_the_shares_when_they_change_during_the_run(tmp_path, monke
     sent, share, model = [], balancing.share, nn.Linear(1, 1)
     several = SimpleNamespace(several=True, leads=True, numbers=lambda one: [one], tensors=sent.extend)
     monkeypatch.setattr(balancing, "share", lambda _: share(several))
-    [home] = homes_for(model, tmp_path, rounds=1, training=AGREED)
+    [home] = homes_for(model, tmp_path, rounds=1, training=AGREED | {"balance_floor": 0.01})
     loss, optimizer = p2pnode.balance([0, 0, 1]).loss, torch.optim.SGD(model.parameters(), lr=0.1)
     with p2pnode.attach(model, optimizer, home.path) as network:
         balancing.active().shares = lambda: (7.0, 3.0)  # as the node does in the network after a change of members
         while not network.finished:
             loss(model(torch.ones(1, 1)), torch.ones(1)).backward()
             optimizer.step()
-    assert (sent[0].tolist(), sent[-1].tolist()) == ([2, 1], [7, 3])
+    assert (sent[0].tolist(), sent[-1].tolist()) == ([0.01, 2, 1], [0.01, 7, 3])
 
 
 def test_call_inside_the_block_gets_the_networks_shares_or_is_refused(tmp_path):

@@ -88,6 +88,18 @@ def test_site_that_lacks_a_class_lowers_it_only_a_little():
     assert 0 < math.exp(shift[1] - shift[0]) < 0.05
 
 
+def test_floor_of_the_genesis_sets_how_far_a_site_lowers_a_class_that_it_lacks():
+    def lowered(**settings):
+        logits = torch.zeros(1, 10, requires_grad=True)
+        parts = lambda: nn.Linear(1, 10), (ONES, LABELS), functional.cross_entropy
+        with trainer(*parts, class_shares="equal", **settings)._batches.balancing():
+            functional.cross_entropy(logits, LABELS[:1]).backward()
+        return float(logits.grad[0, 9])
+
+    assert lowered() == pytest.approx(0.02 / 1.16)
+    assert lowered(balance_floor=0.05) == pytest.approx(0.005 / 1.04)
+
+
 @pytest.mark.parametrize("counted", [(), (0, 0, 5), (3,), (1, 1, 1, 1, 1e9)])
 def test_shift_is_finite_whatever_the_network_counted(counted):
     assert Balance(LABELS, lambda: counted).shift(4).isfinite().all()

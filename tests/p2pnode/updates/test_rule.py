@@ -32,7 +32,7 @@ def test_false_updates_and_weights_of_any_size_leave_the_aggregate_near_the_hone
     radius = np.linalg.norm(honest - centre, axis=1).max()
     for false in (0 * centre, -centre, 1.1 * centre, 1e4 * centre, np.full(50, 3e38)):
         rows = np.concatenate([[false] * f, honest])
-        for rule in ("group-huber-mean", "huber-mean", "arc+nnm+huber-mean", "geometric-median"):
+        for rule in ("narrow-huber-mean", "group-huber-mean", "huber-mean", "arc+nnm+huber-mean", "geometric-median"):
             assert np.linalg.norm(aggregated(rule, rows, f, samples)[0] - centre) < 1.5 * radius
     assert np.linalg.norm(aggregated("mean", rows, f, samples)[0] - centre) > 1e6 * radius
 
@@ -85,6 +85,12 @@ def test_colluders_cannot_cancel_orthogonal_updates_even_if_they_fan_out(h, f):
         return min(aggregated(rule, rows, f)[0] @ mean / (mean @ mean) for rows in rounds)
 
     assert least_progress("huber-mean") < 0.15 < 0.25 < least_progress("group-huber-mean")
+    assert least_progress("narrow-huber-mean") > 0.25
+
+
+def test_colluders_cannot_widen_the_narrow_radius_by_two_outlying_honest_updates():
+    rows = np.diag([1.0, 1, 1, 20, 20, 1e6, 1e6])
+    assert aggregated("narrow-huber-mean", rows, 2)[0][-1] < 0.5 < 2 < aggregated("group-huber-mean", rows, 2)[0][-1]
 
 
 def test_far_updates_pull_no_harder_because_one_honest_update_is_long():
