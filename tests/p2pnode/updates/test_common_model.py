@@ -16,7 +16,7 @@ from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.kernels import CHUNK
 from p2pnode.updates.payload import Claim
 
-DIGEST = "6370d76a89d9c1c0 7c6c4d8b017fd930"
+DIGEST = "6370d76a89d9c1c0 7c6c4d8b017fd930 3ee5e6a6b39b2b14"
 """If it changes, nodes of this release and of the last one compute different models from one genesis."""
 
 
@@ -51,13 +51,13 @@ def digest_of_rounds():
                 used = {member: one._replace(share=None) for member, one in used.items()}
             digest.update(repr(used).encode())
             digest.update(model.vector.tobytes() + model.momentum.tobytes())
-    return f"{digest.hexdigest(8)} {digest_of_groups()}"
+    return f"{digest.hexdigest(8)} {digest_of_groups('group-huber-mean')} {digest_of_groups('narrow-huber-mean')}"
 
 
-def digest_of_groups():
+def digest_of_groups(rule):
     digest, training = blake3.blake3(), Training(steps=4, local_batch=1, momentum=0.9, lr=1.0)
     for n, f in ((7, 2), (40, 13)):
-        recipe = build_recipe("consensus", Committee(n, f))
+        recipe = build_recipe("consensus", Committee(n, f), rule=rule)
         recipe = replace(recipe, consensus=replace(recipe.consensus, revision=2))
         model = CommonModel(np.zeros(200, np.float32), recipe, training, f)
         rows = np.frombuffer(digest.digest(200 * n), np.int8).reshape(n, -1).astype(np.float32)
