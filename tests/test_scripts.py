@@ -79,8 +79,8 @@ def test_library_that_the_system_lacks_is_reported_once(project):
 
 
 def test_project_is_installed_again_only_when_its_requirements_change(project):
-    assert "-m venv" in project.venv("dev")[2]
-    assert project.venv("dev")[1:] == project.venv()[1:] == ("", "")
+    assert "-m venv" in project.venv("dev,ray")[2]
+    assert project.venv("dev,ray")[1:] == project.venv("dev")[1:] == project.venv()[1:] == ("", "")
     (project.folder / "constraints.txt").write_text("torch==3\n")
     _, _, calls = project.venv()
     assert "-m pip install" in calls
