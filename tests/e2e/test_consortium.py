@@ -49,8 +49,10 @@ def test_two_commands_at_each_site_give_a_certified_model_and_two_more_the_next(
                 settings.write("compare = false\n")
         first = certified_model()
 
-        proposer = at("c", "next", "propose", "c", "--model=mlp")
-        (second_name,) = short_names(proposer, *[at(name, "next", "approve", name, "--yes") for name in "abd"])
+        approvers = [at(name, "next", "approve", name, "--yes") for name in "abd"]
+        approvers[0].wait_for("no member proposes")  # an open member serves the relay that the proposer needs
+        proposer = at("c", "next", "propose", "c", "--model=mlp", "--steps=12")
+        (second_name,) = short_names(proposer, *approvers)
         assert second_name != first_name
         assert certified_model() != first
         assert Runs(Home(tmp_path / "d")).home_of(1).model.read_bytes() == first
