@@ -13,7 +13,10 @@ def seed_global_randomness():
 
     random.seed(0)
     np.random.seed(0)
-    torch.manual_seed(0)
+    if torch.accelerator.is_available():
+        torch.manual_seed(0)
+    else:  # that call would note its stack for each kind of device, which takes as long as most tests
+        torch.default_generator.manual_seed(0)
 
 
 def random_state():

@@ -38,8 +38,11 @@ SEPARATORS = re.compile(r"&&|[|;>()]")
 of_each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 
 
+parsed = cache(MARKDOWN.parse)
+
+
 def tokens(page):
-    for token in MARKDOWN.parse(page.read_text()):
+    for token in parsed(page.read_text()):
         yield token
         yield from token.children or ()
 
@@ -56,7 +59,7 @@ def anchors(page):
     """The anchors of unique headings. GitHub and the site number repeated headings differently."""
     headings = [
         "".join(child.content for child in body.children)
-        for head, body in pairwise(MARKDOWN.parse(page.read_text()))
+        for head, body in pairwise(parsed(page.read_text()))
         if head.type == "heading_open"
     ]
     slugs = Counter(re.sub(r"[^\w\- ]", "", heading.strip().lower()).replace(" ", "-") for heading in headings)

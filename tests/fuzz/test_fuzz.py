@@ -28,15 +28,23 @@ def samples(name):
     return tuple(TARGETS[name].samples())
 
 
+CHANGES = st.sampled_from(["flip", "cut", "insert", "overwrite", "delete", "repeat", "splice"])
+
+
+@cache
+def lengths(most):
+    """Cached, as Hypothesis takes longer to check a new strategy than to draw from it."""
+    return st.integers(0, 9) | st.integers(0, most)
+
+
 @st.composite
-def mutants(draw, name):
+def mutants(draw, originals, words):
     """A sample after a few changes."""
-    data = draw(st.sampled_from(samples(name)))
-    words = st.sampled_from(TARGETS[name].words) | st.binary(max_size=9)
+    data = draw(originals)
     for _ in range(draw(st.integers(1, 4))):
         begin = draw(st.integers(0, len(data)))
-        end = min(len(data), begin + draw(st.integers(0, 9) | st.integers(0, len(data))))
-        match draw(st.sampled_from(["flip", "cut", "insert", "overwrite", "delete", "repeat", "splice"])):
+        end = min(len(data), begin + draw(lengths(len(data))))
+        match draw(CHANGES):
             case "flip":
                 flipped = bytes(byte ^ 1 << draw(st.integers(0, 7)) for byte in data[begin : begin + 1])
                 data = data[:begin] + flipped + data[begin + 1 :]
@@ -52,7 +60,7 @@ def mutants(draw, name):
             case "repeat":
                 data = data[:end] + data[begin:end] * draw(st.integers(1, 9)) + data[end:]
             case "splice":
-                other = draw(st.sampled_from(samples(name)))
+                other = draw(originals)
                 data = data[:begin] + other[draw(st.integers(0, len(other))) :]
     return data
 
@@ -69,7 +77,7 @@ def test_samples_are_accepted_and_their_beginnings_accepted_or_rejected(name):
 @pytest.mark.parametrize("name", TARGETS)
 def test_mutated_samples_are_accepted_or_rejected(name):
     @fuzz
-    @given(mutants(name))
+    @given(mutants(st.sampled_from(samples(name)), st.sampled_from(TARGETS[name].words) | st.binary(max_size=9)))
     def read(data):
         TARGETS[name].accepts(data)
 

@@ -13,3 +13,9 @@ def rejected(call):
         return err
 
     return run
+
+
+@pytest.fixture
+def measured_once(monkeypatch):
+    """`plan` repeats its measurements while it keeps all cores busy. That only steadies their values."""
+    monkeypatch.setattr("p2pnode.testbed.planning.calibration.ROUNDS", 1)

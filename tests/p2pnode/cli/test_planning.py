@@ -23,7 +23,7 @@ def test_unknown_list_is_rejected(rejected):
     )
 
 
-def test_plan_estimates_a_network(call):
+def test_plan_estimates_a_network(call, measured_once):
     code, out, _ = call("plan", "--nodes", 5, "--byzantine", 1, "--link", "1Gbit", "--certify", "--json")
     plan = json.loads(out)
     assert plan["closing_round"] == {"bytes": 76_960, "seconds": pytest.approx(0.00061568)}
@@ -39,7 +39,7 @@ def test_plan_estimates_a_network(call):
     assert any("only measured" in line and "convergence" in line for line in out.splitlines())
 
 
-def test_plan_proposes_local_steps_for_slow_links(call):
+def test_plan_proposes_local_steps_for_slow_links(call, measured_once):
     code, out, _ = call("plan", "--nodes", 5, "--byzantine", 1, "--link", "1Mbit", "--steps", 64)
     assert code == 0
     assert "--local-steps 4 --steps 16" in out

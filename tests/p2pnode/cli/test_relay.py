@@ -71,7 +71,7 @@ def test_wrong_option_is_refused(call, tmp_path, arguments, cause):
     assert (code, cause in error) == (2, True)
 
 
-def test_cards_with_relays_make_a_genesis_whose_relay_plan_names(call, tmp_path):
+def test_cards_with_relays_make_a_genesis_whose_relay_plan_names(call, tmp_path, measured_once):
     cards = [tmp_path / name / "card.json" for name in "abcd"]
     for card in cards:
         assert call("keygen", card.parent, "--name", card.parent.name, "--relay", URL)[0] == 0
