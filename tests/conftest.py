@@ -8,35 +8,45 @@ import itertools
 import os
 import signal
 import sys
-from contextlib import closing
+from contextlib import ExitStack
+from functools import cache
 from pathlib import Path
 
 import pytest
 from hypothesis import settings
 from numpy.random import default_rng
+from typer.main import get_command
 
 from p2pnode import cli
 from p2pnode.testbed.testnet import provider
 from tests.commands import Commands
 from tests.randomness import seed_global_randomness
-from tests.startup import sitecustomize
+from tests.startup import sitecustomize, warm_server, warm_start
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ["PYTHONPATH"] = os.pathsep.join(
     filter(None, (os.environ.get("PYTHONPATH"), str(Path(sitecustomize.__file__).parent)))
 )
+AS_THE_SERVER = warm_start.fingerprint()
 
 LONGEST = ("test_tutorials.py", "test_ray_engine.py", "simulation/test_rounds.py", "nodes/test_reconfiguration.py")
 """Files with a test that takes very long. Begun late, it would leave the other processes idle at the end."""
+
+built_once = cache(get_command)
+"""Typer builds all commands anew for each call, which takes longer than most of them."""
 
 settings.register_profile("explore", settings.get_profile("ci"), derandomize=False)
 
 
 def pytest_configure(config):
-    """Give each test process ports of its own, below those of the commands that tests start."""
+    """Give each test process ports of its own, below those of the commands that tests start. All share one server."""
     if worker := getattr(config, "workerinput", None):
         position = int(worker["workerid"].removeprefix("gw"))
         provider.PORTS = range(10000 + position, provider.PORTS.start, worker["workercount"])
+    else:
+        server = ExitStack()
+        config.add_cleanup(server.close)
+        os.environ[warm_start.SERVER] = server.enter_context(warm_server.serving())
 
 
 def pytest_collectstart():
@@ -76,13 +86,20 @@ def signals_as_before():
 @pytest.fixture(scope="session")
 def forks():
     """Starts commands that run at the same time; see `Commands.within`."""
-    with closing(Commands()) as forking:
-        yield forking
+    return Commands(os.environ[warm_start.SERVER])
+
+
+@pytest.fixture
+def warm(monkeypatch):
+    """The Python processes of this test start with torch and p2pnode loaded; see `tests/startup/warm_start.py`."""
+    if sys.platform == "linux":
+        monkeypatch.setenv(warm_start.WANTED, AS_THE_SERVER)
 
 
 @pytest.fixture
 def call(monkeypatch, capsys):
     """Runs the command line as `python -m p2pnode` does: (exit code, standard output, standard error)."""
+    monkeypatch.setattr("typer.main.get_command", built_once)
 
     def run(*arguments):
         monkeypatch.setattr(sys, "argv", ["p2pnode", *map(str, arguments)])

@@ -8,7 +8,7 @@ from benchmarks.flood import QUICK_FLOODS, VICTIM, FloodedTestnet, Period
 from p2pnode.errors import ConfigError
 
 
-def test_honest_nodes_progress_during_a_flood(bench):
+def test_honest_nodes_progress_during_a_flood(bench, warm):
     [row] = bench("flood", "--flood", QUICK_FLOODS[0])
     assert row["flood"] == QUICK_FLOODS[0]
     assert row["steps_per_second"] > 0

@@ -11,7 +11,7 @@ def test_compared_networks_have_equal_settings():
     assert {(network.n, network.local_steps, network.wire) for network in rounds.NETWORKS} == {(5, 1, "float32")}
 
 
-def test_networks_and_torch_are_compared_with_plain_averaging(bench, monkeypatch):
+def test_networks_and_torch_are_compared_with_plain_averaging(bench, monkeypatch, warm):
     monkeypatch.setattr(rounds, "NETWORKS", NETWORKS)
     rows = {(row["recipe"], row["vectors"], row["layout"]): row for row in bench("round", "--steps", "3")}
     assert list(rows) == [(network.recipe, network.vectors, network.layout) for network in NETWORKS]

@@ -6,7 +6,7 @@ from benchmarks.trace import Recorded, events
 from p2pnode.node.runtime.event_loop import PHASES
 
 
-def test_trace_has_one_step_of_all_nodes(tmp_path):
+def test_trace_has_one_step_of_all_nodes(tmp_path, warm):
     out = tmp_path / "step.json"
     command = [sys.executable, "-m", "benchmarks", "trace", "--out", str(out)]
     subprocess.run(command, check=True, timeout=120)

@@ -37,7 +37,7 @@ def run(*arguments, **environment):
 SIMULATE = ("simulate", "--train", "--schedule", "random", "--seeds", 1, "--json")
 
 
-def test_own_model_learns_despite_an_own_attack(tmp_path):
+def test_own_model_learns_despite_an_own_attack(tmp_path, warm):
     attack = "examples/own_attack.py:exaggerate"
     options = ("--attack", attack, "--nodes", 5, "--steps", 12, "--evaluations", 1, "--stall", TIMEOUT_S, "--json")
     command = ("testnet", "--task", "examples/own_cnn.py:task", "--out", tmp_path / "net", *options)

@@ -67,7 +67,7 @@ def test_tutorial_has_the_commands_that_are_tested_here(commands):
 
 
 @needs_hosts
-def test_machines_that_follow_the_tutorial_learn(tmp_path, commands):
+def test_machines_that_follow_the_tutorial_learn(tmp_path, commands, warm):
     guide = GUIDE.read_text()
     new, show = re.findall(r"^    (p2pnode genesis .*)$", guide, re.MULTILINE)[:2]
     with NetnsProvider(len(NAMES)) as hosts, ExitStack() as running:

@@ -485,7 +485,7 @@ def test_tables_remain_without_plotly(browser, monkeypatch):
     looking(browser, work)
 
 
-def test_testnet_page_shows_every_node_and_its_view(browser, tmp_path):
+def test_testnet_page_shows_every_node_and_its_view(browser, tmp_path, warm):
     async def work():
         served, views = {name: Node() for name in NAMES[:2]}, []
         servers = []

@@ -17,7 +17,7 @@ RECOVER_S = 60.0
 """For a machine that does other work, too."""
 
 
-def test_nodes_recover_from_every_fault_in_the_file(tmp_path):
+def test_nodes_recover_from_every_fault_in_the_file(tmp_path, warm):
     """In namespaces where this machine can make them; elsewhere without the faults of links."""
     links = netns.available()
     faults = [

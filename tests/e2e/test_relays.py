@@ -232,7 +232,7 @@ def test_member_joins_and_fetches_the_state_through_a_relay_and_all_move_to_anot
     uvloop.run(work())
 
 
-def test_testnet_runs_all_links_through_one_relay(call, tmp_path):
+def test_testnet_runs_all_links_through_one_relay(call, tmp_path, warm):
     code, out, _ = call("testnet", "--relay", "--nodes", 5, "--steps", 8, "--out", tmp_path, "--json")
     url = RelayUrl.parse((tmp_path / "relay" / "url").read_text().strip())
     assert (code, json.loads(out)["relay"]) == (0, str(url))

@@ -67,14 +67,15 @@ def torchrun(folder):
     options = ["--nproc-per-node=2", "--master-addr=127.0.0.1", f"--master-port={free_ports(1)[0]}"]
     command = [sys.executable, "-m", "torch.distributed.run", *options, folder / "rank.py", folder]
     loopback = "lo0" if sys.platform == "darwin" else "lo"
-    with subprocess.Popen(command, env={**os.environ, "PYTHONPATH": str(ROOT), "GLOO_SOCKET_IFNAME": loopback}) as site:
+    path = os.pathsep.join([str(ROOT), os.environ["PYTHONPATH"]])
+    with subprocess.Popen(command, env={**os.environ, "PYTHONPATH": path, "GLOO_SOCKET_IFNAME": loopback}) as site:
         try:
             yield site
         finally:
             site.terminate()
 
 
-def test_member_of_two_ranks_learns_with_three_others_is_killed_and_comes_back(tmp_path):
+def test_member_of_two_ranks_learns_with_three_others_is_killed_and_comes_back(tmp_path, warm):
     model, rounds, allowed = a_model(), [0, 0, 0], [5]
     homes = homes_for(model, tmp_path, 4, 1, rounds=16, patience=PATIENCE_S, overlap=True)
 
@@ -113,7 +114,7 @@ def test_member_of_two_ranks_learns_with_three_others_is_killed_and_comes_back(t
     assert (own["certified"], 0 < own["computing_share"] <= 1) == (True, True)
 
 
-def test_testnet_reports_loops_that_end_early(call, tmp_path):
+def test_testnet_reports_loops_that_end_early(call, tmp_path, warm):
     script = COUNTS.replace("range(31)", "range(10)")
     options = ("--nodes", 2, "--f", 0, "--attack", "random", "--json")
     code, out, err = call("testnet", "--out", tmp_path, *options, "--", sys.executable, "-c", script)

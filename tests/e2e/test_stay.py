@@ -12,7 +12,7 @@ from tests.loopback import found_network
 
 
 @pytest.mark.parametrize(("lr", "code"), [(0.05, 0), (1e30, 1)])
-def test_finished_node_stays_until_sigterm_and_is_ready_unless_it_failed(tmp_path, lr, code):
+def test_finished_node_stays_until_sigterm_and_is_ready_unless_it_failed(tmp_path, lr, code, warm):
     _, (home,) = found_network(tmp_path, 1, training={"task": "digits", "lr": lr}, shutdown_grace_s=0.1)
     command = [sys.executable, "-m", "p2pnode", "run", home.path, "--stay", "--json"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as node:

@@ -108,7 +108,7 @@ def process_stat(pid):
     return None if state in "ZX" else int(parent)
 
 
-def test_testnet_survives_and_proves_the_default_attack(tmp_path, call):
+def test_testnet_survives_and_proves_the_default_attack(tmp_path, call, warm):
     out = tmp_path / "net"
     with running_testnet(out, "--steps", 50) as process:
         summary = summary_of(process, out)
@@ -136,7 +136,7 @@ def test_testnet_survives_and_proves_the_default_attack(tmp_path, call):
     assert attacker["excluded"] > 1.3 * attacker["excluded_usual"], "the trimmed mean leaves out more of them"
 
 
-def test_proven_equivocator_is_expelled_and_the_others_learn_on(tmp_path):
+def test_proven_equivocator_is_expelled_and_the_others_learn_on(tmp_path, warm):
     out = tmp_path / "net"
     with running_testnet(out, "--nodes", 5, "--attack", "equivocate", "--expel", "--steps", 60) as process:
         summary = summary_of(process, out)

@@ -74,7 +74,7 @@ def follow(steps, folder):
 
 
 @pytest.mark.parametrize("page", ["README.md", "docs/tutorials/first-network.md", "docs/tutorials/own-model.md"])
-def test_page_runs_as_written(page, tmp_path):
+def test_page_runs_as_written(page, tmp_path, warm):
     steps = commands(ROOT / page)
     assert sum(len(shown) for _, shown in steps) >= 2
     follow(steps, tmp_path)

@@ -22,7 +22,7 @@ def lost(then, now):
     return sorted(key for key in then - kept if not CONTRADICTED.search(key[1]))
 
 
-def test_scripts_find_every_key_of_every_release(tmp_path):
+def test_scripts_find_every_key_of_every_release(tmp_path, warm):
     survey = [sys.executable, HERE / "survey.py", tmp_path]
     now = keys_of(subprocess.run(survey, stdout=subprocess.PIPE, text=True, check=True).stdout)
     releases = sorted(HERE.glob("*.keys"))

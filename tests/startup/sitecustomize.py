@@ -6,6 +6,12 @@ would take two fifths of a short command's time.
 
 import atexit
 import gc
+import os
 
 gc.set_threshold(50_000)
 atexit.register(gc.freeze)
+
+if os.environ.get("TESTS_WARM"):
+    from warm_start import stand_in
+
+    stand_in()

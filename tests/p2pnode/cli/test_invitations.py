@@ -149,7 +149,7 @@ def test_own_task_gets_the_founders_weights_and_the_next_experiment_keeps_unname
     assert "threads = 1 # mine" in b.config.read_text()
 
 
-def test_script_is_checked_at_the_site_and_its_random_weights_travel(start, port, tmp_path):
+def test_script_is_checked_at_the_site_and_its_random_weights_travel(start, port, tmp_path, warm):
     (tmp_path / "train.py").write_text(SCRIPT)
     script = ("--", sys.executable, "train.py")
     founder = start("invite", "a", "--site=b", port, *script, 3)

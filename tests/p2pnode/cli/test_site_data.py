@@ -39,7 +39,7 @@ def addresses(names):
     return [f"--address={name}=127.0.0.1:{port}" for name, port in zip(names, free_ports(len(names)), strict=True)]
 
 
-def test_testnet_of_tables_withstands_false_statistics(tables, done, tmp_path):
+def test_testnet_of_tables_withstands_false_statistics(tables, done, tmp_path, warm):
     attack = "--byzantine=1", "--attack=false-statistics"
     shown = done("testnet", *tables, "--target=size", *attack, "--steps=8", "--out=run")
     for words in ("Was it worth joining? AUC", "commonest class", "Calibration", "mass, per unit"):

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import signal
-import sys
 
 import pytest
 import uvloop
@@ -15,19 +14,17 @@ from p2pnode.testbed.attacks.byzantine_node import byzantine
 from tests.loopback import LogBook, found_network, until
 
 
-def test_recording_of_a_killed_node_under_attack_replays_to_the_same_actions(tmp_path):
+def test_recording_of_a_killed_node_under_attack_replays_to_the_same_actions(tmp_path, forks):
     _, homes = found_network(tmp_path, 5, 1, steps=8, record=True, shutdown_grace_s=5.0)
 
     async def work():
         honest = [build_node(home, LogBook()) for home in homes[1:4]]
         attacker = build_node(homes[4], LogBook(), byzantine(homes[4], ["equivocate"], ["node4"]).tamper)
         runs = [asyncio.create_task(node.run()) for node in (*honest, attacker)]
-        process = await asyncio.create_subprocess_exec(sys.executable, "-m", "p2pnode", "run", str(homes[0].path))
-        try:
+        with forks.within(tmp_path) as start:
+            process = start("run", homes[0].path)
             await until(lambda: homes[0].outbox.exists() and len(list(homes[0].outbox.iterdir())) > 2, "steps")
-        finally:
-            process.kill()
-        assert await process.wait() == -signal.SIGKILL
+        assert process.code == -signal.SIGKILL
         await asyncio.wait_for(asyncio.gather(build_node(homes[0], LogBook()).run(), *runs[:3]), 60)
         attacker.stop()
         await runs[3]
