@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from threading import Event
+from threading import Event, get_ident
 
 from torch import Tensor
 
@@ -24,6 +24,8 @@ class RunAhead:
     Attributes:
         began: whether the optimizer's live state belongs to the next round.
         awaits_model: true from `hand_over` until the trainer has the outcome of that round.
+        outcome: that θ, while the steps still run. They end only when the node needs the model, so they go on while it
+            hashes and saves the common state.
     """
 
     def __init__(
@@ -34,14 +36,26 @@ class RunAhead:
         warn: Callable[[str], None],
     ) -> None:
         self.began = self.awaits_model = False
+        self.outcome: Tensor | None = None
         self._overlap, self._model, self._advance, self._warn = overlap, model, advance, warn
         self._live = [model.exchanged, model.personal]
         self._progress = Progress()
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="training")
         self._running: Future[None] | None = None
+        self._thread_id: int | None = None
         self._halted = Event()
         self._taken = 0
         self._failed = False
+
+    @property
+    def has_stepped(self) -> bool:
+        """Whether steps may be running, of which the first is done. The optimizer's saved state then stands still."""
+        return self._running is not None and self._taken > 0
+
+    @property
+    def is_caller(self) -> bool:
+        """Whether one of the steps asks, as it does for a schedule that evaluates."""
+        return get_ident() == self._thread_id
 
     def follows(self, t: int) -> bool:
         """Whether round t ends with `hand_over`."""
@@ -86,9 +100,10 @@ class RunAhead:
         """Forget the steps that were taken ahead."""
         self.halt()
         self._progress.drop()
-        self.began = False
+        self.began, self.outcome = False, None
 
     def _train(self, t: int) -> None:
+        self._thread_id = get_ident()
         while self._taken < self._overlap.steps and not self._halted.is_set():
             self._advance(t, self._taken, self._progress.kept[0])
             self._taken += 1

@@ -212,6 +212,7 @@ class Trainer:
     @property
     def module(self) -> nn.Module:
         """The live model, at θ."""
+        self.take_outcome()
         return self._model.module
 
     @property
@@ -251,6 +252,7 @@ class Trainer:
     @property
     def vector(self) -> Tensor:
         """A copy of the exchanged part of θ."""
+        self.take_outcome()
         return self._model.exchanged.to("cpu", copy=True)
 
     def step(self, t: int) -> Tensor:
@@ -310,10 +312,16 @@ class Trainer:
         with self.computing:
             self._advance(t * self._recipe.local_steps + taken, t, start)
 
+    def take_outcome(self) -> None:
+        """If steps have run on since `adopt`, end them, and give the module that θ."""
+        if self._ahead is not None and self._ahead.outcome is not None and not self._ahead.is_caller:
+            self._halt()
+
     def _halt(self) -> None:
         """End the steps that run ahead, if there are any, and return to θ."""
-        if self._ahead is not None and self._ahead.halt():
-            self._return_to_start()
+        if (ahead := self._ahead) is not None and ahead.halt():
+            outcome, ahead.outcome = ahead.outcome, None
+            self._load(*(self._start if outcome is None else (outcome, self._next_personal)))
 
     def _return_to_start(self) -> None:
         self._load(*self._start)
@@ -420,17 +428,22 @@ class Trainer:
     def adopt(self, vector: Tensor) -> None:
         """End the step: θ ← vector, beside the node's own personal part, and keep the optimiser's new state.
 
+        Steps that run ahead go on until `take_outcome`, and the vector must stay as it is until then.
+
         Raises:
             ShapeMismatch: if the vector has another shape or dtype; θ is unchanged.
         """
         require_like(vector, self._model.exchanged)
+        self._common_statistics = False
         if (ahead := self._ahead) is not None:
-            ahead.halt()
             ahead.awaits_model = False
+            if ahead.has_stepped:
+                ahead.outcome = vector
+                return
+            ahead.halt()
         self._load(vector, self._next_personal)
         if ahead is None or not ahead.began:
             self._optimiser.adopt()
-        self._common_statistics = False
 
     def statistics(self) -> Tensor:
         """The running statistics of the node's own data at θ; see `running_statistics`."""
@@ -440,6 +453,7 @@ class Trainer:
 
     def adopt_statistics(self, statistics: Tensor) -> None:
         """Take the members' common running statistics. `calibrate` keeps them until the next `adopt`."""
+        self.take_outcome()
         load_statistics(self._model.norm_layers, statistics)
         self._common_statistics = True
 
@@ -456,6 +470,7 @@ class Trainer:
             abort: called after every batch of samples; true ends the evaluation early.
         """
         assert limit is None or limit >= 1, f"limit={limit} leaves nothing to evaluate"
+        self.take_outcome()
         scorer = Scorer(self._task.loss, self._task.metric, self._vocabulary)
         most = max(1, min(EVALUATION_BATCH, _LOGITS_PER_POSITION // max(1, self._vocabulary)))
         self._model.module.eval()
@@ -481,6 +496,7 @@ class Trainer:
 
     def calibrate(self) -> None:
         """Recompute running statistics from the node's own data, so that peers cannot influence them."""
+        self.take_outcome()
         if not self._model.norm_layers or self._common_statistics:
             return
         self._model.train()
@@ -492,13 +508,16 @@ class Trainer:
     def state(self, *, copied: bool = True) -> dict[str, Tensor]:
         """All that steps change, on the CPU: `model` is the exchanged part of θ, `personal` the rest, if there is any.
         All else is the optimiser's. Without `copied`, valid until the next call."""
+        self.take_outcome()
         live = {"model": self._model.exchanged, "personal": self._model.personal, **self._optimiser.state()}
         return {name: tensor.to("cpu", copy=copied) for name, tensor in live.items() if len(tensor)}
 
     def local_state(self) -> dict[str, Tensor]:
         """`state` without the model. Valid until the next call."""
-        self._halt()
-        live = {"personal": self._model.personal, **self._optimiser.state()}
+        runs_on = self._ahead is not None and self._ahead.outcome is not None
+        if not runs_on:
+            self._halt()
+        live = {"personal": self._next_personal if runs_on else self._model.personal, **self._optimiser.state()}
         return {name: tensor.cpu() for name, tensor in live.items() if len(tensor)}
 
     def restore(self, state: dict[str, Tensor]) -> None:

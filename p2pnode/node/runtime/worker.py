@@ -163,8 +163,11 @@ class Worker(ABC):
             self._log.info("evaluated", step=steps, accuracy=seen.accuracy, loss=seen.loss, **named)
         if isinstance(self.trainer, Trainer) and not self.trainer.built_in and str(steps).strip("0") == "1":
             # After 1, 10, 100, … steps, on the batches that a loader's workers have ready.
+            self.trainer.take_outcome()
             require_no_memory(self.trainer, steps * self._recipe.local_steps)
         if self._on_step is not None and not self.enough:
+            if isinstance(self.trainer, Trainer):
+                self.trainer.take_outcome()  # the callback may read the user's module
             last = self.evaluation
             accuracy, loss = (None, None) if last is None else (last.accuracy, last.loss)
             batch_loss = self.trainer.batch_loss

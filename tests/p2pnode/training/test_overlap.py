@@ -89,6 +89,21 @@ def test_trainer_alone_learns_and_saves_the_same_with_overlap(digits, options):
     assert sum(thread is not threading.current_thread() for thread in gradients.threads) == (ROUNDS - 1) * AHEAD
 
 
+@pytest.mark.parametrize("options", [{}, {"personal": "1"}, {"optimiser": adam}])
+def test_trainer_steps_on_while_the_node_saves_the_state_of_its_last_round(digits, options):
+    (trainer, gradients), (plain, _) = a_trainer(digits, 3, **options), a_trainer(digits, 0, **options)
+    saved, start = threading.Event(), trainer.vector
+    trainer.before_gradient = lambda: gradients() or gradients.begun != STEPS + 2 or saved.wait(5)
+    theta = a_round(trainer, gradients, 0, start)
+    plain.add_update(0, start, torch.zeros_like(theta))
+    for learner in (trainer, plain):
+        learner.adopt(theta)
+    torch.testing.assert_close(trainer.local_state(), plain.local_state(), rtol=0, atol=0)
+    saved.set()
+    gradients.reach(STEPS + 3)
+    assert trainer.evaluate() == plain.evaluate()
+
+
 def test_trainer_keeps_its_progress_on_top_of_another_outcome(digits):
     (trainer, gradients), (plain, _) = a_trainer(digits), a_trainer(digits, 0)
     own = a_round(trainer, gradients, 0, start := trainer.vector)
