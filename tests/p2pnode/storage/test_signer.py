@@ -1,12 +1,14 @@
 """The signer signs one statement for each slot key, over restarts, torn journals and pruning."""
 
 from contextlib import contextmanager
+from dataclasses import replace
 
 import pytest
 
 from p2pnode.config.keys import NodeKey, SignatureVerifier
 from p2pnode.errors import ConfigError, DiskError, JournalCorrupt, JournalError, JournalMissing
 from p2pnode.protocols.header import FLOAT32, STEP_MAX, Header, Slot
+from p2pnode.protocols.rounds.messages import listing
 from p2pnode.storage import recent_signatures, witness
 from p2pnode.storage.journal import Journal
 from p2pnode.storage.signer import RECENT_SUFFIX, DurableSigner
@@ -113,6 +115,13 @@ def test_signer_is_dirty_from_a_new_commitment_to_the_flush(path, commit):
 
 
 # Reserved steps.
+
+
+def test_list_of_certificates_needs_no_flush_and_no_forgotten_step_gets_one(path):
+    with running(path) as signer:
+        signer.forget(3)
+        signed = [signer.sign(replace(listing(NETWORK, (0, 1)), step=step)) for step in (2, 3)]
+        assert ([one is not None for one in signed], signer.dirty) == ([False, True], False)
 
 
 def test_signatures_for_reserved_steps_wait_for_no_disk(path, boot, monkeypatch):

@@ -2,6 +2,8 @@
 
 import asyncio
 import json
+import os
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -67,6 +69,14 @@ def test_every_form_of_export_has_the_common_statistics_also_after_a_restart(tmp
     assert not beside(out).exists()
     asyncio.run(run_homes(homes))
     assert one_export(homes).read_bytes() == whole
+
+
+def test_end_of_a_run_writes_one_checkpoint_and_one_model(tmp_path, monkeypatch):
+    loop, written, rename = Loop(normed()), [], os.replace
+    [home] = homes_for(loop.model, tmp_path)
+    monkeypatch.setattr(os, "replace", lambda old, new: written.append(Path(new).name) or rename(old, new))
+    assert loop.run(home, evaluate=lambda _: {"loss": 1.0}).result.certified
+    assert [written.count(path.name) for path in (home.checkpoint, home.model)] == [1, 1]
 
 
 def test_loops_certify_the_frozen_base_that_their_files_leave_out(tmp_path):
