@@ -8,7 +8,7 @@ import itertools
 import os
 import signal
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import cache
 from pathlib import Path
 
@@ -44,9 +44,16 @@ def pytest_configure(config):
         position = int(worker["workerid"].removeprefix("gw"))
         provider.PORTS = range(10000 + position, provider.PORTS.start, worker["workercount"])
     else:
+        take_turns_less_often()
         server = ExitStack()
         config.add_cleanup(server.close)
         os.environ[warm_start.SERVER] = server.enter_context(warm_server.serving())
+
+
+def take_turns_less_often():
+    """Let no thread that wakes up interrupt a running one. Real nodes then take a tenth less time on busy cores."""
+    with suppress(AttributeError, OSError):  # only Linux has this policy; all processes of the tests inherit it
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 def pytest_collectstart():
