@@ -77,6 +77,8 @@ def main() -> None:
 
     scripts/bench overlap-accuracy             accuracy with steps that run ahead, compared with none
 
+    scripts/bench balance --data-dir data/fashion-mnist  accuracy with skewed labels, under attacks
+
     scripts/bench silence                      networks with f silent nodes, compared with none
 
     scripts/bench delays                       simulated rounds of consensus under each attack, compared with calm ones
