@@ -95,8 +95,9 @@ class LearningReplica:
         self._trailers = {} if scores is None else scores.trailers
         lengths |= {kind: lengths.get(kind, 0) + length for kind, length in self._trailers.items()}
         state_bytes = sum(array.nbytes for array in self.state())
+        own_bytes = sum(tensor.nbytes for tensor in learner.local_state().values())
+        self.is_all_common = not own_bytes
         if log_bytes is None:
-            own_bytes = sum(tensor.nbytes for tensor in learner.local_state().values())
             log_bytes = default_log_bytes(learner.length, state_bytes, own_bytes, trainer=isinstance(learner, Trainer))
         patience = recipe.patience_s, recipe.patience_max_s
         self.plan = Plan(first_step, training.steps, lengths, state_bytes, *patience, log_bytes)

@@ -36,6 +36,7 @@ from p2pnode.protocols.rounds.effects import (
     UpdateKept,
 )
 from p2pnode.protocols.rounds.messages import PREFIX_BYTES, ModelCertificate, round_name
+from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.storage import scratch
 from p2pnode.storage.round_log import Record, RoundLog
@@ -133,7 +134,7 @@ class RoundWork:
             case ApplyChoice(slot, choice, save):
                 self._limit_log(spare=0)
                 replica.apply(slot, {one: self.log.read(slot, digest)[PREFIX_BYTES:] for one, digest in choice.updates})
-                if save and not replica.plan.is_closing(replica.position):  # the last closing round saves
+                if save and not self._may_save_later(slot):
                     replica.save()
             case AdoptState(slot, _, payload):
                 self._limit_log(spare=0)
@@ -149,6 +150,11 @@ class RoundWork:
             hasher.update(part.data)
         model = replica.model_digest() if replica.position == replica.plan.final else None
         return StateReady(replica.position, hasher.digest(), replica.saved, model)
+
+    def _may_save_later(self, applied: Slot) -> bool:
+        """The last closing round saves. Until then the log can replay the common state, but not what a site trained."""
+        replica = self.replica
+        return replica.plan.is_closing(replica.position) and (applied.exchange != TRAINING or replica.is_all_common)
 
     def _limit_log(self, spare: int) -> None:
         """Keep the log within its bytes, also if only one round fits. Between checkpoints it has more room."""

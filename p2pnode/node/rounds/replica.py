@@ -36,6 +36,10 @@ class Replica(Protocol):
     def saved(self) -> Slot:
         """The position from which a restart would begin."""
 
+    @property
+    def is_all_common(self) -> bool:
+        """Whether training changes nothing that `save` keeps beside the common state, such as personal layers."""
+
     def is_valid(self, slot: Slot, update: Payload) -> bool:
         """Whether `apply` can use these bytes, which have the right length. All nodes must answer alike.
 

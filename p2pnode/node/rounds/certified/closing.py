@@ -32,6 +32,8 @@ class ClosingReplica:
     honest joiner sends it there, and a liar could pull the result to that untrained model.
     """
 
+    is_all_common = True
+
     def __init__(self, worker: ComputeWorker, final: FinalModel, genesis: Genesis) -> None:
         self._worker, self._final, self._genesis = worker, final, genesis
         self._split = 4 * worker.trainer.length

@@ -93,6 +93,8 @@ class HashReplica:
         masked: replaces the `form`. Its bound stays 0.
     """
 
+    is_all_common = True
+
     def __init__(
         self,
         plan: Plan,

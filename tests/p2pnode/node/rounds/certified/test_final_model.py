@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import shutil
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -11,6 +12,7 @@ import torch
 from torch import nn
 
 from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home
 from p2pnode.errors import RunFailed
 from p2pnode.export.trained_model import export_from_home, load_from_home
 from p2pnode.node.rounds.certified.certificate import NotCertified, beside, verify_model
@@ -19,7 +21,7 @@ from p2pnode.node.runtime.task_setup import describe_task
 from p2pnode.protocols.header import DIGEST_BYTES
 from p2pnode.training import weights
 from tests.loopback import found_network
-from tests.loops import Loop, homes_for, results, started
+from tests.loops import Loop, a_model, homes_for, results, started
 from tests.own_code import modules_as_before  # noqa: F401
 from tests.running_nodes import make, run_all, run_homes
 
@@ -72,11 +74,28 @@ def test_every_form_of_export_has_the_common_statistics_also_after_a_restart(tmp
 
 
 def test_end_of_a_run_writes_one_checkpoint_and_one_model(tmp_path, monkeypatch):
-    loop, written, rename = Loop(normed()), [], os.replace
+    loop, written, rename = Loop(a_model()), [], os.replace
     [home] = homes_for(loop.model, tmp_path)
     monkeypatch.setattr(os, "replace", lambda old, new: written.append(Path(new).name) or rename(old, new))
     assert loop.run(home, evaluate=lambda _: {"loss": 1.0}).result.certified
     assert [written.count(path.name) for path in (home.checkpoint, home.model)] == [1, 1]
+
+
+def test_crash_in_the_closing_rounds_keeps_the_personal_layers_of_the_last_round(tmp_path):
+    loop, again, crashed = Loop(a_model()), Loop(a_model()), Home(tmp_path / "crashed")
+    [home] = homes_for(loop.model, tmp_path / "net", personal="2")
+
+    def evaluate(_):
+        if network.rounds and network.round == network.rounds and network.common and not crashed.path.exists():
+            shutil.copytree(home.path, crashed.path)
+        return {"loss": 1.0}
+
+    with (network := loop.attach(home, personal="2", evaluate=evaluate)):
+        while not network.finished:
+            loop.train()
+    assert not crashed.model.exists()
+    again.run(crashed, personal="2", evaluate=lambda _: {"loss": 1.0})
+    assert torch.equal(again.vector, loop.vector)
 
 
 def test_loops_certify_the_frozen_base_that_their_files_leave_out(tmp_path):
