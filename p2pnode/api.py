@@ -21,7 +21,6 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.passphrase import passphrase_prompt
 from p2pnode.errors import ConfigError
 from p2pnode.export.trained_model import save_final
-from p2pnode.loop.repeats import Visit
 from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import open_log
 from p2pnode.node.runtime.build import build_node, open_run
@@ -52,7 +51,7 @@ class Fitted:
         finished: whether the network finished; else the same call continues the training.
         accuracy, loss: of the final model on the whole test data; None if not finished, or not finite.
         evidence: proofs of equivocation, for `p2pnode verify-evidence`.
-        result: the content of `result.json`; None if not finished.
+        result: an object with the keys of `result.json` as attributes; None if not finished.
         scaler: the common statistics, if the network has any. Predict by `model(scaler(features))`.
     """
 
@@ -182,7 +181,6 @@ async def _fit(
             optimiser=optimiser,
             personal=personal,
         )
-    visit = Visit.of(home, plain)
     modes = {layer: layer.training for layer in model.modules()}
     devices = {parameter.device for parameter in model.parameters()}
     with home.lock(), ExitStack() as workers:
@@ -191,8 +189,6 @@ async def _fit(
             printed.send_to(logging.getLogger("p2pnode").warning)
         log = open_log(home.log, config.name, console, bytes_max=config.log_bytes_max, watch=printed.add_event)
         open_run(home, config, log)
-        if home.result.exists():
-            visit.require_no_repeat()
         unused = [*unused, *notices.of_call(model, plain), *_replaced_weights(home, plain)]
         ask = cache(passphrase_prompt())  # for each network that the node takes part in
         try:
@@ -216,7 +212,7 @@ async def _fit(
                     break
                 workers.close()
                 unflatten(model)
-            if result is not None:
+            if result is not None and not result.certified:  # else the node has saved it
                 save_final(home, genesis, plain, node.worker.model_step, compact=False)  # for a strict load_state_dict
         finally:
             if len(devices) == 1:
@@ -232,7 +228,6 @@ async def _fit(
         logging.getLogger("p2pnode").warning("%s: %s", config.name, verdict.text)
     if result is not None:
         result.require_success()
-        visit.trained(plain)
     return Fitted(
         model,
         result is not None,

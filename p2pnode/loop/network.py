@@ -90,7 +90,7 @@ def attach(
 
     Raises:
         ConfigError: if the home is invalid, the model differs from the genesis, or the network has `--privacy`.
-            Also if the script starts another training in a finished network, as for a second fold.
+            Also if the script trains on in a finished network whose model knows its held-out data, as in a second fold.
         P2PNodeError: from `optimizer.step()` or the end of the block, if the node failed.
         RunFailed: likewise, if this site lost most rounds, training diverged, or nobody trained the model. The home
             still has the final model.
@@ -117,9 +117,9 @@ def attach(
     wishes, enter = Wishes(keep_best, patience), partial(entering, live, place, unfreeze)
     if environment.PROBE in os.environ:
         probe = partial(Probe, place, live, int(os.environ[environment.PROBE]), steps, shown, wishes)
-        return Network(live, place, counted, probe, None, enter, Wishes(), show_common=show_common)
+        return Network(live, counted, probe, None, enter, Wishes(), show_common=show_common)
     node = partial(NodeThread, place, live, steps, samples, console, shown)
-    return Network(live, place, counted, node, evaluate, enter, wishes, show_common=show_common)
+    return Network(live, counted, node, evaluate, enter, wishes, show_common=show_common)
 
 
 class Network:
@@ -128,7 +128,6 @@ class Network:
     def __init__(
         self,
         model: LiveModel,
-        home: Home,
         optimizer: Optimizer | None,
         make_site: Callable[..., Site],
         evaluate: Evaluate | None,
@@ -140,9 +139,8 @@ class Network:
         self._evaluate, self._entering, self._wishes = evaluate, enter, wishes
         self._view, self._termination = View(model, self.warn, shows=show_common), Termination()
         self._evaluator: Evaluator | None = None
-        self._model, self._home = model, home
-        self._visit: repeats.Visit | None = None
-        self._trains = self._seen_data = False
+        self._model = model
+        self._seen_data = False
         self._optimizer = optimizer
         self._make_site = make_site
         self._site: Site | None = None
@@ -242,7 +240,7 @@ class Network:
 
     @property
     def result(self) -> Result | None:
-        """The content of `result.json`; None before the end, and at other ranks than 0."""
+        """An object with the keys of `result.json` as attributes; None before the end, and at other ranks than 0."""
         return self._site.result if isinstance(self._site, NodeThread) else None
 
     def step(self, *optimizers: Optimizer) -> None:
@@ -313,7 +311,7 @@ class Network:
             raise ConfigError("attach: its result serves one with block. Remedy: call p2pnode.attach again")
         if self._optimizer is not None:
             allow_steps(self._optimizer)
-        self._ranks, self._visit = Ranks(), repeats.Visit.of(self._home, self._model.module)
+        self._ranks = Ranks()
         if self._evaluate is not None:
             self._evaluator = Evaluator(self._evaluate, self._model, self._ranks, self.warn)
             self._make_site = partial(self._make_site, evaluate=self._evaluator.lead)
@@ -323,9 +321,10 @@ class Network:
             with self._entering(self._ranks, self.warn):
                 self._advance(lambda site: site.start(), whole=True)
             if self._position.state == State.FINISHED:
-                self._visit.require_no_repeat()
                 seen = repeats.has_seen(self.result, None if self._evaluator is None else self._evaluator.latest)
                 self._seen_data = self._ranks.numbers(seen) == [True]
+                if seen:
+                    self.warn(repeats.SEEN_DATA)
             for text in self._wishes.unmet(keeps_best=self.keeps_best, stops_early=self.stops_early):
                 self.warn(text)
             self._share_scaler(self._ranks)
@@ -343,7 +342,6 @@ class Network:
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         assert self._watch is not None
-        assert self._visit is not None
         self._inside = False
         with self._cleanup:
             self._view.hide()
@@ -359,8 +357,6 @@ class Network:
             else:
                 self._require_running()
                 self._advance(lambda site: site.exchange(trains=False), last=True)
-        if kind is None and self._trains:
-            self._visit.trained(self._model.module)
 
     def _share_scaler(self, ranks: Ranks) -> None:
         own = None if self._site is None else self._site.scaler()
@@ -372,7 +368,6 @@ class Network:
             self._scaler, self._scaler_unused = Scaler(*map(tuple, shared.tolist())), True
 
     def _count_step(self, optimizers: Sequence[Optimizer]) -> None:
-        self._trains = True
         if self._position.state == State.FINISHED and self._watch is not None:
             self._watch.undo()
             if self._seen_data:
