@@ -6,7 +6,9 @@ go, so only those count that both the genesis and a site state.
 
 import json
 import re
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from numbers import Integral
 from typing import Any
 
 import blake3
@@ -74,7 +76,7 @@ def _settings(module: nn.Module, *, outputs: bool) -> Iterator[tuple[str, object
         configs = {"": own.get("config"), **configs}
         if outputs and (labels := _labels(own)):
             yield f"{prefix}labels", labels
-        if outputs and (words := _labels(own, _VOCABULARY)):
+        if outputs and (words := _words(own)):
             digest = blake3.blake3(json.dumps(words).encode()).hexdigest(8)  # the words may be private
             yield f"{prefix}vocabulary", f"{len(words)} words ({digest})"
         for name, config in configs.items():
@@ -92,9 +94,22 @@ def _of_config(values: Mapping[str, Any], *, outputs: bool) -> Iterator[tuple[st
             yield key, values[key]
 
 
-def _labels(values: Mapping[str, Any], keys: Sequence[str] = _LABELS) -> list[str]:
-    """The names under one of these keys, in order; none if there are only transformers' placeholders."""
-    for found in (values.get(key) for key in keys):
+def _words(values: Mapping[str, Any]) -> list[tuple[int, str]]:
+    """The numbered words of a vocabulary, sorted. A `defaultdict` grows with lookups, and a `Counter` has counts."""
+    for found in (values.get(key) for key in _VOCABULARY):
+        pairs: list[tuple[Any, Any]] = []
+        if isinstance(found, list | tuple):
+            pairs = list(enumerate(found))
+        elif isinstance(found, Mapping) and not isinstance(found, defaultdict | Counter):
+            pairs = [pair if isinstance(pair[1], str) else pair[::-1] for pair in found.items()]
+        if pairs and all(isinstance(number, Integral) and isinstance(word, str) for number, word in pairs):
+            return sorted((int(number), word) for number, word in pairs)
+    return []
+
+
+def _labels(values: Mapping[str, Any]) -> list[str]:
+    """The names of the outputs, in order; none if there are only transformers' placeholders."""
+    for found in (values.get(key) for key in _LABELS):
         if isinstance(found, Mapping):
             pairs = [pair if isinstance(pair[1], str) else pair[::-1] for pair in found.items()]
             numbered = {int(number): name for number, name in pairs if str(number).isdecimal()}

@@ -1,6 +1,8 @@
+from collections import defaultdict
 from types import SimpleNamespace
 
 import pytest
+import torch
 from torch import nn
 
 import p2pnode
@@ -71,3 +73,18 @@ def test_vocabulary_that_the_model_carries_is_compared_and_not_shown():
     other.stoi |= {"fever": 1, "cough": 0}
     with pytest.raises(ConfigError, match="one file with the vocabulary"):
         require_same_meaning(meaning(other), meaning(one))
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "same"),
+    [
+        ({"a": 0, "b": 0, "c": 1}, {"c": 1, "b": 0, "a": 0}, True),
+        ({"a": 0, "b": 1}, {"a": 1, "b": 2}, False),
+        (defaultdict(int, a=1, x=0), defaultdict(int, a=1, y=0), True),
+        ({"a": torch.zeros(2)}, {"a": torch.ones(2)}, True),
+    ],
+)
+def test_only_the_numbers_of_words_are_compared(one, other, same):
+    models = nn.Embedding(3, 1), nn.Embedding(3, 1)
+    models[0].vocab, models[1].vocab = one, other
+    assert (meaning(models[0]) == meaning(models[1])) == same
