@@ -31,6 +31,9 @@ _PARTS = {
 }
 """Settings that an option brings along, and that go with it."""
 
+_OFF_AT_ZERO = {"momentum", "outer_momentum", "score_every", "lr_decay_every"}
+"""Their defaults would turn them on."""
+
 _OTHER_CLASSES = {"task", "target", "schema", "classes"}
 
 _KEY = "p2pnode.dropped"
@@ -50,11 +53,13 @@ def dropped_of(context: typer.Context, given: Collection[str]) -> set[str]:
     """The options that the user has turned off.
 
     Raises:
-        ConfigError: if one of them is also `given`.
+        ConfigError: if one of them is also `given`, or needs a value to be off.
     """
     dropped = set(context.meta.get(_KEY, ()))
     for name in sorted(dropped.intersection(given)):
         raise ConfigError(f"{_flag(name, '--no-')}: {_flag(name)} is given, too. Remedy: leave out one of the two")
+    for name in sorted(dropped & _OFF_AT_ZERO):
+        raise ConfigError(f"{_flag(name, '--no-')}: it has a default. Remedy: to turn it off, give {_flag(name)} 0")
     return dropped
 
 

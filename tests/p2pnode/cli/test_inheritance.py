@@ -69,6 +69,7 @@ def test_dropped_option_gives_the_network_that_never_had_it(init, propose, kept,
 def test_option_that_cannot_be_dropped_is_refused(init, rejected):
     init("net", "--keep-best")
     assert "--clip is given, too" in rejected("next", "propose", "net/a", "--no-clip", "--clip=1")
+    assert "give --score-every 0" in rejected("next", "propose", "net/a", "--no-score-every")
     assert "also without --keep-best" in rejected("next", "propose", "net/a", "--no-keep-best", "--stop-after=2")
 
 
