@@ -208,9 +208,10 @@ def serve_terms(
     tls.verify_mode = ssl.CERT_NONE  # each request proves its key
     host = Host(roll, applicant.key, tls, applicant.offer.start)
     listen = None if card.address is None else applicant.config(settings(terms.draft)).listen
+    peers = {seat.card.address: seat.name for seat in memory.seats if seat.card is not None}
 
     async def serve() -> Genesis:
-        async with host.listening(listen, [RelayUrl.parse(url) for url in card.relays], warn):
+        async with host.listening(listen, [RelayUrl.parse(url) for url in card.relays], warn, peers):
             ready()
             if roll.undecided:
                 print_status("[bold]waiting[/]", f"for {', '.join(roll.undecided)}. After Ctrl-C, repeat the command")

@@ -49,9 +49,9 @@ def test_two_commands_at_each_site_give_a_certified_model_and_two_more_the_next(
                 settings.write("compare = false\n")
         first = certified_model()
 
-        approvers = [at(name, "next", "approve", name, "--yes") for name in "abd"]
-        approvers[0].wait_for("no member proposes")  # an open member serves the relay that the proposer needs
         proposer = at("c", "next", "propose", "c", "--model=mlp", "--steps=12")
+        proposer.wait_for("proposed")
+        approvers = [at(name, "next", "approve", name, "--yes") for name in "abd"]
         (second_name,) = short_names(proposer, *approvers)
         assert second_name != first_name
         assert certified_model() != first

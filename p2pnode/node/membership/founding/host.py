@@ -5,7 +5,7 @@ import errno
 import socket
 import ssl
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -53,19 +53,31 @@ class Host:
 
     @asynccontextmanager
     async def listening(
-        self, address: str | None, relays: Sequence[RelayUrl], warn: Callable[[str], None]
+        self,
+        address: str | None,
+        relays: Sequence[RelayUrl],
+        warn: Callable[[str], None],
+        peers: Mapping[str | None, str] | None = None,
     ) -> AsyncIterator[None]:
         """Inside, sites can reach the founder.
+
+        Args:
+            peers: the other members by address. A relay at one of these begins only when that member approves.
 
         Raises:
             ConfigError: if the port is taken, or there is none and no relay admits the founder.
         """
+        peers = peers or {}
         try:
             if address is not None:
                 self._spawn(self._accept_at(open_port(address)))
             failures = await asyncio.gather(*(self._register(url, warn) for url in relays))
-            problems = [f"{one}. Remedy: {one.remedy}" for one in failures if one is not None]
-            if address is None and len(problems) == len(relays):
+            failed = [(peers.get(url.address), one) for url, one in zip(relays, failures, strict=True) if one]
+            problems = [
+                f"{one}. Remedy: {one.remedy if peer is None else f'none; it opens when {peer} runs `next approve`'}"
+                for peer, one in failed
+            ]
+            if address is None and len(problems) == len(relays) and not any(peer for peer, _ in failed):
                 raise ConfigError("\n".join(problems))
             for problem in problems:
                 warn(problem)
