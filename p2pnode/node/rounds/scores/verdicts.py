@@ -29,7 +29,7 @@ class Verdict:
 
 NOT_CHECKED = Verdict(
     "not checked",
-    "nobody checked the model: this site has no score of it, and no peer shared one. Remedy: give "
+    "nobody checked the final model: this site has no score of it, and no peer shared one. Remedy: give "
     'attach(…, evaluate=function), where function(model) returns {"loss": …} on held-out data',
 )
 
