@@ -155,7 +155,7 @@ def test_every_option_in_a_sentence_exists(page):
     for token in tokens(page):
         for words in command_lines(token.content) if token.type == "code_inline" else ():
             command, _, left = found(words)
-            unknown = {word.partition("=")[0] for word in left if word.startswith("--")} - options(command)
+            unknown = {word.partition("=")[0] for word in left if word.startswith("--")} - {"--", *options(command)}
             assert command is None or not unknown, f"{token.content}: no such option: {unknown}"
 
 

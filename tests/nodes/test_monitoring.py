@@ -84,8 +84,11 @@ def test_connected_silent_member_fires_its_alerts_and_no_other_member_does(tmp_p
 def test_status_names_the_part_that_a_member_withholds(tmp_path, recipe, attack, part):
     async def work():
         async with running(tmp_path, recipe, attack, patience=4.0) as (node, *_):
-            await until(lambda: parts(node) == {"node4": part} and node.status()["late"], part, 30)
+            await until(lambda: parts(node) == {"node4": part} and settled(node.status()), part, 30)
             return node.status()
+
+    def settled(status):
+        return status["late"] and status["waiting"]["received"] >= 4  # the own certificate may come last
 
     found = uvloop.run(work())
     assert (found["phase"], found["waiting_for"]) == ("waiting", ["node4"])

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 import typer
+from typer.main import get_command
 
 from p2pnode import cli
 from p2pnode.aggregation import PRE_AGGREGATIONS, RULES
@@ -43,6 +44,7 @@ def offered(monkeypatch, capsys):
 def refusal(monkeypatch, call):
     """The error message of a command line."""
     completion.complete(cli.app)
+    monkeypatch.setattr("typer.main.get_command", get_command)  # those that `call` has built may lack completion
 
     def ask(line):
         monkeypatch.delenv("_P2PNODE_COMPLETE", raising=False)

@@ -15,6 +15,13 @@ from tests.loops import homes_for, results, started, warnings_of
 AGREED = {"balance": True, "class_shares": "agreed"}
 
 
+@pytest.fixture(autouse=True)
+def no_loss_outlives_its_test():
+    """Until the garbage is collected, it would belong to the next script of this thread."""
+    yield
+    vars(balancing._last).clear()
+
+
 def train(home, positives, *, balanced=True):
     """The risk that a model without features learns at a site with 200 samples."""
     labels, model = (torch.arange(200) < positives).long(), nn.Linear(1, 1)
