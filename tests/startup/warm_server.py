@@ -120,7 +120,7 @@ def _take_over(environment, folder, files):
 
     from p2pnode.cli import console
 
-    os.setsid()
+    os.setpgid(0, 0)  # Linux shares the cores by sessions, so many of them would starve the other tests
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)
     if (network := files.pop(NETWORK, None)) is not None:
