@@ -19,7 +19,7 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError, LinkError
 from p2pnode.monitoring.log import Log
 from p2pnode.network import stalls
-from p2pnode.network.channels import Channel, IncomingVector
+from p2pnode.network.channels import IncomingVector
 from p2pnode.network.codec import ADDED_IN, Heartbeat, WireMessage, encode
 from p2pnode.network.connectivity import Connectivity
 from p2pnode.network.dialer import Dialer
@@ -176,11 +176,11 @@ class Mesh:
 
     @property
     def bytes_sent(self) -> int:
-        return self._earlier("sent") + sum(channel.bytes_sent for channel in self._channels())
+        return self._total("sent")
 
     @property
     def bytes_received(self) -> int:
-        return self._earlier("received") + sum(channel.bytes_received for channel in self._channels())
+        return self._total("received")
 
     def traffic(self, peer: PeerId) -> dict[str, int]:
         """Bytes to and from a member since the start, by channel and direction; see `TRAFFIC`."""
@@ -188,11 +188,10 @@ class Mesh:
         current = link.traffic if link is not None else {}
         return {name: self._replaced[peer, name] + current.get(name, 0) for name in TRAFFIC}
 
-    def _earlier(self, direction: str) -> int:
-        return sum(count for (_, name), count in self._replaced.items() if name.endswith(direction))
-
-    def _channels(self) -> list[Channel]:
-        return [channel for link in self._links.values() for channel in link.channels.values()]
+    def _total(self, direction: str) -> int:
+        return sum(
+            count for peer in self._limiters for name, count in self.traffic(peer).items() if name.endswith(direction)
+        )
 
     def send(self, to: PeerId, message: WireMessage) -> None:
         """Send a message to one member, if it is connected."""

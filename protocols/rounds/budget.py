@@ -34,7 +34,7 @@ class Budget:
 
     @property
     def spent(self) -> set[PeerId]:
-        return {peer for peer, used in self._used.items() if used >= self._size}
+        return set(filter(self.is_spent, self._used))
 
     def charge(self, peer: PeerId, amount: float = 1.0) -> None:
         """The last charge may leave a debt. It is bounded, so that an honest peer recovers from any outage."""

@@ -164,8 +164,6 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
         return Choice(self.base, tuple((one, self._certificates[one].signed.header.digest) for one in origins))
 
     def _new_offer(self) -> UnionOffer | None:
-        if len(self.lists) < self.party.committee.gather_quorum:
-            return None
         lists = tuple(
             (member, listed.origins, listed.signature)
             for member, listed in sorted(self.lists.items())

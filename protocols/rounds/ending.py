@@ -33,10 +33,6 @@ class Ending:
         """Whether this round may belong to the next network."""
         return self.step <= position.step and self.step < self._plan.steps
 
-    def is_in_sight(self, position: Slot) -> bool:
-        """Whether `must_leave` or `may_hand_over` can be true."""
-        return self.removed or bool(self._vouches.handover.moved) or self.is_reached(position)
-
     def must_leave(self, connected: AbstractSet[PeerId]) -> bool:
         """Whether the member goes, with or without the last state: it follows others, or they have left it alone."""
         if self._vouches.handover.has_begun:

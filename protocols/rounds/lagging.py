@@ -25,7 +25,7 @@ class Lagging:
 
     def gives_up(self, position: Slot, now: float) -> bool:
         """Whether the peers have left this round for good. The answer then stands, so no peer can end the transfer."""
-        if not self._vouches.have_passed(position):
+        if self._vouches.frontier <= position:
             return False
         if self._given_up != position and self._is_hopeless(position, now):
             self._given_up = position

@@ -62,10 +62,6 @@ class Vouches:
         states = (state for state, _ in Counter(self.states(slot).values()).most_common())
         return next((state for state in states if self.handover.has_honest(self.holders(slot, state))), None)
 
-    def have_passed(self, slot: Slot) -> bool:
-        """Whether the `frontier` is beyond this round."""
-        return self.handover.has_honest([peer for peer, at in (self.at | self._left_at).items() if at > slot])
-
     @property
     def frontier(self) -> Slot:
         """The latest round that an honest peer must have reached."""

@@ -364,7 +364,7 @@ class Rounds:
         if current.ballots.base != self.state:
             current.ballots.base = self.state if self.confirmed else None
         self._emit(current.check_updates())
-        if not (current.proposed or self.training or self.at_end or self.vouches.have_passed(slot)):
+        if not (current.proposed or self.training or self.at_end or self.vouches.frontier > slot):
             if (own := self._disk.own_update(slot, self.state)) is None:
                 self._train(Signal.BEGIN)
                 self._out.append(MakeUpdate(slot, self.state))
@@ -428,8 +428,6 @@ class Rounds:
 
     def _is_over(self) -> bool:
         ending, connected = self._ending, self.attendance.connected
-        if self._model is None and not ending.is_in_sight(self.position):
-            return False
         if ending.must_leave(connected):
             return True
         if self.held is not None and ending.may_hand_over(*self.held):
