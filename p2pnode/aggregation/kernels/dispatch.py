@@ -41,7 +41,7 @@ def kernels(vectors: Rows) -> Kernels | None:
     if serves_cpu(vectors):
         return cast(Kernels, import_module("p2pnode.aggregation.kernels.cpu"))
     fits_gpu = isinstance(vectors, Tensor) and vectors.device.type == "cuda" and len(vectors) <= GPU_ROWS_MAX
-    if fits_gpu and _fit(each(vectors)) and gpu.available():
+    if fits_gpu and _fit(each(vectors)) and gpu.runs_on(vectors[0].device):
         return cast(Kernels, gpu)
     return None
 

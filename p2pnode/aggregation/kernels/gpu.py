@@ -7,6 +7,8 @@ Triton compiles the kernels, in `triton`, at first use for each n, f and dtype, 
 about a second up to n = 26, ten at n = 64 and minutes at n = 128.
 """
 
+import warnings
+from functools import cache
 from importlib.util import find_spec
 
 import torch
@@ -28,6 +30,28 @@ enough reads in flight to keep the memory busy."""
 def available() -> bool:
     """Whether Triton is installed. Every CUDA build of torch includes it."""
     return find_spec("triton") is not None
+
+
+@cache
+def runs_on(device: torch.device) -> bool:
+    """Whether Triton can run a kernel on this device. Warns once if it is installed, and cannot.
+
+    It also needs a C compiler, Python's headers, a cache that it may write, and a GPU that it supports. Only a trial
+    covers all of them.
+    """
+    if not available():
+        return False
+    try:
+        mean_of_ranks(torch.zeros(1, 1, dtype=torch.float32, device=device), 0, 1)
+    except Exception as error:  # each cause has another type
+        warnings.warn(
+            f"Triton cannot run on {device}, so rules use torch's slower operations ({error}). "
+            "Remedy: install a C compiler and Python's headers, and let Triton write to TRITON_CACHE_DIR",
+            RuntimeWarning,
+            stacklevel=2,
+        )
+        return False
+    return True
 
 
 def mean_of_ranks(vectors: Tensor, first: int, stop: int) -> Tensor:

@@ -5,11 +5,14 @@ The interpreter rounds float32 to bfloat16 towards zero, unlike a device.
 
 import sys
 from itertools import pairwise
+from subprocess import CalledProcessError
+from unittest.mock import Mock
 
 import pytest
 import torch
 
-from p2pnode.aggregation.kernels import gpu
+from p2pnode.aggregation import coordinate
+from p2pnode.aggregation.kernels import dispatch, gpu
 
 EPS = torch.finfo(torch.float32).eps
 TINY = 1e-45
@@ -118,6 +121,44 @@ def around(n):
 def test_kernels_are_available_only_if_triton_is_installed(monkeypatch):
     monkeypatch.setitem(sys.modules, "triton", None)
     assert not gpu.available()
+
+
+class OnGpu(torch.Tensor):
+    """Claims to be on a GPU."""
+
+    device = torch.device("cuda:0")
+
+
+@pytest.fixture
+def launch(monkeypatch):
+    """Stands in for Triton and its GPU."""
+    zeros, launch = torch.zeros, Mock()
+    monkeypatch.setattr(gpu, "available", lambda: True)
+    monkeypatch.setattr(gpu, "_launch", launch)
+    monkeypatch.setattr(torch, "zeros", lambda *shape, device, **options: zeros(*shape, **options))
+    gpu.runs_on.cache_clear()
+    yield launch
+    gpu.runs_on.cache_clear()
+
+
+def test_vectors_on_a_gpu_get_triton_after_one_trial(launch):
+    vectors = torch.ones(3, 2).as_subclass(OnGpu)
+    assert [dispatch.kernels(vectors) for _ in range(2)] == [gpu, gpu]
+    assert launch.call_count == 1
+
+
+@pytest.mark.parametrize("failure", [RuntimeError("no C compiler"), CalledProcessError(1, "gcc"), OSError("read-only")])
+def test_rules_use_torch_and_warn_once_if_triton_cannot_compile(launch, failure):
+    launch.side_effect = failure
+    vectors = torch.tensor([[1.0, 9.0], [2.0, 5.0], [7.0, 4.0]]).as_subclass(OnGpu)
+    with pytest.warns(RuntimeWarning, match="Triton cannot run on cuda:0.*Remedy: install a C compiler") as warned:
+        medians = [coordinate._mean_of_ranks(vectors, 1, 2).tolist() for _ in range(2)]
+    assert medians == [[2.0, 5.0]] * 2
+    assert len(warned) == 1
+
+
+def test_trial_succeeds_where_the_kernels_run(device):
+    assert gpu.runs_on.__wrapped__(torch.device(device))
 
 
 @pytest.mark.parametrize("n", SIZES)
