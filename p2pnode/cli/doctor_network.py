@@ -144,7 +144,7 @@ class _Network:
             yield Finding("peers", "note", f"{len(reached)} reached; the node starts to learn when {enough} connected")
         for relay in sole_relays(self._genesis):
             yield Finding(
-                "relay", "note", f"training stops without the relay at {relay.address}. Remedy: add a second one"
+                "relay", "note", f"training stops without the relay at {relay.location}. Remedy: add a second one"
             )
 
     def _can_be_dialled(self, peer: PeerId) -> bool:

@@ -1,6 +1,7 @@
 """The command `relay`."""
 
 import json
+from ipaddress import ip_network
 from pathlib import Path
 from typing import Annotated
 
@@ -23,8 +24,15 @@ def relay(
     address: Annotated[
         str | None,
         typer.Option(
-            help="HOST:PORT at which the sites reach it, or wss://HOST behind a reverse proxy that adds TLS. Default: "
-            "the certificate's name, or this machine's address."
+            help="HOST:PORT at which the sites reach it, or wss://HOST[/PATH] behind a reverse proxy that adds TLS. "
+            "Default: the certificate's name, or this machine's address."
+        ),
+    ] = None,
+    trusted_proxy: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="IP address or network of a reverse proxy whose X-Forwarded-For names each caller; repeat it for "
+            "several. Without it, all callers behind a proxy count as one address."
         ),
     ] = None,
     certificate: Annotated[
@@ -49,6 +57,8 @@ def relay(
       p2pnode relay relay --listen 0.0.0.0:7443 --address relay.example.org:7443
 
       p2pnode relay relay --listen 0.0.0.0:443 --certificate fullchain.pem --key privkey.pem
+
+      p2pnode relay relay --listen 127.0.0.1:7443 --address wss://www.example.org/p2pnode --trusted-proxy 127.0.0.1
     """
     import uvloop
 
@@ -60,6 +70,10 @@ def relay(
         raise ConfigError(f"--listen {listen}: no address. Remedy: write HOST:PORT, or [IPv6]:PORT") from None
     if key is not None and certificate is None:
         raise ConfigError("--key: there is no certificate. Remedy: give --certificate too")
+    try:
+        proxies = [ip_network(each) for each in trusted_proxy or ()]
+    except ValueError as error:
+        raise ConfigError(f"--trusted-proxy: {error}. Remedy: write it as 127.0.0.1 or 10.0.0.0/8") from None
 
     def ready(url: RelayUrl) -> None:
         shown = str(url) if hide_token else url.text
@@ -71,4 +85,4 @@ def relay(
             )
 
     files = None if certificate is None else (certificate, key or certificate)
-    uvloop.run(run_relay(folder, listen, address, files, connections, ready))
+    uvloop.run(run_relay(folder, listen, address, files, connections, ready, proxies))

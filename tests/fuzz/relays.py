@@ -1,16 +1,21 @@
 """The readers of relays and proxies, for `targets.py`."""
 
+from ipaddress import ip_address, ip_network
+from posixpath import normpath
+from urllib.parse import quote
+
 from p2pnode.config.keys import NodeKey
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.network.relay import greeting
 from p2pnode.network.relay.failures import Blocked
-from p2pnode.network.relay.greeting import Request, Wish
+from p2pnode.network.relay.forwarded import caller_behind
+from p2pnode.network.relay.greeting import PATH, Request, Wish
 from p2pnode.network.relay.outbound import Proxy, check_tunnel, is_exempt
 from p2pnode.network.relay.shared_port import is_for_relay
 
 KEY, CHALLENGE, TOKEN = NodeKey.of_seed(bytes(32)), b"c" * 32, "t" * 24
 
-URLS = (f"ws://relay.example.org:7443/{TOKEN}".encode(), f"wss://[::1]/{TOKEN}".encode())
+URLS = tuple(f"{relay}/{TOKEN}".encode() for relay in ("ws://relay.example.org:7443", "wss://[::1]", "wss://a/b/c.d"))
 URL_WORDS = (
     b"://",
     b"[",
@@ -53,7 +58,16 @@ def reads_url(data):
         return False
     assert RelayUrl.parse(url.text) == url
     assert url.text.isprintable()
+    assert quote(normpath(url.path + PATH)) == url.path + PATH
     return True
+
+
+def reads_forwarded(data):
+    """Nothing that a caller writes counts, whether it comes directly or through the proxy."""
+    text, proxies = data.decode(errors="surrogateescape"), [ip_network("10.0.0.0/8")]
+    assert caller_behind("192.0.2.1", [text], proxies) == "192.0.2.1"
+    assert caller_behind("10.0.0.1", [f"{text}, 192.0.2.1"], proxies) == "192.0.2.1"
+    return ip_address(caller_behind("10.0.0.1", [text], proxies)) not in proxies[0]
 
 
 def reads_first_bytes(data):

@@ -671,6 +671,7 @@ TARGETS = {
     "compressed": Target(lambda data: _reads_vector_channel(data, True), _compressed_streams, (b"\x28\xb5\x2f\xfd",)),
     "relay-request": Target(relays.reads_request, relays.requests, (b"\0" * 32, b"\xff"), relays.proven),
     "relay-url": Target(relays.reads_url, lambda: relays.URLS, relays.URL_WORDS),
+    "relay-forwarded": Target(relays.reads_forwarded, lambda: [b"::1, 192.0.2.7, 10.0.0.2"], relays.URL_WORDS),
     "relay-port": Target(relays.reads_first_bytes, lambda: [b"GET /", b"\x16\3\1\0\x09\x08http/1.1"], (b"\xff",)),
     "proxy-url": Target(relays.reads_proxy, lambda: [b"http://user:secret@proxy:3128"], relays.URL_WORDS),
     "proxy-answer": Target(relays.reads_tunnel, lambda: [b"HTTP/1.1 200 OK\r\n\r\n"], relays.HEAD_WORDS),

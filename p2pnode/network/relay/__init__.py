@@ -11,5 +11,6 @@ messages: callers run their own TLS from end to end inside the stream.
 | `client` | a site's side of a relay: call a key, or listen under one |
 | `greeting` | the bytes that begin each WebSocket |
 | `server`, `seats`, `shared_port` | the relay, its limits, and its port that also serves a node |
+| `forwarded` | a caller's address behind a reverse proxy |
 | `service` | `p2pnode relay`: its folder and process |
 """

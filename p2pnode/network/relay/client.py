@@ -10,6 +10,7 @@ import socket
 import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from http import HTTPStatus
 from typing import Any, TypeAlias, cast
 
 import aiohttp
@@ -181,7 +182,7 @@ async def _granted(
         try:
             async with asyncio.timeout(seconds):
                 websocket = await _upgrade(session, relay)
-                request = Request(wish, identity.public_key, place_of(relay.address, room), target)
+                request = Request(wish, identity.public_key, place_of(relay.location, room), target)
                 await websocket.send_bytes(request.encode(await _receive(websocket, ID_BYTES), relay.token, identity))
                 (verdict,) = await _receive(websocket, 1)
             if verdict != Verdict.GRANTED:
@@ -198,6 +199,11 @@ async def _upgrade(session: aiohttp.ClientSession, relay: RelayUrl) -> _WebSocke
     except aiohttp.WSServerHandshakeError as error:
         if error.status in (407, 511):
             raise Blocked(Cause.PROXY_NEEDED, f"a proxy on the way wants a login (status {error.status})") from error
+        if error.status == HTTPStatus.UPGRADE_REQUIRED:
+            detail = f"a proxy on the way drops the headers that open a WebSocket (status {error.status})"
+            raise Blocked(Cause.UPGRADE_DROPPED, detail) from error
+        if error.status in (502, 503, 504):
+            raise Blocked(Cause.CLOSED, f"the proxy in front of it cannot reach it (status {error.status})") from error
         raise Blocked(Cause.NOT_A_RELAY, f"what answers there opens no WebSocket (status {error.status})") from error
     except aiohttp.ClientError as error:
         raise Blocked(Cause.NOT_A_RELAY, "what answers there is no relay") from error

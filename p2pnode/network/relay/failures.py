@@ -26,7 +26,11 @@ class Cause(Enum):
     BAD_SETTING = "correct that environment variable"
     UNKNOWN_ROOT = "set SSL_CERT_FILE to the root certificate of your institution, if it inspects TLS, or of the relay"
     BAD_CERTIFICATE = "check this machine's clock and the host in the URL; else the relay needs a new certificate"
-    NOT_A_RELAY = "check the URL's scheme, host and port, and that proxies on the way allow WebSockets"
+    NOT_A_RELAY = "check the URL's scheme, host, port and path, and that proxies on the way allow WebSockets"
+    UPGRADE_DROPPED = (
+        "let the relay's reverse proxy pass WebSockets; nginx needs `proxy_http_version 1.1`, "
+        "`proxy_set_header Upgrade $http_upgrade` and `proxy_set_header Connection upgrade`"
+    )
     TOKEN_REFUSED = "ask the relay's operator for its URL"
     RELAY_FULL = "ask the relay's operator to raise --connections, or add another relay"
     ABSENT = "start the peer; if it runs, run `p2pnode doctor` there"

@@ -85,13 +85,13 @@ class Request:
         return cls(Wish(wish), key, place, target) if signed else None
 
 
-def place_of(address: str, room: bytes) -> bytes:
-    """The place of a listener that reaches the relay at this address.
+def place_of(location: str, room: bytes) -> bytes:
+    """The place of a listener that reaches the relay at this `RelayUrl.location`.
 
-    The address is signed with it. So a false relay that passes a site's request on to the true one gets another place
+    The location is signed with it. So a false relay that passes a site's request on to the true one gets another place
     there than the site's own.
     """
-    return blake3.blake3(address.encode() + b"\0" + room).digest()
+    return blake3.blake3(location.encode() + b"\0" + room).digest()
 
 
 def _mac(token: str, challenge: bytes, fields: bytes) -> bytes:

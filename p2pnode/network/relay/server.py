@@ -3,6 +3,8 @@
 A connection first waits, for at most `GREETING_S`, until it proves the token and a key. Then it holds one of the
 relay's seats. Only a key's owner can listen under it, or answer its calls. The relay reads a stream only as fast as the
 other end takes it.
+
+A reverse proxy may keep, strip or replace the path of the relay's URL, so only the end of a request's path counts.
 """
 
 import asyncio
@@ -12,9 +14,10 @@ import secrets
 import socket
 import ssl
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -27,6 +30,7 @@ from p2pnode.config.relay_url import CONNECTIONS_MAX
 from p2pnode.errors import ConfigError
 from p2pnode.network.liveness import set_socket_options
 from p2pnode.network.rate_limits import source_of
+from p2pnode.network.relay.forwarded import HEADER, Network, caller_behind
 from p2pnode.network.relay.greeting import CHUNK_BYTES_MAX, ID_BYTES, PATH, TICK, TICK_S, Request, Verdict, Wish
 from p2pnode.network.relay.outbound import ALPN
 from p2pnode.network.relay.seats import Seats
@@ -90,8 +94,9 @@ def connections_for(members: int) -> int:
 
 @dataclass(eq=False)
 class _Visit:
-    """One connection. It ends at its deadline, or when `over` is set."""
+    """One connection, from `host`. Its seats count for `source`. It ends at its deadline, or when `over` is set."""
 
+    host: str
     source: str
     deadline: asyncio.Timeout
     over: asyncio.Event = field(default_factory=asyncio.Event)
@@ -144,6 +149,7 @@ class Relay:
         tls: makes it `wss://`.
         connections_max: admitted connections.
         metrics: whether anyone may read `/metrics`. They name no key and no address.
+        proxies: the reverse proxies that may name a caller's address.
     """
 
     def __init__(
@@ -153,10 +159,12 @@ class Relay:
         connections_max: int = CONNECTIONS_MAX,
         *,
         metrics: bool = False,
+        proxies: Sequence[Network] = (),
     ) -> None:
         self._token = token
         self._tls = tls
         self._metrics = metrics
+        self._proxies = proxies
         self._waiting: Seats[_Visit] = Seats(WAITING_MAX)
         self._admitted: Seats[_Visit] = Seats(connections_max)
         self._listeners: dict[bytes, dict[bytes, _End]] = {}
@@ -211,7 +219,7 @@ class Relay:
     async def _visit(
         self, connection: socket.socket, host: str, http: _Http, others: Callable[[socket.socket, str], None] | None
     ) -> None:
-        visit, handler = _Visit(source_of(host), asyncio.timeout(GREETING_S)), http()
+        visit, handler = _Visit(host, source_of(host), asyncio.timeout(GREETING_S)), http()
         unclaimed: socket.socket | None = connection
         transport: asyncio.Transport | None = None
         try:
@@ -246,16 +254,26 @@ class Relay:
             self.refused["displaced"] += 1
             visit.end()
 
+    def _reseat(self, visit: _Visit, caller: str) -> None:
+        """Count a waiting visit for its caller, whom a proxy names only in the request."""
+        if caller != visit.host and visit in self._waiting:
+            self._waiting.leave(visit)
+            visit.source = source_of(caller)
+            self._displace(self._waiting.push(visit, visit.source))
+
     async def _handle(self, request: web.BaseRequest, http: _Http) -> web.StreamResponse:
-        if request.path == PATH and (visit := http.visits.get(request.protocol)) is not None:
+        if request.path.endswith(PATH) and (visit := http.visits.get(request.protocol)) is not None:
             websocket = web.WebSocketResponse(timeout=_LINGER_S, compress=False, max_msg_size=CHUNK_BYTES_MAX + 1)
-            await websocket.prepare(request)
-            with suppress(OSError):
-                await self._greet(_End(visit, websocket))
-            return websocket
-        if request.path == "/healthz":
+            if websocket.can_prepare(request):
+                self._reseat(visit, caller_behind(visit.host, request.headers.getall(HEADER, ()), self._proxies))
+                await websocket.prepare(request)
+                with suppress(OSError):
+                    await self._greet(_End(visit, websocket))
+                return websocket
+            response = web.Response(status=HTTPStatus.UPGRADE_REQUIRED, headers={"Upgrade": "websocket"})
+        elif request.path.endswith("/healthz"):
             response = web.json_response({"healthy": True})
-        elif request.path == "/metrics" and self._metrics:
+        elif request.path.endswith("/metrics") and self._metrics:
             response = web.Response(body=generate_latest(self), headers={"Content-Type": CONTENT_TYPE_LATEST})
         else:
             response = web.Response(status=404)

@@ -6,17 +6,18 @@ import resource
 import signal
 import socket
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from ipaddress import IPv4Address
 from pathlib import Path
 
 from p2pnode.config.keys import certified_hosts
-from p2pnode.config.relay_url import RelayUrl
+from p2pnode.config.relay_url import PATH_MAX, RelayUrl
 from p2pnode.config.settings import split_address
 from p2pnode.errors import ConfigError, LinkError, disk_errors
 from p2pnode.files import replace_file, write_all
 from p2pnode.network.listener import listen
+from p2pnode.network.relay.forwarded import Network
 from p2pnode.network.relay.server import WAITING_MAX, Relay, new_token, relay_context
 
 URL_FILE = "url"
@@ -32,14 +33,16 @@ async def run_relay(
     certificate: tuple[Path, Path] | None,
     connections_max: int,
     ready: Callable[[RelayUrl], None],
+    proxies: Sequence[Network] = (),
 ) -> None:
     """Relay until SIGINT or SIGTERM.
 
     Args:
         listen_at: a checked host:port.
-        public: host:port in the URL, with `wss://` before it if a proxy in front adds TLS; by default a guess.
+        public: host:port in the URL, or the `wss://HOST/PATH` of a reverse proxy in front; by default a guess.
         certificate: the files of the certificate and its key, for `wss://`.
         ready: gets the URL once the relay listens.
+        proxies: see `Relay`.
 
     Raises:
         ConfigError: if a setting is wrong.
@@ -59,7 +62,8 @@ async def run_relay(
         url = _url_of(public, new_token() if earlier is None else earlier.token, secure=tls is not None)
         if url != earlier:
             save_url(folder, url)
-        serving = asyncio.create_task(Relay(url.token, tls, connections_max, metrics=True).serve(server))
+        relay = Relay(url.token, tls, connections_max, metrics=True, proxies=proxies)
+        serving = asyncio.create_task(relay.serve(server))
         for number in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(number, serving.cancel)
         ready(url)
@@ -94,11 +98,16 @@ def load_url(folder: Path) -> RelayUrl | None:
 
 
 def _url_of(public: str, token: str, *, secure: bool) -> RelayUrl:
-    origin = public.rstrip("/") if "://" in public else f"{'wss' if secure else 'ws'}://{public}"
+    if token in public:  # as a part of the path, it would appear in logs
+        raise ConfigError("--address: it contains the relay's token. Remedy: leave out the last part of the URL")
+    origin = public if "://" in public else f"{'wss' if secure else 'ws'}://{public}"
     try:
-        url = RelayUrl.parse(f"{origin}/{token}")
+        url = RelayUrl.parse(f"{origin.rstrip('/')}/{token}")
     except ValueError:
-        raise ConfigError(f"--address {public}: no address. Remedy: write HOST:PORT, or wss://HOST:PORT") from None
+        raise ConfigError(
+            f"--address {public}: no address. Remedy: write HOST:PORT, wss://HOST:PORT, or wss://HOST/PATH with at "
+            f"most {PATH_MAX} letters, digits and / . _ ~ - in the path"
+        ) from None
     if secure and not url.secure:
         raise ConfigError(f"--address {public}: a relay with a certificate is wss://. Remedy: write HOST:PORT")
     return url

@@ -64,11 +64,19 @@ def test_host_of_the_url_is_the_certified_or_the_earlier_one(tmp_path):
         (["--key", "k.pem"], "give --certificate"),
         (["--certificate", "missing.pem"], "No such file"),
         (["--listen", "127.0.0.1:0", "--address", "https://a"], "no address"),
+        (["--listen", "127.0.0.1:0", "--address", "wss://a/b c"], "in the path"),
+        (["--trusted-proxy", "proxy.test"], "write it as 127.0.0.1"),
     ],
 )
 def test_wrong_option_is_refused(call, tmp_path, arguments, cause):
     code, _, error = call("relay", tmp_path, *arguments)
     assert (code, cause in error) == (2, True)
+
+
+def test_whole_url_as_the_address_is_refused_without_showing_its_token(call, tmp_path):
+    (tmp_path / "url").write_text(URL)
+    code, _, error = call("relay", tmp_path, "--listen", "127.0.0.1:0", "--address", URL)
+    assert (code, "contains the relay's token" in error, "t" * 24 in error) == (2, True, False)
 
 
 def test_cards_with_relays_make_a_genesis_whose_relay_plan_names(call, tmp_path, measured_once):

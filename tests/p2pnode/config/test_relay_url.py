@@ -3,10 +3,12 @@
 import json
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from p2pnode.config.changes import ChangeDocument, describe, next_genesis, without_known_tokens
 from p2pnode.config.genesis import Genesis, Member
-from p2pnode.config.relay_url import RelayUrl
+from p2pnode.config.relay_url import PATH_MAX, RelayUrl
 from p2pnode.errors import ConfigError
 from p2pnode.network.routes import sole_relays
 from tests.loopback import found_network
@@ -35,6 +37,19 @@ def test_only_the_text_of_a_url_shows_its_token():
     for wrong in (f"https://two.test/{TOKEN}", f"ws://two.test:99999/{TOKEN}", "ws://two.test/short", f"{ONE}\n"):
         with pytest.raises(ValueError, match=r"^(?!.*secret)"):
             RelayUrl.parse(wrong)
+
+
+@given(st.lists(st.sampled_from(["/p2pnode", "/v1.2", "/~A_b-c", "/...", "/" + "t" * 24]), max_size=5).map("".join))
+def test_path_before_the_token_is_kept(path):
+    url = RelayUrl.parse(f"wss://two.test{path}/{TOKEN}")
+    assert (url.address, url.token, str(url)) == ("two.test:443", TOKEN, f"wss://two.test:443{path}")
+    assert RelayUrl.parse(url.text) == url
+
+
+@pytest.mark.parametrize("path", ["/", "/a//b", "/..", "/a/./b", "/a%20b", "/a?b", "/a#b", "/é", "/" + "a" * PATH_MAX])
+def test_path_that_a_proxy_would_rewrite_is_refused(path):
+    with pytest.raises(ValueError, match="HOST/PATH/TOKEN"):
+        RelayUrl.parse(f"wss://two.test{path}/{TOKEN}")
 
 
 def test_relays_change_no_hash_and_no_file_without_them(genesis, tmp_path):

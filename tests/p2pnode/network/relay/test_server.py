@@ -3,6 +3,7 @@
 import asyncio
 import socket
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 
 import aiohttp
 import pytest
@@ -47,6 +48,8 @@ async def test_nobody_takes_the_place_of_another_key():
             assert await verdict(replayed) is Verdict.REFUSED
         async with asking(url, Wish.LISTEN, CALLEE, address="false-relay.test:443") as passed_on:
             assert await verdict(passed_on) is Verdict.GRANTED
+            assert await echoed(route(url)) == b"hello"
+        async with echoing(replace(url, path="/false-relay"), greeting=b"false"):
             assert await echoed(route(url)) == b"hello"
 
 

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pnode.config.relay_url import RelayUrl
+from p2pnode.config.relay_url import PATH_MAX, RELAYS_MAX, RelayUrl
 from p2pnode.errors import ConfigError
 from p2pnode.node.membership.founding.invitation import Invitation
 
@@ -21,6 +21,13 @@ INVITATION = Invitation("st-anna", bytes(range(32)), bytes(range(100, 116)), 1_8
 )
 def test_invitation_is_read_as_it_was_written(site, random, expires, places):
     invitation = Invitation(site, random[:32], random[32:], expires, *places)
+    assert Invitation.parse(invitation.text) == invitation
+
+
+def test_longest_relays_with_paths_fit():
+    host = ".".join(["h" * 61] * 4)
+    relay = RelayUrl.parse(f"wss://{host}:65535/{'P' * (PATH_MAX - 1)}/{'T' * 64}")
+    invitation = replace(INVITATION, site="s" * 63, address=relay.address, relays=(relay,) * RELAYS_MAX)
     assert Invitation.parse(invitation.text) == invitation
 
 
