@@ -17,7 +17,7 @@ from torch.func import functional_call, grad, vmap
 
 from p2pnode.config.genesis import Training
 from p2pnode.errors import ConfigError
-from p2pnode.training.devices import resolve_devices
+from p2pnode.training.devices import resolve_devices, stay_on
 from p2pnode.training.flat_model import FlatModel, trainable_parameters
 from p2pnode.training.registry import TASKS
 from p2pnode.training.scoring import Evaluation
@@ -65,6 +65,7 @@ class BatchedGradients:
             )
         self._task = task
         self._device = resolve_devices(device)[0]
+        stay_on(self._device)
         workers = workers if task.name in TASKS else 1  # other models may draw from the global randomness
         self._workers = workers
         small = self._device.type != "cpu" or task.dimension <= BATCHED_PARAMETERS_MAX
@@ -159,6 +160,7 @@ class BatchedGradients:
         """Apply `work` to all inputs in parallel, each worker with its own tool and one torch thread."""
 
         def with_tool(one: Input) -> Output:
+            stay_on(self._device)
             tool = tools.get()
             try:
                 return work(tool, one)

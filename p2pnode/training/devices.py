@@ -1,8 +1,18 @@
-"""Finds the devices that a node trains on."""
+"""Finds the devices that a node trains on, and keeps it off the others.
+
+Each thread has a current GPU, at first GPU 0. Streams, autocast, optimizers and the user's `"cuda"` act on that one,
+and CUDA then takes hundreds of MiB there. So a thread that trains calls `stay_on` first. Code that runs in any thread
+calls CUDA only inside `torch.cuda.device`, which returns to the thread's former GPU without occupying it.
+"""
 
 import torch
 
 from p2pnode.errors import ConfigError
+
+
+def stay_on(device: torch.device) -> None:
+    """Make this the calling thread's current device from now on."""
+    torch.get_device_module(device).set_device(device)
 
 
 def resolve_devices(names: str) -> list[torch.device]:

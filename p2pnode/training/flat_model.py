@@ -348,7 +348,8 @@ def to_host(vector: Tensor) -> Tensor:
     """The vector in host memory, pinned for copies from a GPU: 0.7 ms instead of 24 ms for 10 million numbers."""
     if not vector.is_cuda:
         return vector
-    return torch.empty_like(vector, device="cpu", pin_memory=True).copy_(vector)
+    with torch.cuda.device(vector.device):
+        return torch.empty_like(vector, device="cpu", pin_memory=True).copy_(vector)
 
 
 def require_finite(vector: Tensor, t: int) -> None:

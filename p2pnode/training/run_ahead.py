@@ -7,6 +7,7 @@ from threading import Event, get_ident
 from torch import Tensor
 
 from p2pnode.errors import Interrupted, NonFinite
+from p2pnode.training.devices import stay_on
 from p2pnode.training.flat_model import FlatModel
 from p2pnode.training.overlap import Overlap, Progress
 from p2pnode.user_code import describe_error
@@ -40,7 +41,7 @@ class RunAhead:
         self._overlap, self._model, self._advance, self._warn = overlap, model, advance, warn
         self._live = [model.exchanged, model.personal]
         self._progress = Progress()
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix="training")
+        self._thread = ThreadPoolExecutor(1, "training", initializer=stay_on, initargs=(model.vector.device,))
         self._running: Future[None] | None = None
         self._thread_id: int | None = None
         self._halted = Event()

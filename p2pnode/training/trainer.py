@@ -20,7 +20,7 @@ from p2pnode.errors import ConfigError, NonFinite
 from p2pnode.training.batches import Batch, call, moved, rows, samples_in
 from p2pnode.training.custom import notices
 from p2pnode.training.custom.isolation import withheld_errors
-from p2pnode.training.devices import resolve_devices
+from p2pnode.training.devices import resolve_devices, stay_on
 from p2pnode.training.flat_model import (
     FlatModel,
     copied,
@@ -90,7 +90,8 @@ class Trainer:
 
         Args:
             indices: (s,) int64, the node's part of the training set.
-            device: see `resolve_devices`. Several devices share each batch; the first one keeps the state.
+            device: see `resolve_devices`. Several devices share each batch; the first one keeps the state. The
+                calling thread stays on that one, and so must any other thread that computes here; see `stay_on`.
             autocast: whether to compute gradients in mixed precision with bfloat16.
             micro_batches: sequential parts of a batch, ≥ 1, to save memory. The loss must be a mean over samples.
             private: draws samples and noise, if the schedule demands privacy. Without it this trainer only evaluates.
@@ -115,6 +116,7 @@ class Trainer:
         self._autocast = autocast
         self._micro_batches = micro_batches
         self._device, *others = resolve_devices(device)
+        stay_on(self._device)
         module = task.model(seed)
         smallest = len(torch.arange(schedule.local_batch).chunk(micro_batches)[-1])
         if others and norm_layers(module) and smallest < 2 * (1 + len(others)):

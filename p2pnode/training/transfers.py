@@ -40,22 +40,25 @@ class Lane:
 
 
 class CudaLane(Lane):
-    """A stream, and a pinned buffer."""
+    """A stream, and a pinned buffer. It leaves the calling thread's current GPU alone; see `devices`."""
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
-        self._stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+        with torch.cuda.device(device):
+            self._stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
         self._pinned = torch.empty(0, device="cpu")
 
     def follow(self) -> None:
-        self._stream.wait_stream(torch.cuda.current_stream(self._device))
+        with torch.cuda.device(self._device):
+            self._stream.wait_stream(torch.cuda.current_stream(self._device))
 
     def precede(self) -> None:
-        torch.cuda.current_stream(self._device).wait_stream(self._stream)
+        with torch.cuda.device(self._device):
+            torch.cuda.current_stream(self._device).wait_stream(self._stream)
 
     @contextmanager
     def taken(self) -> Iterator[None]:
-        with torch.cuda.stream(self._stream):
+        with torch.cuda.device(self._device), torch.cuda.stream(self._stream):
             yield
 
     def download(self, values: Tensor) -> Tensor:
@@ -71,7 +74,8 @@ class CudaLane(Lane):
     def _buffer(self, length: int) -> Tensor:
         self._stream.synchronize()  # an upload may still read it
         if len(self._pinned) < length:
-            self._pinned = torch.empty(max(CHUNK, length), dtype=torch.float32, device="cpu", pin_memory=True)
+            with torch.cuda.device(self._device):
+                self._pinned = torch.empty(max(CHUNK, length), dtype=torch.float32, device="cpu", pin_memory=True)
         return self._pinned[:length]
 
 

@@ -1,5 +1,6 @@
 """Copies between devices and the vector. Without a GPU, imitated streams check the order of the calls."""
 
+import threading
 from contextlib import contextmanager
 
 import pytest
@@ -20,7 +21,27 @@ def small_chunks(monkeypatch):
 
 
 @pytest.fixture
-def calls(monkeypatch):
+def gpus(monkeypatch):
+    """Imitates each thread's `current` GPU, at first 0, and notes those that CUDA has `occupied`. The CPU is GPU 1."""
+
+    class Gpus(threading.local):
+        current = 0
+
+    Gpus.occupied = set()  # of all threads
+
+    @contextmanager
+    def guard(_device):
+        former, state.current = state.current, 1
+        state.occupied.add(1)
+        yield
+        state.current = former
+
+    monkeypatch.setattr(torch.cuda, "device", guard)
+    return (state := Gpus())
+
+
+@pytest.fixture
+def calls(monkeypatch, gpus):
     """Gives the CPU a `CudaLane`, and lists what that asks of CUDA."""
     made, empty = [], torch.empty
 
@@ -37,10 +58,14 @@ def calls(monkeypatch):
     @contextmanager
     def on(stream):
         made.append(f"on {stream.name}")
+        former, gpus.current = gpus.current, 1
         yield
+        gpus.current = former  # torch sets the former stream again, and with it that stream's GPU
+        gpus.occupied.add(former)
 
     def pinning(*size, pin_memory=False, **options):
         made.extend([f"pins {size[0]}"] * pin_memory)
+        gpus.occupied.update([gpus.current] * pin_memory)
         return empty(*size, **options)
 
     monkeypatch.setattr(torch.cuda, "Stream", Stream)
@@ -88,6 +113,13 @@ def test_download_follows_the_mark_and_never_makes_training_wait(calls):
     progress.add_update(torch.zeros(32), torch.zeros(32), 0)
     assert set(calls[1:]) == {"on own", "host follows own", "pins 16"}
     assert calls[-1] == "host follows own"
+
+
+def test_copies_occupy_only_the_gpu_of_the_weights_in_any_thread(calls, gpus):
+    Transfers().write(torch.ones(32), live := [torch.zeros(32)])
+    (progress := Progress()).mark(live, 0)
+    results([started(progress.add_update, torch.zeros(32), torch.zeros(32), 0)])
+    assert (gpus.occupied, gpus.current) == ({1}, 0)
 
 
 @needs_gpu
