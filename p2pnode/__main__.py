@@ -3,7 +3,7 @@
 import sys
 import time
 
-from p2pnode.errors import EXIT_INTERRUPTED
+from p2pnode.errors import EXIT_INTERRUPTED, EXIT_SETTINGS
 
 
 def main() -> None:
@@ -17,6 +17,17 @@ def main() -> None:
         run(began)
     except KeyboardInterrupt:
         sys.exit(EXIT_INTERRUPTED)
+    except ModuleNotFoundError as error:
+        library = error.name or ""
+        if not library or "." in library:  # an installed library lacks a module: a bug, or a wrong version
+            raise
+        # Plain text, since rich may be the missing library.
+        print(
+            f"refused this command needs the library {library}, which is not installed. Remedy: run "
+            "`pip install .` in a clone of p2pnode; in a container, use the node's image instead of the relay's",
+            file=sys.stderr,
+        )
+        sys.exit(EXIT_SETTINGS)
 
 
 if __name__ == "__main__":
