@@ -1,39 +1,70 @@
 # One node. Its home, as `p2pnode keygen` or `init` made it, holds all that it keeps:
+#   docker build -t p2pnode .
 #   docker run --read-only --tmpfs /tmp --stop-timeout 60 --user "$(id -u):$(id -g)" -v "$PWD/a:/home/node" -p 7000:7000 p2pnode
-# Which torch is installed is for pip's index to say. The ordinary one has a build that runs on NVIDIA's GPUs as well; with
-# torch's own index of CPU builds the image is much smaller:
-#   docker build --build-arg PIP_EXTRA_INDEX_URL=… --build-arg TORCH=torch==2.13.0+cpu -t p2pnode .
-FROM python:3.11-slim-bookworm AS build
-ARG PIP_EXTRA_INDEX_URL=
-ARG TORCH=torch==2.13.0
+# pip's index decides which build of torch is installed. The ordinary one also runs on NVIDIA's GPUs. With torch's own
+# index of CPU builds, the image is much smaller:
+#   docker build --build-arg PIP_EXTRA_INDEX_URL=https://download.pytorch.org/whl/cpu -t p2pnode .
+# A relay needs no torch:
+#   docker build --target relay -t p2pnode-relay .
+
+# Another Debian will do, if it has `python`, `pip` and libstdc++.
+ARG BASE=python:3.11-slim-bookworm
+
+FROM $BASE AS environment
 ENV PIP_NO_CACHE_DIR=1 PIP_PYTHON=/opt/p2pnode/bin/python
 RUN python -m venv --without-pip /opt/p2pnode
 WORKDIR /src
-# What changes seldom comes first: a change of the code alone installs nothing anew. What was built of the empty packages
-# must not stay: it is newer than the code, and would be taken for it.
 COPY constraints.txt ./
+
+FROM $BASE AS runtime
+RUN useradd --uid 10001 --home-dir /home/node --create-home --shell /usr/sbin/nologin node
+# Nothing but the home is written to, so nothing is compiled or cached elsewhere.
+ENV PATH=/opt/p2pnode/bin:$PATH PYTHONDONTWRITEBYTECODE=1
+USER node
+VOLUME /home/node
+ENTRYPOINT ["p2pnode"]
+
+# The relay precedes the node: some builders run every stage before their target, and the last one is the default.
+FROM environment AS build-relay
+ARG PIP_EXTRA_INDEX_URL=
+COPY deploy/relay/requirements.txt deploy/relay/
+# It needs neither the libraries' tests nor zstandard's backend for PyPy.
+RUN pip install --no-compile -r deploy/relay/requirements.txt \
+    && find /opt/p2pnode/lib \( -type d -name tests -o -path '*/zstandard/_cffi.*' \) -prune -exec rm -r {} +
+COPY pyproject.toml setup.py README.md LICENSE ./
+COPY protocols protocols
+COPY p2pnode p2pnode
+# The import compiles what a relay loads, and nothing else: a root that is not written to cannot keep it.
+RUN pip install --no-compile --no-deps . \
+    && cd / && /opt/p2pnode/bin/python -c "import p2pnode.cli, p2pnode.network.relay.service, uvloop"
+
+FROM runtime AS relay
+COPY --from=build-relay /opt/p2pnode /opt/p2pnode
+CMD ["relay", "/home/node/relay", "--hide-token"]
+
+FROM environment AS build
+ARG PIP_EXTRA_INDEX_URL=
+ARG TORCH=torch
+# What changes seldom comes first: a change of the code alone installs nothing anew.
+# A node needs neither torch's headers nor its test programs. Each build of torch has other ones, or none.
 RUN pip install --no-compile -c constraints.txt "$TORCH" \
-    && cd /opt/p2pnode/lib/python3.11/site-packages/torch \
-    && rm -r test include && find bin -type f ! -name torch_shm_manager -delete
+    && cd /opt/p2pnode/lib/python3.*/site-packages/torch \
+    && rm -rf test include && find . -path './bin/*' -type f ! -name torch_shm_manager -delete
+# What was built of the empty packages must not stay: it is newer than the code, and would be taken for it.
 COPY pyproject.toml setup.py README.md LICENSE ./
 RUN mkdir p2pnode protocols \
     && touch p2pnode/__init__.py protocols/__init__.py \
     && pip install --no-compile -c constraints.txt . \
     && pip uninstall --yes p2pnode \
-    && rm -r build
+    && rm -rf build
 COPY protocols protocols
 COPY p2pnode p2pnode
-# The import compiles what a node loads, and nothing else: a root that is not written to cannot keep it.
 RUN pip install --no-compile --no-deps . \
     && cd / && /opt/p2pnode/bin/python -c "import p2pnode.cli, p2pnode.node.runtime.process, p2pnode.testbed.attacks.byzantine_node"
 
-FROM python:3.11-slim-bookworm
-RUN useradd --uid 10001 --home-dir /home/node --create-home --shell /usr/sbin/nologin node
+FROM runtime AS node
 COPY --from=build /opt/p2pnode /opt/p2pnode
-# Nothing but the home is written to, so nothing is compiled or cached elsewhere.
-ENV PATH=/opt/p2pnode/bin:$PATH PYTHONDONTWRITEBYTECODE=1 MPLCONFIGDIR=/tmp
-USER node
-VOLUME /home/node
+# On a GPU, torch would compile some of its own operations with Triton, which needs a C compiler. The image has none.
+ENV MPLCONFIGDIR=/tmp TORCH_DISABLE_NATIVE_JIT=1
 HEALTHCHECK --interval=30s --timeout=10s --start-period=60s CMD ["p2pnode", "status", "/home/node", "--probe", "live"]
-ENTRYPOINT ["p2pnode"]
 CMD ["run", "/home/node"]

@@ -6,8 +6,8 @@ name: p2pnode-relay
 
 services:
   relay:
-    image: p2pnode
-    build: .
+    image: p2pnode-relay
+    build: {context: ., target: relay}
     command: [relay, /home/node/relay, --listen, "0.0.0.0:7443", --address, "${RELAY_ADDRESS:?set it to HOST:7443}", --hide-token]
     ports: ["7443:7443"]
     volumes: ["relay:/home/node"]
