@@ -6,7 +6,6 @@ import pytest
 
 LISTED = {
     r"no CUDA device|free GPU memory|Triton is not installed": "CI has no GPU, and torch's CPU build has no Triton",
-    r"--engine containers:|has no such image|has another source": "CI reaches no registry with the base image",
     r"could not import 'byzfl'": "ByzFL needs torchvision, whose wheels do not load beside torch's CPU build",
     r"the published MNIST files are not at": "the repository holds no data sets",
     r"this kernel has no netem|needs IPv6|does not report the peak memory": "CI cannot choose its kernel",

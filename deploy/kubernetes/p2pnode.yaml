@@ -33,8 +33,12 @@ spec:
       labels: {app: p2pnode}
     spec:
       terminationGracePeriodSeconds: 60
-      # By default, each mount would make the key readable by the group.
-      securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch}
+      securityContext: # with that of each container, it meets the Pod Security Standard `restricted`
+        runAsNonRoot: true
+        runAsUser: 10001
+        seccompProfile: {type: RuntimeDefault}
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch # by default, each mount would make the key readable by the group
       initContainers:
         - name: keygen
           image: &image p2pnode
