@@ -64,6 +64,8 @@ OFFLINE = {
     "schema": "schema t.csv --target kind",
     "verify-model": "verify-model 8ecb17f/finished/model.safetensors --genesis 8ecb17f/finished/genesis.json",
     "predict": "predict 8ecb17f/finished/model.safetensors 8ecb17f/finished/new.csv",
+    "coefficients": "coefficients 8ecb17f/finished/model.safetensors",
+    "runs": "runs 8ecb17f/a",
     "testnet": "testnet --nodes 5 --steps 10 --attack equivocate --out t",
     "report of a testnet": "report t",
 }
@@ -95,7 +97,7 @@ def note_text(where, text):
 
 @contextmanager
 def started(line, where=None):
-    """Runs a command with `--json`, and waits for its end after the block."""
+    """Runs a command with `--json`, gives its id and its output's file, and waits for its end after the block."""
     out = Path(f"{time.monotonic_ns()}.out")
     if not (pid := os.fork()):
         try:
@@ -110,7 +112,7 @@ def started(line, where=None):
             sys.stdout.flush()
             os._exit(0)
     try:
-        yield pid
+        yield pid, out
     except BaseException:
         os.kill(pid, signal.SIGKILL)
         raise
@@ -163,33 +165,46 @@ def free_ports(count):
         return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
 
 
-def network(recipe, options=""):
+def network(kind, recipe, options=""):
     """Watches `a` while it waits for its peers, and after its last step, while it waits for the absent `e`."""
     admin, *ports = free_ports(6)
     addresses = " ".join(f"--address {name}=127.0.0.1:{port}" for name, port in zip("abcde", ports, strict=True))
-    command(f"init {recipe} --recipe {recipe} --f 1 --steps 4 {addresses} {options}", f"init {recipe}")
-    home = Path(recipe, "a")
-    if not home.exists():  # the release lacks this recipe
+    command(f"init {kind} --recipe {recipe} --f 1 --steps 4 {addresses} {options}", f"init {kind}")
+    home = Path(kind, "a")
+    if not home.exists():  # the release lacks this recipe, or an option
         return
     watching = "monitoring_time_share = 1.0\nrecord = true" if find_spec("p2pnode.testbed") else "observe = 1.0"
     for name, port in zip("abcd", ports, strict=False):
         more = f'admin = "127.0.0.1:{admin}"\nevaluate_every = 2\n{watching}\n' * (name == "a")
-        Path(recipe, name, "node.toml").write_text(f'name = "{name}"\nlisten = "127.0.0.1:{port}"\n{more}')
-    command(f"doctor {home} --patience 0.2", f"doctor {recipe}")
+        Path(kind, name, "node.toml").write_text(f'name = "{name}"\nlisten = "127.0.0.1:{port}"\n{more}')
+    command(f"doctor {home} --patience 0.2", f"doctor {kind}")
     with ExitStack() as stack:
-        pids = [stack.enter_context(started(f"run {home}", f"run {recipe}"))]
+        pids = [stack.enter_context(started(f"run {home}", f"run {kind}"))]
         wait_until(lambda: json.loads(get(admin, "/status")[1])["late" if recipe == "trimmed" else "waiting"])
-        watch(f"of a waiting node of {recipe}", home, admin)
-        pids += [stack.enter_context(started(f"run {recipe}/{name}")) for name in "bcd"]
-        wait_until(lambda: all(Path(recipe, name, "result.json").exists() for name in "abcd"))
-        watch(f"of a finished node of {recipe}", home, admin)
-        for pid in pids:
+        watch(f"of a waiting node of {kind}", home, admin)
+        pids += [stack.enter_context(started(f"run {kind}/{name}")) for name in "bcd"]
+        wait_until(lambda: all(Path(kind, name, "result.json").exists() for name in "abcd"))
+        watch(f"of a finished node of {kind}", home, admin)
+        for pid, _ in pids:
             os.kill(pid, signal.SIGTERM)
     for name in ("result.json", "history.json"):
-        note_text(f"{name} of {recipe}", (home / name).read_text())
-    command(f"replay {home}/recordings/0.jsonl", f"replay {recipe}")
-    command(f"export {home} {recipe}.safetensors", f"export {recipe}")
-    command(f"evaluate {recipe}.safetensors", f"evaluate {recipe}")
+        note_text(f"{name} of {kind}", (home / name).read_text())
+    command(f"replay {home}/recordings/0.jsonl", f"replay {kind}")
+    command(f"export {home} {kind}.safetensors", f"export {kind}")
+    command(f"evaluate {kind}.safetensors", f"evaluate {kind}")
+    command(f"report {home}", f"report of a home of {kind}")
+
+
+def founding():
+    """One site joins by invitation, and approves the next experiment."""
+    if not find_spec("p2pnode.cli.invitations"):
+        return
+    first, second = (f"--address 127.0.0.1:{port}" for port in free_ports(2))
+    with started(f"invite h --site g --recipe consensus --steps 2 {first}", "invite") as (_, out):
+        wait_until(lambda: out.read_text().endswith("\n"))
+        command(f"join {json.loads(out.read_text())['invitations']['g']} --home g --yes {second}", "join")
+    with started("next propose h --steps 3", "next propose"):
+        command("next approve g --yes", "next approve")
 
 
 def tool_flags():
@@ -220,8 +235,10 @@ def main():
     for where, line in OFFLINE.items():
         command(line, where)
     note_text("summary.json", Path("t/summary.json").read_text())
-    network("trimmed")
-    network("consensus", "--patience 0.2")
+    network("trimmed", "trimmed")
+    network("consensus", "consensus", "--patience 0.2")
+    network("masks", "consensus", "--patience 0.2 --secure-aggregation --keep-best --balance")
+    founding()
     tool_flags()
     print(*sorted(found), sep="\n")
 

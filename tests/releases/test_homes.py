@@ -25,6 +25,8 @@ from tests.running_nodes import make, run_all
 LOSS = 0.104
 """Of the frozen network of 8267d2e, when that release resumes it."""
 
+STEP_SIZES = {"ed30eb0": 0.5, "8267d2e": 0.5, "8ecb17f": 0.5, "e53cc0b": 0.2}
+
 of_trimmed = pytest.mark.parametrize("release", ["ed30eb0", "8267d2e"])
 of_one_release = pytest.mark.parametrize("release", ["8267d2e"])
 
@@ -46,19 +48,18 @@ def test_network_resumes_to_its_end_at_its_own_learning_rate(homes):
     assert f'p2pnode_peer_vectors_mixed_total{{peer="b"}} {results[0].aggregated["b"]}' in metrics
 
 
-def test_genesis_keeps_hash_and_meaning_when_it_is_saved_again(frozen):
+def test_genesis_keeps_hash_and_meaning_when_it_is_saved_again(frozen, release):
     home = Home(frozen / "a")
     Genesis.load(home.genesis).save(home.genesis)
     genesis = Genesis.load(home.genesis)
     assert load_checkpoint(home.checkpoint, genesis.network) is not None
-    assert genesis.training.step_size == pytest.approx(0.5)
+    assert genesis.training.step_size == pytest.approx(STEP_SIZES[release])
 
 
-@pytest.mark.parametrize(
-    ("flag", "value", "step_size"), [("--steps", "+5", 0.5), ("--lr", 0.02, 0.2), ("--momentum", 0.5, 0.1)]
-)
-def test_change_means_the_same_for_every_genesis(frozen, call, flag, value, step_size):
+@pytest.mark.parametrize(("flag", "value"), [("--steps", "+5"), ("--lr", 0.03), ("--momentum", 0.5)])
+def test_change_means_the_same_for_every_genesis(frozen, release, call, flag, value):
     home = Home(frozen / "a")
+    step_size = {"--steps": STEP_SIZES[release], "--lr": 0.3, "--momentum": STEP_SIZES[release] / 5}[flag]
     assert call("members", "propose", home.path, flag, value)[0] == 0
     (change,) = approved(home, None).values()
     next_genesis(Genesis.load(home.genesis), change, 30).save(home.genesis)

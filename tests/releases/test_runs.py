@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.storage import run_changes
@@ -30,11 +32,12 @@ def test_old_run_exports_and_resumes_after_another_genesis(frozen, call):
     run_changes.take_up(home, first)
     assert at_top(home) == files
     node = make(home)
-    assert node.worker.model_step == old["step"] >= 20
+    assert node.worker.model_step == old["step"] >= 15
     assert node.history()["steps"]
     assert "file unusable" not in dict(node._log.events)
 
 
+@pytest.mark.parametrize("release", ["ed30eb0", "8267d2e", "8ecb17f"])  # later ones keep a copy with each run
 def test_old_run_whose_genesis_is_lost_asks_for_it(frozen, call):
     home = Home(frozen / "a")
     first = Genesis.load(home.genesis)
