@@ -2,6 +2,7 @@
 
 from benchmarks import (  # noqa: F401  registers its commands
     balance,
+    busy,
     changes,
     circles,
     crypto,

@@ -79,6 +79,8 @@ def main() -> None:
 
     scripts/bench balance --data-dir data/fashion-mnist  accuracy with skewed labels, under attacks
 
+    scripts/bench busy                         testnets beside busy processes, compared with an idle machine
+
     scripts/bench silence                      networks with f silent nodes, compared with none
 
     scripts/bench delays                       simulated rounds of consensus under each attack, compared with calm ones

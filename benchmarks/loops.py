@@ -93,7 +93,7 @@ def testnet(out: Path, options: str, script: Sequence[str]) -> dict[str, Any]:
 
 
 def _run_plain(command: Sequence[str], nodes: int) -> None:
-    common = {"OMP_NUM_THREADS": str(max(1, (os.cpu_count() or 1) // nodes)), **os.environ}
+    common = os.environ | environment.of_shared_machine(nodes)
     common.pop(environment.HOME, None)
     with ExitStack() as running:
         processes = []

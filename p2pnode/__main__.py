@@ -3,12 +3,14 @@
 import sys
 import time
 
+from p2pnode.config.threads import prepare_libraries
 from p2pnode.errors import EXIT_INTERRUPTED, EXIT_SETTINGS
 
 
 def main() -> None:
     """Run the command line. The clock starts before the imports, since users wait for them too."""
     began = time.time()
+    prepare_libraries()
     try:
         from p2pnode.cli import app, run
         from p2pnode.cli.completion import complete

@@ -1,8 +1,6 @@
 """The environment variables by which commands instruct a training script. Standard library only."""
 
-import os
-
-from p2pnode.monitoring.cores import usable_cores
+from p2pnode.config.threads import THREADS, threads_for
 
 HOME = "P2PNODE_HOME"
 """The node's folder."""
@@ -28,7 +26,7 @@ PROBE = "P2PNODE_PROBE"
 
 def of_shared_machine(nodes: int) -> dict[str, str]:
     """The variable that gives each of so many scripts its part of the cores, unless the user has set it."""
-    return {"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(max(1, usable_cores() // nodes)))}
+    return {THREADS: str(threads_for(nodes=nodes))}
 
 
 def of_shard(index: int, nodes: int, seed: int, alpha: float | None) -> dict[str, str]:

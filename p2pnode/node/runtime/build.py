@@ -17,6 +17,7 @@ from p2pnode.config.home import Home, load_genesis, load_member
 from p2pnode.config.keys import PassphrasePrompt, SignatureVerifier, VerificationCache, no_passphrase
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.recipe import RETAINED_STEPS_MAX, require_own_local_steps
+from p2pnode.config.threads import threads_for
 from p2pnode.monitoring.activity import reminding
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
@@ -123,7 +124,9 @@ def build_node(
     me, key = load_member(home, genesis, config.name, ask)
     recipe = genesis.resolved_recipe
     require_own_local_steps(config.local_steps, recipe)
-    if threads := config.threads or _default_threads(genesis):
+    if config.threads:
+        torch.set_num_threads(config.threads)
+    elif learner is None and (threads := threads_for(genesis)) < torch.get_num_threads():  # a script keeps its own
         torch.set_num_threads(threads)
 
     report = _UnusableFiles(home, log)
@@ -211,12 +214,6 @@ def build_node(
     )
     node.site = site
     return node
-
-
-def _default_threads(genesis: Genesis) -> int | None:
-    """One for tiny models. More gain nothing, and on a busy machine each operation waits for a descheduled thread."""
-    schema = genesis.training.data
-    return 1 if genesis.training.task == "digits" or (schema is not None and schema.target is not None) else None
 
 
 def open_run(home: Home, config: NodeConfig, log: Log) -> Genesis:

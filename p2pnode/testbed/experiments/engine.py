@@ -16,8 +16,8 @@ from multiprocessing.process import BaseProcess
 
 import torch
 
+from p2pnode.config.cores import usable_cores
 from p2pnode.errors import P2PNodeError
-from p2pnode.monitoring.cores import usable_cores
 from p2pnode.testbed.experiments.grid import Experiment, key_of
 from p2pnode.testbed.experiments.results import Record, Store
 from p2pnode.testbed.simulation.trial import Outcome, Trial, perform

@@ -7,8 +7,8 @@ import os
 from collections.abc import Generator, Sequence
 from typing import TYPE_CHECKING, Any
 
+from p2pnode.config.cores import usable_cores
 from p2pnode.errors import ConfigError
-from p2pnode.monitoring.cores import usable_cores
 from p2pnode.testbed.experiments.engine import Event, Perform, TrialFinished, TrialStarted, attempt
 from p2pnode.testbed.simulation.trial import Trial
 

@@ -21,11 +21,12 @@ import numpy as np
 import torch
 import uvloop
 
+from p2pnode.config.cores import usable_cores
 from p2pnode.config.genesis import Training
 from p2pnode.config.home import Home
 from p2pnode.config.keys import NodeKey, SignatureVerifier
 from p2pnode.config.recipe import Recipe
-from p2pnode.monitoring.cores import usable_cores
+from p2pnode.config.threads import threads_for
 from p2pnode.network.tls import client_context, server_context
 from p2pnode.node.membership.network_creation import MemberSpec, create_network
 from p2pnode.node.rounds.masked.member import scheme_of
@@ -98,7 +99,7 @@ def calibrate(
     """
     length = recipe.vector_length(subject.parameters)
     threads = torch.get_num_threads()
-    torch.set_num_threads(max(1, usable_cores() // nodes) if here else threads)
+    torch.set_num_threads(threads_for(nodes=nodes) if here else threads)
     try:
         with TemporaryDirectory() as folder:
             parts = _parts(recipe, length, f, aggregations)

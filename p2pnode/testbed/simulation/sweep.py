@@ -17,13 +17,13 @@ from typing import Any
 
 import torch
 
+from p2pnode.config.cores import usable_cores
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import BROADCAST_BOUNDS, BROADCASTS, Recipe, build_recipe
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.config.scoring import require_scoring
 from p2pnode.config.settings import require_known
 from p2pnode.errors import ConfigError
-from p2pnode.monitoring.cores import usable_cores
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.attacks.registry import check_attacks, has_backdoor, require_masks, require_rounds

@@ -25,10 +25,11 @@ from safetensors.numpy import load_file
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home, NetworkFolder
 from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.recipe import Recipe
 from p2pnode.config.relay_url import RelayUrl
+from p2pnode.config.threads import threads_for
 from p2pnode.errors import ConfigError
 from p2pnode.json_text import dump_json
-from p2pnode.monitoring.cores import usable_cores
 from p2pnode.network.relay.service import save_url
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, create_network
 from p2pnode.testbed.attacks.registry import PoisonTarget, has_backdoor, poison_attack
@@ -181,12 +182,12 @@ class Testnet:
         # Reject wrong settings before an earlier run is moved.
         relays = () if self._relay is None else (self._relay.text,)
         drafts = [MemberSpec(node.name, f"127.0.0.1:{i + 1}", {}, relays=relays) for i, node in enumerate(self.nodes)]
-        build_genesis(drafts, plan.values)
+        draft, _ = build_genesis(drafts, plan.values)
         steps = int(plan.values["training"]["steps"])
         settings = {
             "data_dir": plan.data_dir,
             "task": plan.source,
-            "threads": None if plan.script else max(1, usable_cores() // plan.nodes),
+            "threads": None if plan.script else threads_for(draft, plan.nodes),
             "evaluate_every": max(1, steps // plan.evaluations) if plan.evaluations else 0,
             "ban_s": plan.ban_s,
             "handshake_s": max(NodeConfig.model_fields["handshake_s"].default, _LINK_S * math.comb(plan.nodes, 2)),
@@ -395,7 +396,7 @@ class Testnet:
             "scores": results[0].get("scores"),
             "data_notes": {one["name"]: notes for one in results if (notes := self._new_notes(one))},
             "honest": [_node_row(node) for node in self.honest],
-            "attackers": [_attacker_row(node.name, finished) for node in self.nodes if not node.honest],
+            "attackers": [_attacker_row(node.name, finished, recipe) for node in self.nodes if not node.honest],
             "evidence": [row for node in self.honest for row in _evidence_rows(node)],
             "failures": failed_runs(results, self.genesis.f),
         }
@@ -481,13 +482,14 @@ def _node_row(node: NodeView) -> dict[str, Any]:
     return {"name": node.name, **{key: result.get(key) for key in keys}, "exit": node.exit}
 
 
-def _attacker_row(name: str, honest: list[NodeView]) -> dict[str, Any]:
+def _attacker_row(name: str, honest: list[NodeView], recipe: Recipe) -> dict[str, Any]:
     """How often honest nodes aggregated a Byzantine node's vector, and which share of it the rule excluded, on average.
 
-    `exchanges` counts a node's own vectors in aggregates, as it is in each. `excluded_usual` is the share of an average
-    vector. It and `excluded` are None if no node examined a vector.
+    `excluded_usual` is the share of an average vector. It and `excluded` are None if no node examined a vector.
     """
-    aggregated = [(node.result or {})["aggregated"] for node in honest]
+    results = [node.result or {} for node in honest]
+    # A round may lack the update of a late node. The other recipes have a node's own vector in each of its aggregates.
+    exchanges = [one["steps"] if recipe.consensus else one["aggregated"].get(one["name"], 0) for one in results]
     shares = []
     for node in honest:
         history = json.loads(node.home.history.read_text()) if node.home.history.exists() else {"steps": []}
@@ -499,10 +501,8 @@ def _attacker_row(name: str, honest: list[NodeView]) -> dict[str, Any]:
     excluded, usual = zip(*shares, strict=True) if shares else (None, None)
     return {
         "name": name,
-        "aggregated": round(statistics.mean(counts.get(name, 0) for counts in aggregated)),
-        "exchanges": round(
-            statistics.mean(each.get(node.name, 0) for node, each in zip(honest, aggregated, strict=True))
-        ),
+        "aggregated": round(statistics.mean(one["aggregated"].get(name, 0) for one in results)),
+        "exchanges": round(statistics.mean(exchanges)),
         "excluded": excluded and round(statistics.mean(excluded), 3),
         "excluded_usual": usual and round(statistics.mean(usual), 3),
     }

@@ -124,3 +124,15 @@ def test_node_starts_after_its_reserved_steps_when_the_power_was_cut(tmp_path, m
     after = make(home).core.engine.protocol
     assert after.position == Slot(7)
     assert after.oldest_retained_step == 7, "its peers are told"
+
+
+@pytest.mark.parametrize(("setting", "chosen", "expected"), [(0, 2, 2), (0, 9, 4), (3, 2, 3)])
+def test_setting_wins_and_else_torch_gets_no_more_threads_than_it_had(tmp_path, monkeypatch, setting, chosen, expected):
+    _, (home,) = found_network(tmp_path, 1)
+    home.config.write_text(home.config.read_text().replace("threads = 1", f"threads = {setting}"))
+    threads = [4]
+    monkeypatch.setattr("p2pnode.node.runtime.build.threads_for", lambda _: chosen)
+    monkeypatch.setattr("torch.get_num_threads", lambda: threads[-1])
+    monkeypatch.setattr("torch.set_num_threads", threads.append)
+    make(home)
+    assert threads[-1] == expected

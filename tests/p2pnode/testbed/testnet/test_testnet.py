@@ -53,6 +53,20 @@ def test_nodes_have_time_to_open_all_links_at_once_on_a_shared_machine(tmp_path,
     assert NodeConfig.load(Home(tmp_path / "net" / "node0").config).handshake_s == pytest.approx(least_s, rel=0.01)
 
 
+def test_node_of_a_tiny_model_gets_one_thread_on_a_large_machine(tmp_path, monkeypatch):
+    monkeypatch.delenv("OMP_NUM_THREADS")
+    monkeypatch.setattr("p2pnode.config.threads.usable_cores", lambda: 64)
+    a_testnet(tmp_path / "net")._create()
+    assert NodeConfig.load(Home(tmp_path / "net" / "node0").config).threads == 1
+
+
+def test_rounds_without_a_late_nodes_update_count_as_exchanges(tmp_path):
+    late = NodeView("a", Home(tmp_path), honest=True)
+    late.result = {"name": "a", "steps": 30, "aggregated": {"a": 26, "liar": 30}}
+    row = testnet._attacker_row("liar", [late], SimpleNamespace(consensus=object()))
+    assert (row["aggregated"], row["exchanges"]) == (30, 30)
+
+
 def test_last_nodes_are_byzantine(tmp_path):
     for byzantine in range(4):
         net = a_testnet(tmp_path, nodes=4, byzantine=byzantine)

@@ -1,0 +1,48 @@
+"""Decides how many CPU threads compute with tensors, and how idle ones wait. It loads neither torch nor NumPy."""
+
+import os
+from typing import TYPE_CHECKING
+
+from p2pnode.config.cores import allowed_cores, usable_cores
+
+if TYPE_CHECKING:
+    from p2pnode.config.genesis import Genesis
+
+THREADS = "OMP_NUM_THREADS"
+"""torch, NumPy's BLAS and Arrow read this variable when they load."""
+
+_SLEEP_WHEN_IDLE = {"OMP_WAIT_POLICY": "PASSIVE", "OPENBLAS_THREAD_TIMEOUT": "4"}
+"""By default, an idle thread spins. On a busy machine, it takes the core of the very thread that it waits for."""
+
+_by_quota: dict[str, str] = {}
+"""What `prepare_libraries` has put into the environment in the user's place."""
+
+
+def prepare_libraries() -> None:
+    """Let the libraries of this process and its children keep to the quota, and never spin. The user's variables win.
+
+    Call it before NumPy and torch are loaded, and only in a process that p2pnode owns.
+    """
+    if THREADS not in os.environ and (cores := usable_cores()) < allowed_cores():
+        _by_quota[THREADS] = str(cores)
+    for name, value in (_SLEEP_WHEN_IDLE | _by_quota).items():
+        os.environ.setdefault(name, value)
+
+
+def threads_for(genesis: "Genesis | None" = None, nodes: int = 1) -> int:
+    """The threads for each of so many nodes on this machine, unless `threads` in its node.toml says otherwise.
+
+    Args:
+        genesis: None if the model is unknown. Those of tables and digits are so small that more threads only cost time.
+    """
+    if genesis is not None:
+        schema = genesis.training.data
+        if genesis.training.task == "digits" or (schema is not None and schema.target is not None):
+            return 1
+    return _of_the_user() or max(1, usable_cores() // nodes)
+
+
+def _of_the_user() -> int:
+    """0 if the variable is not the user's, or OpenMP would ignore it. A list names the outermost level first."""
+    first = os.environ.get(THREADS, "").partition(",")[0].strip()
+    return int(first) if first.isascii() and first.isdigit() and not _by_quota else 0
