@@ -7,6 +7,7 @@ corrects it for skewed labels.
 Torch is imported on first use.
 """
 
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -27,6 +28,12 @@ if TYPE_CHECKING:
     from p2pnode.training.user_task import task as task
 
 __version__ = "0.2.0"
+
+if sys.platform == "win32":
+    raise ImportError(
+        "p2pnode does not run on Windows: it needs the file locks, signals and event loop of Linux or macOS. "
+        "Remedy: install it in WSL 2, or run its container"
+    )
 
 serve_former_modules()
 

@@ -61,6 +61,11 @@ def pytest_collectstart():
     seed_global_randomness()
 
 
+def pytest_make_parametrize_id(val, argname):
+    """A long text may hold a random key, and all test processes must collect the same names."""
+    return argname if isinstance(val, str | bytes) and len(val) > 100 else None
+
+
 def pytest_collection_modifyitems(items):
     items.sort(key=lambda item: not item.path.as_posix().endswith(LONGEST))
 

@@ -1,12 +1,33 @@
-"""A wheel has all the source, however the source arrived."""
+"""A wheel has all the source, however the source arrived, and declares the libraries that it needs."""
 
+import re
 import shutil
 import subprocess
 import sys
+import tomllib
 import zipfile
+from importlib.metadata import packages_distributions
 from pathlib import Path
 
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from tests.test_architecture import imported, sources
+
 ROOT = Path(__file__).parents[1]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+
+EXTRAS = {
+    "discovery": ("network/discovery.py",),
+    "lightning": ("integrations/lightning.py",),
+    "ray": ("testbed/experiments/",),
+    "tensorboard": ("monitoring/tensorboard.py",),
+    "transformers": ("integrations/transformers.py", "export/", "training/pretrained_files.py"),
+}
+"""The source that may use the libraries of each extra."""
+
+BROUGHT_ALONG = {"triton", "pytorch_lightning"}
+"""torch's CUDA build requires the one Triton that fits it, and Lightning its other name."""
 
 
 def test_wheel_from_a_zip_file_without_links_has_every_module(tmp_path):
@@ -25,3 +46,37 @@ def test_wheel_from_a_zip_file_without_links_has_every_module(tmp_path):
     assert "p2pnode/protocols/gather.py" in expected
     former = {"protocols/__init__.py", "p2pnode/compat/tools/benchmarks/app.py"}
     assert expected | former <= set(zipfile.ZipFile(wheel).namelist())
+
+
+def requirements(*extras):
+    lines = [*PROJECT["dependencies"], *(line for extra in extras for line in PROJECT["optional-dependencies"][extra])]
+    return {canonicalize_name(one.name): one for one in map(Requirement, lines) if one.name != "p2pnode"}
+
+
+def libraries_of(file):
+    """The top-level names that a file imports or looks for, also inside of functions."""
+    by_name = re.findall(r'(?:import_module|find_spec)\("(\w+)', file.read_text())
+    return {*imported(file), *by_name} - {*sys.stdlib_module_names, "p2pnode"}
+
+
+def test_every_imported_library_is_declared():
+    owners = packages_distributions() | {"ray": ["ray"]}
+    for file in sources("p2pnode", "protocols"):
+        name = str(file.relative_to(ROOT / "p2pnode")) if file.is_relative_to(ROOT / "p2pnode") else ""
+        declared = requirements(*(extra for extra, files in EXTRAS.items() if name.startswith(files)))
+        for library in libraries_of(file) - BROUGHT_ALONG:
+            assert declared.keys() & map(canonicalize_name, owners.get(library, [])), f"{file} imports {library}"
+
+
+def test_every_requirement_has_only_a_lower_bound_and_a_tested_version_above_it():
+    lines = (ROOT / "constraints.txt").read_text().splitlines()
+    tested = {canonicalize_name(name): version for name, _, version in (line.partition("==") for line in lines)}
+    for name, one in requirements(*PROJECT["optional-dependencies"]).items():
+        assert [bound.operator for bound in one.specifier] == [">="], one
+        assert tested[name] in one.specifier, one
+
+
+def test_windows_is_refused_with_a_way_out():
+    code = "import sys; sys.platform = 'win32'; import p2pnode"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+    assert re.match(r"ImportError: .* Windows.* Remedy: .*WSL 2", done.stderr.splitlines()[-1])

@@ -78,7 +78,7 @@ class Kernel:
         machine = llvm.Target.from_default_triple().create_target_machine(
             cpu=llvm.get_host_cpu_name(), features=llvm.get_host_cpu_features().flatten(), opt=2
         )
-        engine = llvm.create_mcjit_compiler(llvm.parse_assembly(assembly), machine)
+        engine = llvm.create_mcjit_compiler(llvm.parse_assembly(assembly, _context()), machine)
         engine.finalize_object()
         signature = ctypes.CFUNCTYPE(ctypes.c_bool, *[ctypes.c_void_p] * 3, *[ctypes.c_int64] * 3)
         self._call = signature(engine.get_function_address("kernel"))
@@ -94,6 +94,16 @@ class Kernel:
         """
         arrays = _addresses(rows), _addresses(outs), (ctypes.c_double * len(weights))(*weights)
         return partial(self._call, *arrays, len(rows))
+
+
+def _context() -> Any:  # noqa: ANN401
+    """A new context of LLVM that reads our pointers, which have no type.
+
+    llvmlite 0.44 offers those only by an environment variable, which would also change numba in the same process.
+    """
+    if llvm.llvm_version_info < (16,):
+        return llvm.ContextRef(llvm.ffi.lib.LLVMPY_ContextCreate(True))
+    return llvm.create_context()
 
 
 def _addresses(rows: Sequence[int]) -> ctypes.Array[ctypes.c_void_p]:
