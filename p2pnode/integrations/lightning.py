@@ -3,11 +3,12 @@
 import copy
 import math
 import re
-import sys
 from collections.abc import Mapping, Sized
 from contextlib import ExitStack
 from functools import partial
+from importlib import import_module
 from pathlib import Path
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -15,11 +16,27 @@ import torch
 import p2pnode
 from p2pnode.errors import ConfigError
 
-# Lightning has two names, and the trainer of each rejects the callbacks of the other.
-if not TYPE_CHECKING and "pytorch_lightning" in sys.modules and "lightning" not in sys.modules:
-    from pytorch_lightning import Callback, LightningModule, Trainer
-else:
+
+def _packages() -> list[ModuleType]:
+    """Lightning under each of its two names that can be imported. Raises `ModuleNotFoundError` if neither can."""
+    found, failures = [], []
+    for name in ("lightning.pytorch", "pytorch_lightning"):
+        try:
+            found.append(import_module(name))
+        except Exception as error:  # a script that uses one name must run although the other is broken
+            failures.append(f"{name}: {error}")
+    if not found:
+        raise ModuleNotFoundError(f"{'; '.join(failures)}. Remedy: install lightning or pytorch-lightning")
+    return list(dict.fromkeys(found))
+
+
+if TYPE_CHECKING:
     from lightning.pytorch import Callback, LightningModule, Trainer
+else:
+    # Each name has classes of its own, and a script may import either one later. So the callback is one of both.
+    _PACKAGES = _packages()
+    Callback = type("Callback", tuple(package.Callback for package in _PACKAGES), {})
+    LightningModule, Trainer = _PACKAGES[0].LightningModule, _PACKAGES[0].Trainer
 
 _STAGES = {"val": "val(?:id|idation)?", "test": "test"}
 """How scripts name the metrics of a stage, before or after a separator."""

@@ -1,6 +1,10 @@
 """The libraries are imported inside the tests: that takes seconds in each process that collects them."""
 
 import copy
+import runpy
+import sys
+from importlib import import_module
+from importlib.util import find_spec
 
 import pytest
 import torch
@@ -10,11 +14,47 @@ from torch.utils.data import DataLoader
 from p2pnode.errors import ConfigError
 from tests.loops import EXACT, a_model, homes_for, vector, warnings_of
 
+NAMES = ("lightning.pytorch", "pytorch_lightning")
+
+
+def imported_without(monkeypatch, *hidden):
+    """The callback of a new import of its module, for which these packages are not installed."""
+    with monkeypatch.context() as patch:
+        for name in hidden:
+            patch.setitem(sys.modules, name, None)
+        return runpy.run_path(find_spec("p2pnode.integrations.lightning").origin)["P2PNodeCallback"]
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_callback_serves_the_trainer_of_either_name_alone_or_beside_the_other(tmp_path, monkeypatch):
+    for package, other in zip(map(import_module, NAMES), reversed(NAMES), strict=True):
+
+        class Summing(package.LightningModule):
+            def __init__(self):
+                super().__init__()
+                self.layers = a_model()
+
+            def training_step(self, x):
+                return self.layers(x).sum()
+
+            def configure_optimizers(self):
+                return torch.optim.SGD(self.parameters())
+
+        for hidden in ([], [other]):
+            [home] = homes_for(module := Summing(), tmp_path / f"{other}{len(hidden)}", rounds=1)
+            callback = imported_without(monkeypatch, *hidden)(home.path)
+            assert isinstance(callback, package.Callback)
+            trainer = package.Trainer(callbacks=callback, max_epochs=1, barebones=True, accelerator="cpu")
+            trainer.fit(module, DataLoader(torch.randn(4, 4)))
+            assert torch.equal(vector(module), load_file(home.checkpoint)["model"])
+    with pytest.raises(ModuleNotFoundError, match="Remedy: install lightning or pytorch-lightning"):
+        imported_without(monkeypatch, *NAMES)
+
 
 @pytest.mark.filterwarnings("ignore")
 def test_trainer_joins_by_its_callback(tmp_path):
     import lightning
-    from lightning.pytorch.callbacks import LambdaCallback, WeightAveraging
+    from lightning.pytorch.callbacks import LambdaCallback, StochasticWeightAveraging
 
     from p2pnode.integrations.lightning import P2PNodeCallback
 
@@ -93,7 +133,7 @@ def test_trainer_joins_by_its_callback(tmp_path):
     with pytest.raises(ConfigError, match="not in the model"):
         lightning.Trainer(callbacks=[P2PNodeCallback(home.path)], **options).fit(Outside(), DataLoader(data, 4))
     with pytest.raises(ConfigError, match="Smooth: it keeps weights"):
-        fit(P2PNodeCallback(home.path), type("Smooth", (WeightAveraging,), {})())
+        fit(P2PNodeCallback(home.path), type("Smooth", (StochasticWeightAveraging,), {})(0.1))
 
     # An exception frees the home, and the next fit continues.
     [home] = homes_for(first, tmp_path / "again")
