@@ -26,6 +26,7 @@ from p2pnode.cli import (
 from p2pnode.cli.console import print_status
 from p2pnode.cli.help_panels import PanelledGroup
 from p2pnode.errors import EXIT_FAILED, EXIT_SETTINGS, ConfigError, P2PNodeError
+from p2pnode.user_text import prepare_streams
 
 __all__ = ["app", "run"]
 
@@ -74,8 +75,15 @@ def run(began: float) -> None:
     Args:
         began: when the process started, seconds since the epoch.
     """
+    prepare_streams()
     try:
         app(obj=began)
+    except UnicodeEncodeError as error:
+        if (encoding := sys.getfilesystemencoding()) == "utf-8":
+            raise
+        cause = f"{error.object[:500]}: this locale's {encoding} cannot spell it"  # paths have the locale's encoding
+        print_status("[bold red]refused[/]", f"{cause}. Remedy: set PYTHONUTF8=1, or use a UTF-8 locale")
+        sys.exit(EXIT_SETTINGS)
     except ConfigError as error:
         print_status("[bold red]refused[/]", error)
         sys.exit(EXIT_SETTINGS)

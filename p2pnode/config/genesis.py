@@ -529,7 +529,7 @@ class Genesis(Settings):
         return self.model_copy(update={"members": members})
 
     def save(self, path: Path) -> None:
-        path.write_text(self.text)
+        path.write_text(self.text, encoding="utf-8")
 
     @classmethod
     def load(cls, path: Path) -> "Genesis":

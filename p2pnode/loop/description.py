@@ -79,14 +79,14 @@ def check_script(command: Sequence[str], offer: Home) -> None:
         file.unlink(missing_ok=True)
     code = _run(command, {environment.HOME: str(offer.path.absolute()), environment.PROBE: "0"}, offer)
     if refusal.exists():
-        raise ConfigError(refusal.read_text())
+        raise ConfigError(refusal.read_text(encoding="utf-8"))
     if not answer.exists():
         raise _failure(command, code, offer.output)
 
 
 def _failure(command: Sequence[str], code: int, output: Path) -> ConfigError:
     if code:
-        lines = "\n".join(output.read_text(errors="replace").splitlines()[-_SHOWN_LINES:])
+        lines = "\n".join(output.read_text(encoding="utf-8", errors="replace").splitlines()[-_SHOWN_LINES:])
         return ConfigError(f"{shlex.join(command)}: it fails with exit code {code}. Remedy: fix it\n{lines}")
     return ConfigError(
         f"{shlex.join(command)}: it ended without joining. Remedy: put its loop under `with p2pnode.attach(model, "

@@ -67,7 +67,7 @@ class Probe:
             if self._data is not None:
                 self._data.at_site(home, genesis, config, personal=frees_outputs(self._module, personal))
         except ConfigError as error:
-            (home.path / REFUSAL).write_text(str(error))
+            (home.path / REFUSAL).write_text(str(error), encoding="utf-8", errors="backslashreplace")
             raise
 
     def scaler(self) -> Scaler | None:
@@ -90,7 +90,7 @@ class Probe:
             thawed=self._thawed,
             opponents=has_opponents(self._module),
         )
-        (self._home.path / FILE).write_text(dump_json(asdict(found)))
+        (self._home.path / FILE).write_text(dump_json(asdict(found)), encoding="utf-8")
         return Position(State.PROBED)
 
     def report(self, metrics: Mapping[str, float]) -> None:

@@ -72,4 +72,4 @@ def _own_sources(module: nn.Module) -> Iterator[str]:
     for path in map(Path, files):
         library = {"site-packages", "dist-packages"} & set(path.parts) or path.is_relative_to(Path(__file__).parents[1])
         if not library and path.is_file():
-            yield path.read_text(errors="replace")
+            yield path.read_text(encoding="utf-8", errors="replace")

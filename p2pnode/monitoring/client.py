@@ -25,7 +25,7 @@ def query_node(home: Home, path: str, timeout_s: float = TIMEOUT_S) -> dict[str,
     if not home.path.is_dir():
         raise P2PNodeError(f"no node answers for {home.path}: no such folder. Remedy: name the home of a node")
     try:
-        address = home.admin.read_text().strip()
+        address = home.admin.read_text(encoding="utf-8").strip()
         with _OPENER.open(f"http://{address}{path}", timeout=timeout_s) as answer:
             found: dict[str, Any] = json.load(answer)
     except urllib.error.HTTPError as error:

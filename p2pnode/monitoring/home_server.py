@@ -28,7 +28,7 @@ class HomeServer(AdminServer):
     async def start(self) -> None:
         await super().start()
         with disk_errors(self._file):
-            self._file.write_text(self.address + "\n")
+            self._file.write_text(self.address + "\n", encoding="utf-8")
 
     async def stop(self) -> None:
         await super().stop()

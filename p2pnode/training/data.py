@@ -68,7 +68,7 @@ def _digits() -> tuple[Samples, Samples]:
     sample."""
     # As `sklearn.datasets.load_digits` reads it; importing sklearn costs a node 80 MiB.
     file = distribution("scikit-learn").locate_file("sklearn/datasets/data/digits.csv.gz")
-    samples = np.loadtxt(str(file), delimiter=",")
+    samples = np.loadtxt(str(file), delimiter=",", encoding="utf-8")
     pixels, labels = samples[:, :-1], samples[:, -1]
     is_test = np.zeros(len(labels), dtype=bool)
     is_test[np.argsort(labels, kind="stable")[::5]] = True

@@ -192,8 +192,8 @@ def create_network(
 def _write_home(home: Home, identity: NodeKey, card: Member, config: str, passphrase: bytes | None = None) -> None:
     identity.save(home.key, passphrase)
     DurableSigner.begin(identity, home.journal)
-    home.certificate.write_text(card.certificate)
-    home.member_card.write_text(card.card_text)
+    home.certificate.write_text(card.certificate, encoding="utf-8")
+    home.member_card.write_text(card.card_text, encoding="utf-8")
     home.config.write_text(config, encoding="utf-8")
     sync(home.path.absolute().parent)
 

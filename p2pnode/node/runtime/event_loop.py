@@ -455,7 +455,7 @@ class NodeRuntime:
         await self.mesh.stop()
         await self._admin.stop()
         with suppress(OSError):  # only `p2pnode report` reads it
-            self.home.history.write_text(dump_json(compat.with_former_history_keys(self.history())))
+            self.home.history.write_text(dump_json(compat.with_former_history_keys(self.history())), encoding="utf-8")
         with reminding(self._log_slow_stop):
             self._threads.close()
         self._watch_gradients(lambda: None)

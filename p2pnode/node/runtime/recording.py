@@ -111,7 +111,7 @@ def record(
     path: Path,
 ) -> None:
     """Write all inputs of a core that is about to run to a file."""
-    file = path.open("w", buffering=1)  # a line at a time, so that a crash loses nothing but the last one
+    file = path.open("w", buffering=1, encoding="utf-8")  # a line at a time, so that a crash loses only the last one
     _write(file, FORMAT, json.loads(genesis.public.model_dump_json()), to_json(start))
 
     def watch(owner: Any, name: str, method: str) -> None:  # noqa: ANN401
