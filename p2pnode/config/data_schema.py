@@ -28,9 +28,12 @@ OTHER = "(other)"
 MAGNITUDE_MAX = 1e30
 """Largest number in a table or a statistic. It fits float32, and sums of its square fit float64."""
 
+_JOINERS = "\u200c\u200d"
+"""They have no width, but belong to the spelling of Persian and Indic words, and of emoji."""
+
 
 def _printable(label: str) -> str:
-    if not label.isprintable():
+    if not sub(f"(?<=[^ ])[{_JOINERS}]", "", label).isprintable():
         raise ValueError("it has a character that cannot be shown")
     return label
 
@@ -40,20 +43,27 @@ Labels = Annotated[tuple[Label, ...], Field(max_length=CLASSES_MAX, strict=False
 
 
 def tidy(text: str) -> str:
-    """The text with single spaces, and without characters that cannot be shown."""
+    """The text with single spaces, and without characters that cannot be shown. Joiners in a word stay."""
     spaced = " ".join(unicodedata.normalize("NFC", text).split())
-    return "".join(filter(str.isprintable, spaced)).strip()
+    if spaced.isprintable():
+        return spaced
+    shown = "".join(each for each in spaced if each.isprintable() or each in _JOINERS)
+    return sub(f"(?<![^ ])[{_JOINERS}]+", "", shown).strip()
+
+
+def _plain(text: str) -> str:
+    """The text without letter case, and without the joiners, which people often leave out."""
+    return "".join(filter(str.isprintable, tidy(unicodedata.normalize("NFKC", text)))).casefold()
 
 
 def name_key(name: str) -> str:
     """What two spellings of a column's name share: `Body Mass` is `body_mass`."""
-    plain = tidy(unicodedata.normalize("NFKC", name)).casefold()
-    return sub(r"[ _]|(?<=\w)-(?=\w)", "", plain)
+    return sub(r"[ _]|(?<=\w)-(?=\w)", "", _plain(name))
 
 
 def value_key(value: str) -> str:
     """What two spellings of a category share: `Male.` is `male`, and `1,0` is `1`."""
-    plain = tidy(unicodedata.normalize("NFKC", value)).casefold().replace("’", "'").replace("−", "-")
+    plain = _plain(value).replace("’", "'").replace("−", "-")
     if fullmatch(r"[+-]?(0|[1-9][0-9]{0,17})([.,]0{1,2}|\.0{4,})?", plain):
         return str(int(Decimal(plain.replace(",", "."))))
     if fullmatch(r"-?[0-9]+,[0-9]{1,2}", plain):

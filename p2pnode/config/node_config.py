@@ -7,6 +7,7 @@ from typing import Annotated, Literal, Self
 from pydantic import Field, model_validator
 
 from p2pnode import compat
+from p2pnode.config.genesis import Name
 from p2pnode.config.settings import Address, Settings, load
 
 Seconds = Annotated[float, Field(gt=0, le=86400)]
@@ -65,7 +66,7 @@ class NodeConfig(Settings):
         record: whether to write all that the node decides on to its home, for `p2pnode replay`. It takes some disk.
     """
 
-    name: str
+    name: Name
     listen: Address
     admin: Address = "127.0.0.1:0"
     allowed_hosts: list[Annotated[str, Field(pattern=r"^[^\s:/]+$")]] = Field(

@@ -25,6 +25,13 @@ def test_text_is_utf_8_and_integers_are_seconds_too(tmp_path):
     assert (config.data_dir, config.handshake_s) == ("données", 3.0)
 
 
+@pytest.mark.parametrize("name", ["", " a", "a\u200d"])
+def test_name_that_no_member_can_have_is_refused(tmp_path, name):
+    (file := tmp_path / "node.toml").write_text(LEAST.replace('"a"', f'"{name}"'), encoding="utf-8")
+    with pytest.raises(ConfigError, match=r"name = .*Remedy: use lower-case letters"):
+        NodeConfig.load(file)
+
+
 @pytest.mark.parametrize("key", ["name", "listen"])
 def test_missing_key_without_a_default_is_named(tmp_path, key):
     text = "".join(line for line in LEAST.splitlines(keepends=True) if not line.startswith(key))
