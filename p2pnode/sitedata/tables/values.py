@@ -41,7 +41,8 @@ def matching(texts: pa.Array, pattern: str) -> NDArray[np.bool_]:
 
 def are_numbers(texts: pa.Array, decimal: DecimalMark) -> NDArray[np.bool_]:
     mark, thousands = _MARKS[decimal]
-    whole = f"([0-9]+|[1-9][0-9]{{0,2}}([{thousands}{_SPACES}][0-9]{{3}})+)"
+    # One kind of separator between all thousands: the comma of `1 000,000` is a decimal mark.
+    whole = f"([0-9]+|[1-9][0-9]{{0,2}}(([{thousands}][0-9]{{3}})+|([{_SPACES}][0-9]{{3}})+))"
     return matching(texts, f"^[-+−]?({whole}([{mark}][0-9]*)?|[{mark}][0-9]+)([eE][-+]?[0-9]{{1,3}})?$")
 
 

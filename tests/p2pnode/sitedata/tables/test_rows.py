@@ -121,6 +121,13 @@ def test_number_that_fits_both_decimal_marks_is_not_guessed(tmp_path):
     assert [read(tmp_path / "a.csv", decimal=mark)[0, 1] for mark in ("point", "comma")] == [3.75, 3750]
 
 
+@pytest.mark.parametrize("marks", [",.", ".,", " ,", " .", "'.", "\xa0,"])
+def test_three_decimals_after_thousands_are_decimals(tmp_path, marks):
+    cells = [f"{number:,.3f}".translate(str.maketrans(",.", marks)) for number in (1000.0, -1234567.125)]
+    text = HEADER.replace(",", ";") + "".join(f"1;{cell};Bern;0\n" for cell in cells)
+    assert read(tmp_path / "a.csv", text)[:, 1].tolist() == [1000.0, -1234567.125]
+
+
 @settings(max_examples=40)
 @given(st.lists(st.floats(-1e9, 1e9), min_size=1, max_size=4), st.integers(0, 5), st.sampled_from([",.", ".,", " ,"]))
 def test_numbers_of_any_locale_are_right_or_refused_as_ambiguous(tmp_path_factory, numbers, digits, marks):
