@@ -298,4 +298,4 @@ def run_ddp(run: Run) -> Outcome:
     ended = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False, env=quiet)
     if ended.returncode != 0:
         raise BenchFailed(f"torch's DDP failed with exit code {ended.returncode}. Its error output is above.")
-    return Outcome(**json.loads(ended.stdout))
+    return Outcome(**json.loads(ended.stdout.splitlines()[-1]))  # some releases of Gloo print there too

@@ -50,7 +50,8 @@ class TakesScript(TyperCommand):
         if any(each.param_type_name == "argument" for each in self.params):
             parsed, _, _ = self.make_parser(ctx).parse_args(before.copy())
             given = [parsed.get(each.name or "") for each in self.params if each.param_type_name == "argument"]
-            if not all(given) or all(word.endswith(".json") for word in after):
+            lacking = not all(isinstance(one, Sequence) and one for one in given)  # click 8.3 has a true marker for it
+            if lacking or all(word.endswith(".json") for word in after):
                 return super().parse_args(ctx, args)
         ctx.meta[_KEY] = tuple(after)
         return super().parse_args(ctx, before)

@@ -12,6 +12,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Literal
 
+import torch
 from pydantic import BaseModel
 from torch import Tensor, nn
 
@@ -129,8 +130,10 @@ def _with_base(description: Description, tensors: Mapping[str, Tensor]) -> dict[
         )
     try:
         config = description.configs["config"]
-        kind = getattr(import_module("transformers"), config["architectures"][0])
-        options = {"config": kind.config_class.from_dict(config), "dtype": config["dtype"]}
+        library = import_module("transformers")
+        kind = getattr(library, config["architectures"][0])
+        dtype = "dtype" if hasattr(library.PretrainedConfig(), "dtype") else "torch_dtype"  # before release 4.56
+        options = {"config": kind.config_class.from_dict(config), dtype: getattr(torch, config["dtype"])}
         model = kind.from_pretrained(description.origin, ignore_mismatched_sizes=True, **options)
     except (ImportError, AttributeError, KeyError, OSError, ValueError) as error:
         raise ConfigError(

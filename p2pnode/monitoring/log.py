@@ -27,6 +27,8 @@ Log = structlog.typing.FilteringBoundLogger
 
 _INFO = 20
 
+_EVENT_WIDTH = 20
+
 _OLD_FILES = 3
 """Full files that are kept beside the present one, so that at least three quarters of the allowed bytes are there."""
 
@@ -76,7 +78,7 @@ def open_log(
 def read_log(path: Path) -> list[str]:
     """The lines of a log, oldest first, from all its files."""
     files = [path.with_name(f"{path.name}.{number}") for number in range(_OLD_FILES, 0, -1)]
-    return [line for file in (*files, path) if file.exists() for line in file.read_text().splitlines()]
+    return [line for file in (*files, path) if file.exists() for line in file.read_text(encoding="utf-8").splitlines()]
 
 
 class _File(RotatingFileHandler):
@@ -128,7 +130,7 @@ class _Tee:
         self._exceptions = structlog.processors.ExceptionRenderer()
         # The default traceback shows local variables, which may hold training data.
         self._text = structlog.dev.ConsoleRenderer(
-            colors=sys.stderr.isatty(), pad_event_to=20, exception_formatter=structlog.dev.plain_traceback
+            _EVENT_WIDTH, colors=sys.stderr.isatty(), exception_formatter=structlog.dev.plain_traceback
         )
 
     def _write(self, **event: object) -> None:

@@ -3,6 +3,7 @@
 Both are safetensors files with a checksum over their whole content, and run no code.
 """
 
+import inspect
 import json
 import re
 import struct
@@ -32,6 +33,9 @@ _ALIGNED_BYTES = 8
 """A safetensors file begins with the length of its header, which ends at a multiple of eight bytes."""
 
 _BYTES = np.dtype(np.uint8)
+
+_UNMAPPED: dict[str, Any] = {"backend": "pread"} if "backend" in inspect.signature(safe_open).parameters else {}
+"""A mapped file would count twice in the node's memory. Before release 0.8, safetensors always maps it."""
 
 _NAMES = {ARRAYS[FLOAT32]: "F32", ARRAYS[BFLOAT16]: "U16", ARRAYS[FLOAT16]: "F16", ARRAYS[INT8]: "I8", _BYTES: "U8"}
 """Names of dtypes in safetensors. The bits of bfloat16 are kept as integers."""
@@ -183,7 +187,7 @@ def _read_verified(
     try:
         with path.open("rb"):
             pass  # safe_open does not report why it fails
-        with safe_open(path, framework="numpy", backend="pread") as file:  # a mapping would count twice
+        with safe_open(path, framework="numpy", **_UNMAPPED) as file:
             metadata = file.metadata() or {}
             CHECKPOINT.refuse_newer(metadata.get("version"), path)
             tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118  not a mapping

@@ -32,4 +32,4 @@ def test_several_tables_split_the_columns(capsys):
 def test_progress_is_shown_outside_a_terminal(capsys, monkeypatch):
     monkeypatch.setattr(app, "_LINE_EVERY_S", 0.0)
     assert list(tracked("ab")) == ["a", "b"]
-    assert capsys.readouterr().err.splitlines() == ["0 of 2 done, now a", "1 of 2 done, now b"]
+    assert capsys.readouterr().err.rstrip().splitlines() == ["0 of 2 done, now a", "1 of 2 done, now b"]

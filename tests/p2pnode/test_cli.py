@@ -55,4 +55,5 @@ def test_version_is_printed(call):
 
 def test_help_has_each_example_on_its_own_line():
     simulate = CliRunner().invoke(cli.app, ["simulate", "-h"]).output
-    assert "\n   p2pnode simulate --nodes 13 --byzantine 3 --attack equivocate --seeds 20" in simulate
+    lines = map(str.strip, simulate.splitlines())
+    assert "p2pnode simulate --nodes 13 --byzantine 3 --attack equivocate --seeds 20" in lines

@@ -19,6 +19,7 @@ from contextlib import contextmanager, suppress
 from ctypes import CDLL
 from functools import cache
 from importlib import import_module
+from io import FileIO, TextIOWrapper
 from pathlib import Path
 from types import ModuleType
 
@@ -132,6 +133,10 @@ def _take_over(environment, folder, files):
     for number, file in aside.items():
         os.dup2(file, number)
         os.close(file)
+    # The server's stream remembers that its file could seek.
+    sys.stderr = TextIOWrapper(
+        FileIO(2, "w", closefd=False), sys.stderr.encoding, sys.stderr.errors, write_through=True
+    )
     os.chdir(folder)
     os.environ.clear()
     os.environ.update(environment)

@@ -117,6 +117,7 @@ def test_best_model_and_resumed_training_are_the_networks(tmp_path):
 
 @pytest.mark.parametrize("pooled", [True, False], ids=["new network", "earlier release"])
 def test_batchnorm_that_only_the_trainer_sets_to_training_is_pooled(tmp_path, pooled):
+    pytest.importorskip("transformers", minversion=None if pooled else "5")  # which that release required
     from transformers import Trainer, TrainingArguments
 
     from p2pnode.integrations.transformers import P2PNodeCallback

@@ -207,7 +207,7 @@ async def test_messages_and_vectors_travel_both_ways(tmp_path, vectors):
             assert sorted(member.vectors) == [
                 (peer, digest_of(vector(peer)), vector(peer).tobytes()) for peer in others
             ]
-        assert a.messages[-1] == (c.me, Want(Slot(1), bytes(32)))
+        assert [message for peer, message in a.messages if peer == c.me] == [Hello(c.me), Want(Slot(1), bytes(32))]
         assert min(b.mesh.bytes_sent, b.mesh.bytes_received) > 2 * 4 * LENGTH
         for one, other in itertools.permutations(members, 2):
             sent, received = one.mesh.traffic(other.me), other.mesh.traffic(one.me)
@@ -765,7 +765,7 @@ def test_members_without_a_common_wire_version_get_no_link_and_both_sides_say_wh
 
 @asynccontextmanager
 async def relayed(genesis, passed, change=lambda data: data):
-    """The genesis with a relay at the last member's address, which records all bytes and may change them."""
+    """The genesis with a relay at the last member's address, which records each stream and may change it."""
     writers = []
 
     async def relay(reader, writer):
@@ -774,8 +774,9 @@ async def relayed(genesis, passed, change=lambda data: data):
         await asyncio.gather(pump(reader, back, change), pump(onward, writer), return_exceptions=True)
 
     async def pump(reader, writer, change=lambda data: data):
+        passed.append(stream := bytearray())
         while data := await reader.read(65536):
-            passed.extend(data)
+            stream.extend(data)
             writer.write(change(data))
         writer.close()
 
@@ -793,7 +794,7 @@ async def relayed(genesis, passed, change=lambda data: data):
 @on_both_loops
 async def test_only_vectors_travel_without_tls(tmp_path):
     genesis, homes = found_network(tmp_path, 2, vectors="plain")
-    passed = bytearray()
+    passed = []
     async with relayed(genesis, passed) as through:
         a, b = Member(through, homes[0]), Member(genesis, homes[1])
         async with running(a, b):
@@ -801,15 +802,15 @@ async def test_only_vectors_travel_without_tls(tmp_path):
             a.mesh.broadcast(Want(Slot(3), b"w" * 32))
             a.mesh.stream(None, Slot(0), digest_of(vector(0)), vector(0))
             await until(lambda: b.vectors and b.messages, "the vector and the message")
-    assert vector(0).tobytes() in bytes(passed)
-    assert b"w" * 32 not in bytes(passed)
+    assert vector(0).tobytes() in b"".join(passed)
+    assert b"w" * 32 not in b"".join(passed)
 
 
 @on_both_loops
 async def test_vector_changed_on_a_path_without_tls_closes_the_link_and_blames_no_peer(tmp_path):
     genesis, homes = found_network(tmp_path, 2, vectors="plain")
     middle = vector(0).tobytes()[5000:5016]
-    async with relayed(genesis, bytearray(), lambda data: data.replace(middle, bytes(16))) as through:
+    async with relayed(genesis, [], lambda data: data.replace(middle, bytes(16))) as through:
         a, b = Member(through, homes[0]), Member(genesis, homes[1])
         async with running(a, b):
             await linked(a, b)

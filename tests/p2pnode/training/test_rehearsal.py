@@ -199,7 +199,7 @@ def test_loss_that_fails_in_evaluation_mode_alone_is_refused_with_that_reason():
     """Inception has auxiliary outputs in training, and detectors have losses there and boxes in evaluation."""
     model = {"factory": lambda: Stateful(after=lambda net, x: (x, x) if net.training else x)}
     loss = {"loss": lambda outputs, labels: functional.cross_entropy(outputs[0], labels)}
-    with pytest.raises(ValueError, match=r"returns in evaluation mode\. Remedy: "):
+    with pytest.raises((ValueError, RuntimeError), match=r"returns in evaluation mode\. Remedy: "):  # by torch's age
         rehearse(trainer(model | loss))
 
 

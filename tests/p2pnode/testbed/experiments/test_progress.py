@@ -86,7 +86,7 @@ def test_progress_lines_outside_a_terminal(plan, monkeypatch):
     with progress.Watch(console, plan, quiet=False) as watch:
         watch.show(plan.trials, TrialStarted(0))
         watch.show(plan.trials, TrialFinished(0, learned(plan.trials[0]), None))
-    assert console.file.getvalue().splitlines() == [
+    assert console.file.getvalue().rstrip().splitlines() == [
         "0 of 16 trials, 0% of all steps",
         "1 of 16 trials, 6% of all steps",
     ]

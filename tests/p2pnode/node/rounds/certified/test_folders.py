@@ -94,6 +94,7 @@ def test_exported_folder_is_valid_until_a_weight_is_changed_swapped_dropped_or_a
 
 @pytest.mark.parametrize("bias", ["all", "lora_only"])
 def test_adapter_without_a_trained_bias_is_refused(tmp_path, bias):
+    pytest.importorskip("peft", minversion=None if bias == "all" else "0.18")  # 0.17 saves no such bias, so no folder
     folder, genesis = trained_folder(tmp_path, lambda: adapted(bias=bias))
     assert bool(verify_model(folder, genesis).absent) == (bias != "all")
     true, metadata = weights.read(file := folder / "adapter_model.safetensors")
