@@ -17,7 +17,6 @@ TABLE = "größe,kind\n" + "".join(f"{row % 7 + row / 10},{('Adélie', '帝企�
 ASCII = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
 
 OPEN_NO_TEXT = ("os.open", "_OPENER.open", "archive.open")
-NOT_SEARCHED = ROOT / "p2pnode/testbed/testnet"
 
 
 def follows_the_locale(call):
@@ -46,7 +45,7 @@ def calls_that_follow_the_locale(source):
 def test_source_names_the_encoding_of_all_text():
     sample = "p.open('rb')\np.open('w')\nopen('b.txt')\np.read_text()\nrun(c, text=True)\np.read_text(encoding='ascii')"
     assert calls_that_follow_the_locale(sample) == [2, 3, 4, 5]
-    files = [file for file in (ROOT / "p2pnode").rglob("*.py") if not file.is_relative_to(NOT_SEARCHED)]
+    files = (ROOT / "p2pnode").rglob("*.py")
     assert [f"{file}:{line}" for file in files for line in calls_that_follow_the_locale(file.read_bytes())] == []
 
 

@@ -53,6 +53,7 @@ from p2pnode.storage.run_changes import keep_inputs, paused_networks, take_up
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.spill_file import SpillFile
 from p2pnode.storage.vector_store import VectorStore
+from p2pnode.training.devices import resolve_devices, stay_on
 from p2pnode.training.learner import Learner
 from p2pnode.training.opening import Opening, joined
 from p2pnode.training.privacy import PrivateSums
@@ -244,6 +245,7 @@ def _built_in_learner(
     log: Log,
 ) -> tuple[Learner, Site, Opening | None]:
     """The trainer of a task, after a rehearsal. `begins` is told of each stage, as they may take minutes."""
+    stay_on(resolve_devices(config.device)[0])  # the user's code may name "cuda" before there is a trainer
     own = task() if callable(task) else task
     begins("builds its model and data")
     own = site_task(home, genesis, config, own, me).comparing(config.compare)

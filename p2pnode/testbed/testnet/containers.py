@@ -121,7 +121,7 @@ def _find_engine() -> tuple[str, str]:
         if shutil.which(tool) is None:
             errors.append(f"{tool} is not installed")
             continue
-        done = subprocess.run([tool, "version"], capture_output=True, text=True, check=False)
+        done = subprocess.run([tool, "version"], capture_output=True, encoding="utf-8", errors="replace", check=False)
         if done.returncode == 0:
             return tool, done.stdout
         errors.append((done.stderr.strip().splitlines() or [f"{tool} does not answer"])[-1])

@@ -89,7 +89,7 @@ class TestnetDashboard:
 
 def _stored_history(node: NodeView, since: int) -> dict[str, Any] | None:
     try:
-        history: dict[str, Any] = json.loads(node.home.history.read_text())
+        history: dict[str, Any] = json.loads(node.home.history.read_text(encoding="utf-8"))
         recent = {key: [row for row in history[key] if row["step"] >= since] for key in ("steps", "measured")}
     except (OSError, ValueError, TypeError, KeyError):
         return None

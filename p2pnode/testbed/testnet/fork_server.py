@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from p2pnode.errors import EXIT_FAILED, EXIT_SETTINGS, ConfigError, P2PNodeError
+from p2pnode.user_text import prepare_streams
 
 if TYPE_CHECKING:
     from p2pnode.training.task import Task
@@ -157,14 +158,14 @@ def _in_a_fork(work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         try:
             _become_child()
             os.dup2(2, 1)  # standard output is for reports
-            with _own_temporary_files(), os.fdopen(write, "w") as pipe:
+            with _own_temporary_files(), os.fdopen(write, "w", encoding="utf-8") as pipe:
                 json.dump(work(), pipe)
         except BaseException:
             traceback.print_exc()
         finally:
             os._exit(0)
     os.close(write)
-    with os.fdopen(read) as pipe:
+    with os.fdopen(read, encoding="utf-8") as pipe:
         answer = pipe.read()
     os.waitpid(pid, 0)
     if not answer:
@@ -180,6 +181,7 @@ def _become_node(order: dict[str, Any]) -> NoReturn:
         output = os.open(Path(order["home"]) / "output.txt", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
         for fd, target in ((os.open(os.devnull, os.O_RDONLY), 0), (output, 1), (output, 2)):
             os.dup2(fd, target)
+        prepare_streams()
         if "variables" in order:
             _prepare_script(order)
         if order.get("command") is not None:

@@ -66,7 +66,7 @@ class PerturbedTestnet(Testnet):
 
     def _create(self) -> None:
         super()._create()
-        NetworkFolder(self.plan.out).perturbations.write_text(self.perturbations.toml())
+        NetworkFolder(self.plan.out).perturbations.write_text(self.perturbations.toml(), encoding="utf-8")
 
     async def _until_finished(self) -> None:
         self._perturbing = asyncio.create_task(self._perturb())

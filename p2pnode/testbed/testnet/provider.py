@@ -69,12 +69,12 @@ class NodeView:
         Raises:
             OSError: if the node never started that server.
         """
-        return f"http://{self.status_address or self.home.admin.read_text().strip()}/{path}"
+        return f"http://{self.status_address or self.home.admin.read_text(encoding='utf-8').strip()}/{path}"
 
     def read_result(self) -> None:
         """Read `result.json`, if the node has written it."""
         if (self.result is None or self.script) and self.home.result.exists():
-            self.result = json.loads(self.home.result.read_text())
+            self.result = json.loads(self.home.result.read_text(encoding="utf-8"))
 
 
 class Provider(ABC):
@@ -165,7 +165,7 @@ def run_tool(command: Sequence[str], *, check: bool = True) -> str:
     Raises:
         TestnetFailed: if it fails and `check` is set.
     """
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    done = subprocess.run(command, capture_output=True, encoding="utf-8", errors="replace", check=False)
     if check and done.returncode != 0:
         raise TestnetFailed(f"{' '.join(command)}: {done.stderr.strip()}")
     return done.stdout

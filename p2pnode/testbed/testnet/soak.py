@@ -129,7 +129,7 @@ class Memory:
 
 def _resident_mib(pid: int) -> float | None:
     try:
-        pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
+        pages = int(Path(f"/proc/{pid}/statm").read_text(encoding="utf-8").split()[1])
     except (OSError, ValueError):  # the process has just ended
         return None
     return pages * resource.getpagesize() / 2**20

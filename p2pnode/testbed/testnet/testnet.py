@@ -174,7 +174,7 @@ class Testnet:
             from p2pnode.testbed.testnet.pooling import worth_joining  # imports torch
 
             summary["joining"] = await worth_joining(compared)
-        NetworkFolder(self.plan.out).summary.write_text(dump_json(summary, indent=2) + "\n")
+        NetworkFolder(self.plan.out).summary.write_text(dump_json(summary, indent=2) + "\n", encoding="utf-8")
         return summary
 
     def _create(self) -> None:
@@ -455,10 +455,12 @@ def archive_previous_run(folder: Path) -> None:
 
 def _why_failed(home: Home) -> str:
     """The reason in the node's log, or the last line of its output if it ended before it could log one."""
-    records = home.log.read_text().splitlines() if home.log.exists() else []
+    records = home.log.read_text(encoding="utf-8").splitlines() if home.log.exists() else []
     if records and records[-1].endswith("}") and (reason := json.loads(records[-1]).get("reason")):
         return f"{reason} (more in {home.log})"
-    if home.output.exists() and (lines := home.output.read_text().strip().splitlines()):
+    if home.output.exists() and (
+        lines := home.output.read_text(encoding="utf-8", errors="replace").strip().splitlines()
+    ):
         return f"{lines[-1]} (more in {home.output})"
     return f"{home.path} has no output"
 
@@ -492,7 +494,9 @@ def _attacker_row(name: str, honest: list[NodeView], recipe: Recipe) -> dict[str
     exchanges = [one["steps"] if recipe.consensus else one["aggregated"].get(one["name"], 0) for one in results]
     shares = []
     for node in honest:
-        history = json.loads(node.home.history.read_text()) if node.home.history.exists() else {"steps": []}
+        history = (
+            json.loads(node.home.history.read_text(encoding="utf-8")) if node.home.history.exists() else {"steps": []}
+        )
         if name not in history.get("members", ()):  # the others have expelled it
             continue
         views = [view for step in history["steps"] for view in step["exchanges"] if view and view["looked"]]
