@@ -129,7 +129,7 @@ def test_relay_serves_with_only_its_own_libraries(tmp_path):
             relay.kill()
 
 
-@pytest.mark.parametrize("name", ["plan", "simulate"])
+@pytest.mark.parametrize("name", ["plan", "simulate", "testnet"])
 def test_command_that_lacks_a_library_names_it_and_the_remedy(tmp_path, name):
     done = subprocess.run(as_installed_for_a_relay(name), cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == EXIT_SETTINGS

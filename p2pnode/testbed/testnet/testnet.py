@@ -14,6 +14,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
+from importlib.util import find_spec
 from itertools import cycle
 from pathlib import Path
 from typing import Any
@@ -148,6 +149,8 @@ class Testnet:
             TestnetFailed: if honest nodes failed or stalled.
             ConfigError: if a setting or a data file is wrong, or no theorem covers the recipe.
         """
+        if self.plan.provider.preloads and not self.plan.script and find_spec("torch") is None:
+            raise ModuleNotFoundError("No module named 'torch'", name="torch")  # before the fork server crashes on it
         async with AsyncExitStack() as running:
             if self.plan.relay:
                 self._relay = await running.enter_async_context(relaying(self.plan.provider.host, self.plan.nodes))
