@@ -19,7 +19,7 @@ x-node: &node
   <<: *confined
   pull_policy: never # `founder` builds it
   stop_grace_period: 60s
-  environment: {OMP_NUM_THREADS: "1"} # the nodes share one machine, where idle threads of torch would take its cores
+  environment: {OMP_NUM_THREADS: "1"} # the nodes share one machine
   networks: [members]
   depends_on:
     founder: &finished {condition: service_completed_successfully}

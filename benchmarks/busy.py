@@ -18,6 +18,8 @@ from benchmarks.app import AsJson, BenchFailed, Repeats, app, report, tracked
 
 _ROWS = 900
 
+_ATTACKED = "--nodes 4 --attack ipm=10 --alpha 0.5 --steps 30"
+
 
 @dataclass(frozen=True, slots=True)
 class Row:
@@ -32,19 +34,21 @@ class Row:
 @app.command("busy")
 def busy(
     processes: Annotated[int, typer.Option(min=1, help="Busy processes beside the testnet.")] = 4,
+    script: Annotated[Path, typer.Option(help="A script that calls `attach`.")] = Path("examples/own_loop.py"),
     repeats: Repeats = None,
     as_json: AsJson = False,
 ) -> None:
-    """Time the default testnet and networks of tables on the idle machine, and beside busy processes."""
+    """Time the default testnet, a script and tables on the idle machine, and beside busy processes."""
     with TemporaryDirectory() as name:
         tables = [f"--table={_table(Path(name), seed)}" for seed in range(4)]
         networks = {
             "default": [],
+            "script": [*_ATTACKED.split(), "--", sys.executable, str(script)],
             "one table": [tables[0], "--target=y"],
             "four tables": [*tables, "--target=y"],
         }
         rows = (
-            _measure(one, [*networks[one], f"--out={name}/run"], processes, repeats or 3)
+            _measure(one, [f"--out={name}/run", *networks[one]], processes, repeats or 3)
             for one in tracked([*networks])
         )
         report(rows, as_json, f"Testnets beside {processes} busy processes")

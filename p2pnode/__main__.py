@@ -2,6 +2,7 @@
 
 import sys
 import time
+import traceback
 
 from p2pnode.config.threads import prepare_libraries
 from p2pnode.errors import EXIT_INTERRUPTED, EXIT_SETTINGS
@@ -21,8 +22,9 @@ def main() -> None:
         sys.exit(EXIT_INTERRUPTED)
     except ModuleNotFoundError as error:
         library = error.name or ""
-        if not library or "." in library:  # an installed library lacks a module: a bug, or a wrong version
-            raise
+        *_, (importer, _) = traceback.walk_tb(error.__traceback__)
+        if not library or "." in library or not importer.f_globals["__name__"].startswith("p2pnode."):
+            raise  # a wrong version of a library, or an import of the user's code
         # Plain text, since rich may be the missing library.
         print(
             f"refused this command needs the library {library}, which is not installed. Remedy: run "

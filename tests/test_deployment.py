@@ -136,6 +136,12 @@ def test_command_that_lacks_a_library_names_it_and_the_remedy(tmp_path, name):
     assert re.fullmatch(r"refused this command needs the library \w+, .* Remedy: run `pip install \.`.*\n", done.stderr)
 
 
+def test_library_that_the_users_code_lacks_keeps_its_traceback(monkeypatch):
+    monkeypatch.setattr("p2pnode.cli.run", lambda _: exec("import no_such_library", {"__name__": "own_rule"}))
+    with pytest.raises(ModuleNotFoundError, match="no_such_library"):
+        entry.main()
+
+
 def test_missing_module_of_an_installed_package_keeps_its_traceback(monkeypatch):
     monkeypatch.setitem(sys.modules, "p2pnode.cli.completion", None)
     with pytest.raises(ModuleNotFoundError, match=r"p2pnode\.cli\.completion"):

@@ -30,6 +30,8 @@ from p2pnode.user_text import prepare_streams
 
 __all__ = ["app", "run"]
 
+_UTF8 = "Remedy: set PYTHONUTF8=1, or use a UTF-8 locale"
+
 app = typer.Typer(
     cls=PanelledGroup,
     help="Decentralized machine learning that tolerates Byzantine nodes.",
@@ -82,10 +84,12 @@ def run(began: float) -> None:
         if (encoding := sys.getfilesystemencoding()) == "utf-8":
             raise
         cause = f"{error.object[:500]}: this locale's {encoding} cannot spell it"  # paths have the locale's encoding
-        print_status("[bold red]refused[/]", f"{cause}. Remedy: set PYTHONUTF8=1, or use a UTF-8 locale")
+        print_status("[bold red]refused[/]", f"{cause}. {_UTF8}")
         sys.exit(EXIT_SETTINGS)
     except ConfigError as error:
         print_status("[bold red]refused[/]", error)
+        if (encoding := sys.getfilesystemencoding()) == "ascii" and not "".join(sys.argv).isascii():
+            print_status("[yellow]note[/]", f"this locale's {encoding} cannot spell an argument. {_UTF8}")
         sys.exit(EXIT_SETTINGS)
     except P2PNodeError as error:
         print_status("[bold red]failed[/]", error)

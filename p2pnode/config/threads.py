@@ -39,7 +39,13 @@ def threads_for(genesis: "Genesis | None" = None, nodes: int = 1) -> int:
         schema = genesis.training.data
         if genesis.training.task == "digits" or (schema is not None and schema.target is not None):
             return 1
-    return _of_the_user() or max(1, usable_cores() // nodes)
+    share = max(1, usable_cores() // nodes)
+    return min(share, _of_the_user() or share)
+
+
+def script_threads(nodes: int) -> int:
+    """The threads for each of so many scripts on this machine. A script gets the user's number, as it would alone."""
+    return _of_the_user() or threads_for(nodes=nodes)
 
 
 def _of_the_user() -> int:

@@ -1,6 +1,6 @@
 """The environment variables by which commands instruct a training script. Standard library only."""
 
-from p2pnode.config.threads import THREADS, threads_for
+from p2pnode.config.threads import THREADS, script_threads
 
 HOME = "P2PNODE_HOME"
 """The node's folder."""
@@ -26,7 +26,7 @@ PROBE = "P2PNODE_PROBE"
 
 def of_shared_machine(nodes: int) -> dict[str, str]:
     """The variable that gives each of so many scripts its part of the cores, unless the user has set it."""
-    return {THREADS: str(threads_for(nodes=nodes))}
+    return {THREADS: str(script_threads(nodes))}
 
 
 def of_shard(index: int, nodes: int, seed: int, alpha: float | None) -> dict[str, str]:

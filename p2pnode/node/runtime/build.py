@@ -12,6 +12,7 @@ from typing import Any, Protocol, TypeAlias, runtime_checkable
 import torch
 
 from p2pnode.config import batch_signatures
+from p2pnode.config.cores import usable_cores
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home, load_genesis, load_member
 from p2pnode.config.keys import PassphrasePrompt, SignatureVerifier, VerificationCache, no_passphrase
@@ -125,10 +126,7 @@ def build_node(
     me, key = load_member(home, genesis, config.name, ask)
     recipe = genesis.resolved_recipe
     require_own_local_steps(config.local_steps, recipe)
-    if config.threads:
-        torch.set_num_threads(config.threads)
-    elif learner is None and (threads := threads_for(genesis)) < torch.get_num_threads():  # a script keeps its own
-        torch.set_num_threads(threads)
+    _choose_threads(config, genesis, log, of_a_script=learner is not None)
 
     report = _UnusableFiles(home, log)
     # The vectors that a killed process left are durable before the signer gives up the reservation of their steps.
@@ -215,6 +213,18 @@ def build_node(
     )
     node.site = site
     return node
+
+
+def _choose_threads(config: NodeConfig, genesis: Genesis, log: Log, *, of_a_script: bool) -> None:
+    """Without a setting, torch gets no more threads than it has, and a script keeps its own."""
+    present = torch.get_num_threads()
+    if config.threads:
+        torch.set_num_threads(config.threads)
+    elif not of_a_script and (threads := threads_for(genesis)) < present:
+        torch.set_num_threads(threads)
+    elif (cores := usable_cores()) < present:
+        reason = f"torch has {present} threads, and this process may use {cores} cores, so they wait for each other"
+        log.warning("not as set up", reason=f"{reason}. Remedy: set OMP_NUM_THREADS={cores}")
 
 
 def open_run(home: Home, config: NodeConfig, log: Log) -> Genesis:

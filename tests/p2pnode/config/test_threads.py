@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from p2pnode.config import threads
-from p2pnode.config.threads import THREADS, prepare_libraries, threads_for
+from p2pnode.config.threads import THREADS, prepare_libraries, script_threads, threads_for
 from tests.loopback import found_network
 
 
@@ -21,14 +21,14 @@ def quota_of_eight(monkeypatch):
 
 @pytest.mark.parametrize(
     ("variable", "nodes", "expected"),
-    [(None, 1, 8), (None, 3, 2), (None, 9, 1), ("3", 1, 3), ("5", 4, 5), (" 3,2", 1, 3)]
-    + [(ignored, 2, 4) for ignored in ("", "0", "-1", "all", "²")],
+    [(None, 1, (8, 8)), (None, 3, (2, 2)), (None, 9, (1, 1)), ("3", 1, (3, 3)), ("5", 4, (2, 5)), (" 3,2", 1, (3, 3))]
+    + [(ignored, 2, (4, 4)) for ignored in ("", "0", "-1", "all", "²")],
 )
-def test_variable_wins_over_the_share_of_the_quota(quota_of_eight, variable, nodes, expected):
+def test_variable_limits_a_node_and_sets_a_scripts_threads(quota_of_eight, variable, nodes, expected):
     os.environ.update({} if variable is None else {THREADS: variable})
-    assert threads_for(nodes=nodes) == expected
+    assert (threads_for(nodes=nodes), script_threads(nodes)) == expected
     prepare_libraries()
-    assert threads_for(nodes=nodes) == expected
+    assert (threads_for(nodes=nodes), script_threads(nodes)) == expected
     assert os.environ[THREADS] == ("8" if variable is None else variable)
 
 

@@ -11,6 +11,7 @@ from p2pnode.storage.checkpoint import Checkpoint, Outbox, save_checkpoint
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.vectors import digest_of
 from tests.loopback import found_network
+from tests.loops import Loop, a_model, homes_for, warnings_of
 from tests.running_nodes import make
 
 
@@ -136,3 +137,13 @@ def test_setting_wins_and_else_torch_gets_no_more_threads_than_it_had(tmp_path, 
     monkeypatch.setattr("torch.set_num_threads", threads.append)
     make(home)
     assert threads[-1] == expected
+
+
+def test_script_keeps_its_threads_and_learns_of_a_smaller_quota(tmp_path, monkeypatch):
+    (home,) = homes_for(model := a_model(), tmp_path, rounds=1)
+    home.config.write_text(home.config.read_text().replace("threads = 1", ""))
+    monkeypatch.setattr("p2pnode.node.runtime.build.usable_cores", lambda: 1)
+    monkeypatch.setattr("torch.get_num_threads", lambda: 4)
+    monkeypatch.setattr("torch.set_num_threads", pytest.fail)
+    Loop(model).run(home)
+    assert sum(one.endswith("Remedy: set OMP_NUM_THREADS=1") for one in warnings_of(home)) == 1
