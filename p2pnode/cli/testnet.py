@@ -101,7 +101,9 @@ class Machines:
 class Perturbing:
     """Which faults to inject."""
 
-    perturb: Annotated[str | None, typer.Option(help="Inject the faults listed in this file, or random ones.")] = None
+    perturb: Annotated[
+        str | None, typer.Option(help="Inject the faults listed in this file, or random ones; random=N draws N.")
+    ] = None
     perturb_seed: Annotated[int | None, typer.Option(help="Seed of --perturb random; default: --seed.")] = None
 
 
@@ -279,15 +281,24 @@ def _perturbations(plan: "TestnetConfig", perturbing: Perturbing, engine: str) -
     from p2pnode.testbed.testnet.perturbed_testnet import topology
 
     perturb, seed = perturbing.perturb, perturbing.perturb_seed
-    if seed is not None and perturb != RANDOM:
+    source, counted, count = (perturb or "").partition("=")
+    if seed is not None and source != RANDOM:
         raise ConfigError(f"--perturb-seed {seed}: no random faults. Remedy: add --perturb random, or leave it out")
     if perturb is None:
         return None
     net = topology(plan, one_of("engine", engine, ENGINES))
-    if perturb != RANDOM:
+    if source != RANDOM:
         return Perturbations.load(Path(perturb)).checked(net, perturb)
-    drawn = draw(seed if seed is not None else plan.values["seed"], net)
-    print_status("[yellow]faults[/]", f"as in {NetworkFolder(plan.out).perturbations}:\n{drawn.toml()}")
+    if counted and not (count.isdecimal() and int(count)):
+        raise ConfigError(f"--perturb {perturb}: no number of faults. Remedy: choose 1 or more, as random=20")
+    if plan.values.get("stop_after"):
+        raise ConfigError(
+            f"--perturb {perturb}: --stop-after may end the network before the faults begin. "
+            "Remedy: leave --stop-after out; --keep-best also keeps the best round"
+        )
+    drawn = draw(seed if seed is not None else plan.values["seed"], net, int(count) if counted else None)
+    listed = "" if counted else f":\n{drawn.toml()}"
+    print_status("[yellow]faults[/]", f"as in {NetworkFolder(plan.out).perturbations}{listed}")
     return drawn
 
 

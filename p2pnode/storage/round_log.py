@@ -14,6 +14,7 @@ import threading
 import zlib
 from collections import deque
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
@@ -56,6 +57,15 @@ class Record(NamedTuple):
     slot: Slot
     digest: Digest
     data: NDArray[np.uint8]
+
+
+class Head(NamedTuple):
+    """A record without its bytes. `network` is in hex."""
+
+    network: str
+    kind: int
+    slot: Slot
+    digest: Digest
 
 
 @dataclass(slots=True)
@@ -228,10 +238,8 @@ class RoundLog(RecordFile):
         size, mark = path.stat().st_size, file.readline(2 * len(_MARK))
         FORMAT.refuse_newer_mark(mark, path)
         found = self._files[first] = _File(len(mark) if mark in _MARKS else 0)
-        while found.size and len(fields := file.read(_FIELDS.size)) == _FIELDS.size:
-            kind, step, exchange, length, digest = _FIELDS.unpack(fields)
-            if file.read(_CHECKSUM_BYTES) != _checksum(fields) or length > size - file.tell():
-                break
+        while found.size and (fields := _next_fields(file, size)):
+            kind, step, exchange, length, digest = fields
             data = np.fromfile(file, np.uint8, length)
             found.size = file.tell()
             if digest_of(data) == digest and first <= step < first + FILE_STEPS:
@@ -244,6 +252,34 @@ class RoundLog(RecordFile):
 
     def _path(self, first: int) -> Path:
         return self.path / f"{first:020}-{self._network}"
+
+
+def log_files(folder: Path) -> list[Path]:
+    """The files of a log, in the order of their steps."""
+    return sorted(path for path in folder.glob("*") if _NAME.fullmatch(path.name))
+
+
+def read_heads(folder: Path) -> Iterator[Head]:
+    """The complete records of a log, the latest first. It changes nothing, so the log's node may run."""
+    for path in reversed(log_files(folder)):
+        heads = []
+        with suppress(FileNotFoundError), path.open("rb") as file:  # the node may have just forgotten it
+            size = os.fstat(file.fileno()).st_size
+            file.readline(2 * len(_MARK))
+            while fields := _next_fields(file, size):
+                kind, step, exchange, length, digest = fields
+                heads.append(Head(path.name.partition("-")[2], kind, Slot(step, exchange), digest))
+                file.seek(length, os.SEEK_CUR)
+        yield from reversed(heads)
+
+
+def _next_fields(file: BinaryIO, size: int) -> tuple[int, int, int, int, Digest] | None:
+    """Read a head. None if it is damaged, or its record ends beyond `size`."""
+    fields = file.read(_FIELDS.size)
+    if len(fields) < _FIELDS.size or file.read(_CHECKSUM_BYTES) != _checksum(fields):
+        return None
+    kind, step, exchange, length, digest = _FIELDS.unpack(fields)
+    return (kind, step, exchange, length, digest) if length <= size - file.tell() else None
 
 
 def _read(path: Path, place: _Place, digest: Digest) -> NDArray[np.uint8]:

@@ -1,12 +1,17 @@
 """`p2pnode testnet --perturb FILE` injects every fault into real processes, and its summary has the outcomes."""
 
+import asyncio
 import json
 import subprocess
 import sys
+import time
 
 from p2pnode.config.home import NetworkFolder
+from p2pnode.storage.round_log import log_files
 from p2pnode.testbed.testnet import netns
 from p2pnode.testbed.testnet.perturbations import Perturbation, Perturbations
+from p2pnode.testbed.testnet.perturbed_testnet import PerturbedTestnet
+from p2pnode.testbed.testnet.testnet import TestnetConfig
 
 NAMES = tuple(f"node{i}" for i in range(5))
 
@@ -63,3 +68,36 @@ def test_nodes_recover_from_every_fault_in_the_file(tmp_path, warm):
     ]
     assert [len(each) for each in starts] == [3, 3, 2, 4, 3]
     assert any(each[-1]["model_step"] >= CHECKPOINT for each in starts), "one that catches up may skip it"
+
+
+class Forgetful(PerturbedTestnet):
+    """Its node3 loses its latest rounds in each restart."""
+
+    def _start(self, node):
+        if node.name == "node3" and (files := log_files(node.home.rounds)):
+            files[-1].unlink()
+        super()._start(node)
+
+
+def test_consensus_certifies_one_model_after_faults_and_forgotten_rounds_are_noticed(tmp_path, warm):
+    """Each fault leaves no quorum, so few rounds pass while it lasts."""
+    faults = (
+        Perturbation(kind="power-cut", nodes=NAMES[:3], at_step=2, for_s=0.0),
+        Perturbation(kind="full", nodes=("node0", "node4"), at_s=0.0, for_s=0.0),
+        Perturbation(kind="kill", nodes=("node2", "node3"), at_s=0.0, for_s=0.0),
+    )
+    values = {
+        "seed": 0,
+        "f": 1,
+        "keep_best": True,
+        "recipe": {"name": "consensus", "secure_aggregation": True, "overlap": True, "local_steps": 2},
+        "training": {"task": "digits", "steps": 28, "local_batch": 16, "momentum": 0.9, "lr": 0.1},
+    }
+    plan = TestnetConfig(tmp_path / "net", values, len(NAMES), 0, (), None, RECOVER_S, relay=True)
+    planned = Perturbations(recover_s=RECOVER_S, perturbation=faults)
+    summary = asyncio.run(Forgetful(plan, time.time(), lambda nodes: None, planned, lambda line: None).run())
+    assert any(failure.endswith("stored updates") for failure in summary["failures"])
+    assert all(failure.startswith("kill of node2, node3: node3 restarted with") for failure in summary["failures"])
+    assert all(node["certified"] for node in summary["honest"])
+    assert len({node["model_file"] for node in summary["honest"]}) == 1
+    assert len({(tmp_path / "net" / name / "model.safetensors").read_bytes() for name in NAMES}) == 1

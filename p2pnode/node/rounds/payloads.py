@@ -199,6 +199,17 @@ def recover(log: Records) -> Kept:
     return Kept(updates, own, votes, certificate, summed=summed, pieces=pieces)
 
 
+def counts(kept: Kept) -> dict[str, int]:
+    """How much a node has recovered, for its log. Votes count once for each round, and so does the certificate."""
+    return {
+        "proposals": len(kept.own),
+        "updates": sum(map(len, kept.updates.values())),
+        "votes": len(kept.votes) + (kept.certificate is not None),
+        "sums": len(kept.summed),
+        "pieces": sum(map(len, kept.pieces.values())),
+    }
+
+
 def own_update(slot: Slot, base: Digest, update: Payload) -> Record:
     """The node's update as it is stored and sent."""
     data = np.concatenate([np.frombuffer(base, np.uint8), update])

@@ -28,7 +28,7 @@ from p2pnode.node.assembly import CoreStart, RoundsStart, assemble
 from p2pnode.node.events import Action
 from p2pnode.node.membership.decisions import latest_genesis, load_memory
 from p2pnode.node.rounds.masked.member import MaskingMember
-from p2pnode.node.rounds.payloads import CorruptsRounds, recover
+from p2pnode.node.rounds.payloads import CorruptsRounds, counts, recover
 from p2pnode.node.rounds.round_worker import RoundWorker
 from p2pnode.node.rounds.scores.examiner import Examiner
 from p2pnode.node.runtime.driver import Driver, Shell
@@ -184,6 +184,8 @@ def build_node(
     faults = FaultLog(home, genesis, config, verify, log)
     changes = load_memory(home, genesis.network, signer)
     kept = replace(kept, unsigned=signer.unsigned_steps.get(genesis.network, 0))
+    if any((recovered := counts(kept)).values()):
+        log.info("rounds recovered", **recovered)
     start = _core_start(genesis, config, me, vectors, resumed, kept, faults, changes)
     sign_batch = _batch_signing(signer, phases) if batch_signatures.enabled_for(genesis.committee.n) else None
     partials: PartialTransfers[Any] = PartialTransfers(None if rounds is None else rounds.folders)

@@ -127,6 +127,12 @@ class NetnsProvider(ProcessProvider):
     def heal(self, *groups: Sequence[int]) -> None:
         self._block("del", groups)
 
+    def unplug(self, position: int) -> None:
+        run_tool(["ip", "link", "set", self._port(position), "nomaster"])
+
+    def plug(self, position: int) -> None:
+        run_tool(["ip", "link", "set", self._port(position), "master", self._bridge])
+
     def slow(self, position: int, megabits: float | None) -> None:
         discipline = self._discipline(megabits or self._megabits)
         for namespace, device in (["-n", self.namespace(position)], "eth0"), ([], self._port(position)):

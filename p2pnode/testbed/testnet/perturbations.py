@@ -22,7 +22,9 @@ Names: TypeAlias = Annotated[tuple[str, ...], Field(min_length=1, strict=False)]
 Seconds: TypeAlias = Annotated[float, Field(ge=0, le=86400)]
 
 RANDOM = "random"
-"""Selects random perturbations instead of a file."""
+"""Selects random perturbations instead of a file. `random=N` draws N of them."""
+
+_DAY_S = 86400.0
 
 RECOVER_S = 10.0
 """Default limit in seconds until every healthy node must step again."""
@@ -52,7 +54,8 @@ class Perturbation(Settings):
         kind: `kill`, `restart` and `pause` send SIGKILL, SIGTERM and SIGSTOP. `power-cut` is `kill`, and loses which
             signatures the disk had not yet made durable. `full` fills the disk. `liar` restarts the nodes as Byzantine
             nodes. `disconnect` cuts each off from every peer, `partition` from the nodes that are not listed, `slow`
-            limits their links: these need `--engine netns`.
+            limits their links: these need `--engine netns`. With `--relay`, the first two cut the nodes off from the
+            relay.
         nodes: names of the nodes; one side of a partition.
         at_step: start when every healthy node has reached this step. Give either this or `at_s`.
         at_s: start this many seconds after the first step.
@@ -115,7 +118,10 @@ class Perturbations(Settings):
 
 @dataclass(frozen=True, slots=True)
 class TestnetTopology:
-    """The network that the faults are injected into. Its `engine` supports the kinds in `faults`."""
+    """The network that the faults are injected into. Its `engine` supports the kinds in `faults`.
+
+    Each step may wait `patience_s` for a member that the fault has slowed.
+    """
 
     honest: tuple[str, ...]
     byzantine: tuple[str, ...]
@@ -123,6 +129,7 @@ class TestnetTopology:
     steps: int
     engine: str
     faults: tuple[Kind, ...]
+    patience_s: float = 0.0
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -130,15 +137,19 @@ class TestnetTopology:
 
 
 def draw(seed: int, net: TestnetTopology, count: int | None = None) -> Perturbations:
-    """Draw random perturbations that fit the network. Equal arguments give equal results."""
+    """Draw random perturbations that fit the network. Equal arguments give equal results.
+
+    No kind repeats while another possible one is still missing.
+    """
     chance = random.Random(f"perturb {seed}")
     count = min(count or chance.randint(*DRAWN), max(1, net.steps - 1))
     moments = sorted(chance.sample(range(1, max(2, count + 1, int(DRAWN_SHARE * net.steps))), count))
     healthy = list(net.honest)
-    drawn = []
+    drawn: list[Perturbation] = []
     for moment in moments:
         spare = min(net.f - len(net.names) + len(healthy), len(healthy) - 1)
-        kind = chance.choice([kind for kind in net.faults if _possible(kind, len(net.names), spare)])
+        possible = [kind for kind in net.faults if _possible(kind, len(net.names), spare)]
+        kind = chance.choice([kind for kind in possible if all(one.kind != kind for one in drawn)] or possible)
         if kind == "partition":
             nodes = tuple(sorted(chance.sample(net.names, chance.randint(1, len(net.names) - 1))))
         elif kind in ("kill", "power-cut") and chance.random() < ALL_KILLED:
@@ -150,7 +161,8 @@ def draw(seed: int, net: TestnetTopology, count: int | None = None) -> Perturbat
         for_s = None if kind == "liar" else round(chance.uniform(*DRAWN_S), 1)
         megabits = round(chance.uniform(*DRAWN_MEGABITS), 1) if kind == "slow" else None
         drawn.append(Perturbation(kind=kind, nodes=nodes, at_step=moment, for_s=for_s, megabits=megabits))
-    return Perturbations(recover_s=RECOVER_S, perturbation=tuple(drawn))
+    recover_s = min(RECOVER_S + 2 * net.patience_s, _DAY_S)  # a recovery is two steps
+    return Perturbations(recover_s=recover_s, perturbation=tuple(drawn))
 
 
 def _possible(kind: Kind, nodes: int, spare: int) -> bool:
@@ -177,8 +189,7 @@ def _mistakes(one: Perturbation, net: TestnetTopology, byzantine: set[str]) -> I
     if (one.kind == "slow") != (one.megabits is not None):
         yield "megabits", "only kind slow has a rate, and it needs one. Remedy: write it there, or leave it out here"
     if one.kind not in net.faults:
-        remedy = "leave out --relay" if net.engine == "netns" and "slow" in net.faults else "use --engine netns"
-        yield "kind", f"--engine {net.engine} cannot inject {one.kind}. Remedy: {remedy}"
+        yield "kind", f"--engine {net.engine} cannot inject {one.kind}. Remedy: use --engine netns"
     if one.kind == "partition" and len(one.nodes) == len(net.names):
         yield "nodes", "the other side is empty. Remedy: list the nodes of one side only"
     if one.kind == "liar" and (count := len(byzantine | set(one.nodes))) > net.f:
@@ -230,7 +241,7 @@ def verdict(
 
     Args:
         recovered: the recovery from each perturbation that ran, in order.
-        accused: the accused node of each evidence file.
+        accused: nodes against which an honest one has evidence, or has logged a fault.
         byzantine: nodes that were Byzantine at any time.
         disagreement: distance of the healthy nodes' final models, relative to their norm.
     """
@@ -242,7 +253,7 @@ def verdict(
             failures.append(f"{one}: {', '.join(outcome.split.stepped)} stepped without a quorum")
         failures += [f"{one}: {sentence}" for sentence in outcome.lost]
     for one in planned.perturbation[len(recovered) :][:1]:
-        failures.append(f"{one}: the network finished before it started. Remedy: choose more --steps")
+        failures.append(f"{one}: the network finished before it started. Remedy: start it earlier, or train longer")
     if any(outcome.split is not None for outcome in recovered) and disagreement > DIVERGED:
         failures.append(f"the nodes' models diverged: they disagree by {disagreement:.4f}")
     return failures + [f"{name} is accused, and was honest" for name in sorted(set(accused) - set(byzantine))]

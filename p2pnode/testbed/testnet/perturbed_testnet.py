@@ -1,21 +1,17 @@
 """A testnet with injected faults: injects each, ends it, and measures how long the healthy nodes take to resume."""
 
 import asyncio
-import json
-import os
 import random
 import signal
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, replace
-from itertools import zip_longest
+from itertools import chain, zip_longest
 from typing import Any
 
-from p2pnode.config.home import Home, NetworkFolder
+from p2pnode.config.home import NetworkFolder
 from p2pnode.errors import EXIT_FAILED, EXIT_GOOD
-from p2pnode.monitoring.log import read_log
-from p2pnode.storage.checkpoint import load_checkpoint
 from p2pnode.testbed.testnet.containers import ContainerProvider
 from p2pnode.testbed.testnet.netns import NetnsProvider
 from p2pnode.testbed.testnet.perturbations import (
@@ -28,8 +24,8 @@ from p2pnode.testbed.testnet.perturbations import (
 )
 from p2pnode.testbed.testnet.processes import ProcessProvider
 from p2pnode.testbed.testnet.provider import NodeView, TestnetFailed
+from p2pnode.testbed.testnet.stored_state import StoredState, blamed, last_proposed_step, lose_unflushed
 from p2pnode.testbed.testnet.testnet import Testnet, TestnetConfig, Watcher
-from p2pnode.vectors import digest_of
 
 POLL_S = 0.1
 
@@ -116,8 +112,7 @@ class PerturbedTestnet(Testnet):
         stored = await self._restart(nodes, one)
         recovery = await self._until_stepped(self.perturbations.recover_s)
         restarted = [node for node in nodes if node.honest and node.name not in recovery.missing]
-        losses = [_loss(node.home, *stored[node.name]) for node in restarted]
-        return replace(recovery, lost=tuple(filter(None, losses)))
+        return replace(recovery, lost=tuple(loss for node in restarted for loss in stored[node.name].losses()))
 
     async def _disturb(self, nodes: Sequence[NodeView], one: Perturbation) -> Split | None:
         """Pause nodes or disturb their links."""
@@ -138,21 +133,32 @@ class PerturbedTestnet(Testnet):
     async def _split(self, nodes: Sequence[NodeView], one: Perturbation) -> Split:
         assert self.genesis is not None
         others = [node for node in self.nodes if node not in nodes]
-        parts = [nodes, others] if one.kind == "partition" else [*([node] for node in nodes), others]
-        groups = [[self.nodes.index(node) for node in part] for part in parts]
-        self.plan.provider.partition(*groups)
-        # Messages sent before the cut may complete the current step, but not the one after it.
-        furthest = max(last_proposed_step(node.home) for node in self.nodes)
-        await asyncio.sleep(one.for_s or 0.0)
+        linked = one.kind == "partition" and not self.plan.relay  # the relay is on the side of the others
+        parts = [nodes, others] if linked else [*([node] for node in nodes), others]
         recipe = self.genesis.resolved_recipe
         quorum = min(exchange.quorum(recipe.exchanging(self.genesis.committee)) for exchange in recipe.exchanges)
         stuck = [node for part in parts if len(part) < quorum for node in part if node.honest]
-        stepped = tuple(node.name for node in stuck if last_proposed_step(node.home) > furthest + 1)
-        self.plan.provider.heal(*groups)
+        with self._cut([[self.nodes.index(node) for node in part] for part in parts]):
+            # Messages sent before the cut may complete the current step, but not the one after it.
+            furthest = max(last_proposed_step(node.home) for node in self.nodes)
+            await asyncio.sleep(one.for_s or 0.0)
+            stepped = tuple(node.name for node in stuck if last_proposed_step(node.home) > furthest + 1)
         return Split(tuple(map(len, parts)), quorum, stepped)
 
-    async def _restart(self, nodes: Sequence[NodeView], one: Perturbation) -> dict[str, tuple[int, str | None]]:
-        """End nodes and start them again. Returns what each had stored, as for `_loss`."""
+    def _cut(self, groups: Sequence[Sequence[int]]) -> ExitStack:
+        """Separate the groups until the stack closes. Only the last one still reaches a relay."""
+        provider, end = self.plan.provider, ExitStack()
+        if self.plan.relay:
+            for position in chain(*groups[:-1]):
+                provider.unplug(position)
+                end.callback(provider.plug, position)
+        else:
+            provider.partition(*groups)
+            end.callback(provider.heal, *groups)
+        return end
+
+    async def _restart(self, nodes: Sequence[NodeView], one: Perturbation) -> dict[str, StoredState]:
+        """End nodes and start them again. Returns what each had stored."""
         assert self.genesis is not None
         self._down = one.nodes
         for node in nodes:
@@ -167,9 +173,9 @@ class PerturbedTestnet(Testnet):
                 raise TestnetFailed(
                     f"{node.name} ended with exit code {node.exit}, not {_EXITS[one.kind]}: see {node.home.path}"
                 )
-            if one.kind == "power-cut":
-                lose_unflushed(node.home, random.randrange(1, _RECORD_BYTES))
-        stored = {node.name: _stored(node.home, self.genesis.network) for node in nodes}
+        stored = {node.name: StoredState.of(node.home, self.genesis.network) for node in nodes}
+        for node in nodes if one.kind == "power-cut" else ():
+            lose_unflushed(node.home, random.randrange(1, _RECORD_BYTES))
         await asyncio.sleep(one.for_s or 0.0)
         for node in nodes:
             node.exit = None
@@ -180,7 +186,7 @@ class PerturbedTestnet(Testnet):
     async def _until_stepped(self, limit_s: float) -> Recovery:
         """Wait until one node took a step that no node had taken, and every healthy node one that it had not.
 
-        The files in the outbox show this without asking a node that may hang. A node that proposed in a step may train
+        The files in the homes show this without asking a node that may hang. A node that proposed in a step may train
         the next one already; a proposal two steps later proves a new step.
         """
         before = {node.name: last_proposed_step(node.home) for node in self.honest}
@@ -212,6 +218,7 @@ class PerturbedTestnet(Testnet):
         planned = self.perturbations
         byzantine = [node.name for node in self.nodes if not node.honest]
         accused = [row["accused"] for row in summary["evidence"]]
+        accused += [name for node in self.honest for name in blamed(node.home)]
         return summary | {
             "recover_s": planned.recover_s,
             "perturbations": [
@@ -224,46 +231,17 @@ class PerturbedTestnet(Testnet):
 
 
 def topology(plan: TestnetConfig, engine: str) -> TestnetTopology:
-    """The network that a plan describes, with the faults that the engine can inject."""
-    names = tuple(f"node{i}" for i in range(plan.nodes))
-    honest, steps = plan.nodes - plan.byzantine, plan.values["training"]["steps"]
-    faults = _PROVIDERS[engine].faults
-    if plan.relay:  # these drop packets between nodes, and relayed ones exchange none
-        faults = tuple(kind for kind in faults if kind not in ("disconnect", "partition"))
-    return TestnetTopology(names[:honest], names[honest:], plan.values["f"], steps, engine, faults)
+    """The network that a plan describes, with the faults that the engine can inject.
 
-
-def last_proposed_step(home: Home) -> int:
-    """The last step in which a node stored a vector to propose; −1 before the first."""
-    return max((int(file.name.partition("-")[0]) for file in home.outbox.glob("*.safetensors")), default=-1)
-
-
-def lose_unflushed(home: Home, size: int) -> None:
-    """Leave what a power cut leaves of the record of signatures: durable ones, and `size` bytes of the next."""
-    home.recent.unlink(missing_ok=True)
-    with home.journal.open("rb+") as file:
-        begun = file.read(size)
-        file.seek(0, os.SEEK_END)
-        file.write(begun)
-
-
-def _stored(home: Home, network: bytes) -> tuple[int, str | None]:
-    """The step from which a node must restart, and the digest of its checkpoint's model, in hex."""
-    checkpoint = load_checkpoint(home.checkpoint, network)
-    if checkpoint is None:
-        return max(0, last_proposed_step(home)), None
-    return max(checkpoint.step, last_proposed_step(home)), digest_of(checkpoint.tensors["model"]).hex()
-
-
-def _loss(home: Home, step: int, model: str | None) -> str | None:
-    """Compare the node's last start to what it had stored; None if it lost nothing."""
-    events = (json.loads(line) for line in reversed(read_log(home.log)) if '"node starts"' in line)
-    start = next(event for event in events if event["event"] == "node starts")
-    if start["step"] < step:
-        return f"{home.path.name} restarted at step {start['step']}, not {step}"
-    if model not in (None, start["model"]):
-        return f"{home.path.name} restarted with another model than its checkpoint's"
-    return None
+    Raises:
+        ConfigError: as `TestnetConfig.draft`.
+    """
+    genesis, honest = plan.draft(), plan.nodes - plan.byzantine
+    names = tuple(member.name for member in genesis.members)
+    faults, patience_s = _PROVIDERS[engine].faults, genesis.resolved_recipe.patience_s
+    return TestnetTopology(
+        names[:honest], names[honest:], genesis.f, genesis.training.steps, engine, faults, patience_s
+    )
 
 
 def _describe(outcome: Recovery, limit_s: float) -> str:

@@ -127,6 +127,14 @@ class Provider(ABC):
         """Undo `partition` of the same groups."""
         raise NotImplementedError
 
+    def unplug(self, position: int) -> None:
+        """Drop every packet from and to a node, also those of this machine; connections stay open."""
+        raise NotImplementedError
+
+    def plug(self, position: int) -> None:
+        """Undo `unplug`."""
+        raise NotImplementedError
+
     def slow(self, position: int, megabits: float | None) -> None:
         """Limit a node's link to 10⁶ bits a second in each direction; None restores its first rate."""
         raise NotImplementedError

@@ -39,6 +39,7 @@ from p2pnode.testbed.testnet.provider import NodeView, Provider, TestnetFailed, 
 from p2pnode.testbed.testnet.relaying import FOLDER, relaying
 from p2pnode.testbed.testnet.scripts import script_notes, script_order
 from p2pnode.testbed.testnet.supervision import BUSY_STALLS, work_of
+from p2pnode.vectors import digest_of
 
 __all__ = ("EVALUATIONS", "Ask", "NodeView", "Testnet", "TestnetConfig", "TestnetFailed", "Watcher", "free_ports")
 
@@ -103,6 +104,15 @@ class TestnetConfig:
     script: tuple[str, ...] = ()
     poison_target: PoisonTarget = "ascent"
     relay: bool = False
+
+    def draft(self, relays: tuple[str, ...] = ()) -> Genesis:
+        """The genesis, with made-up keys and addresses.
+
+        Raises:
+            ConfigError: if a setting is wrong, or no theorem covers the recipe.
+        """
+        members = [MemberSpec(f"node{i}", f"127.0.0.1:{i + 1}", {}, relays=relays) for i in range(self.nodes)]
+        return build_genesis(members, self.values)[0]
 
 
 Watcher = Callable[[list[NodeView]], None]
@@ -184,8 +194,7 @@ class Testnet:
         plan = self.plan
         # Reject wrong settings before an earlier run is moved.
         relays = () if self._relay is None else (self._relay.text,)
-        drafts = [MemberSpec(node.name, f"127.0.0.1:{i + 1}", {}, relays=relays) for i, node in enumerate(self.nodes)]
-        draft, _ = build_genesis(drafts, plan.values)
+        draft = plan.draft(relays)
         steps = int(plan.values["training"]["steps"])
         settings = {
             "data_dir": plan.data_dir,
@@ -387,6 +396,7 @@ class Testnet:
             ],
             "task": self.genesis.training.task,
             "attack": ",".join(self.plan.attacks) if self.plan.byzantine else None,
+            "engine": self.plan.provider.engine,
             "relay": self._relay and str(self._relay),
             "seed": self.genesis.seed,
             "steps": steps,
@@ -484,7 +494,8 @@ def _node_row(node: NodeView) -> dict[str, Any]:
         "used_by_peers",
         "verdicts",
     )
-    return {"name": node.name, **{key: result.get(key) for key in keys}, "exit": node.exit}
+    model = digest_of(np.fromfile(node.home.model, np.uint8)).hex() if result.get("certified") else None
+    return {"name": node.name, **{key: result.get(key) for key in keys}, "model_file": model, "exit": node.exit}
 
 
 def _attacker_row(name: str, honest: list[NodeView], recipe: Recipe) -> dict[str, Any]:

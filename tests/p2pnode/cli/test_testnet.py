@@ -26,6 +26,8 @@ from p2pnode.cli import testnet
         (["--link-delay", 20, "--engine", "containers"], ["--link-delay 20.0", "--engine netns"]),
         (["--image", "p2pnode"], ["--image p2pnode", "add --engine containers"]),
         (["--perturb", "none.toml"], ["perturb = 'none.toml'", "No such file", "name a file, or random"]),
+        (["--perturb", "random=0"], ["--perturb random=0: no number of faults", "random=20"]),
+        (["--perturb", "random", "--recipe", "consensus", "--stop-after", 3], ["--stop-after may end the network"]),
         (["--perturb-seed", 3], ["--perturb-seed 3: no random faults", "add --perturb random"]),
     ],
 )
@@ -74,6 +76,8 @@ def test_random_faults_depend_on_the_seed_and_are_printed_as_a_reusable_file(cal
     (tmp_path / "p.toml").write_text(drawn[0])
     assert call("testnet", "--perturb", tmp_path / "p.toml", "--json")[0] == 0
     assert done[3] == done[0]
+    assert call("testnet", "--perturb", "random=12", "--perturb-seed", 1, "--json")[0] == 0
+    assert len(done[4].perturbation) == 12
 
 
 @pytest.mark.parametrize(("failures", "code"), [([], 0), (["node0 did not step again", "node1 [is] accused"], 1)])

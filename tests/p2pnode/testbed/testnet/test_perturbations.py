@@ -154,6 +154,15 @@ def test_every_possible_kind_is_drawn_and_seeds_differ():
     assert {one.kind for each in without_spare for one in each.perturbation} == set(ProcessProvider.faults) - {"liar"}
 
 
+def test_no_kind_repeats_before_all_were_drawn():
+    for seed in range(10):
+        assert sorted(one.kind for one in draw(seed, NET, len(NET.faults)).perturbation) == sorted(NET.faults)
+
+
+def test_drawn_limit_lets_two_steps_wait_for_the_patience():
+    assert (draw(0, NET).recover_s, draw(0, replace(NET, patience_s=5.0)).recover_s) == (10.0, 20.0)
+
+
 PLANNED = Perturbations.model_validate(tomllib.loads(EVERYTHING))
 GOOD = Recovery(0.5, 7.5)
 KEPT = [GOOD, GOOD, replace(GOOD, split=Split((3, 4), 5, ())), GOOD]
@@ -182,7 +191,7 @@ def test_kept_guarantees_are_no_failures():
         ),
         (
             {"recovered": KEPT[:3]},
-            "liar of node5: the network finished before it started. Remedy: choose more --steps",
+            "liar of node5: the network finished before it started. Remedy: start it earlier, or train longer",
         ),
         ({"disagreement": 0.11}, "the nodes' models diverged: they disagree by 0.1100"),
         ({"accused": ("node6", "node1")}, "node1 is accused, and was honest"),

@@ -1,23 +1,18 @@
-"""Faults are injected in order, nodes that do not resume are named, and lost state is found."""
+"""Faults are injected in order, and nodes that do not resume are named."""
 
 import asyncio
-import json
 import time
 from types import SimpleNamespace
 
-import numpy as np
 import pytest
 
-from p2pnode.config.home import Home
-from p2pnode.protocols.header import Slot
-from p2pnode.storage.checkpoint import Checkpoint, Outbox, save_checkpoint
 from p2pnode.testbed.testnet import perturbed_testnet
 from p2pnode.testbed.testnet.perturbations import Perturbation, Perturbations, Recovery, Split
-from p2pnode.testbed.testnet.perturbed_testnet import PerturbedTestnet, last_proposed_step, topology
+from p2pnode.testbed.testnet.perturbed_testnet import PerturbedTestnet, topology
 from p2pnode.testbed.testnet.processes import ProcessProvider
 from p2pnode.testbed.testnet.provider import TestnetFailed
+from p2pnode.testbed.testnet.stored_state import last_proposed_step
 from p2pnode.testbed.testnet.testnet import Testnet, TestnetConfig
-from p2pnode.vectors import digest_of
 
 NETWORK = b"n" * 32
 TRAINING = {"task": "digits", "steps": 50, "local_batch": 4, "momentum": 0.9, "lr": 0.1}
@@ -42,12 +37,19 @@ class Links(ProcessProvider):
     def heal(self, *groups):
         self.faults_seen.append(("heal", *groups))
 
+    def unplug(self, position):
+        self.faults_seen.append(("unplug", position))
+
+    def plug(self, position):
+        self.faults_seen.append(("plug", position))
+
     def slow(self, position, megabits):
         self.faults_seen.append(("slow", position, megabits))
 
 
 def plan(out, nodes=3, stall_s=20.0, **more):
-    return TestnetConfig(out, {"f": 1, "training": TRAINING}, nodes, 1, ("silent",), None, stall_s, **more)
+    values = {"seed": 0, "f": 1, "recipe": {"name": "consensus"}, "training": TRAINING}
+    return TestnetConfig(out, values, nodes, 1, ("silent",), None, stall_s, **more)
 
 
 def of(kind, *nodes, **more):
@@ -173,6 +175,14 @@ def test_nodes_that_step_without_a_quorum_are_found(tmp_path, kind, nodes, propo
 
 
 @in_loop
+async def test_partition_cuts_its_nodes_off_from_the_relay(tmp_path):
+    net = a_testnet(tmp_path, nodes=5, provider=Links(), relay=True)
+    outcome = await net._inject(of("partition", "node0", "node2"))
+    assert outcome.split == Split((1, 1, 3), 4, ())
+    assert net.plan.provider.faults_seen == [("unplug", 0), ("unplug", 2), ("plug", 2), ("plug", 0)]
+
+
+@in_loop
 async def test_slow_link_regains_its_rate(tmp_path):
     net = a_testnet(tmp_path, provider=Links())
     await net._inject(of("slow", "node2", megabits=0.5))
@@ -233,37 +243,25 @@ def test_summary_has_each_outcome_and_the_failures(tmp_path, monkeypatch):
     ]
 
 
+def test_fault_that_an_honest_node_logged_is_an_accusation(tmp_path, monkeypatch):
+    async def work():
+        net = a_testnet(tmp_path)
+        net.recovered = [Recovery(0.1, 0.2)]
+        for node, peer in zip(net.nodes, ("node1", "node2", "node0"), strict=True):  # node2 is Byzantine
+            node.home.path.mkdir()
+            node.home.log.write_text(f'{{"event": "fault", "peer": "{peer}"}}\n')
+        return net._sum_up()
+
+    monkeypatch.setattr(Testnet, "_sum_up", lambda self: {"evidence": [], "disagreement": 0.0, "failures": []})
+    assert asyncio.run(work())["failures"] == ["node1 is accused, and was honest"]
+
+
 def test_topology_follows_from_the_plan(tmp_path):
-    net = topology(plan(tmp_path), "netns")
-    assert (net.honest, net.byzantine, net.f, net.steps) == (("node0", "node1"), ("node2",), 1, 50)
+    net = topology(plan(tmp_path, nodes=4, relay=True), "netns")
+    assert (net.honest, net.byzantine, net.f, net.steps) == (("node0", "node1", "node2"), ("node3",), 1, 50)
+    assert net.patience_s == 5.0
     assert "partition" in net.faults
-    assert "partition" not in topology(plan(tmp_path), "processes").faults
-
-
-# Stored state.
-
-
-def test_node_that_restarts_without_its_stored_state_is_found(tmp_path):
-    home, model = Home(tmp_path), np.ones(5, np.float32)
-    digest = digest_of(model).hex()
-    assert perturbed_testnet._stored(home, NETWORK) == (0, None)
-    save_checkpoint(home.checkpoint, NETWORK, Checkpoint(7, {"model": model}))
-    assert perturbed_testnet._stored(home, NETWORK) == (7, digest)
-    Outbox(home.outbox, NETWORK).put(Slot(9), model, digest_of(model))
-    assert perturbed_testnet._stored(home, NETWORK) == (9, digest)
-
-    def loss(step, model, stored=(9, digest)):
-        starts = [{"event": "node starts", "step": 1, "model": "older"}, {"event": "node starts", "step": step}]
-        starts[1]["model"] = model
-        home.log.write_text("\n".join(map(json.dumps, [*starts, {"event": "step", "step": 99}])) + "\n")
-        return perturbed_testnet._loss(home, *stored)
-
-    assert loss(9, digest) is loss(10, digest) is loss(0, "first", (0, None)) is None
-    assert loss(8, digest).endswith("restarted at step 8, not 9")
-    assert loss(9, "other").endswith("restarted with another model than its checkpoint's")
-    home.log.rename(f"{home.log}.1")  # the log was full just after the start
-    home.log.write_text('{"event": "step"}\n')
-    assert perturbed_testnet._loss(home, 10, digest).endswith("restarted at step 9, not 10")
+    assert "partition" not in topology(plan(tmp_path, nodes=4), "processes").faults
 
 
 @in_loop
