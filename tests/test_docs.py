@@ -89,14 +89,12 @@ def programs():
     """Program → its typer command."""
     for module in (ROOT / "benchmarks").glob("[a-z]*.py"):
         import_module(f"benchmarks.{module.stem}")  # registers its commands
-    alone = typer.Typer(add_completion=False)
-    alone.command()(soak.command)
     main = typer.main.get_command(app)
     return {
         "p2pnode": main,
         "scripts/testnet": main.commands["testnet"],
         "scripts/bench": typer.main.get_command(measurements),
-        "scripts/soak": typer.main.get_command(alone),
+        "scripts/soak": typer.main.get_command(soak.app),
     }
 
 

@@ -1,33 +1,41 @@
 """Compares testnets with random faults to an undisturbed one: do the nodes keep every guarantee, and learn as much?
 
 By default one network of seven runs for minutes, with one Byzantine node. Or many networks of five run for seconds
-each, every other one with a Byzantine node. `p2pnode testnet --perturb OUT/seedN/perturb.toml` repeats the faults.
+each, every other one with a Byzantine node. Each network is a run of `p2pnode testnet`, which gets all options that the
+soak does not know. `p2pnode testnet --perturb OUT/seedN/perturb.toml` repeats the faults.
 
 Run as `python -m p2pnode.testbed.testnet.soak`, which `scripts/soak` does.
 """
 
-import asyncio
+import json
 import resource
+import signal
 import statistics
+import subprocess
+import sys
 import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import Annotated, Any
+from typing import IO, Annotated, Any
 
 import typer
 from rich.console import Console
 from rich.table import Table
 
-from p2pnode.errors import EXIT_FAILED, EXIT_GOOD, P2PNodeError
+from p2pnode.config.home import Home
+from p2pnode.errors import EXIT_FAILED, EXIT_GOOD, EXIT_SETTINGS, ConfigError, P2PNodeError
 from p2pnode.json_text import dump_json
+from p2pnode.testbed.attacks.registry import parse
 from p2pnode.testbed.testnet import netns
-from p2pnode.testbed.testnet.perturbations import draw
-from p2pnode.testbed.testnet.perturbed_testnet import PerturbedTestnet, Report, topology
-from p2pnode.testbed.testnet.provider import NodeView, TestnetFailed
-from p2pnode.testbed.testnet.testnet import Testnet, TestnetConfig
-from p2pnode.training import registry
+from p2pnode.testbed.testnet.perturbations import RANDOM
+from p2pnode.testbed.testnet.perturbed_testnet import Report
+from p2pnode.testbed.testnet.provider import TestnetFailed
+
+TESTNET = (sys.executable, "-m", "p2pnode", "testnet")
 
 F = 1
 ATTACK = "equivocate"
@@ -35,8 +43,11 @@ ATTACK = "equivocate"
 SHORT_NODES, SHORT_STEPS = 5, 400
 """A short network, with enough steps for all that may be drawn."""
 
-LONG_NODES, CALIBRATION_STEPS = 7, 60
-"""A long network, and the steps that show how fast this machine runs it."""
+CALIBRATION_STEPS = 60
+"""The steps that show how fast this machine runs the long network."""
+
+UNDISTURBED_MINUTES_MAX = 1.0
+"""Length of the run to which the long network is compared."""
 
 FAULTS_PER_MINUTE = 10
 """In the long network. Each fault takes some 4 s until all nodes have resumed."""
@@ -58,6 +69,7 @@ class SoakReport:
         accuracy: the worst accuracy with faults, by seed.
         seconds: times until every healthy node had stepped again, by kind of fault.
         failures: a sentence for each broken guarantee.
+        models: of `consensus`, the digest of the certified file that all honest nodes hold, by seed.
     """
 
     engine: str
@@ -65,6 +77,7 @@ class SoakReport:
     accuracy: dict[int, float] = field(default_factory=dict)
     seconds: dict[str, list[float]] = field(default_factory=dict)
     failures: list[str] = field(default_factory=list)
+    models: dict[int, str] = field(default_factory=dict)
 
     def add(self, seed: int, summary: dict[str, Any], growth: Sequence[str]) -> None:
         """Judge a network by its summary and the growth of its memory."""
@@ -76,9 +89,23 @@ class SoakReport:
         failures += [f"{node['name']} did not finish" for node in summary["honest"] if node["accuracy"] is None]
         if accuracy < self.undisturbed - ACCURACY_LOSS_MAX:
             failures.append(f"a node learned to {accuracy:.4f} only; without faults to {self.undisturbed:.4f}")
-        if summary["byzantine"] and not summary["evidence"]:
+        attacks = summary["attack"].split(",") if summary["byzantine"] else ()
+        if any(parse(attack).name == ATTACK for attack in attacks) and not summary["evidence"]:
             failures.append("no node has evidence against the Byzantine node")
+        if summary["recipe"] == "consensus":
+            failures += self._judge_model(seed, {node["name"]: node["model_file"] for node in summary["honest"]})
         self.failures += [f"seed {seed}: {failure}" for failure in failures]
+
+    def _judge_model(self, seed: int, files: dict[str, str | None]) -> list[str]:
+        """All honest nodes must hold one certified file."""
+        failures = [f"{name} has no certified model" for name, digest in files.items() if digest is None]
+        held = {name: digest for name, digest in files.items() if digest is not None}
+        if len(set(held.values())) > 1:
+            listed = ", ".join(f"{name} {digest[:8]}" for name, digest in held.items())
+            failures.append(f"the files of the certified model differ: {listed}")
+        if not failures:
+            self.models[seed] = next(iter(held.values()))
+        return failures
 
     def by_kind(self) -> dict[str, dict[str, float]]:
         """Count, median and maximum of `seconds`; last, of all kinds."""
@@ -93,6 +120,7 @@ class SoakReport:
         """The same for people."""
         title = f"{len(self.accuracy)} networks on {self.engine}; worst accuracy "
         title += f"{min(self.accuracy.values(), default=0.0):.4f}, without faults {self.undisturbed:.4f}"
+        title += f"; one certified model in {len(self.models)}" if self.models else ""
         table = Table("perturbation", "count", "s, median", "s, most", title=title)
         for kind, row in self.by_kind().items():
             table.add_row(kind, *(f"{number:g}" for number in row.values()))
@@ -105,12 +133,12 @@ class Memory:
     def __init__(self) -> None:
         self._samples: dict[str, dict[int, float]] = defaultdict(dict)
 
-    def sample(self, nodes: Sequence[NodeView]) -> None:
-        """Take a sample of the nodes that run: a watcher of `Testnet`."""
-        for node in nodes:
-            mib = _resident_mib(node.pid) if node.pid is not None else None
-            if mib is not None:
-                self.note(node.name, time.monotonic(), mib)
+    def sample(self, folder: Path) -> None:
+        """Take a sample of the nodes that run in a testnet's folder."""
+        for home in map(Home, folder.glob("node*")):
+            with suppress(OSError, ValueError):  # the node is down, or starts
+                if (mib := _resident_mib(int(home.pid.read_bytes()))) is not None:
+                    self.note(home.path.name, time.monotonic(), mib)
 
     def note(self, name: str, at: float, mib: float) -> None:
         samples = self._samples[name]
@@ -135,47 +163,95 @@ def _resident_mib(pid: int) -> float | None:
     return pages * resource.getpagesize() / 2**20
 
 
-async def soak(plans: Sequence[TestnetConfig], faults: int | None, report: Report) -> SoakReport:
-    """Run the first plan undisturbed, and then each plan with random faults.
+@dataclass(frozen=True, slots=True)
+class Network:
+    """A run of `p2pnode testnet`. Of an option that appears twice in `options`, the later one counts."""
+
+    out: Path
+    seed: int
+    options: tuple[str, ...]
+
+    def run(self, report: Report, watch: Callable[[Path], None] = lambda _: None) -> dict[str, Any]:
+        """Run it, and return its summary. `report` gets each line that it prints, and `watch` its folder every second.
+
+        Raises:
+            ConfigError: if the testnet refuses an option.
+            TestnetFailed: if it ends without a summary.
+        """
+        words = [*TESTNET, "--out", str(self.out), "--seed", str(self.seed), "--json", *self.options]
+        pipe = subprocess.PIPE
+        with (
+            subprocess.Popen(words, stdout=pipe, stderr=pipe, encoding="utf-8", errors="replace") as testnet,
+            ThreadPoolExecutor(2) as readers,
+        ):
+            assert testnet.stdout is not None
+            assert testnet.stderr is not None
+            answer, last_line = readers.submit(testnet.stdout.read), readers.submit(_pass_on, testnet.stderr, report)
+            try:
+                while wait([answer], timeout=1.0).not_done:
+                    watch(self.out)
+            except BaseException:
+                testnet.terminate()  # it stops its nodes, and removes their namespaces
+                raise
+        if testnet.returncode == EXIT_SETTINGS:
+            raise ConfigError("p2pnode testnet refused the options: see above")
+        if not answer.result():
+            raise TestnetFailed(last_line.result() or f"the testnet ended with exit code {testnet.returncode}")
+        summary: dict[str, Any] = json.loads(answer.result())
+        return summary
+
+    def with_options(self, *more: str) -> "Network":
+        return replace(self, options=(*self.options, *more))
+
+
+def _pass_on(lines: IO[str], report: Report) -> str:
+    """Report all lines, and return the last one."""
+    last = ""
+    for line in lines:
+        report(last := line.rstrip())
+    return last
+
+
+def soak(undisturbed: Network, networks: Sequence[Network], faults: int | None, report: Report) -> SoakReport:
+    """Run one network undisturbed, and then the others with random faults.
 
     Args:
-        plans: networks that differ by seed.
+        networks: they differ by seed.
         faults: number of faults in each; None draws it.
         report: called with each line of progress.
 
     Raises:
+        ConfigError: if the testnet refuses an option.
         TestnetFailed: if the undisturbed network fails.
     """
-    summary = await _run(replace(plans[0], out=plans[0].out.with_name("undisturbed")))
-    soaked = SoakReport("netns" if netns.available() else "processes", summary["accuracy_min"])
+    summary = replace(undisturbed, out=undisturbed.out.with_name("undisturbed")).run(report)
+    if summary["failures"] or summary["accuracy_min"] is None:
+        raise TestnetFailed(f"without faults: {'; '.join(summary['failures']) or 'no accuracy to compare with'}")
+    soaked = SoakReport(summary["engine"], summary["accuracy_min"])
     report(f"accuracy {soaked.undisturbed:.4f} after {summary['steps']} steps without faults; now on {soaked.engine}")
-    for plan in plans:
-        seed, memory = plan.values["seed"], Memory()
-        perturbations = draw(seed, topology(plan, soaked.engine), faults)
+    for network in networks:
+        memory = Memory()
+        perturbed = network.with_options("--perturb", RANDOM if faults is None else f"{RANDOM}={faults}")
         try:
-            with netns.NetnsProvider(plan.nodes) if soaked.engine == "netns" else plan.provider as provider:
-                placed = replace(plan, provider=provider)
-                summary = await PerturbedTestnet(placed, time.time(), memory.sample, perturbations, report).run()
-            soaked.add(seed, summary, memory.failures())
+            soaked.add(network.seed, perturbed.run(report, memory.sample), memory.failures())
         except TestnetFailed as error:
-            soaked.failures.append(f"seed {seed}: {error}")
-        report(f"seed {seed}: {len(soaked.failures)} broken guarantees so far")
+            soaked.failures.append(f"seed {network.seed}: {error}")
+        report(f"seed {network.seed}: {len(soaked.failures)} broken guarantees so far")
     return soaked
 
 
-def plan_of(out: Path, seed: int, nodes: int, steps: int, byzantine: int, stall_s: float) -> TestnetConfig:
-    """A network that learns the digits, in a folder of its own."""
-    task = registry.find("digits")
-    training = {"task": task.name, **task.schedule(None, {"steps": steps})}
-    values = {"seed": seed, "f": F, "recipe": {"name": "trimmed"}, "training": training}
-    return TestnetConfig(out / f"seed{seed}", values, nodes, byzantine, (ATTACK,), None, stall_s)
+def _refuse(options: Sequence[str], reason: str, *refused: str) -> None:
+    for word in options:
+        if (option := word.partition("=")[0]) in refused:
+            raise ConfigError(f"{option}: {reason}. Remedy: leave it out")
 
 
-async def _run(plan: TestnetConfig) -> dict[str, Any]:
-    return await Testnet(plan, time.time(), lambda nodes: None).run()
+app = typer.Typer(add_completion=False)
 
 
+@app.command(context_settings={"allow_extra_args": True, "ignore_unknown_options": True})
 def command(
+    context: typer.Context,
     minutes: Annotated[float, typer.Option(min=0.1, help="How long to inject faults into one network.")] = 10.0,
     seed: Annotated[int, typer.Option(min=0, help="Seed of the faults and of the training.")] = 0,
     out: Annotated[Path, typer.Option(help="Folder of the networks.")] = Path("runs/soak"),
@@ -188,7 +264,7 @@ def command(
     """Inject random faults into testnets, and check that they keep every guarantee.
 
     One network of seven nodes, or with --perturbations N that many of five, with the seeds from --seed on. Each takes
-    some 20 seconds.
+    some 20 seconds. All further options go to `p2pnode testnet`, such as --recipe consensus or --relay.
     """
     people = Console(stderr=True)
     began = time.monotonic()
@@ -196,19 +272,30 @@ def command(
     def report(line: str) -> None:
         people.print(f"{time.monotonic() - began:7.1f} s  {line}", markup=False, highlight=False, soft_wrap=True)
 
+    def network(seed: int, **defaults: float) -> Network:
+        chosen = {"engine": engine, "attack": ATTACK, "stall": stall, **defaults}
+        words = (f"--{name}={value}" for name, value in chosen.items())
+        return Network(out / f"seed{seed}", seed, (*words, *context.args))
+
     try:
+        _refuse(context.args, "the soak draws its faults by --seed", "--perturb", "--perturb-seed")
+        engine = "netns" if netns.available() else "processes"
         if perturbations:
-            seeds, faults = range(seed, seed + perturbations), None
-            plans = [plan_of(out, seed, SHORT_NODES, SHORT_STEPS, seed % 2, stall) for seed in seeds]
+            seeds = range(seed, seed + perturbations)
+            short = [network(seed, nodes=SHORT_NODES, f=F, byzantine=seed % 2, steps=SHORT_STEPS) for seed in seeds]
+            soaked = soak(short[0], short, None, report)
         else:
-            calibration = plan_of(out / "calibration", seed, LONG_NODES, CALIBRATION_STEPS, F, stall)
-            steps = int(asyncio.run(_run(calibration))["steps_per_second"] * 60 * minutes)
-            plans = [plan_of(out, seed, LONG_NODES, max(steps, CALIBRATION_STEPS), F, stall)]
-            faults = max(1, round(FAULTS_PER_MINUTE * minutes))
-        soaked = asyncio.run(soak(plans, faults, report))
+            _refuse(context.args, "--minutes sets the length of the network", "--steps")
+            calibration = replace(network(seed, byzantine=F, steps=CALIBRATION_STEPS), out=out / "calibration")
+            rate = calibration.run(report)["steps_per_second"]
+            undisturbed, long = (
+                network(seed, byzantine=F, steps=max(CALIBRATION_STEPS, int(rate * 60 * length)))
+                for length in (min(minutes, UNDISTURBED_MINUTES_MAX), minutes)
+            )
+            soaked = soak(undisturbed, [long], max(1, round(FAULTS_PER_MINUTE * minutes)), report)
     except P2PNodeError as error:
         people.print(str(error), markup=False, highlight=False, soft_wrap=True)
-        raise typer.Exit(EXIT_FAILED) from error
+        raise typer.Exit(EXIT_SETTINGS if isinstance(error, ConfigError) else EXIT_FAILED) from error
     if as_json:
         print(dump_json({**asdict(soaked), "kinds": soaked.by_kind()}, indent=2))
     else:
@@ -219,4 +306,5 @@ def command(
 
 
 if __name__ == "__main__":
-    typer.run(command)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the testnet ends too
+    app()

@@ -1,25 +1,29 @@
 """A soak runs every seed, compares it to an undisturbed network, and reports each broken guarantee."""
 
-import asyncio
 import json
 import os
-from contextlib import nullcontext
+import sys
 
 import pytest
-import typer
+from typer.testing import CliRunner
 
+from p2pnode.errors import ConfigError
 from p2pnode.testbed.testnet import soak
 from p2pnode.testbed.testnet.provider import TestnetFailed
-from p2pnode.testbed.testnet.soak import Memory, SoakReport, plan_of
+from p2pnode.testbed.testnet.soak import Memory, Network, SoakReport
 
 
-def summary(accuracy=0.95, failures=(), byzantine=0, evidence=(), finished=True, **seconds):
+def summary(accuracy=0.95, failures=(), byzantine=0, evidence=(), finished=True, attack="equivocate", **seconds):
     return {
         "accuracy_min": accuracy,
         "failures": list(failures),
         "byzantine": byzantine,
         "evidence": list(evidence),
         "steps": 400,
+        "steps_per_second": 2.0,
+        "attack": attack,
+        "recipe": "trimmed",
+        "engine": "netns",
         "honest": [{"name": "node0", "accuracy": accuracy if finished else None}],
         "perturbations": [
             {"kind": kind, "outcome": None if times is None else {"seconds": times}} for kind, times in seconds.items()
@@ -57,6 +61,29 @@ def test_broken_guarantee_is_reported_with_its_seed(broken, growth, failure):
     assert report.failures == [f"seed 7: {failure}"]
 
 
+def test_only_an_equivocator_must_leave_evidence():
+    report = SoakReport("processes", 0.96)
+    report.add(1, summary(byzantine=1, attack="alie"), ())
+    report.add(2, summary(byzantine=1, attack="alie,equivocate=9"), ())
+    assert report.failures == ["seed 2: no node has evidence against the Byzantine node"]
+
+
+@pytest.mark.parametrize(
+    ("files", "failures"),
+    [
+        (["aa", "aa"], []),
+        (["aa", None], ["seed 7: node1 has no certified model"]),
+        (["aa", "bb"], ["seed 7: the files of the certified model differ: node0 aa, node1 bb"]),
+    ],
+)
+def test_consensus_must_end_with_one_certified_file(files, failures):
+    honest = [{"name": f"node{i}", "accuracy": 0.95, "model_file": file} for i, file in enumerate(files)]
+    report = SoakReport("netns", 0.96)
+    report.add(7, summary() | {"recipe": "consensus", "honest": honest}, ())
+    assert report.failures == failures
+    assert report.models == ({} if failures else {7: "aa"})
+
+
 def test_memory_growth_compares_the_first_and_last_quarter():
     memory = Memory()
     for second in range(40):
@@ -71,43 +98,74 @@ def test_memory_is_read_of_running_processes_only():
     assert soak._resident_mib(2**22 + os.getpid()) is None
 
 
+def test_memory_is_sampled_by_the_process_ids_in_the_homes(tmp_path):
+    for name, pid in (("node0", f"{os.getpid()}\n"), ("node1", "")):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "pid").write_text(pid)
+    (tmp_path / "node2").mkdir()
+    memory = Memory()
+    memory.sample(tmp_path)
+    assert list(memory._samples) == ["node0"]
+
+
+def run_as_testnet(monkeypatch, tmp_path, code):
+    monkeypatch.setattr(soak, "TESTNET", (sys.executable, "-S", "-c", f"import json, sys; {code}"))
+    lines = []
+    return Network(tmp_path, 3, ("--relay",)).run(lines.append), lines
+
+
+def test_summary_of_a_testnet_counts_even_if_it_found_failures(monkeypatch, tmp_path):
+    words, lines = run_as_testnet(monkeypatch, tmp_path, "print(json.dumps(sys.argv[1:])); sys.exit('broken')")
+    assert words == ["--out", str(tmp_path), "--seed", "3", "--json", "--relay"]
+    assert lines == ["broken"]
+
+
+def test_testnet_without_a_summary_has_failed_or_refused(monkeypatch, tmp_path):
+    with pytest.raises(TestnetFailed, match=r"^it stalled$"):
+        run_as_testnet(monkeypatch, tmp_path, "sys.exit('a note\\nit stalled')")
+    with pytest.raises(ConfigError, match="refused the options"):
+        run_as_testnet(monkeypatch, tmp_path, "sys.exit(2)")
+
+
+@pytest.fixture
+def runs(monkeypatch):
+    """The networks that ran. That of seed 5 stalls."""
+    networks = []
+
+    def run(network, report, watch=None):
+        networks.append(network)
+        if network.seed == 5:
+            raise TestnetFailed("it stalled")
+        return summary(kill=1.0)
+
+    monkeypatch.setattr(Network, "run", run)
+    monkeypatch.setattr(soak.netns, "available", lambda: True)
+    return networks
+
+
 @pytest.mark.parametrize("namespaces", [True, False])
-def test_each_seed_is_a_network_of_its_own_and_a_failed_one_stops_no_other(tmp_path, monkeypatch, namespaces):
-    runs = []
-
-    class StandIn:
-        def __init__(self, plan, began, watch, perturbations=None, report=None):
-            runs.append((plan.values["seed"], plan.out.name, plan.provider, perturbations))
-
-        async def run(self):
-            if runs[-1][0] == 5:
-                raise TestnetFailed("it stalled")
-            return summary(kill=1.0)
-
-    monkeypatch.setattr(soak, "Testnet", StandIn)
-    monkeypatch.setattr(soak, "PerturbedTestnet", StandIn)
-    monkeypatch.setattr(soak.netns, "NetnsProvider", lambda count: nullcontext("netns"))
+def test_each_seed_is_a_network_of_its_own_and_a_failed_one_stops_no_other(runs, monkeypatch, namespaces):
     monkeypatch.setattr(soak.netns, "available", lambda: namespaces)
-    plans = [plan_of(tmp_path, seed, 5, 400, 0, 60.0) for seed in (4, 5, 6)]
-    report = asyncio.run(soak.soak(plans, 7, lambda line: None))
-    assert report.engine == ("netns" if namespaces else "processes")
-    assert [run[:2] for run in runs] == [(4, "undisturbed"), (4, "seed4"), (5, "seed5"), (6, "seed6")]
-    assert [run[2] == "netns" for run in runs[1:]] == [namespaces] * 3
-    assert [len(run[3].perturbation) for run in runs[1:]] == [7] * 3
-    assert report.failures == ["seed 5: it stalled"]
-    assert list(report.accuracy) == [4, 6]
+    done = CliRunner().invoke(soak.app, ["--perturbations", "3", "--seed", "4", "--json"])
+    assert [(run.seed, run.out.name) for run in runs] == [(4, "undisturbed"), (4, "seed4"), (5, "seed5"), (6, "seed6")]
+    assert {run.options[0] for run in runs} == {"--engine=netns" if namespaces else "--engine=processes"}
+    assert ["--byzantine=1" in run.options for run in runs] == [False, False, True, False]
+    assert [run.options[-2:] == ("--perturb", "random") for run in runs] == [False, True, True, True]
+    printed = json.loads(done.stdout)
+    assert printed["accuracy"] == {"4": 0.95, "6": 0.95}
+    assert printed["kinds"]["kill"]["count"] == 2
+    assert (done.exit_code, printed["failures"]) == (1, ["seed 5: it stalled"])
 
 
-@pytest.mark.parametrize(("failures", "code"), [([], 0), (["a broken guarantee"], 1)])
-def test_broken_guarantee_is_the_exit_code_and_in_the_json(tmp_path, monkeypatch, capsys, failures, code):
-    async def run(plans, faults, report):
-        return SoakReport("netns", 0.96, {plan.values["seed"]: 0.95 for plan in plans}, {"kill": [1.0]}, failures)
+def test_long_network_gets_its_length_from_the_minutes_and_the_testnets_options_last(runs):
+    given = ("--relay", "--attack", "alie", "--f", "2")
+    assert CliRunner().invoke(soak.app, [*given[:3], "--minutes", "20", *given[3:]]).exit_code == 0
+    assert [run.options[-len(given) - 1 :] for run in runs[:2]] == [("--steps=60", *given), ("--steps=120", *given)]
+    assert runs[2].options[-len(given) - 3 :] == ("--steps=2400", *given, "--perturb", "random=200")
 
-    monkeypatch.setattr(soak, "soak", run)
-    with pytest.raises(typer.Exit) as ended:
-        soak.command(seed=3, out=tmp_path, perturbations=2, as_json=True)
-    assert ended.value.exit_code == code
-    printed = json.loads(capsys.readouterr().out)
-    assert printed["accuracy"] == {"3": 0.95, "4": 0.95}
-    assert printed["kinds"]["kill"]["count"] == 1
-    assert printed["failures"] == failures
+
+@pytest.mark.parametrize("option", ["--perturb=random", "--perturb-seed=1", "--steps=9"])
+def test_option_that_the_soak_sets_is_refused(runs, option):
+    done = CliRunner().invoke(soak.app, [option])
+    assert (done.exit_code, runs) == (2, [])
+    assert done.stderr.startswith(f"{option.partition('=')[0]}: ")
