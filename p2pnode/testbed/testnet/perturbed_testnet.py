@@ -105,7 +105,8 @@ class PerturbedTestnet(Testnet):
 
     async def _inject(self, one: Perturbation) -> Recovery:
         """Perturb, end the perturbation, and wait until the healthy nodes have resumed."""
-        nodes = [node for node in self.nodes if node.name in one.nodes]
+        present = [node for node in self.nodes if node.honest or node.exit is None]  # an expelled node has ended
+        nodes = [node for node in present if node.name in one.nodes]
         if one.kind not in _EXITS:
             split = await self._disturb(nodes, one)
             return replace(await self._until_stepped(self.perturbations.recover_s), split=split)

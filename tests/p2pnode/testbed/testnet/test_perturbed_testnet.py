@@ -275,3 +275,12 @@ async def test_wrong_exit_code_fails_the_run(tmp_path):
 async def test_node_without_a_process_gets_no_signal(tmp_path):
     with pytest.raises(TestnetFailed, match="node0 does not run"):
         await a_testnet(tmp_path)._inject(of("pause", "node0"))
+
+
+@in_loop
+async def test_expelled_node_is_left_out_of_a_fault(tmp_path):
+    signalled = []
+    net = a_testnet(tmp_path, provider=SimpleNamespace(signal=lambda node, number: signalled.append(node.name)))
+    net.nodes[2].exit = 0
+    await net._inject(of("pause", "node0", "node2"))
+    assert signalled == ["node0", "node0"]
