@@ -19,7 +19,8 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.config.keys import NodeKey
 from p2pnode.config.node_config import NodeConfig
-from p2pnode.errors import ConfigError, Interrupted, LinkError, WireError
+from p2pnode.errors import ConfigError, DiskError, Interrupted, LinkError, WireError
+from p2pnode.files import replace_file, write_all
 from p2pnode.json_text import dump_json
 from p2pnode.monitoring.activity import Activity, ProgressLog, reminding
 from p2pnode.monitoring.history import History
@@ -454,8 +455,9 @@ class NodeRuntime:
             await self._threads.cancel()
         await self.mesh.stop()
         await self._admin.stop()
-        with suppress(OSError):  # only `p2pnode report` reads it
-            self.home.history.write_text(dump_json(compat.with_former_history_keys(self.history())), encoding="utf-8")
+        history = dump_json(compat.with_former_history_keys(self.history())).encode()
+        with suppress(DiskError):  # the earlier file stays, and it holds only statistics
+            replace_file(self.home.history, lambda fd: write_all(fd, history))
         with reminding(self._log_slow_stop):
             self._threads.close()
         self._watch_gradients(lambda: None)

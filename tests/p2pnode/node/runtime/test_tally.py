@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import resource
 import shutil
 
 import pytest
@@ -9,6 +10,7 @@ import uvloop
 
 from p2pnode.config.changes import ChangeDocument, next_genesis
 from p2pnode.config.home import Home
+from p2pnode.errors import DiskError
 from p2pnode.formats import NewerFormat
 from p2pnode.monitoring.history import History
 from p2pnode.node.runtime.build import build_node
@@ -69,6 +71,26 @@ def test_finished_run_keeps_its_result_when_it_starts_again(tmp_path):
     assert make(homes[0])._history.usage.report_for(1).steps == STEPS
     uvloop.run(run_homes(homes))
     assert (json.loads(homes[0].result.read_text()), json.loads(homes[0].history.read_text())["steps"]) == before
+
+
+def test_stop_on_a_full_disk_keeps_the_earlier_history(tmp_path):
+    _, (home,) = found_network(tmp_path, 1, steps=STEPS, recipe={"name": "consensus", "local_steps": 1})
+    until_step([home], 4)
+    before, limits = home.history.read_bytes(), resource.getrlimit(resource.RLIMIT_FSIZE)
+    node = make(home)
+    stop = node._admin.stop
+
+    async def stop_and_fill_the_disk():
+        await stop()
+        resource.setrlimit(resource.RLIMIT_FSIZE, (10, limits[1]))
+
+    node._admin.stop = stop_and_fill_the_disk
+    try:
+        with pytest.raises(DiskError):
+            uvloop.run(run_all(node))
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert home.history.read_bytes() == before
 
 
 def tally_of(home, genesis, first_step, log=None):
