@@ -120,7 +120,7 @@ class Perturbations(Settings):
 class TestnetTopology:
     """The network that the faults are injected into. Its `engine` supports the kinds in `faults`.
 
-    Each step may wait `patience_s` for a member that the fault has slowed.
+    By its settings, a recovery may take `slack_s` longer than `RECOVER_S`.
     """
 
     honest: tuple[str, ...]
@@ -129,7 +129,7 @@ class TestnetTopology:
     steps: int
     engine: str
     faults: tuple[Kind, ...]
-    patience_s: float = 0.0
+    slack_s: float = 0.0
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -161,8 +161,7 @@ def draw(seed: int, net: TestnetTopology, count: int | None = None) -> Perturbat
         for_s = None if kind == "liar" else round(chance.uniform(*DRAWN_S), 1)
         megabits = round(chance.uniform(*DRAWN_MEGABITS), 1) if kind == "slow" else None
         drawn.append(Perturbation(kind=kind, nodes=nodes, at_step=moment, for_s=for_s, megabits=megabits))
-    recover_s = min(RECOVER_S + 2 * net.patience_s, _DAY_S)  # a recovery is two steps
-    return Perturbations(recover_s=recover_s, perturbation=tuple(drawn))
+    return Perturbations(recover_s=min(RECOVER_S + net.slack_s, _DAY_S), perturbation=tuple(drawn))
 
 
 def _possible(kind: Kind, nodes: int, spare: int) -> bool:

@@ -170,7 +170,8 @@ class PerturbedTestnet(Testnet):
                 self.plan.provider.signal(node, signal.SIGKILL if one.kind in ("kill", "power-cut") else signal.SIGTERM)
         await self._wait(lambda: all(node.exit is not None for node in nodes), f"the end of {', '.join(one.nodes)}")
         for node in nodes:
-            if node.exit != _EXITS[one.kind]:
+            stopped = node.script and node.exit == -signal.SIGTERM  # `attach` ends a script with the signal's code
+            if (EXIT_GOOD if stopped else node.exit) != _EXITS[one.kind]:
                 raise TestnetFailed(
                     f"{node.name} ended with exit code {node.exit}, not {_EXITS[one.kind]}: see {node.home.path}"
                 )
@@ -239,10 +240,10 @@ def topology(plan: TestnetConfig, engine: str) -> TestnetTopology:
     """
     genesis, honest = plan.draft(), plan.nodes - plan.byzantine
     names = tuple(member.name for member in genesis.members)
-    faults, patience_s = _PROVIDERS[engine].faults, genesis.resolved_recipe.patience_s
-    return TestnetTopology(
-        names[:honest], names[honest:], genesis.f, genesis.training.steps, engine, faults, patience_s
-    )
+    # A recovery is two steps, which may each wait for a late member. A script also loads its libraries anew.
+    slack_s = 2 * genesis.resolved_recipe.patience_s + (plan.stall_s if plan.script else 0.0)
+    faults = _PROVIDERS[engine].faults
+    return TestnetTopology(names[:honest], names[honest:], genesis.f, genesis.training.steps, engine, faults, slack_s)
 
 
 def _describe(outcome: Recovery, limit_s: float) -> str:

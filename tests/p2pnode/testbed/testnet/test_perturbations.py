@@ -159,8 +159,8 @@ def test_no_kind_repeats_before_all_were_drawn():
         assert sorted(one.kind for one in draw(seed, NET, len(NET.faults)).perturbation) == sorted(NET.faults)
 
 
-def test_drawn_limit_lets_two_steps_wait_for_the_patience():
-    assert (draw(0, NET).recover_s, draw(0, replace(NET, patience_s=5.0)).recover_s) == (10.0, 20.0)
+def test_drawn_limit_includes_the_slack():
+    assert (draw(0, NET).recover_s, draw(0, replace(NET, slack_s=10.0)).recover_s) == (10.0, 20.0)
 
 
 PLANNED = Perturbations.model_validate(tomllib.loads(EVERYTHING))

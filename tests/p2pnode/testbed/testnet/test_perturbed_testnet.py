@@ -259,7 +259,8 @@ def test_fault_that_an_honest_node_logged_is_an_accusation(tmp_path, monkeypatch
 def test_topology_follows_from_the_plan(tmp_path):
     net = topology(plan(tmp_path, nodes=4, relay=True), "netns")
     assert (net.honest, net.byzantine, net.f, net.steps) == (("node0", "node1", "node2"), ("node3",), 1, 50)
-    assert net.patience_s == 5.0
+    assert net.slack_s == 10.0
+    assert topology(plan(tmp_path, nodes=4, script=("train",)), "netns").slack_s == 30.0
     assert "partition" in net.faults
     assert "partition" not in topology(plan(tmp_path, nodes=4), "processes").faults
 
@@ -269,6 +270,17 @@ async def test_wrong_exit_code_fails_the_run(tmp_path):
     stopping = SimpleNamespace(signal=lambda node, number: setattr(node, "exit", 0))
     with pytest.raises(TestnetFailed, match="node0 ended with exit code 0, not -9"):
         await a_testnet(tmp_path, provider=stopping)._inject(of("kill", "node0"))
+
+
+@in_loop
+async def test_only_a_script_may_end_with_the_code_of_sigterm(tmp_path):
+    stopping = SimpleNamespace(signal=lambda node, number: setattr(node, "exit", -number))
+    net, started = a_testnet(tmp_path, provider=stopping, script=("train",)), []
+    net._start = started.append
+    await net._inject(of("restart", "node0"))
+    assert started == net.nodes[:1]
+    with pytest.raises(TestnetFailed, match="node0 ended with exit code -15, not 0"):
+        await a_testnet(tmp_path, provider=stopping)._inject(of("restart", "node0"))
 
 
 @in_loop
