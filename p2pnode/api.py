@@ -105,7 +105,7 @@ def fit(
         ConfigError: if the home is invalid, or the model differs from the genesis.
         UserCodeError: if user code (model, data, loss, metric or `on_step`) raised StopIteration, SystemExit or their
             like. Its other exceptions are passed on.
-        RunFailed: if the node skipped or discarded most of its steps.
+        RunFailed: if the node lost most of its steps. Skipped ones do not count if the model is certified.
         P2PNodeError: if the node failed.
     """
     try:

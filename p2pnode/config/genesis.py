@@ -169,7 +169,7 @@ class RecipeSettings(Settings):
         secure_aggregation: whether consensus masks updates, so that members see only their sum.
         collusion: t, the members that together still cannot read a masked update; by default f and at least 1, as far
             as the number of members allows. A new genesis states it.
-        revision: of the computation in rounds; by default 1. A new genesis with rounds has 3.
+        revision: of the computation in rounds; by default 1. A new genesis with rounds has 4.
     """
 
     name: str = Field("trimmed", description=f"choose one of {', '.join(RECIPES)}")

@@ -190,6 +190,7 @@ class LoopExaminer:
     ) -> None:
         self._ask, self._evaluate = ask, evaluate
         self.handed: tuple[int, Score] | None = None
+        self.measures, self.has_begun = evaluate is not None, False
 
     def score(self, step: int, *, whole: bool = False, common: bool = True) -> Score | None:
         return None if self._evaluate is None else self._ask(partial(self._evaluate, step, common))

@@ -92,8 +92,8 @@ def attach(
         ConfigError: if the home is invalid, the model differs from the genesis, or the network has `--privacy`.
             Also if the script trains on in a finished network whose model knows its held-out data, as in a second fold.
         P2PNodeError: from `optimizer.step()` or the end of the block, if the node failed.
-        RunFailed: likewise, if this site lost most rounds, training diverged, or nobody trained the model. The home
-            still has the final model.
+        RunFailed: likewise, if most of this site's updates were discarded, training diverged, or nobody trained the
+            model. The home still has the final model.
     """
     folder = home or os.environ.get(environment.HOME)
     if environment.PROBE in os.environ or environment.TESTNET in os.environ:

@@ -20,10 +20,12 @@ from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.examiner import Examiner, TrainerExaminer
 from p2pnode.node.rounds.scores.scoreboard import FLATTERING, Scoreboard, Terms
+from p2pnode.node.runtime.spans import in_words
 from p2pnode.node.runtime.worker import OnStep, Worker
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.storage.checkpoint import Checkpoint
+from p2pnode.storage.run_files import about
 from p2pnode.training.learner import Learner
 from p2pnode.training.opening import Opening
 from p2pnode.training.overlap import Overlap
@@ -85,6 +87,7 @@ class RoundWorker(Worker, LearningReplica):
         self.replica = self
         learner.computing = phases.during("gradient")
         learner.overlap(Overlap(self._fixed_steps - 1, self._steps) if genesis.recipe.overlap else None)
+        self._result = home.result
         self._hurried = 0
         self._warned: set[str] = set()
         if risk := collusion_risk(self._recipe.exchanges[0].rule, genesis.f):
@@ -163,7 +166,8 @@ class RoundWorker(Worker, LearningReplica):
             self._warn_once(
                 "rounds missed",
                 f"the peers trained {missed} of {self._steps} rounds without this site's data, as it started late or "
-                "was away. It takes their model. Remedy: start all sites together, or raise --patience",
+                f"was away: {in_words(((slot.step - missed + 1, slot.step),))}. It takes their model. Remedy: start "
+                "all sites together, and keep them running; in the next network, raise --patience",
             )
 
     def restore(self, checkpoint: Checkpoint) -> None:
@@ -185,7 +189,7 @@ class RoundWorker(Worker, LearningReplica):
     def _evaluate_final(self) -> Evaluation | None:
         scores = self.scores
         try:
-            comparable = scores.conclude(self.position)
+            comparable = scores.conclude(self.position, about(self._result).get("loss"))
         except Interrupted:  # the next run repeats it
             return None
         self.verdicts = scores.verdicts(comparable)

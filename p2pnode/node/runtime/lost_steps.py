@@ -1,19 +1,23 @@
 """Counts the steps that a node skipped or discarded. A run fails if it lost most of them, or if it ends ruined.
 
+Skipped steps fail no run whose model is certified: the peers took them.
+
 Any recipe's worker calls `begin` and `complete` for each step, and `discard` between them. The counts outlast restarts
 and changes of the network. A run that loses nothing writes no file.
 """
 
 from collections.abc import Callable
 from pathlib import Path
+from typing import Annotated
 
-from pydantic import NonNegativeInt
+from pydantic import Field, NonNegativeInt
 
 from p2pnode.config.settings import Settings, check
 from p2pnode.files import replace_file, write_all
 from p2pnode.formats import WORK
 from p2pnode.json_text import dump_json
 from p2pnode.node.runtime.model_checks import AGAINST_DIVERGENCE
+from p2pnode.node.runtime.spans import Spans, extended
 from p2pnode.user_files import read_json
 
 _BYTES_MAX = 4096
@@ -27,6 +31,7 @@ class _Saved(Settings):
     discarded: NonNegativeInt
     diverged: bool
     ruined: bool = False
+    missed: list[Annotated[list[NonNegativeInt], Field(min_length=2, max_length=2)]] | None = None
 
 
 class WorkRecord:
@@ -36,6 +41,9 @@ class WorkRecord:
         path: keeps the counts.
         network: `Genesis.first_network`. Counts of another network are ignored.
         first_step: of the present network, where a joiner begins.
+
+    Attributes:
+        missed: the skipped steps; None if they are not all known.
 
     Raises:
         ConfigError: if the file is damaged, or a later release wrote it.
@@ -47,7 +55,8 @@ class WorkRecord:
         self._first_step = self._next_step = first_step
         self._loaded = False
         self.skipped = self.discarded = 0
-        self._diverged = self._ruined = False
+        self.missed: Spans | None = ()
+        self._diverged = self._ruined = self._vouched = False
         self._in_a_row = 0
         self._flaw: str | None = None
         self._discarded_step = -1
@@ -60,6 +69,8 @@ class WorkRecord:
             self._loaded = True
             self.skipped, self.discarded, self._diverged = saved.skipped, saved.discarded, saved.diverged
             self._ruined = saved.ruined
+            if saved.skipped:
+                self.missed = tuple((first, last) for first, last in saved.missed) if saved.missed else None
 
     def resume(self, reached: int, *, trained: bool) -> None:
         """The node was in this step when it last stopped. Without a `trained` model, it may be a joiner."""
@@ -76,6 +87,7 @@ class WorkRecord:
         """The node works on this step. It skipped all earlier ones that it has not completed."""
         if step > self._next_step:
             self.skipped += step - self._next_step
+            self.missed = extended(self.missed, self._next_step + 1, step)
             self._next_step = step
             self._save()
 
@@ -108,6 +120,10 @@ class WorkRecord:
         """The final model has this flaw, as cause and remedy. Each start of a finished node finds it again."""
         self._flaw = self._flaw or flaw
 
+    def vouch(self) -> None:
+        """A quorum has signed the final model. Each start of a finished node finds that again."""
+        self._vouched = True
+
     def diverge(self) -> None:
         """The node's model misses steps, and its recipe cannot bring it the peers' model."""
         if not self._diverged:
@@ -127,17 +143,18 @@ class WorkRecord:
     def failure(self) -> str | None:
         """Cause and remedy, if the run so far is no success."""
         steps = self._next_step - self._first_step
-        if self._diverged:
+        lost, owed = (self.discarded, self.taken) if self._vouched else (self.skipped + self.discarded, steps)
+        if self._diverged and not self._vouched:
             return (
                 "this node's model missed steps, and its network exchanges only gradients, so it is not the peers' "
                 "model. Remedy: take a peer's export. Networks that this release makes exchange models, too"
             )
-        if 2 * (self.skipped + self.discarded) <= steps:
+        if 2 * lost <= owed:
             ruined = f"training diverged: this node's last update was not finite. Remedy: {AGAINST_DIVERGENCE}"
             return ruined if self._ruined else self._flaw
         remedy = (
             AGAINST_DIVERGENCE
-            if self.discarded > self.skipped
+            if self._vouched or self.discarded > self.skipped
             else "keep it running beside its peers, and set --patience if it is slow. Its saved model is trained only "
             "if they took these steps: see their results"
         )
@@ -157,6 +174,7 @@ class WorkRecord:
             discarded=self.discarded,
             diverged=self._diverged,
             ruined=self._ruined,
+            missed=None if self.missed is None else [list(span) for span in self.missed],
         )
         text = dump_json({"version": WORK.version, **saved.model_dump()}) + "\n"
         replace_file(self._path, lambda fd: write_all(fd, text.encode()))

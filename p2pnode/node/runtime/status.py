@@ -22,6 +22,7 @@ from p2pnode.node.core import NodeCore
 from p2pnode.node.engine import Waiting
 from p2pnode.node.rounds.scores.verdicts import Verdict
 from p2pnode.node.runtime.fault_log import FaultLog
+from p2pnode.node.runtime.spans import Spans
 from p2pnode.node.runtime.tally import Totals
 from p2pnode.node.runtime.worker import Worker
 from p2pnode.protocols.change import document_digest
@@ -49,7 +50,7 @@ class Result:
         privacy: what the node's vectors reveal about any of its samples, by `epsilon` and `delta`; None without limit.
         steps: how many the node took part in. Steps that it skipped to catch up are not among them.
         first_step_at, last_step_at: when the first and the last step were taken, seconds since the epoch.
-        aggregated: how often each member's vector was among those that were aggregated.
+        aggregated: how often each member's vector was among those that were aggregated, in the steps of `seen`.
         included: how often the rule let it have a part in the aggregate.
         bytes_sent, bytes_received: over all links, TLS not counted.
         peak_rss_mib: the most memory that a process of the run held.
@@ -57,6 +58,9 @@ class Result:
         phases: the same, by what the node did or waited for; see `p2pnode.node.runtime.event_loop.PHASES`.
         skipped, discarded: steps that the node missed, and steps whose update or aggregate was not finite.
         failure: cause and remedy, if these are most of its steps or the certificate fails; None for a successful run.
+            Skipped steps do not count if the model is certified.
+        seen, missed: the steps whose aggregation the node saw, and those that it skipped, as pairs of the first and the
+            last of a range, from 1. None if there are over 64 ranges, or an earlier release began the run.
         certified: whether a quorum signed this site's final model; None if the network signs none.
         samples, data_notes: how many samples the node has, trains on and tests on; and its warnings about them.
         comparison: of the final model with one that the site trained alone; None unless `compare` is on.
@@ -81,6 +85,8 @@ class Result:
     phases: dict[str, float]
     skipped: int = field(default=0, kw_only=True)
     discarded: int = field(default=0, kw_only=True)
+    seen: Spans | None = field(default=None, kw_only=True)
+    missed: Spans | None = field(default=None, kw_only=True)
     failure: str | None = field(default=None, kw_only=True)
     certified: bool | None = field(default=None, kw_only=True)
     computing_share: float | None = field(default=None, kw_only=True)
@@ -220,6 +226,7 @@ class NodeStatus:
             "links": self._links(),
             "aggregated": self._worker.tally.aggregated,
             "included": self._worker.tally.included,
+            "missed": self._worker.work.missed,
             "bytes_sent": self._mesh.bytes_sent,
             "bytes_received": self._mesh.bytes_received,
             "peak_rss_mib": _peak_rss_mib(),
@@ -252,6 +259,8 @@ class NodeStatus:
             metrics={name: finite(value) for name, value in evaluation.metrics.items()},
             skipped=self._worker.work.skipped,
             discarded=self._worker.work.discarded,
+            seen=tally.seen,
+            missed=self._worker.work.missed,
             failure=self._worker.work.failure or (None if final is None else final.failure),
             certified=None if final is None else final.certified,
             scores=self.scores(),

@@ -28,6 +28,7 @@ from p2pnode.monitoring.earlier_history import read_history
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.usage import PeerUsage
+from p2pnode.node.runtime.spans import Spans, extended
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.user_files import RESULTS_BYTES_MAX, read_bytes, read_json
 
@@ -69,6 +70,7 @@ class _Saved(BaseModel, allow_inf_nan=False):
     last: tuple[int, int, int] = (-1, 0, 0)
     aggregated: dict[str, NonNegativeInt] = {}
     included: dict[str, NonNegativeInt] = {}
+    seen: Spans | None = None
     totals: Totals = Totals()
     usage: dict[str, PeerUsage] = {}
 
@@ -77,7 +79,7 @@ class Tally:
     """The counts of one node. The worker's thread counts and saves; any thread may read.
 
     Attributes:
-        aggregated, included: as in `Result`. Each count replaces them.
+        aggregated, included, seen: as in `Result`. Each count replaces them.
         measured: the totals of this process so far. The status sets them.
     """
 
@@ -88,6 +90,7 @@ class Tally:
         self._last = Slot(-1)
         self.aggregated: dict[str, int] = {}
         self.included: dict[str, int] = {}
+        self.seen: Spans | None = ()
         self.measured = self._earlier = Totals()
         self._concluded: Totals | None = None
         self._history_at = time.monotonic()
@@ -106,6 +109,7 @@ class Tally:
         latest = recent if recent.last > durable.last else durable
         self._last, self._earlier = Slot(*latest.last), latest.totals
         self.aggregated, self.included = latest.aggregated, latest.included
+        self.seen = latest.seen if latest.aggregated else ()
         self._concluded = None if result is None else result.totals
         usage = {PeerId(peer): durable.usage[name] for peer, name in enumerate(self._names) if name in durable.usage}
         self._history.usage.restore(usage)
@@ -125,6 +129,7 @@ class Tally:
         """Count an aggregation, unless it was counted before a restart."""
         if slot > self._last:
             self._last = slot
+            self.seen = extended(self.seen, slot.step + 1, slot.step + 1)
             self.aggregated = self._with(self.aggregated, aggregated)
             self.included = self._with(self.included, included)
 
@@ -160,6 +165,7 @@ class Tally:
             last=(self._last.step, self._last.exchange, self._last.sub_round),
             aggregated=self.aggregated,
             included=self.included,
+            seen=self.seen,
             totals=self.totals,
         )
 
@@ -173,7 +179,7 @@ class Tally:
         """The counts of a finished run. A home of an earlier release has no others."""
         result = read_json(path, RESULTS_BYTES_MAX, "make it readable")
         counts = {now: result.get(now, result.get(former, {})) for former, now in compat.FIELDS["Result"].items()}
-        return _Saved.model_validate({"network": self._network, **counts, "totals": result})
+        return _Saved.model_validate({"network": self._network, **counts, "seen": result.get("seen"), "totals": result})
 
     def _load(self, path: Path, read: Callable[[Path], Loaded]) -> Loaded | None:
         try:

@@ -185,6 +185,8 @@ class Worker(ABC):
         self.save_checkpoint()
         if self.final is not None:
             self.final.keep()
+            if self.final.certified and (self.trainer.personal is None or self.work.taken):  # nobody else trains those
+                self.work.vouch()
         evaluation = self._evaluate_final()
         self.work.reject(weights_failure(self.trainer))
         self.work.reject(None if evaluation is None else loss_failure(evaluation.loss))

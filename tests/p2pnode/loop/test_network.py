@@ -218,7 +218,7 @@ def test_loop_that_diverges_fails_and_keeps_a_finite_model(tmp_path, model):
     assert torch.equal(loop.vector, vector(model))
 
 
-def test_site_that_missed_most_rounds_fails_as_in_fit(tmp_path, model):
+def test_site_that_missed_most_rounds_succeeds_with_the_certified_model(tmp_path, model):
     homes = homes_for(model, tmp_path, 4, 1, rounds=2 * RETAINED_ROUNDS + 4, patience=0.05, local_steps=1)
     late, reached = Loop(model), threading.Event()
 
@@ -234,8 +234,9 @@ def test_site_that_missed_most_rounds_fails_as_in_fit(tmp_path, model):
 
     others = [started(site, home) for home in homes[:3]]
     assert reached.wait(PATIENCE_S)
-    with pytest.raises(RunFailed, match="skipped"):
-        late.run(homes[3])
+    result = late.run(homes[3]).result
+    assert (result.certified, result.failure, result.missed[0][0]) == (True, None, 1)
+    assert result.skipped > result.steps
     assert torch.equal(results(others)[0], saved(homes[3]))
 
 

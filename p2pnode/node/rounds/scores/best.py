@@ -1,12 +1,14 @@
 """The best round so far, as part of the common state, and what a site keeps of that round for itself."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from p2pnode.config.consensus import REVISION
 from p2pnode.node.rounds.scores.claims import is_better
 from p2pnode.training.learner import Learner
 from p2pnode.vectors import Vector
@@ -20,18 +22,22 @@ _ROUND, _WITHOUT_GAIN, _STOPPED = range(3)
 class BestRound:
     """Each scored model meets the best one so far, and replaces it if it `is_better`.
 
+    The guarantee holds for each comparison, not for a chain of them. If the honest sites disagree, the claims may equal
+    those of honest sites that agree and a liar. So no rule without a veto can keep liars from tipping each such choice.
+
     Args:
         stop_after: scores in a row without a better one after which the network is to stop; None never stops it.
+        revision: of the genesis.
 
     Attributes:
         own: this site's own part of the best model, by its names in a checkpoint.
     """
 
-    def __init__(self, length: int, f: int, stop_after: int | None) -> None:
+    def __init__(self, length: int, f: int, stop_after: int | None, revision: int = REVISION) -> None:
         self.vector = np.zeros(length, np.float32)
         self.own: dict[str, NDArray[Any]] = {}
         self._counts = np.array([-1, 0, -1], "<i8")
-        self._f, self._stop_after = f, stop_after
+        self._f, self._stop_after, self._revision = f, stop_after, revision
 
     @property
     def round(self) -> int | None:
@@ -47,10 +53,17 @@ class BestRound:
         return {"best_model": self.vector, "best_round": self._counts.view(np.uint8)}
 
     def is_beaten(self, changes: Collection[int | None]) -> bool | None:
-        """By a model of which the sites claim these changes; None if too few do."""
+        """By a model of which the sites claim these changes; None if too few do.
+
+        A change is None if the site has scored the model, but has no score of the best one on the same data. If too few
+        can compare, and more than f honest sites cannot, the best model gives way. It would otherwise stay for ever.
+        """
         if self.round is None:
             return len(changes) > self._f or None
-        return is_better([change for change in changes if change is not None], self._f)
+        compared = [change for change in changes if change is not None]
+        if self._revision >= 4 and len(compared) <= self._f and len(changes) - len(compared) > 2 * self._f:
+            return True
+        return is_better(compared, self._f, self._revision)
 
     def challenge(self, step: int, model: Vector, changes: Collection[int | None], *, counts: bool) -> bool:
         """Returns whether the model of this round is the new best. Only one that `counts` brings a stop nearer."""
@@ -70,10 +83,25 @@ class BestRound:
     def restore_own(self, tensors: Mapping[str, NDArray[Any]]) -> None:
         self.own = {key: tensors[key].copy() for name in _OWN if (key := f"best_{name}") in tensors}
 
+    @contextmanager
+    def loaded(self, learner: Learner, model: Vector, *, with_own: bool) -> Iterator[None]:
+        """Inside, it is the learner's model. Afterwards the learner has θ, `model`, and its own part as before."""
+        state = learner.local_state() if with_own and self.own else {}
+        present = {name: state[name].clone() for name in _OWN if name in state}
+        self.load(learner, with_own=with_own)
+        try:
+            yield
+        finally:
+            _put(learner, model, present)
+
     def load(self, learner: Learner, *, with_own: bool) -> None:
         """Make it the learner's model."""
-        model = torch.from_numpy(self.vector)
-        learner.adopt(model)
-        if with_own and self.own:
-            own = {name.removeprefix("best_"): torch.from_numpy(array) for name, array in self.own.items()}
-            learner.restore(learner.local_state() | own | {"model": model})
+        own = {name.removeprefix("best_"): torch.from_numpy(array) for name, array in self.own.items()}
+        _put(learner, self.vector, own if with_own else {})
+
+
+def _put(learner: Learner, vector: Vector, own: dict[str, torch.Tensor]) -> None:
+    model = torch.from_numpy(vector)
+    learner.adopt(model)
+    if own:
+        learner.restore(learner.local_state() | own | {"model": model})

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, NamedTuple
 
+from p2pnode.config.consensus import REVISION
 from p2pnode.json_text import finite
 from p2pnode.training.scoring import Evaluation
 
@@ -109,13 +110,14 @@ def change(loss: float, earlier: float) -> int:
     return round(WORST * ((loss / 2 - earlier / 2) / size)) if size else 0
 
 
-def is_better(changes: Collection[int], f: int) -> bool | None:
+def is_better(changes: Collection[int], f: int, revision: int = REVISION) -> bool | None:
     """Whether the trimmed mean of the sites' changes is negative; None if all of them may be false.
 
-    So a model wins if all honest sites find it better, and loses if none does. Up to 2f sites must be unanimous; that
-    keeps the guarantee if 2f honest sites take part. Integers give every machine the same answer.
+    Among up to 2f changes, the (f+1)th lowest decides. So a model wins if all honest sites find it better and f+1 of
+    them take part, and loses if none does. Before revision 4, up to 2f sites must be unanimous. Integers give every
+    machine the same answer.
     """
     if len(changes) <= f:
         return None
     ordered = sorted(changes)
-    return sum(ordered[f : len(ordered) - f] or ordered[-1:]) < 0
+    return sum(ordered[f : len(ordered) - f] or [ordered[f if revision >= 4 else -1]]) < 0

@@ -14,7 +14,16 @@ from p2pnode.training.trainer import Trainer
 
 
 class Examiner(Protocol):
-    """Of the built-in trainer or of a loop. The worker's thread makes the calls, between the learner's."""
+    """Of the built-in trainer or of a loop. The worker's thread makes the calls, between the learner's.
+
+    Its data and its code stay the same while it lives. Those of the next one may differ.
+    """
+
+    measures: bool
+    """Whether it can `score` a model on request."""
+
+    has_begun: bool
+    """Whether the node's record is of this examiner's scores. The scoreboard sets it."""
 
     def score(self, step: int, *, whole: bool = False, common: bool = True) -> Score | None:
         """Of the live model, after so many rounds; None if the site cannot tell.
@@ -41,6 +50,7 @@ class TrainerExaminer:
     def __init__(self, trainer: Learner, limit: int, stopped: Callable[[], bool]) -> None:
         self._trainer, self._limit, self._stopped = trainer, limit, stopped
         self.whole: Evaluation | None = None
+        self.measures, self.has_begun = isinstance(trainer, Trainer), False
 
     def score(self, step: int, *, whole: bool = False, common: bool = True) -> Score | None:
         if not isinstance(self._trainer, Trainer):

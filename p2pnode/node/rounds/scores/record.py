@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from p2pnode.node.rounds.scores.claims import Score, over_all
@@ -38,6 +38,7 @@ class Record:
         unpooled: of the model to export, with this site's own running statistics.
         at_best: the best round, and this site's loss in it.
         kept: the round of which the node has kept its personal layers and running statistics.
+        since: the first round that this site scored on its present data, as far as it knows.
     """
 
     rounds: dict[int, Entry] = field(default_factory=dict)
@@ -45,12 +46,27 @@ class Record:
     unpooled: Score | None = None
     at_best: tuple[int, float] | None = None
     kept: int | None = None
+    since: int = 0
 
     def add(self, step: int, entry: Entry, best: int | None) -> None:
         self.rounds[step] = entry
         if len(self.rounds) > ROUNDS_MAX:
             forgotten = set(sorted(self.rounds)[1:-1:2]) - {best}
             self.rounds = {step: entry for step, entry in self.rounds.items() if step not in forgotten}
+
+    def begin_anew(self, step: int) -> None:
+        """From this round on, the site may have other data. Earlier scores are still shown, but compared with none."""
+        self.since, self.local, self.unpooled = step, None, None
+        self.rounds = {at: one if at < step else replace(one, own=None) for at, one in self.rounds.items()}
+
+    def comparable(self) -> "Record":
+        """Without the scores that may be of other data. A peer's data have changed if their number has."""
+        rounds = {step: entry for step, entry in sorted(self.rounds.items()) if step >= self.since}
+        samples = {name: score.samples for entry in rounds.values() for name, score in entry.sites.items()}
+        for step, entry in rounds.items():
+            sites = {name: score for name, score in entry.sites.items() if score.samples == samples[name]}
+            rounds[step] = Entry(entry.own, sites)
+        return replace(self, rounds=rounds)
 
     def dump(self) -> bytes:
         return json.dumps(asdict(self)).encode()
@@ -66,4 +82,5 @@ class Record:
             for step, entry in saved["rounds"].items()
         }
         at_best = saved["at_best"] and tuple(saved["at_best"])
-        return cls(rounds, score(saved["local"]), score(saved["unpooled"]), at_best, saved["kept"])
+        local, unpooled = score(saved["local"]), score(saved["unpooled"])
+        return cls(rounds, local, unpooled, at_best, saved["kept"], saved.get("since", 0))

@@ -9,6 +9,9 @@ list while they still hold θ. After training come up to three closing rounds:
 3. `exporting`: the sites score the model as it is exported.
 
 A network that shares no scores has only the second. Its sites still score the model for themselves.
+
+A site compares only scores of the same data. Data and code may change between two `Examiner`s, as at any restart. So
+a new one scores the best model again, and earlier scores count only if a model gets exactly the score that it had.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -17,12 +20,14 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
 
+from p2pnode.config.consensus import REVISION
+from p2pnode.config.data_schema import TABLE_TASK
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.scoring import default_interval
+from p2pnode.json_text import finite
 from p2pnode.node.rounds.scores import verdicts
 from p2pnode.node.rounds.scores.best import BestRound
 from p2pnode.node.rounds.scores.claims import TRAILER_BYTES, Claim, Score, change, decode, encode
@@ -32,6 +37,7 @@ from p2pnode.node.rounds.scores.verdicts import Verdict
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.rounds.plan import CLOSING, TRAINING
 from p2pnode.training.learner import Learner
+from p2pnode.training.registry import TASKS
 from p2pnode.vectors import Vector
 
 FLATTERING = "This round was chosen on the same data, so its scores are flattering. Test it on other data."
@@ -51,6 +57,7 @@ class Terms:
         names, me: of all members, and of this one.
         shares: whether this site reveals its scores.
         on_the_way: whether it scores before the end.
+        own_code: whether the model is the user's, and not of a table or a built-in task.
     """
 
     names: Sequence[str]
@@ -63,6 +70,8 @@ class Terms:
     stop_after: int | None = None
     shares: bool = True
     on_the_way: bool = True
+    revision: int = REVISION
+    own_code: bool = False
 
     @classmethod
     def of(cls, genesis: Genesis, config: NodeConfig) -> "Terms":
@@ -77,6 +86,8 @@ class Terms:
             genesis.stop_after,
             config.share_scores,
             config.evaluate_every > 0 or genesis.keep_best,
+            genesis.revision,
+            genesis.training.task not in (TABLE_TASK, *TASKS),
         )
 
 
@@ -110,7 +121,7 @@ class Scoreboard:
         self._measured, self._timed = measured, timed
         self._names, self._steps, self._shared = terms.names, terms.steps, terms.score_every > 0
         self.every = terms.score_every or default_interval(terms.steps)
-        self.best = BestRound(learner.length, terms.f, terms.stop_after) if terms.keep_best else None
+        self.best = BestRound(learner.length, terms.f, terms.stop_after, terms.revision) if terms.keep_best else None
         self._choosing = CLOSING if terms.keep_best else None
         self.pooling = CLOSING + terms.keep_best if pools else None
         self._exporting = CLOSING + terms.keep_best + pools if self._shared else None
@@ -119,6 +130,8 @@ class Scoreboard:
         self.record = Record()
         self.exported: Score | None = None
         self._own: Score | None = None
+        self._before = Record()
+        """The record as the previous examiner left it."""
         self._publish(Slot(0))
 
     @property
@@ -160,6 +173,7 @@ class Scoreboard:
     def examine(self, slot: Slot, model: Vector) -> None:
         """Score the learner's model if that is due. `model` is θ."""
         step, kind, self._own = slot.step, slot.exchange, None
+        self._begin(step)
         if kind == self._choosing or (kind == TRAINING and self.is_due(step)):
             self._note(step, self._score(step))
             if self._own is not None:
@@ -217,11 +231,17 @@ class Scoreboard:
             self.best.load(self._learner, with_own=self.record.kept == self.best.round)
         self._publish(position)
 
-    def conclude(self, position: Slot) -> Score | None:
-        """Score the exported model, unless that is done. Returns its score on the data of the earlier ones."""
+    def conclude(self, position: Slot, known_loss: object = None) -> Score | None:
+        """Score the exported model, unless that is done. Returns its score on the data of the earlier ones.
+
+        Args:
+            known_loss: of that model in the site's result, if the node had finished before.
+        """
         self.exported = self.exported or self._score(self._steps, whole=True)
+        if self.exported is not None and finite(self.exported.loss) != known_loss:
+            self._begin(self._steps + 1)
         self._publish(position, final=True)
-        earlier = next((entry.own for entry in self.record.rounds.values() if entry.own), None)
+        earlier = next((entry.own for entry in self.record.comparable().rounds.values() if entry.own), None)
         if self.exported is None or earlier is None or earlier.samples == self.exported.samples:
             return self.exported
         return self._score(self._steps)
@@ -230,16 +250,17 @@ class Scoreboard:
         """On the exported model, of which this is the score from `conclude`."""
         record, found = self.record, list[Verdict]()
         claims = {name: score for name, score in self.final_claims.items() if name != self._terms.me}
+        comparable, own_code = record.comparable(), self._terms.own_code
         if exported is not None:
-            found += verdicts.of_own_scores(record, exported, keep_best=self.best is not None)
-        found = found or list(verdicts.of_claims(record, claims, self._terms.f))
+            found += verdicts.of_own_scores(comparable, exported, keep_best=self.best is not None, own_code=own_code)
+        found = found or list(verdicts.of_claims(comparable, claims, self._terms.f))
         if self.best is not None:
             step = None if self.best.round is None else self.exported_round
             if step == 0 and not found:
                 found.append(verdicts.INITIAL)
             mixed = self._learner.personal is not None and step not in (None, self._steps, record.kept)
             found += verdicts.of_the_choice(
-                record, self._terms.f, step, unopposed=self._closed[0] == _UNOPPOSED, mixed=mixed
+                record, self._terms.f, step, unopposed=self._closed[0] == _UNOPPOSED, mixed=mixed, own_code=own_code
             )
         if exported is None and not claims and self.exported_round not in record.rounds:
             found.append(verdicts.NOT_CHECKED)
@@ -266,6 +287,16 @@ class Scoreboard:
         if not same_network and self._terms.first_step < self._steps:
             self.record.local = self.record.unpooled = None
 
+    def _begin(self, step: int) -> None:
+        """Before a new examiner's first score, set the earlier ones aside."""
+        if self._examiner.has_begun:
+            return
+        self._examiner.has_begun, self._before = True, replace(self.record)
+        self.record.begin_anew(step)
+        # Before revision 4, a best model that no site can score again would never be replaced.
+        if self._examiner.measures or self._terms.revision >= 4:
+            self.record.at_best = None
+
     def _score(self, step: int, *, whole: bool = False, common: bool = True) -> Score | None:
         with self._timed():
             return self._examiner.score(step, whole=whole, common=common)
@@ -277,7 +308,9 @@ class Scoreboard:
     def _record(self, step: int, sites: Mapping[str, Score]) -> Score | None:
         """Note a round's claims, unless liars alone could crowd out the record with them. Returns the own score."""
         expected = step % self.every == 0 or step in (self._terms.first_step, self._steps) or step in self.record.rounds
-        own = self.record.rounds.get(step, Entry()).own or sites.get(self._terms.me)  # a restart may have lost it
+        own = self.record.rounds.get(step, Entry()).own
+        if own is None and not self._examiner.has_begun:  # the node repeats a round, and the restart has lost it
+            own = sites.get(self._terms.me)
         if len(sites) > (0 if expected else self._terms.f):
             self.record.add(step, Entry(own, sites), self._best_round)
         return own
@@ -290,16 +323,16 @@ class Scoreboard:
             self._publish(Slot(step))
 
     def _recall_best(self, model: Vector) -> None:
-        """Score the best model if this site has not: it joined later, or was away."""
+        """Score the best model if this examiner has not: the site has restarted, joined later, or was away."""
         best, at_best = self.best, self.record.at_best
         if best is None or best.round is None or (at_best is not None and at_best[0] == best.round):
             return
-        best.load(self._learner, with_own=False)
-        try:
+        with best.loaded(self._learner, model, with_own=self.record.kept == best.round):
             score = self._score(best.round, common=False)
-        finally:
-            self._learner.adopt(torch.from_numpy(model))
         self.record.at_best = None if score is None else (best.round, score.loss)
+        # An initial model may have the same loss on any data.
+        if best.round and score is not None and self.record.at_best == self._before.at_best:
+            self.record.since = self._before.since
 
     def _publish(self, position: Slot, *, final: bool = False) -> None:
         best, last = self.best, Entry(self.exported, self.final_claims)

@@ -7,7 +7,6 @@ from typing import Literal
 
 from p2pnode.node.rounds.scores.claims import WORST, Score, change
 from p2pnode.node.rounds.scores.record import Record
-from p2pnode.sitedata.wording import listed
 
 _MUCH = 0.15 * WORST
 """The `change` to a loss that is 35 % higher."""
@@ -17,6 +16,13 @@ _OF_THE_GAIN = 0.1
 
 _SAME_ACCURACY, _OTHER_ACCURACY = 0.02, 0.1
 """Up to the first difference a higher loss is only overconfidence. From the second on, the loss does not matter."""
+
+_QUOTED_MAX = 8
+"""Peers whose figures a verdict has."""
+
+_COMPARE_DATA = (
+    "check that this site records its data as the others do, and test the model on more of them before you use it here"
+)
 
 
 @dataclass(frozen=True)
@@ -40,22 +46,28 @@ INITIAL = Verdict(
 )
 
 
-def of_own_scores(record: Record, exported: Score, *, keep_best: bool) -> Iterator[Verdict]:
-    """Compare this site's score of the exported model with its earlier ones, on the same data."""
+def of_own_scores(record: Record, exported: Score, *, keep_best: bool, own_code: bool = True) -> Iterator[Verdict]:
+    """Compare this site's score of the exported model with its earlier ones, on the same data.
+
+    Args:
+        own_code: whether the user can change the model. If not, no remedy names code.
+    """
     rounds = {step: entry.own for step, entry in record.rounds.items() if entry.own is not None}
     initial, local, unpooled = rounds.pop(0, None), record.local, record.unpooled
     step, earlier = _lowest(rounds)
     fell = earlier is not None and is_much_worse(exported, earlier, initial)
     lags = local is not None and is_much_worse(exported, local, initial)
     if unpooled is not None and is_much_worse(exported, unpooled, initial):
+        remedy = "name the BatchNorm layers in personal=, or use GroupNorm" if own_code else _COMPARE_DATA
         cause = (
             f"With this site's own BatchNorm statistics it has {_figures(unpooled)}, so the pooled ones do not fit "
-            "these data. Remedy: name the BatchNorm layers in personal=, or use GroupNorm"
+            f"these data. Remedy: {remedy}"
         )
         yield Verdict("worse than local", f"the exported model has {_figures(exported)} at this site. {cause}")
         return
     if fell and keep_best:
-        cause = "The other sites found another round better. Remedy: if your data differ from theirs, use personal="
+        remedy = "if your data differ from theirs, use personal=" if own_code else _COMPARE_DATA
+        cause = f"The other sites found another round better. Remedy: {remedy}"
     elif fell:
         cause = (
             f"Training probably diverged or overfitted after round {step}. Remedy: lower the learning rate, or create "
@@ -97,31 +109,37 @@ def of_claims(record: Record, exported: Mapping[str, Score], f: int) -> Iterator
     for name, score in exported.items():
         step, earlier = _lowest({step: one.sites[name] for step, one in record.rounds.items() if name in one.sites})
         if earlier is not None and is_much_worse(score, earlier, start.get(name)):
-            worse.append(f"{name} ({_figures(score)}; in round {step} {_figures(earlier)})")
+            worse.append(f"{name!r} ({_figures(score)}; in round {step} {_figures(earlier)})")
     if worse:
+        more = f" and {len(worse) - _QUOTED_MAX} more" if worse[_QUOTED_MAX:] else ""
+        sites = ", ".join(worse[:_QUOTED_MAX]) + more
         yield Verdict(
             "worse than earlier",
-            f"by their own claims, the exported model is much worse than an earlier one at {listed(worse)}. Remedy: "
+            f"by their own claims, the exported model is much worse than an earlier one at {sites}. Remedy: "
             "see the likely cause in these sites' results",
         )
 
 
-def of_the_choice(record: Record, f: int, step: int | None, *, unopposed: bool, mixed: bool) -> Iterator[Verdict]:
+def of_the_choice(
+    record: Record, f: int, step: int | None, *, unopposed: bool, mixed: bool, own_code: bool = True
+) -> Iterator[Verdict]:
     """With `keep_best`: whether the choice of this round is all that it should be.
 
     Args:
         unopposed: too few sites scored the last model.
         mixed: this site lacks its personal layers of that round.
+        own_code: as in `of_own_scores`.
     """
     most = max((len(entry.sites) for entry in record.rounds.values()), default=0)
     remedy = f"Remedy: let at least {2 * f + 1} sites score the model, and share their scores"
     if step is None:
         yield Verdict("not chosen", f"keep-best: too few sites shared scores, so the model is the last one. {remedy}")
     elif 0 < most <= 2 * f:
-        yield Verdict("not chosen", f"keep-best: only {most} sites shared scores, so each had a veto. {remedy}")
+        yield Verdict("not chosen", f"keep-best: only {most} sites shared scores, so liars had a veto. {remedy}")
     elif unopposed:
         found = f"too few sites scored the last model, so that of round {step} won without meeting it"
-        yield Verdict("not chosen", f"keep-best: {found}. {remedy}, by attach(…, evaluate=function)")
+        how = "; in a loop, by attach(…, evaluate=function)" if own_code else ""
+        yield Verdict("not chosen", f"keep-best: {found}. {remedy}{how}")
     if mixed:
         found = f"this site missed round {step}, so its personal layers are from a later one"
         yield Verdict("not chosen", f"keep-best: {found}. Remedy: train them again on the exported model")

@@ -1,9 +1,12 @@
 """A run that lost most of its steps fails, however often its node restarts."""
 
+from itertools import product
+
 import pytest
 
 from p2pnode.errors import ConfigError
 from p2pnode.node.runtime.lost_steps import WorkRecord
+from p2pnode.node.runtime.spans import SPANS_MAX
 
 
 @pytest.mark.parametrize(
@@ -37,7 +40,7 @@ def test_joiner_owes_no_step_from_before_its_time(tmp_path):
     assert (work.taken, work.failure, list(tmp_path.iterdir())) == (1, None, [])
 
 
-@pytest.mark.parametrize(("text", "reason"), [("{", "delete it"), ('{"version": 3}', "work format 3")])
+@pytest.mark.parametrize(("text", "reason"), [("{", "delete it"), ('{"version": 4}', "work format 4")])
 def test_damaged_or_newer_record_is_refused(tmp_path, text, reason):
     (tmp_path / "work").write_text(text)
     with pytest.raises(ConfigError, match=reason):
@@ -92,4 +95,30 @@ def test_record_of_the_first_format_is_read(tmp_path):
     counts = '"first_step": 0, "next_step": 9, "skipped": 1, "discarded": 2, "diverged": false'
     (tmp_path / "work").write_text(f'{{"version": 1, "network": "61", {counts}}}')
     work = restarted(tmp_path / "work", 0)
-    assert (work.taken, work.discarded, work.failure) == (8, 2, None)
+    assert (work.taken, work.discarded, work.failure, work.missed) == (8, 2, None, None)
+
+
+@pytest.mark.parametrize("certified", [False, True])
+def test_missed_steps_are_named_and_fail_only_a_run_without_a_certificate(tmp_path, certified):
+    for number, fates in enumerate(product(("taken", "skipped", "discarded"), repeat=4)):
+        work = WorkRecord(path := tmp_path / str(number), b"a", 0)
+        for step in (step for step, fate in enumerate(fates) if fate != "skipped"):
+            if fates[step] == "discarded":
+                work.discard(step)
+            work.complete(step)
+        work.begin(4)
+        work = restarted(path, 4)
+        if certified:
+            work.vouch()
+        missed = [step for first, last in work.missed for step in range(first - 1, last)]
+        assert missed == [step for step, fate in enumerate(fates) if fate == "skipped"]
+        lost = fates.count("discarded") + (0 if certified else len(missed))
+        assert (work.failure is not None) == (lost > fates.count("taken")), fates
+
+
+def test_record_of_very_many_absences_stays_readable(tmp_path):
+    work = WorkRecord(tmp_path / "work", b"a", first := 10**9)
+    for count in range(1, SPANS_MAX + 2):
+        work.complete(first + 2 * count - 1)
+        missed = WorkRecord(tmp_path / "work", b"a", 0).missed
+        assert len(missed) == count if count <= SPANS_MAX else missed is None

@@ -119,6 +119,18 @@ def test_counts_follow_their_members_through_a_change(tmp_path):
     assert [history.usage.report_for(peer).counted for peer in (1, 2)] == [0, 1]
 
 
+def test_tally_names_the_rounds_that_it_counted_unless_an_earlier_release_began_it(tmp_path):
+    genesis, (home,) = found_network(tmp_path, 1, recipe={"name": "consensus"})
+    for steps in ((0, 1), (1, 2, 5)):
+        tally, _ = tally_of(home, genesis, 0)
+        for step in steps:
+            tally.count(Slot(step), [0], [0])
+        tally.save()
+    assert (tally.aggregated, tally.seen) == ({"node0": 4}, ((1, 3), (6, 6)))
+    home.tally.write_text(home.tally.read_text().replace('"seen"', '"other"'))
+    assert tally_of(home, genesis, 0)[0].seen is None
+
+
 def test_damaged_files_cost_only_their_counts(tmp_path):
     genesis, (home,) = found_network(tmp_path, 1)
     tally, _ = tally_of(home, genesis, 0)

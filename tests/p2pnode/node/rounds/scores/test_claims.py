@@ -1,5 +1,7 @@
 import json
 import math
+from itertools import combinations_with_replacement as choices
+from itertools import product
 
 import pytest
 from hypothesis import given
@@ -52,9 +54,18 @@ def test_change_is_bounded_and_has_the_sign_of_the_difference(loss, earlier):
 
 
 @given(st.integers(1, 3), st.data())
-def test_f_liars_cannot_overrule_2f_honest_sites_that_agree(f, data):
-    gains = data.draw(st.lists(st.integers(1, WORST), min_size=2 * f, max_size=3 * f + 2))
+def test_f_liars_cannot_overrule_more_than_f_honest_sites_that_agree(f, data):
+    gains = data.draw(st.lists(st.integers(1, WORST), min_size=f + 1, max_size=3 * f + 2))
     lies = data.draw(st.lists(changes, max_size=f))
     assert is_better([-gain for gain in gains] + lies, f) is True
     assert is_better(gains + lies, f) is False
     assert is_better(lies, f) is None
+
+
+@pytest.mark.parametrize("f", range(4))
+def test_no_lies_overrule_f_plus_1_honest_claims_and_earlier_revisions_keep_their_rule(f):
+    for honest, liars in product(range(f + 1, 2 * f + 3), range(f + 1)):
+        for gains, lies in product(choices((1, WORST), honest), choices((-WORST, -1, 0, 1, WORST), liars)):
+            better = [*(-gain for gain in gains), *lies]
+            assert (is_better(better, f), is_better([*gains, *lies], f)) == (True, False)
+            assert is_better(better, f, revision=3) == (len(better) > 2 * f or max(better) < 0)

@@ -1,10 +1,12 @@
 import math
+import re
+from itertools import product
 
 import pytest
 
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.record import ROUNDS_MAX, Entry, Record
-from p2pnode.node.rounds.scores.verdicts import of_claims, of_own_scores
+from p2pnode.node.rounds.scores.verdicts import of_claims, of_own_scores, of_the_choice
 
 
 def score(value):
@@ -38,8 +40,24 @@ def test_site_without_scores_hears_of_its_peers_but_one_liar_is_only_quoted():
     good = dict.fromkeys("abc", Score(0.3))
     assert not list(of_claims(record, good, 1))
     [quoted] = of_claims(record, good | {"c": Score(9.0)}, 1)
-    assert (quoted.kind, "by their own claims" in quoted.text) == ("worse than earlier", True)
+    assert (quoted.kind, "at 'c' (loss 9; in round 1 loss 0.3). " in quoted.text) == ("worse than earlier", True)
     assert [one.kind for one in of_claims(record, dict.fromkeys("abc", Score(9.0)), 1)] == ["no better"]
+
+
+def test_peer_with_more_rows_is_not_compared_with_its_earlier_claims():
+    claims = [Score(2.3, 20), Score(0.3, 20), Score(0.9, 80)]
+    record = Record({step: Entry(None, {"a": claim}) for step, claim in enumerate(claims)})
+    assert not list(of_claims(record.comparable(), {"a": Score(0.8, 80)}, 0))
+
+
+@pytest.mark.parametrize("own_code", [False, True])
+def test_remedies_name_code_only_to_a_user_who_has_some(own_code):
+    found = list(of_the_choice(Record(), 1, 3, unopposed=True, mixed=False, own_code=own_code))
+    for best, exported, unpooled, keeps in product([0.3, 2.3], [0.3, 1.2, 9.0], [None, 0.1], [False, True]):
+        record = Record({0: Entry(Score(2.3)), 1: Entry(Score(best))}, unpooled=score(unpooled))
+        found += of_own_scores(record, Score(exported), keep_best=keeps, own_code=own_code)
+    named = {code for verdict in found for code in re.findall(r"\w+=|GroupNorm", verdict.text)}
+    assert named == ({"personal=", "evaluate=", "GroupNorm"} if own_code else set())
 
 
 def test_record_is_bounded_and_keeps_the_first_the_best_and_the_last_round():

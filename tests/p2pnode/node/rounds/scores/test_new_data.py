@@ -1,0 +1,144 @@
+"""Sites whose data change at a restart. A model is one number, and its loss is the distance from a site's data."""
+
+import copy
+import random
+
+import numpy as np
+import pytest
+import torch
+
+from p2pnode.loop.evaluation import LoopExaminer
+from p2pnode.node.rounds.scores.claims import Score, change, decode
+from p2pnode.node.rounds.scores.scoreboard import Scoreboard, Terms
+from p2pnode.protocols.header import Slot
+from p2pnode.protocols.rounds.plan import CLOSING, TRAINING
+
+
+class Site:
+    """One process of a site, with the part of a learner that a scoreboard uses. `own` is a personal layer."""
+
+    length, personal, norm_layers = 1, None, ()
+
+    def __init__(self, me, data, steps, saved=None, *, measures=True, revision=4, n=4, f=1):
+        self.data, self.model, self.own, self.measures = data, 0.0, 0.0, measures
+        self.examiner = LoopExaminer(lambda work: work(), (lambda *_: self.score()) if measures else None)
+        terms = Terms(list("abcd"[:n]), "abcd"[me], f, 0, steps, 1, keep_best=True, revision=revision)
+        self.board = Scoreboard(terms, self, self.examiner, pools=False)
+        if saved is not None:
+            self.board.restore(dict(saved), same_network=True)
+            self.take(saved)
+
+    def score(self):
+        return Score(1 + abs(self.model + self.own - self.data), 10)
+
+    def adopt(self, vector):
+        self.model = float(vector[0])
+
+    def local_state(self):
+        return {"personal": torch.tensor([self.own])}
+
+    def restore(self, state):
+        self.model, self.own = float(state["model"][0]), float(state["personal"][0])
+
+    def saved(self):
+        return copy.deepcopy(self.board.common() | self.board.own_state())
+
+    def take(self, common):
+        for name, array in self.board.common().items():
+            array[:] = common[name]
+
+    def propose(self, slot, model):
+        self.adopt(model)
+        self.board.examine(slot, model)
+        if not self.measures:
+            self.examiner.handed = slot.step, self.score()
+        return self.board.trailer(slot, trained=False)
+
+
+def play(sites, step, value, kind=TRAINING):
+    slot, model = Slot(step, kind), np.float32([value])
+    trailers = {member: site.propose(slot, model) for member, site in enumerate(sites)}
+    for site in sites:
+        site.board.apply(slot, trailers, model)
+    return trailers
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_every_claim_compares_two_scores_of_the_present_data(seed):
+    """Sites restart with other data, from an old backup or from none, and repeat or fetch the rounds since."""
+    chance, steps, log = random.Random(seed), 12, []
+    sites = [Site(me, 0, steps) for me in range(4)]
+    backups = [[(0, None)] for _ in sites]
+    for step in range(steps):
+        for me in (me for me in range(4) if chance.random() < 0.25):
+            at, saved = chance.choice(backups[me])
+            sites[me] = site = Site(me, chance.choice([sites[me].data, chance.randint(-9, 9)]), steps, saved)
+            if at < step and chance.random() < 0.5:  # it trains before it learns that it is behind
+                site.propose(log[at][0], log[at][2])
+            if chance.random() < 0.7:
+                for agreed in log[at:]:
+                    site.board.apply(*agreed)
+            else:
+                site.take(sites[me - 1].board.common())
+        value, best = chance.randint(-9, 9), sites[0].board.best
+        kept = None if best.round is None else float(best.vector[0])
+        trailers = play(sites, step, value)
+        log.append((Slot(step, TRAINING), trailers, np.float32([value])))
+        for me, site in enumerate(sites):
+            expected = None if kept is None else change(1 + abs(value - site.data), 1 + abs(kept - site.data))
+            assert decode(trailers[me]).change == expected, (step, me)
+            backups[me].append((step + 1, site.saved()))
+
+
+def restarted(sites, data, steps, **how):
+    return [Site(me, data, steps, site.saved(), **how) for me, site in enumerate(sites)]
+
+
+def finish(sites, step, value):
+    """The closing rounds. Returns the exported round and the kinds of the first site's verdicts."""
+    play(sites, step, value, CLOSING)
+    for site in sites:
+        site.board.closed(Slot(step, CLOSING))
+    play(sites, step, sites[0].model, CLOSING + 1)
+    board = sites[0].board
+    return board.exported_round, [one.kind for one in board.verdicts(board.conclude(Slot(step, CLOSING + 2)))]
+
+
+def test_new_rows_choose_a_model_with_a_higher_loss_than_before_and_no_verdict_compares_the_two():
+    sites = [Site(me, 1, 4) for me in range(4)]
+    play(sites, 0, 0), play(sites, 1, 1)
+    sites = restarted(sites, 9, 4)
+    play(sites, 2, 2), play(sites, 3, 5)
+    assert finish(sites, 4, 3) == (3, [])
+
+
+def test_verdict_outlasts_a_restart_with_the_same_data():
+    sites = [Site(me, 9 if me else 1, 4) for me in range(4)]
+    play(sites, 0, -9), play(sites, 1, 1), play(sites, 2, 9)
+    sites = [Site(me, site.data, 4, site.saved()) for me, site in enumerate(sites)]
+    play(sites, 3, 8)
+    assert finish(sites, 4, 8) == (2, ["worse than earlier"])
+    known, board = sites[0].board.exported.loss, (site := Site(0, 1, 4, sites[0].saved())).board
+    board.resume(final := Slot(4, CLOSING + 2))
+    assert [one.kind for one in board.verdicts(board.conclude(final, known))] == ["worse than earlier"]
+    site.data, board.exported = 0, None
+    assert board.verdicts(board.conclude(final, known)) == []
+
+
+def test_best_model_is_scored_again_with_the_personal_layers_of_its_round():
+    [site] = sites = [Site(0, 0, 3, n=1, f=0)]
+    play(sites, 0, 0)
+    [site] = sites = restarted(sites, 0, 3, n=1, f=0)
+    site.own = 5.0
+    play(sites, 1, -4)
+    assert (site.board.best.round, site.model, site.own) == (0, -4, 5)
+
+
+@pytest.mark.parametrize(("revision", "restarts", "best"), [(4, 4, 2), (4, 2, 0), (3, 4, 0)])
+def test_best_model_gives_way_only_if_the_sites_cannot_score_it_again(revision, restarts, best):
+    how = {"measures": False, "revision": revision}
+    sites = [Site(me, 0, 9, **how) for me in range(4)]
+    play(sites, 0, 0)
+    sites[:restarts] = restarted(sites[:restarts], 9, 9, **how)
+    play(sites, 1, 4), play(sites, 2, 8), play(sites, 3, 6)
+    assert {site.board.best.round for site in sites} == {best}
