@@ -44,6 +44,8 @@ def export(
     folder = out.endswith("/") or Path(out).is_dir()
     result = export_from_home(chosen_run(home, run, step), Path(out), task, folder=folder, compact=compact)
     text = f"weights  {out}: {result['task']} after {result['step']} steps"
+    if "best_round" in result:
+        text = f"weights  {out}: {result['task']} of round {result['best_round']}, the best of {result['step']}"
     if "without" in result:
         text += f"\nwithout  {result['without']}: load it with strict=False"
     if "certificate" in result:

@@ -1,6 +1,6 @@
 """Makes one self-contained HTML file from the output folder of a testnet or an experiment, or from a site's home.
 
-It draws with the scripts of the node's status page.
+It draws with the scripts of the node's status page. The text of a site's report needs none.
 """
 
 import base64
@@ -8,10 +8,12 @@ import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from hashlib import sha256
+from html import escape
 from pathlib import Path
 from typing import Any
 
 from p2pnode import compat
+from p2pnode.cli import site_page
 from p2pnode.cli.runs import chosen_run, refuse_choice
 from p2pnode.cli.site_report import read_results, site_report
 from p2pnode.config.home import Home, NetworkFolder
@@ -160,12 +162,23 @@ def _page(data: Mapping[str, Any]) -> str:
     page = (ASSETS / "index.html").read_text(encoding="utf-8")
     parts = {
         "SECTIONS": page[page.index(_section("distance")) : page.index("</main>")],
-        "SCORES": page[page.index(_section("scores")) : page.index(_section("course"))],
+        "TITLE": escape(data["title"]),
+        "SETTING": "",
+        "NOSCRIPT": "This report needs JavaScript.",
+        "OPENING": page[page.index(_section("scores")) : page.index(_section("course"))],
+        "CLOSING": "",
         "POLICY": f"default-src 'none'; script-src {hashes}; style-src 'unsafe-inline'; img-src data: blob:",
         "STYLE": (ASSETS / "page.css").read_text(encoding="utf-8"),
         "DATA": dump_json(data).replace("<", "\\u003c"),  # no text can end the script element
         "SCRIPTS": "\n".join(f"<script>{text}</script>" for text in texts),
     }
+    if site := data.get("site"):
+        parts |= {
+            "SETTING": escape(site_page.setting(site)),
+            "NOSCRIPT": "The charts, and the details of a comparison with training alone, need JavaScript.",
+            "OPENING": site_page.opening(data["title"], site, data["joining"]),
+            "CLOSING": site_page.closing(data["title"], site),
+        }
     frame = (ASSETS / "report.html").read_text(encoding="utf-8")
     return re.sub(r"@([A-Z]+)@", lambda found: parts[found[1]], frame)
 

@@ -14,6 +14,7 @@ from p2pnode.cli.tables import ID_DIGITS
 from p2pnode.config.home import Home, load_genesis
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError
+from p2pnode.export.best_round import best_round
 from p2pnode.storage import run_changes
 from p2pnode.storage.run_files import about, genesis_in, network_of, step_of
 from p2pnode.storage.runs import Run, Runs
@@ -108,6 +109,8 @@ def _described(run: Run) -> dict[str, Any]:
         "recipe": genesis and genesis.recipe.name,
         "step": step_of(files.checkpoint) or step_of(files.model) or 0,
         "steps": genesis and genesis.training.steps,
+        "best_round": best_round(result),
+        "skipped": _number(result.get("skipped")),
         "accuracy": _number(result.get("accuracy")),
         "loss": _number(result.get("loss")),
         "certified": network is not None and network_of(files.model_certificate) == network,
@@ -134,6 +137,11 @@ def _table(listing: dict[str, Any]) -> Table | str:
         for run in listing["runs"]
         if run["earlier_ends"]
     ]
+    for run in listing["runs"]:
+        if run["best_round"] is not None:
+            notes.append(f"run {run['run']} kept the model of round {run['best_round']}")
+        if run["skipped"]:
+            notes.append(f"this site missed {run['skipped']} steps of run {run['run']}")
     if listing["deleted"]:
         notes.append(f"deleted: {', '.join(map(str, listing['deleted']))}")
     if listing["not_begun"]:

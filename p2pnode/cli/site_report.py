@@ -17,6 +17,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home, load_genesis
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import P2PNodeError, disk_errors
+from p2pnode.export.best_round import best_round
 from p2pnode.formats import RESULTS
 from p2pnode.monitoring.log import read_log
 from p2pnode.monitoring.run_warnings import RunWarning, warnings_of
@@ -115,6 +116,8 @@ def _outcome(result: Mapping[str, Any], plain: Callable[[str], str]) -> dict[str
         "began": _date(result.get("first_step_at")),
         "ended": _date(result.get("last_step_at")),
         "failure": None if failure is None else plain(failure),
+        "round": best_round(result),
+        **{key: result.get(key) for key in ("skipped", "seen", "missed")},
         **{
             key: result.get(key)
             for key in ("accuracy", "loss", "metrics", "samples", "privacy", "bytes_sent", "scores")

@@ -14,12 +14,14 @@ from p2pnode.config.home import Home, RunHome, load_genesis, member_index
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError, P2PNodeError, disk_errors
 from p2pnode.export import base_files, pretrained
+from p2pnode.export.best_round import best_round
 from p2pnode.json_text import finite
 from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified, beside, verify_model
 from p2pnode.node.runtime.task_setup import build_trainer
 from p2pnode.sitedata.own_data import as_exported
 from p2pnode.sitedata.site import export_metadata
 from p2pnode.storage.checkpoint import Checkpoint, load_checkpoint
+from p2pnode.storage.run_files import about as about_file
 from p2pnode.storage.run_files import network_of, step_of
 from p2pnode.storage.runs import Runs
 from p2pnode.training import registry, weights
@@ -186,6 +188,7 @@ def export_from_home(
     """Write a home's model to a safetensors file, and return its metadata. Needs no code after `save_final`.
 
     The certificate of a final model is written beside the file, or into the folder. `uncertified` says why not.
+    `best_round` is the round of the model, if the network has finished and chose one.
 
     Args:
         folder: write a folder for `from_pretrained` instead.
@@ -197,12 +200,18 @@ def export_from_home(
     """
     home = _of_one_run(home)
     if not home.genesis.exists() and isinstance(home, RunHome) and home.model.exists() and not (source or folder):
-        return _export_as_stored(home, out)
+        return _export_as_stored(home, out) | _best_round(home)
     genesis = _genesis(home, NodeConfig.load(home.config))
     result = _export_weights(home, genesis, out, source, folder=folder, compact=compact)
     if not genesis.ends_certified:
         return result
-    return result | _export_certificate(home, genesis, out)
+    return result | _best_round(home) | _export_certificate(home, genesis, out)
+
+
+def _best_round(home: Home) -> dict[str, int]:
+    """Only a finished run has a result."""
+    found = best_round(about_file(home.result))
+    return {} if found is None else {"best_round": found}
 
 
 def _export_as_stored(home: Home, out: Path) -> dict[str, Any]:

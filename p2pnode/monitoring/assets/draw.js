@@ -312,14 +312,24 @@ const Draw = (() => {
   }
 
   // series: name, points [step, value], faint for context, strong for a summary, marked for few points.
-  function curves(into, series, what, more = {}, legend = series.length > 1, unit = "step") {
-    const traces = series.map(({ name, points, faint, strong, marked }, i) => ({
+  // marks: kept, the step of the chosen model; missed, ranges [first, last] of steps that no line crosses.
+  function curves(into, series, what, more = {}, legend = series.length > 1, unit = "step", marks = {}) {
+    const [kept, missed] = [marks.kept ?? null, marks.missed ?? []];
+    const gapBetween = ([from], [to]) => missed.some(([first, last]) => from < last && to >= first);
+    const broken = (points) => points.flatMap((point, i) => (i && gapBetween(points[i - 1], point) ? [[point[0], null], point] : [point]));
+    const traces = series.map((one) => ({ ...one, points: broken(one.points) })).map(({ name, points, faint, strong, marked }, i) => ({
       type: "scatter", name: plain(name), x: points.map((point) => point[0]), y: points.map((point) => point[1]),
       mode: marked ? "lines+markers" : "lines", opacity: faint ? 0.55 : 1,
       line: { color: faint ? colour("--soft") : strong ? colour("--ink") : lines()[i % lines().length], width: faint ? 1.2 : strong ? 3 : 2, dash: strong || i < lines().length ? "solid" : "dot" },
       marker: { size: 5 }, hovertext: points.map((point) => `${plain(name)}, ${unit} ${point[0]}: ${number(point[1], 4)}`), hoverinfo: "text",
     }));
-    plot(into, traces, { xaxis: { title: { text: unit }, rangemode: "tozero" }, yaxis: { title: { text: plain(what) }, ...more }, showlegend: legend });
+    const upright = { yref: "paper", y0: 0, y1: 1, layer: "below" };
+    const label = (text, textposition) => ({ text, textposition, textangle: 0, xanchor: "left", yanchor: textposition === "end" ? "top" : "bottom", padding: 3 });
+    const shapes = [
+      ...missed.map(([first, last]) => ({ ...upright, type: "rect", x0: first - 1, x1: last, fillcolor: colour("--gap-late"), opacity: 0.5, line: { width: 0 }, label: label("missed", "bottom left") })),
+      ...kept === null ? [] : [{ ...upright, type: "line", x0: kept, x1: kept, line: { color: colour("--ink"), width: 1.5, dash: "dash" }, label: label(`best: ${unit} ${kept}`, "end") }],
+    ];
+    plot(into, traces, { shapes, xaxis: { title: { text: unit }, rangemode: "tozero" }, yaxis: { title: { text: plain(what) }, ...more }, showlegend: legend });
   }
 
   const KINDS = {

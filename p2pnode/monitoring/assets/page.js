@@ -190,7 +190,7 @@
   // Each plot blocks the page for some 100 ms, so they are drawn one at a time.
   const PIECES = [
     () => drawMembers(observer().status),
-    (from) => drawScores(at("scores"), from.about.scores, from.about.name, from.about.members),
+    (from) => drawScores(at("scores"), from.about.scores, from.about.name, from.about.members, observer().status.missed),
     (from) => drawLoss(from),
     (from) => drawAccuracy(from),
     (...shown) => Draw.heatSection("distance", ...shown),

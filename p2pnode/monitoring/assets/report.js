@@ -86,9 +86,7 @@
     else drawSite(data.title, data.site);
   }
 
-  document.title = `${data.title}: p2pnode report`;
-  at("title").textContent = data.title;
-  for (const part of document.querySelectorAll("[data-for]")) part.hidden = !part.dataset.for.split(" ").includes(data.site ? "run" : data.kind);
+  for (const part of document.querySelectorAll("[data-for]")) part.hidden = !part.dataset.for.split(" ").includes(data.kind);
   drawJoining(at("joining"), data.joining ?? data.summary?.joining);
   at("observer").addEventListener("change", observed);
   at("exchange").addEventListener("change", observed);

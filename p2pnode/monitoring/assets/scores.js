@@ -1,19 +1,26 @@
 // Draws the members' scores of the common model, for the page and the report.
 "use strict";
 
-function drawScores(section, scores, me, members = []) {
+// The scored rounds, the latest with claims, and the names of the sites and the measures.
+function readScores(scores, me, members) {
   const entries = [...scores?.rounds ?? [], ...scores?.final ? [scores.final] : []];
   const last = entries.findLast((entry) => entry.all) ?? entries.at(-1);
-  section.hidden = !last;
-  if (!last) return;
-  const { element, number, percent } = Draw;
+  if (!last) return {};
   const ofSites = (entry) => ({ ...entry.own && { [me]: entry.own }, ...entry.sites });
   // Peers choose the names, and every object inherits some, such as "constructor".
   const metricOf = (score, name) => (score && Object.hasOwn(score.metrics, name) ? score.metrics[name] : null);
   const valueOf = (score, measure) => (measure === "loss" ? score?.loss : metricOf(score, measure)) ?? null;
-  const shown = (score, measure) => (measure === "accuracy" ? percent(valueOf(score, measure), 1) : number(valueOf(score, measure)));
   const names = [...new Set([...members, ...entries.flatMap((entry) => Object.keys(ofSites(entry)))])];
   const measures = [...new Set(["loss", ...[last.all, ...Object.values(ofSites(last))].flatMap((score) => Object.keys(score?.metrics ?? {}))])];
+  return { entries, last, ofSites, valueOf, names, measures };
+}
+
+function drawScores(section, scores, me, members = [], missed = []) {
+  const { last, ofSites, valueOf, names, measures } = readScores(scores, me, members);
+  section.hidden = !last;
+  if (!last) return;
+  const { number, percent } = Draw;
+  const shown = (score, measure) => (measure === "accuracy" ? percent(valueOf(score, measure), 1) : number(valueOf(score, measure)));
   const [words, table, charts, note] = ["p", "table", ".pair", ".note"].map((selector) => section.querySelector(selector));
 
   const isFinal = last === scores.final;
@@ -33,7 +40,12 @@ function drawScores(section, scores, me, members = []) {
 
   const claims = last.all ? "Each score is a signed claim, which nobody else can check. The figure for all sites is their mean, weighted by samples, so one false claim can move it. " : "";
   note.textContent = claims + (scores.best?.note ? `${scores.best.note.replace(/^./, (first) => first.toUpperCase()).replace(/\.?$/, ".")}` : "");
+  drawScoreCurves(charts, scores, me, members, { kept: scores.best?.round, missed });
+}
 
+// marks: as in Draw.curves.
+function drawScoreCurves(charts, scores, me, members, marks) {
+  const { entries, ofSites, valueOf, names, measures } = readScores(scores, me, members);
   const points = (pick, measure) => entries.filter((entry) => !(scores.best && entry === scores.final)).map((entry) => [entry.round, valueOf(pick(entry), measure)]).filter(([, value]) => value !== null);
   charts.hidden = scores.rounds.length < 2;
   [...charts.children].forEach((chart, place) => {
@@ -41,6 +53,6 @@ function drawScores(section, scores, me, members = []) {
     chart.hidden = !measure;
     if (charts.hidden || !measure) return;
     const series = [...names.map((name) => ({ name, points: points((entry) => ofSites(entry)[name], measure) })), { name: "all sites", strong: true, marked: true, points: points((entry) => entry.all, measure) }];
-    Draw.curves(chart, series.filter((one) => one.points.length), measure, place ? {} : { rangemode: "tozero" }, true, "round");
+    Draw.curves(chart, series.filter((one) => one.points.length), measure, place ? {} : { rangemode: "tozero" }, true, "round", marks);
   });
 }

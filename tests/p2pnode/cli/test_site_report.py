@@ -1,9 +1,12 @@
 import asyncio
 import json
+import re
 
 import pytest
 import uvloop
+from typer.testing import CliRunner
 
+from p2pnode import cli
 from p2pnode.cli import report
 from p2pnode.cli.site_report import site_report
 from p2pnode.monitoring.log import open_log
@@ -11,6 +14,7 @@ from p2pnode.node.runtime.build import build_node
 from tests.browser import chromium, tab
 from tests.loopback import found_network
 from tests.p2pnode.cli.test_report import EVIL, data_of
+from tests.p2pnode.node.rounds.scores.test_scoreboard import homes_for, make, play, state, to_the_end
 from tests.running_nodes import run_all
 
 
@@ -60,12 +64,53 @@ def test_changed_model_is_not_called_certified(homes):
     assert "other values than the members signed" in problem
 
 
-def test_browser_shows_every_part(homes, tmp_path):
+@pytest.fixture(scope="module")
+def returned(tmp_path_factory):
+    """The home of a site that missed rounds 3 to 8 of 9. The network keeps the model of round 6."""
+    homes = homes_for(tmp_path_factory.mktemp("returned"), keep_best=True)
+    workers = [make(home).worker for home in homes]
+    play(workers, until=2)
+    play(workers[:3], until=8)
+    workers[3].adopt(workers[0].position, state(workers[0]))
+    for worker in workers:
+        worker.save()
+    uvloop.run(to_the_end(homes))
+    return homes[3]
+
+
+def test_site_that_missed_most_rounds_has_not_failed_and_every_command_names_the_round(returned, tmp_path):
+    result = json.loads(returned.result.read_text())
+    assert (result["failure"], result["missed"], result["seen"]) == (None, [[3, 8]], [[1, 2], [9, 9]])
+    runs = CliRunner().invoke(cli.app, ["runs", str(returned.path)]).stdout
+    assert all(words in runs for words in ("kept the model of round 6", "missed 6 steps"))
+    assert "failed" not in runs
+    exported = CliRunner().invoke(cli.app, ["export", str(returned.path), str(tmp_path / "m")]).stdout
+    assert "halves of round 6, the best of 9" in " ".join(exported.split())
+
+
+def test_report_opens_with_the_result_and_needs_no_script(returned):
+    html = report.write(returned.path).read_text()
+    text = " ".join(re.sub("<[^>]*>", " ", html[html.index("<main") : html.index("</main>")]).split())
+    expected = [
+        "Result The run finished with the certified model of round 6, the best of 9 rounds.",
+        "This site missed 6 rounds: rounds 3 to 8.",
+        "The final model, of round 6",
+        "all sites 2400",
+        "Warnings",
+        "only the rounds that this site saw: rounds 1 to 2, 9.",
+        " 3 of 3 ",
+        "signed the model",
+    ]
+    places = [text.index(words) for words in expected]
+    assert (places[0], places) == (0, sorted(places))
+
+
+def test_browser_shows_every_part(homes, returned, tmp_path):
     result = json.loads(homes[0].result.read_text())
     result["scores"]["final"]["sites"]["node1"]["metrics"]["constructor"] = 1.0  # every object of a script has one
     homes[0].result.write_text(json.dumps(result))
     expected = {
-        "#outcome": "The run finished, with",
+        "#outcome": "The run finished with the certified model of round 4. See",
         "#warnings": "<img src=x",
         "#scores": "all sites",
         "#members": "node0 (this site)",
@@ -79,6 +124,12 @@ def test_browser_shows_every_part(homes, tmp_path):
             assert [part for part, words in expected.items() if words not in await page.text(part)] == []
             assert await page.js("document.querySelector('#scores .chart').data.length") == 4
             assert (page.errors, await page.js("window.owned")) == ([], None)
+        async with tab(browser, report.write(returned.path).as_uri()) as page:
+            await page.until("document.readyState === 'complete'")
+            chart = "document.querySelector('#scores .chart')"
+            drawn = await page.js(f"{chart}.data.at(-1).x.map((x, i) => {chart}.data.at(-1).y[i] && x)")
+            assert drawn == [0, 1, None, 8, 9]
+            assert await page.js(f"{chart}.layout.shapes.map(one => [one.x0, one.x1])") == [[2, 8], [6, 6]]
 
     with chromium(tmp_path) as browser:
         asyncio.run(work(browser))

@@ -1,0 +1,258 @@
+"""Writes the content of a site's report as HTML that needs no script. Scripts add only charts and the comparison.
+
+Names and warnings may come from peers, so all text is escaped unless it is `Html`.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from html import escape
+from typing import Any, TypeAlias
+
+from p2pnode.node.runtime.spans import in_words
+from p2pnode.sitedata.wording import counted
+
+Json: TypeAlias = Mapping[str, Any]
+
+
+class Html(str):
+    """Markup in which all text is escaped."""
+
+    __slots__ = ()
+
+
+def setting(site: Json) -> str:
+    """The line below the title, as text."""
+    return f"Task: {site['task']}. Network: {site['network']}"
+
+
+def opening(name: str, site: Json, joining: Json | None) -> Html:
+    """The result, the scores, the warnings and the site's curves, of the parts of a `site_report`."""
+    return _joined(_result(site, joining), _scores(name, site), _warnings(site), _curves())
+
+
+def closing(name: str, site: Json) -> Html:
+    """The members, the certificate, and what left the site."""
+    return _joined(_members(name, site), _certificate(site["certificate"]), _leaves(site))
+
+
+def _result(site: Json, joining: Json | None) -> Html:
+    unit, samples, privacy = site["unit"], site["samples"], site["privacy"]
+    metrics = {"accuracy": site["accuracy"], "loss": site["loss"]} | dict(site["metrics"] or {})
+    local_steps = f" of {site['local_steps']} local steps" if site["local_steps"] > 1 else ""
+    facts = {
+        **{f"{metric} here": _figure(metric, value) for metric, value in metrics.items() if value is not None},
+        "samples here": samples and f"{samples['trains_on']} to train, {samples['tests_on']} to test",
+        "members": f"{sum(bool(one['key']) for one in site['members'])}, of which {site['f']} may be faulty",
+        "training": counted(site["steps"], unit) + local_steps,
+        "recipe and rule": f"{site['recipe']}, {site['rule']}",
+        "began": site["began"],
+        "ended": site["ended"],
+        "privacy spent": privacy and f"ε = {_number(privacy['epsilon'])}, δ = {privacy['delta']}",
+    }
+    pairs = (_tag("div", _tag("dt", term), _tag("dd", text)) for term, text in facts.items() if text)
+    words, state = _outcome(site)
+    remarks = [one["comparison"].get("summary") for one in (joining["sites"] if joining else ())]
+    return _section(
+        "summary",
+        "Result",
+        _tag("p", words, id="outcome", class_=f"state {state}"),
+        _tag("dl", *pairs, id="facts"),
+        *(_tag("p", _sentence(text)) for text in (*remarks, *_absences(site)) if text),
+    )
+
+
+def _outcome(site: Json) -> tuple[str, str]:
+    """The first words of the report, and the state whose colour they have."""
+    if site["failure"]:
+        return f"The run failed: {_sentence(site['failure'])}", "banned"
+    certificate, kept, steps = site["certificate"], site["round"], site["steps"]
+    if certificate is None:
+        words = f"The run finished with the model of step {site['seen'][-1][1] if site['seen'] else steps}."
+    elif certificate["problem"]:
+        return "The run finished, but this site’s model is not certified.", "banned"
+    elif kept is None:
+        words = f"The run finished with the certified model of {site['unit']} {steps}."
+    else:
+        words = f"The run finished with the certified model of round {kept}, the best of {counted(steps, 'round')}."
+    if site["warnings"]:
+        return f"{words} See {counted(len(site['warnings']), 'warning')} below.", "late"
+    return words, "good"
+
+
+def _absences(site: Json) -> Iterable[str]:
+    unit, seen = site["unit"], site["seen"]
+    if site["skipped"]:
+        which = f": {in_words(site['missed'], unit)}" if site["missed"] else ""
+        yield f"This site missed {counted(site['skipped'], unit)}{which}"
+    if seen and site["round"] and site["round"] < seen[0][0]:
+        yield f"The model is from before round {seen[0][0]}, the first that this site saw"
+
+
+def _scores(me: str, site: Json) -> Html:
+    scores = site["scores"] or {}
+    entries = [entry for entry in (*scores.get("rounds", ()), scores.get("final")) if entry]
+    if not entries:
+        return Html()
+    last = next((entry for entry in reversed(entries) if entry["all"]), entries[-1])
+    together, sites = last["all"], ({me: last["own"]} if last["own"] else {}) | last["sites"]
+    measures = list(dict.fromkeys(name for one in (together, *sites.values()) if one for name in one["metrics"]))
+
+    def row(label: str, score: Json | None) -> list[str]:
+        if score is None:
+            return [label, *["–"] * (2 + len(measures))]
+        figures = (_figure(name, score["metrics"].get(name)) for name in measures)
+        return [label, str(score["samples"] or "–"), _number(score["loss"]), *figures]
+
+    def label(name: str) -> str:
+        remarks = {
+            "this site": name == me,
+            "no score": name not in sites,
+            "not shared": name in sites and name not in last["sites"],
+            "on its training data": name in sites and not sites[name]["held_out"],
+        }
+        found = ", ".join(remark for remark, holds in remarks.items() if holds)
+        return f"{name} ({found})" if found else name
+
+    names = dict.fromkeys([*(one["name"] for one in site["members"]), *sites]) if together else sites
+    rows = [*([row("all sites", together)] if together else []), *(row(label(name), sites.get(name)) for name in names)]
+    model = "The final model, of" if last is scores["final"] else "The common model after"
+    by = "each site measured it on its own data" if together else "this site measured it"
+    stop = scores["stopped_after"]
+    stopped = "" if stop is None else f" The network stopped early, after round {stop + 1}."
+    claims = (
+        "Each score is a signed claim, which nobody else can check. The figure for all sites is their mean, weighted "
+        "by samples, so one false claim can move it. "
+    )
+    return _section(
+        "scores",
+        "Scores of the common model",
+        _tag("p", f"{model} round {last['round']}, as {by}.{stopped}"),
+        _table("scores", ["site", "samples", "loss", *measures], rows, class_="summed" if together else ""),
+        _tag("p", claims if together else "", scores["best"]["note"] if scores["best"] else "", class_="note"),
+        _charts({"scores-loss": "Loss at each site, by round", "scores-metric": "First metric at each site, by round"}),
+        id="scores",
+    )
+
+
+def _warnings(site: Json) -> Html:
+    def item(warning: Json) -> Html:
+        step, times, text = warning["step"], warning["times"], warning["text"]
+        when = ", ".join(filter(None, [step and f"from {site['unit']} {step}", times > 1 and f"{times} times"]))
+        return _tag("li", _tag("strong", warning["event"]), when and f" ({when})", _sentence(text and f": {text}"))
+
+    note = "" if site["warnings"] else "None."
+    if not site["all_warnings"]:
+        note = "The node’s log does not cover the whole run, so there may have been more."
+    return _section("warnings", "Warnings", _tag("ul", *map(item, site["warnings"]), id="warnings"), _tag("p", note))
+
+
+def _curves() -> Html:
+    charts = _charts({"own-loss": "Loss by step", "own-accuracy": "Accuracy by step"})
+    return _section("own", "Learning at this site", charts, id="own-curves", hidden="")
+
+
+def _members(me: str, site: Json) -> Html:
+    unit, seen, signers = site["unit"], site["seen"], (site["certificate"] or {}).get("signers")
+    total = sum(last - first + 1 for first, last in seen or ())
+    of = f" of {total}" if seen and unit == "round" else ""  # a step may have several exchanges
+    rows = [
+        [
+            one["name"] + " (this site)" * (one["name"] == me),
+            _tag("code", one["key"]) if one["key"] else "it has left",
+            f"{one['counted']}{of}",
+            _percent(one["weight"], 0),
+            *(["yes" if one["name"] in signers else "no"] if signers else []),
+        ]
+        for one in site["members"]
+    ]
+    head = ["member", "key begins with", f"{unit}s counted", "weight", *(["in the certificate"] if signers else [])]
+    note = f"The counts cover only the {unit}s that this site saw" + (f": {in_words(seen, unit)}." if seen else ".")
+    if site["skipped"] or (seen and seen[0][0] > 1):
+        note += f" It does not know who counted in the other {unit}s; the reports of its peers say that."
+    note += (
+        " The weight is the share of a member’s updates that the rule kept; it keeps less of updates that differ much "
+        "from the others."
+    )
+    if signers:
+        note += " A certificate needs only a quorum, so a missing signature is no objection."
+    table = _table("members", head, rows, id="members")
+    return _section("members", "Members, and how much each counted", _tag("p", note, id="members-note"), table)
+
+
+def _certificate(found: Json | None) -> Html:
+    if found is None:
+        parts = [_tag("p", "This network signs no final model, and its members’ models may differ slightly.")]
+    elif found["problem"]:
+        parts = [_tag("p", f"The model is not certified: {_sentence(found['problem'])}", class_="state banned")]
+    else:
+        signed = f"{', '.join(found['signers'])} signed the model. The signatures were checked for this report."
+        own = f"Not signed, as each site has its own: {', '.join(found['own'])}."
+        check = (
+            "The signatures prove who agreed on the model, not that it is good. Anyone with the genesis can check an "
+            "exported copy by "
+        )
+        parts = [
+            _tag("p", signed, class_="state good"),
+            _tag("p", "Its digest, which is the same at every site: ", _tag("code", found["digest"])),
+            *([_tag("p", own)] if found["own"] else []),
+            _tag("p", check, _tag("code", "p2pnode verify-model"), ".", class_="note"),
+        ]
+    return _section("certificate", "Certificate", _tag("div", *parts, id="certificate"))
+
+
+def _leaves(site: Json) -> Html:
+    note = "No sample and no code was sent. The other members received the following, unless a row names someone else."
+    if site["bytes_sent"]:
+        note += f" In all, the node sent {_number(site['bytes_sent'] / 1e6)} MB."
+    rows = [[one["topic"], one["text"]] for one in site["leaves"]]
+    table = _table("leaves", ["what", "in detail"], rows, cells="words", id="leaves")
+    return _section("leaves", "What left this site", _tag("p", note), table)
+
+
+def _joined(*parts: str) -> Html:
+    return Html("".join(part if isinstance(part, Html) else escape(part) for part in parts))
+
+
+def _tag(name: str, /, *parts: str, **attributes: str) -> Html:
+    """An element. `aria_label` stands for `aria-label`, and `class_` for `class`."""
+    stated = "".join(f' {key.rstrip("_").replace("_", "-")}="{escape(value)}"' for key, value in attributes.items())
+    return Html(f"<{name}{stated}>{_joined(*parts)}</{name}>")
+
+
+def _section(name: str, heading: str, /, *parts: str, **attributes: str) -> Html:
+    title = _tag("h2", heading, id=f"{name}-heading")
+    return _joined(_tag("section", title, *parts, aria_labelledby=f"{name}-heading", **attributes), "\n")
+
+
+def _table(
+    section: str, head: Sequence[str], rows: Iterable[Sequence[str]], cells: str = "", **attributes: str
+) -> Html:
+    """Each row starts with its heading. `cells` is the class of all further columns."""
+    top = _tag("tr", *(_tag("th", text, scope="col", class_=cells) for text in head))
+    lines = (
+        _tag("tr", _tag("th", first, scope="row"), *(_tag("td", text, class_=cells) for text in rest))
+        for first, *rest in rows
+    )
+    table = _tag("table", _tag("thead", top), _tag("tbody", *lines), **attributes)
+    return _tag("div", table, class_="scroll", tabindex="0", role="region", aria_labelledby=f"{section}-heading")
+
+
+def _charts(labels: Mapping[str, str]) -> Html:
+    """Places for charts, by id. They take no room until a script shows them."""
+    charts = (_tag("div", id=name, class_="chart", role="img", aria_label=label) for name, label in labels.items())
+    return _tag("div", *charts, class_="pair", hidden="")
+
+
+def _sentence(text: str) -> str:
+    return text if text.endswith((".", "?", "!")) else f"{text}."
+
+
+def _figure(measure: str, value: float | None) -> str:
+    return _percent(value, 1) if measure == "accuracy" else _number(value)
+
+
+def _number(value: float | None) -> str:
+    return "–" if value is None else f"{float(f'{value:.3g}'):g}"
+
+
+def _percent(value: float | None, digits: int) -> str:
+    return "–" if value is None else f"{100 * value:.{digits}f} %"
