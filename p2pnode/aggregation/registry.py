@@ -305,7 +305,7 @@ def find(name: str) -> Rule:
     Raises:
         ConfigError: an unknown or misplaced name, an invalid number, or an invalid plug-in or file.
     """
-    key = re.sub(r"\s*([+=,])\s*", r"\1", name.strip().lower()).replace("_", "-").replace(" ", "-")
+    key = _key(name)
     *firsts, last = key.split("+")
     before = tuple(_part("pre-aggregation", first, name, PRE_AGGREGATIONS, RULES, "put it last") for first in firsts)
     if is_code_reference(last):
@@ -321,6 +321,16 @@ def find(name: str) -> Rule:
             f"Remedy: choose nnm, or a rule that treats all vectors alike"
         )
     return with_pre_aggregation(before, rule)
+
+
+def _key(name: str) -> str:
+    return re.sub(r"\s*([+=,])\s*", r"\1", name.strip().lower()).replace("_", "-").replace(" ", "-")
+
+
+def plugin_in(name: str | None) -> str | None:
+    """The installed plug-in that `find` would import for this name, if any."""
+    word = _key(name or "").rpartition("+")[2].partition("=")[0]
+    return word if word and word not in names() and word in plugged() else None
 
 
 def own_rule_file(name: str | None) -> str | None:

@@ -1,6 +1,5 @@
 """Shows what a site's owner agrees to: the network, and all that leaves the site."""
 
-import sys
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
@@ -13,7 +12,8 @@ from p2pnode.config.genesis import Genesis, loopback_among_remote
 from p2pnode.config.home import START
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.secure_aggregation import collusion_note
-from p2pnode.errors import ConfigError, P2PNodeError
+from p2pnode.errors import ConfigError
+from p2pnode.findings import Finding
 from p2pnode.node.membership.founding.terms import short_name
 from p2pnode.sitedata.wording import listed
 
@@ -43,15 +43,18 @@ def print_offer(draft: Genesis, config: NodeConfig, first: Sequence[Row] = ()) -
     people.print(text, highlight=False, soft_wrap=True)
 
 
-def print_joined(genesis: Genesis, file: Path, config: NodeConfig, run: str, *, as_json: bool) -> None:
-    """Print the members, and the name that they compare."""
+def print_joined(
+    genesis: Genesis, file: Path, config: NodeConfig, run: str, notes: Sequence[Finding], *, as_json: bool
+) -> None:
+    """Print the members, and the name that they compare. People have seen the notes already."""
     rows = [
         *_addresses(genesis),
         ("name", short_name(genesis)),
         ("compare", "this name with every other site, by phone or chat. If one differs, do not run."),
         ("next", run),
     ]
-    print_result(facts(genesis, file, config) | {"next": run}, lambda _: as_text(rows), as_json=as_json)
+    more = {"next": run, "findings": [one.as_json() for one in notes]}
+    print_result(facts(genesis, file, config) | more, lambda _: as_text(rows), as_json=as_json)
     note_loopback(genesis)
 
 
@@ -70,25 +73,6 @@ def facts(genesis: Genesis, file: Path, config: NodeConfig | None) -> dict[str, 
         **{key: training[key] for key in ("data", "model") if training.get(key) is not None},
         "leaves": [asdict(one) for one in disclosures(genesis, config)],
     }
-
-
-def require_consent(*, given: bool, kept: str) -> None:
-    """Ask the owner, unless the command line has `given` the consent.
-
-    Args:
-        kept: what a refusal leaves as it is.
-
-    Raises:
-        ConfigError: if there is no terminal.
-        P2PNodeError: if the owner declines.
-    """
-    if given:
-        return
-    if sys.stdin is None or not sys.stdin.isatty():
-        raise ConfigError(f"there is no terminal to ask whether you agree. {kept}. Remedy: add --yes if you do")
-    people.print("Do you agree? [y/N] ", end="", highlight=False)
-    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        raise P2PNodeError(f"you did not agree. {kept}")
 
 
 def note_f(genesis: Genesis) -> None:
@@ -144,8 +128,12 @@ def _terms(genesis: Genesis) -> Iterator[Row]:
     elif training.model is None:
         yield "task", training.task
     if schema is not None and schema.columns:
-        names = ", ".join(column.name for column in schema.columns)
-        yield from labelled("columns", textwrap.wrap(names, _WIDTH - _LABEL_WIDTH, break_on_hyphens=False))
+        yield from _wrapped("columns", ", ".join(column.name for column in schema.columns))
+    if schema is not None and schema.target is not None:
+        chosen = "rows" if schema.group is None else f"values of the column {schema.group!r}, with all their rows"
+        yield from _wrapped("tests", f"Without a test table, on {100 * schema.test_share:g} % of the {chosen}.")
+    if schema is not None and schema.header:
+        yield from _wrapped("header", f"A table without one has, in this order: {', '.join(schema.header)}")
     if training.model is not None:
         yield "model", f"{training.task}, {training.model.parameters:,} parameters"
         yield "start", f"{training.model.start}, as {START} in each home"
@@ -163,7 +151,11 @@ def _terms(genesis: Genesis) -> Iterator[Row]:
     for table in (genesis.recipe, training, genesis):
         others |= _set_apart(table.model_dump(exclude_defaults=True))
     settings = ", ".join(f"{key}={value}" for key, value in others.items())
-    yield from labelled("settings", textwrap.wrap(settings, _WIDTH - _LABEL_WIDTH, break_on_hyphens=False))
+    yield from _wrapped("settings", settings)
+
+
+def _wrapped(label: str, text: str) -> list[Row]:
+    return labelled(label, textwrap.wrap(text, _WIDTH - _LABEL_WIDTH, break_on_hyphens=False))
 
 
 def _set_apart(values: Mapping[str, Any]) -> dict[str, Any]:

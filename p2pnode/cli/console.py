@@ -7,6 +7,7 @@ from rich.console import Console, ConsoleOptions, Group, RenderableType
 from rich.segment import Segment
 from rich.table import Table
 
+from p2pnode.findings import Finding
 from p2pnode.json_text import dump_json
 from p2pnode.user_text import printable
 
@@ -33,6 +34,11 @@ def print_status(what: str, message: object) -> None:
     """Print a labelled line to standard error. The message may contain any characters."""
     people.print(what, end=" ", markup=True)
     people.print(str(message), markup=False, highlight=False, soft_wrap=True)
+
+
+def print_findings(findings: Iterable[Finding]) -> None:
+    for one in findings:
+        print_status("[yellow]note[/]", one)
 
 
 def print_result(result: Any, show: Callable[[Any], RenderableType], *, as_json: bool) -> None:  # noqa: ANN401

@@ -10,15 +10,16 @@ from tempfile import TemporaryFile
 from typing import TypeVar
 
 from p2pnode.cli.doctor_network import judge
-from p2pnode.cli.finding import Finding, Verdict
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home, load_genesis, load_member
 from p2pnode.config.keys import NodeKey, PassphrasePrompt, no_passphrase
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import P2PNodeError
+from p2pnode.findings import Finding, Verdict
 from p2pnode.network.listener import listen
 from p2pnode.network.survey import survey
+from p2pnode.node import admission
 from p2pnode.node.runtime.task_setup import needs_code, site_task
 from p2pnode.protocols.header import NETWORK_BYTES
 from p2pnode.storage.checkpoint import load_checkpoint
@@ -88,6 +89,7 @@ class _Examination:
             lambda one: f"number {one[0]} in the genesis",
         )
         self._check_checkpoint(genesis)
+        self._check_admission(genesis, config)
         dimension = self._check_task(genesis, config)
         if dimension is not None:
             self._check_room(dimension, len(genesis.members), genesis.resolved_recipe, genesis.training.steps)
@@ -95,6 +97,13 @@ class _Examination:
         if found is not None:
             seen = survey(home, genesis, config, *found, self._patience_s, runs=self._runs)
             self.findings += judge(genesis, config, seen)
+
+    def _check_admission(self, genesis: Genesis, config: NodeConfig) -> None:
+        try:
+            self.findings += admission.findings(self._home, config, genesis)
+        except P2PNodeError as error:
+            if all(one.message != str(error) for one in self.findings):  # an earlier check may have read that file
+                self._find("history", "bad", str(error))
 
     def _check_task(self, genesis: Genesis, config: NodeConfig) -> int | None:
         """The number of exchanged parameters."""
@@ -130,7 +139,7 @@ class _Examination:
         return known
 
     def _find(self, check: str, verdict: Verdict, message: str) -> None:
-        self.findings.append(Finding(check, verdict, message))
+        self.findings.append(Finding.of(check, verdict, message))
 
     def _judge(self, check: str, problem: str | None, good: str) -> None:
         self._find(check, "good" if problem is None else "bad", problem or good)

@@ -5,10 +5,11 @@ is one, since it shows a firewall. Two members can link if either one can be dia
 """
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
-from p2pnode.cli.finding import Finding, Verdict
 from p2pnode.config.genesis import Genesis, loopback_among_remote
 from p2pnode.config.node_config import NodeConfig
+from p2pnode.findings import Finding, Verdict
 from p2pnode.network.connectivity import running, unlinked_pairs
 from p2pnode.network.relay.failures import Cause, Failure
 from p2pnode.network.routes import sole_relays
@@ -49,70 +50,69 @@ class _Network:
         address = card.address
         if card.name in self._loopback:
             message = f"{card.where} is a loopback address, which the members on other machines cannot reach"
-            yield Finding("address", self._loopback_verdict(self._me), f"{message}. Remedy: {_NEW_CARD}")
+            yield Finding.of("address", self._loopback_verdict(self._me), f"{message}. Remedy: {_NEW_CARD}")
         elif self._seen.own_trouble is not None:
             message = (
                 f"{address} does not lead to listen = {config.listen} from here: {self._seen.own_trouble}. If peers "
                 "fare no better, its port is closed to them. Remedy: forward the port, or correct `listen`"
             )
-            yield Finding("address", "note", message)
+            yield Finding.of("address", "note", message)
         elif address is not None:
-            yield Finding("address", "good", f"{address} leads to this node")
+            yield Finding.of("address", "good", f"{address} leads to this node")
 
     def relays(self) -> Iterator[Finding]:
         for relay, failure in self._seen.relays.items():
             if failure is None:
-                yield Finding("relay", "good", f"{relay} admits this node")
+                yield Finding.of("relay", "good", f"{relay} admits this node")
             elif self._awaits_its_member(failure):
                 host = self._names[self._hosts[relay.address]]
-                yield Finding("relay", "note", f"{failure}. It starts with the node of {host}")
+                yield Finding.of("relay", "note", f"{failure}. It starts with the node of {host}")
             else:
-                yield Finding("relay", "note" if self._can_be_dialled(self._me) else "bad", _explained([failure]))
+                yield Finding.of("relay", "note" if self._can_be_dialled(self._me) else "bad", _explained([failure]))
 
     def peer(self, peer: PeerId) -> Finding:
         """Whether the right member answers, with a similar clock; or why not."""
         member, answer = self._genesis.members[peer], self._seen.answers[peer]
-        check, where = f"peer {member.name}", member.where if answer.way is None else answer.way
+        found = partial(Finding.of, "peer", about=member.name)
+        where = member.where if answer.way is None else answer.way
         if answer.member == peer:
             if abs(apart := answer.clock_apart_s) > CLOCK_APART_S:
-                return Finding(
-                    check, "note", f"reached, but its clock differs by {apart:+.0f} s. Remedy: use NTP on both"
-                )
+                return found("note", f"reached, but its clock differs by {apart:+.0f} s. Remedy: use NTP on both")
             if member.address is not None and answer.way is not None and answer.way.relay is not None:
-                return Finding(check, "note", f"reached at {where}; its port {member.address} is closed from here")
-            return Finding(check, "good", f"reached at {where}")
+                return found("note", f"reached at {where}; its port {member.address} is closed from here")
+            return found("good", f"reached at {where}")
         if member.name in self._loopback:
             message = f"{member.where} is a loopback address, so this node dials its own machine. Remedy: {_NEW_CARD}"
-            return Finding(check, self._loopback_verdict(peer), message)
+            return found(self._loopback_verdict(peer), message)
         if answer.member is not None:
-            return Finding(check, "bad", f"{where}: {self._names[answer.member]} answers. Remedy: {_NEW_CARD}")
+            return found("bad", f"{where}: {self._names[answer.member]} answers. Remedy: {_NEW_CARD}")
         if peer in self._seen.intercepted:
             message = (
                 f"{where}: it shows a certificate that is no node's, so a firewall inspects TLS, or another server has "
                 "this port. Remedy: exempt the address from TLS inspection, or give the member a relay"
             )
-            return Finding(check, "bad", message)
+            return found("bad", message)
         trouble = "; ".join(map(str, answer.failures)) or f"{where}: {answer.trouble}"
         if answer.refused:
             remedy = "" if "Remedy: " in trouble else ". Remedy: give both nodes the same genesis"
-            return Finding(check, "bad", trouble + remedy)
+            return found("bad", trouble + remedy)
         if frozenset((self._me, peer)) in self._linked:
-            return Finding(check, "note", f"{trouble}. It has dialled this node, and is linked")
+            return found("note", f"{trouble}. It has dialled this node, and is linked")
         if peer in self._running:
-            return Finding(check, "note", f"{trouble}. It runs, and must dial this node itself")
+            return found("note", f"{trouble}. It runs, and must dial this node itself")
         if self._has_not_started(peer):
-            return Finding(check, "note", f"{trouble}. It does not run yet. Remedy: if it does, run `doctor` there")
-        return Finding(check, "note", _explained(answer.failures) or trouble)
+            return found("note", f"{trouble}. It does not run yet. Remedy: if it does, run `doctor` there")
+        return found("note", _explained(answer.failures) or trouble)
 
     def pairs(self) -> Iterator[Finding]:
         names, me = self._names, self._me
         for a, b in self._apart:
             message = f"{names[a]} and {names[b]} both run, but have no link. Remedy: unless one is banned or has just "
-            yield Finding("pairs", "bad" if me in (a, b) else "note", f"{message}started, {_CONNECT}")
+            yield Finding.of("pairs", "bad" if me in (a, b) else "note", f"{message}started, {_CONNECT}")
         for peer in () if me in self._running else sorted(self._running):
             if not self._seen.answers[peer].refused and not self._can_be_dialled(peer) and not self._can_be_dialled(me):
                 message = f"{names[me]} and {names[peer]} cannot connect: neither answers at its address from here"
-                yield Finding("pairs", "bad", f"{message}. Remedy: {_CONNECT}")
+                yield Finding.of("pairs", "bad", f"{message}. Remedy: {_CONNECT}")
 
     def quorum(self) -> Iterator[Finding]:
         members, needed = self._genesis.committee.members, self._genesis.committee.gather_quorum
@@ -136,14 +136,16 @@ class _Network:
                 if no_route
                 else "see the causes above; a site without an open port needs a relay"
             )
-            yield Finding("quorum", "bad", f"{message}. {why}. Remedy: {remedy}")
+            yield Finding.of("quorum", "bad", f"{message}. {why}. Remedy: {remedy}")
             return
         reached = heard | {peer for peer, answer in self._seen.answers.items() if answer.member == peer}
         if len(reached) < needed - 1:
             enough = "1 is" if needed == 2 else f"{needed - 1} are"
-            yield Finding("peers", "note", f"{len(reached)} reached; the node starts to learn when {enough} connected")
+            yield Finding.of(
+                "peers", "note", f"{len(reached)} reached; the node starts to learn when {enough} connected"
+            )
         for relay in sole_relays(self._genesis):
-            yield Finding(
+            yield Finding.of(
                 "relay", "note", f"training stops without the relay at {relay.location}. Remedy: add a second one"
             )
 

@@ -22,6 +22,7 @@ from p2pnode.config.home import Home
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.errors import ConfigError, disk_errors
+from p2pnode.findings import Finding
 from p2pnode.loop import environment
 from p2pnode.loop.description import check_script
 from p2pnode.monitoring.activity import reminding
@@ -37,7 +38,6 @@ if TYPE_CHECKING:
     from p2pnode.node.membership.founding.guest import Guest
     from p2pnode.node.runtime.task_setup import TaskSpec
 
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Agree without being asked.")]
 Patience = Annotated[float, typer.Option(min=0, help="Seconds to wait for the first answer.")]
 
 _OF_TABLES = ("table", "test_table", "decimal", "encoding")
@@ -251,13 +251,15 @@ def accept(guest: "Guest", terms: Terms, card: Member | None) -> Genesis:
     return asyncio.run(guest.accept(terms, card, waiting))
 
 
-def report(applicant: Applicant, genesis: Genesis, script: Sequence[str], *, as_json: bool) -> None:
+def report(
+    applicant: Applicant, genesis: Genesis, script: Sequence[str], notes: Sequence[Finding] = (), *, as_json: bool
+) -> None:
     home = applicant.home
     config = NodeConfig.load(home.config)
     run = f"p2pnode run {shlex.quote(str(home.path))}"
     if script or _needs_own_code(genesis, config):
         run = f"{environment.HOME}={shlex.quote(str(home.path))} {shlex.join(script) or 'python YOUR_SCRIPT'}"
-    print_joined(genesis, home.genesis, config, run, as_json=as_json)
+    print_joined(genesis, home.genesis, config, run, notes, as_json=as_json)
 
 
 def warn(text: str) -> None:

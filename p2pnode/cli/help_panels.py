@@ -16,6 +16,7 @@ COMMANDS = {
 
 OPTIONS = {
     "Usual options": "out address nodes byzantine f attack recipe task data-dir steps seed seeds json",
+    "Consent": "yes terms policy",
     "Tables": "table target model test-table schema columns ignore categories group decimal encoding compare",
     "Other data": "alpha balance class-shares classes standardize",
     "Training": "local-steps local-batch lr momentum lr-decay-every start clip average-samples proximal",

@@ -6,14 +6,16 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from p2pnode.cli import founding, options, scripts
-from p2pnode.cli.agreement import Row, note_f, print_offer, require_consent
-from p2pnode.cli.console import answer, print_status
+from p2pnode.cli.agreement import Row, note_f, print_offer
+from p2pnode.cli.consent import Consent
+from p2pnode.cli.console import answer, print_findings, print_status
 from p2pnode.cli.data_options import Data, RecipeForData
 from p2pnode.cli.founding import Site
 from p2pnode.cli.genesis_options import Exchange, Learning, flatten_options, genesis_values
@@ -25,6 +27,7 @@ from p2pnode.config.passphrase import passphrase_prompt
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.json_text import dump_json
+from p2pnode.node.admission import admit
 from p2pnode.node.membership.founding.homes import Applicant
 from p2pnode.node.membership.founding.invitation import NAME, Invitation
 from p2pnode.node.membership.founding.roll import Memory
@@ -126,10 +129,12 @@ def invite(
         return settings | ({"relay": True} if any(own_relay in one.relays for one in genesis.members) else {})
 
     with applicant.held():
+        notes = admit(place, config, draft)
         terms = founding.stage_terms(applicant, draft, spec, learning)
         founding.check_own(applicant, terms.draft, config, script, plan)
         node.enrol(applicant, card, settings)
-        print_offer(terms.draft, config)
+        print_offer(terms.draft, config, [("terms", terms.short_digest)])
+        print_findings(notes)
         note_f(draft)
         if own_relay in relays:
             print_status("[bold]relay[/]", f"this node will relay at {card.address} for sites without an --address")
@@ -139,7 +144,7 @@ def invite(
             _print_invitations(memory, card, as_json=as_json)
 
         genesis = founding.serve_terms(applicant, terms, memory, card, final_settings, ready)
-    founding.report(applicant, genesis, script, as_json=as_json)
+    founding.report(applicant, genesis, script, notes, as_json=as_json)
 
 
 @commands.command(cls=scripts.TakesScript)
@@ -151,7 +156,7 @@ def join(
     home: Annotated[Path | None, typer.Option(help="The node's home folder; default: the site's name.")] = None,
     site: Site,
     node: Node,
-    yes: founding.Yes = False,
+    consent: Consent,
     patience: founding.Patience = 10.0,
     as_json: options.AsJson = False,
 ) -> None:
@@ -190,25 +195,20 @@ def join(
         raise ConfigError(f"this network is not relayed. {_STILL_VALID}. Remedy: give --address HOST:PORT")
     card = applicant.card(node.address, tuple(dict.fromkeys([*options.relay_urls(node.relay), *inherited])))
     with applicant.held():
-        try:
-            settings = founding.settings_for(terms.draft, site, applicant.home, script) | node.settings
-            config = applicant.config(settings)
-            founding.fetch_and_check(applicant, guest, terms, config, script, patience)
-        except ConfigError as error:
-            raise ConfigError(
-                f"{error}\n{_STILL_VALID}. If the network must change, tell {founder.name}, who repeats "
-                "`p2pnode invite` with other options or an edited --schema"
-            ) from error
+        settings = founding.settings_for(terms.draft, site, applicant.home, script) | node.settings
+        config = applicant.config(settings)
         rows = [("founder", f"{founder.name}, {founder.where}"), ("you", f"{card.name}, {card.where}"), *replaced]
-        print_offer(terms.draft, config, rows)
-        require_consent(given=yes, kept=_STILL_VALID)
+        check_site = partial(founding.fetch_and_check, applicant, guest, terms, config, script, patience)
+        kept = f"{_STILL_VALID}. If the network must change, tell {founder.name}, who repeats `p2pnode invite`"
+        notes = consent.review(applicant.home, config, terms, rows, check_site, kept)
+        settings |= consent.lasting_policy(terms.draft, config, ask=True)
         node.enrol(applicant, card, settings)
         genesis = founding.accept(guest, terms, card)
         terms.require_kept(genesis, card, founder)
         applicant.install(genesis, settings)
         applicant.conclude(ticket, terms.digest, genesis)
         asyncio.run(guest.confirm(terms.digest))
-    founding.report(applicant, genesis, script, as_json=as_json)
+    founding.report(applicant, genesis, script, notes, as_json=as_json)
 
 
 def _own_relay(card: Member, applicant: Applicant) -> str:
@@ -241,7 +241,8 @@ def _print_invitations(memory: Memory, founder: Member, *, as_json: bool) -> Non
         for seat in unused
     }
     if as_json:
-        print(dump_json({"invitations": texts, "expires": {seat.name: seat.expires for seat in unused}}), flush=True)
+        expires = {seat.name: seat.expires for seat in unused}
+        print(dump_json({"invitations": texts, "expires": expires, "terms": memory.terms}), flush=True)
     elif unused:
         until = _date(min(seat.expires for seat in unused))
         head = f"Send each site its line, and keep it from others. Each works once, until {until}."

@@ -30,6 +30,7 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.passphrase import passphrase_prompt
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
+from p2pnode.node.admission import admit
 from p2pnode.storage import proposals as files
 from p2pnode.storage.checkpoint import load_checkpoint
 from p2pnode.storage.runs import Runs
@@ -76,7 +77,8 @@ class _Network:
         """Let the node approve a change that is possible.
 
         Raises:
-            ConfigError: if it is not, or it gives a finished run no more steps, with nothing written.
+            ConfigError: if it is not, the home may not enter the next network, or a finished run gets no more steps.
+                Nothing is written then.
         """
         if self.run is not None and self.run.result.exists() and not extends(self.genesis, change):
             last = load_checkpoint(self.run.checkpoint, self.genesis.first_network)
@@ -85,7 +87,10 @@ class _Network:
                     f"home {self.home.path}: the run has finished, so this would have no effect. Remedy: propose "
                     "it with more steps, as `--steps +100`"
                 )
-        if risk := handover_risk(self.genesis, next_genesis(self.genesis, change, self.genesis.first_step)):
+        following = next_genesis(self.genesis, change, self.genesis.first_step)
+        if self.name not in change.remove:
+            admit(self.home, NodeConfig.load(self.home.config), following)
+        if risk := handover_risk(self.genesis, following):
             print_status("[yellow]note[/]", risk)
         files.approve(self.home, change)
 

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Annotated, Any
@@ -10,18 +11,19 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from p2pnode.cli import founding, inheritance, options, scripts
-from p2pnode.cli.agreement import labelled, note_f, print_offer, require_consent
-from p2pnode.cli.console import print_status
+from p2pnode.cli.agreement import labelled, note_f, print_offer
+from p2pnode.cli.consent import Consent
+from p2pnode.cli.console import print_findings, print_status
 from p2pnode.cli.data_options import Data, DataPlan, RecipeForData
 from p2pnode.cli.founding import Site
 from p2pnode.cli.genesis_options import Exchange, Learning, flatten_options, genesis_values
 from p2pnode.cli.members import NewF
-from p2pnode.config.disclosure import masking_notes
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.home import Home, load_genesis, load_member
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.passphrase import passphrase_prompt
 from p2pnode.errors import ConfigError
+from p2pnode.node.admission import admit
 from p2pnode.node.membership.founding.homes import Applicant
 from p2pnode.node.membership.founding.terms import changes
 from p2pnode.node.membership.network_creation import genesis_of
@@ -82,24 +84,26 @@ def propose(
             values["training"] |= {key: one for key, one in _schedule(present).items() if key not in given | dropped}
         draft = genesis_of(values, [member.model_dump() for member in present.members])
         inheritance.require_dropped(present, draft, dropped)
+        site = Site.of_founder(draft, learning, spec, plan)
+        settings = founding.settings_for(draft, site, applicant.home, script)
+        notes = admit(applicant.home, applicant.config(settings), draft)
         inheritance.note_shares(present, draft, given, script=bool(script))
         terms = founding.stage_terms(applicant, draft, spec, learning)
         card = next(member for member in present.members if member.name == config.name)
         memory = applicant.memory().proposing(terms, [member for member in present.members if member != card])
         if memory.final is None:
             _require_new(applicant.home, present, terms.draft)
-        site = Site.of_founder(draft, learning, spec, plan)
-        settings = founding.settings_for(draft, site, applicant.home, script)
         founding.check_own(applicant, terms.draft, applicant.config(settings), script, plan)
-        print_offer(terms.draft, applicant.config(settings), labelled("changes", changes(present, terms.draft)))
+        rows = [*labelled("changes", changes(present, terms.draft)), ("terms", terms.short_digest)]
+        print_offer(terms.draft, applicant.config(settings), rows)
+        print_findings(notes)
         note_f(draft)
-        _note_masks(applicant.home, present, draft)
 
         def ready() -> None:
             print_status("[bold]proposed[/]", "each other site now runs `p2pnode next approve HOME`")
 
         genesis = founding.serve_terms(applicant, terms, memory, card, lambda _: settings, ready)
-    founding.report(applicant, genesis, script, as_json=as_json)
+    founding.report(applicant, genesis, script, notes, as_json=as_json)
 
 
 @commands.command(cls=scripts.TakesScript)
@@ -112,7 +116,7 @@ def approve(
         str | None, typer.Option("--from", help="The member whose proposal you mean; default: the one that has one.")
     ] = None,
     site: Site,
-    yes: founding.Yes = False,
+    consent: Consent,
     patience: founding.Patience = 60.0,
     passphrase_file: options.PassphraseFile = None,
     as_json: options.AsJson = False,
@@ -140,11 +144,11 @@ def approve(
         )
         _require_same_keys(present.members, terms.draft)
         settings = founding.settings_for(terms.draft, site, applicant.home, script)
-        founding.fetch_and_check(applicant, guest, terms, applicant.config(settings), script, patience)
-        changed = changes(present, terms.draft) or ["none"]
-        print_offer(terms.draft, applicant.config(settings), [("from", member.name), *labelled("changes", changed)])
-        _note_masks(applicant.home, present, terms.draft)
-        require_consent(given=yes, kept="The home stays as it is")
+        changed = applicant.config(settings)
+        rows = [("from", member.name), *labelled("changes", changes(present, terms.draft) or ["none"])]
+        check_site = partial(founding.fetch_and_check, applicant, guest, terms, changed, script, patience)
+        notes = consent.review(applicant.home, changed, terms, rows, check_site, "The home stays as it is")
+        settings |= consent.lasting_policy(terms.draft, changed, ask=False)
         genesis = founding.accept(guest, terms, None)
         terms.require_kept(genesis)
         _require_same_keys(present.members, genesis)
@@ -152,7 +156,7 @@ def approve(
         applicant.install(genesis, settings)
         applicant.conclude(None, terms.digest, genesis)
         asyncio.run(guest.confirm(terms.digest, for_all=config.relay))
-    founding.report(applicant, genesis, script, as_json=as_json)
+    founding.report(applicant, genesis, script, notes, as_json=as_json)
 
 
 def _open(home: Home, passphrase_file: Path | None) -> tuple[Applicant, Genesis, NodeConfig]:
@@ -210,11 +214,6 @@ def _task_and_data(
     elif not (of_tables or script) and learning.data_dir is None and config.data_dir is not None:
         learning = replace(learning, data_dir=Path(config.data_dir))
     return scripts.task_and_data(script, recipe, exchange, learning, data)
-
-
-def _note_masks(home: Home, present: Genesis, draft: Genesis) -> None:
-    for note in masking_notes(present, (run.genesis for run in Runs(home).all if run.genesis is not None), draft):
-        print_status("[yellow]note[/]", note)
 
 
 def _require_new(home: Home, present: Genesis, draft: Genesis) -> None:

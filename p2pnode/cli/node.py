@@ -92,7 +92,7 @@ def doctor(
     from p2pnode.cli.doctor import examine
 
     findings = examine(Home(home), patience, passphrase_prompt(passphrase_file))
-    print_result([compat.with_former_keys(asdict(finding)) for finding in findings], tables.findings, as_json=as_json)
+    print_result([compat.with_former_keys(finding.as_json()) for finding in findings], tables.findings, as_json=as_json)
     if any(finding.verdict == "bad" for finding in findings):
         raise typer.Exit(EXIT_FAILED)
 

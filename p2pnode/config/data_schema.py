@@ -215,6 +215,13 @@ class DataSchema(_Sparse):
         return self.model_copy(update={"model": model, "hidden": HIDDEN if model == "mlp" else ()})
 
     @property
+    def columns_read(self) -> tuple[str, ...]:
+        """The columns that a node takes from its site's table. None with your own code, which reads for itself."""
+        if self.target is None:
+            return ()
+        return tuple(dict.fromkeys(filter(None, (*(one.name for one in self.columns), self.target.name, self.group))))
+
+    @property
     def quantities(self) -> tuple[Column, ...]:
         """The columns that have statistics: the features that are numbers, then the target of a regression."""
         return tuple(one for one in (*self.columns, self.target) if one is not None and not one.classes)

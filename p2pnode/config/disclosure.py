@@ -3,7 +3,7 @@
 `disclosures` is the only such list. A setting that makes a node send anything new adds its entry here.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from p2pnode.config.class_shares import AGREED
@@ -33,15 +33,8 @@ def repetition_note(earlier: Genesis, genesis: Genesis) -> str | None:
         return None
     return (
         "with the same seed, sites may repeat the first updates of an earlier run. If a site is missing from one of "
-        "the two sums, their difference shows its update. Remedy: choose another --seed"
+        "the two sums, their difference shows its update. Remedy: let the network have another seed"
     )
-
-
-def masking_notes(present: Genesis, earlier: Iterable[Genesis], genesis: Genesis) -> list[str]:
-    """Warnings for all who agree to the next experiment, given the present one and those before it."""
-    if present.recipe.secure_aggregation and not genesis.recipe.secure_aggregation:
-        return ["updates are no longer masked, so every member can read them. Remedy: propose --secure-aggregation"]
-    return list({note for one in (present, *earlier) if (note := repetition_note(one, genesis))})
 
 
 def _of_training(genesis: Genesis) -> Iterator[tuple[str, str]]:

@@ -13,6 +13,7 @@ from typing import Annotated, Any, Literal, Self
 
 import blake3
 from pydantic import (
+    ConfigDict,
     Field,
     ModelWrapValidatorHandler,
     SerializerFunctionWrapHandler,
@@ -73,6 +74,10 @@ Name = Annotated[
 ]
 
 
+_SHORT_TEXTS = ConfigDict(str_max_length=2000)
+"""A peer may have written the genesis, and some checks of a text take more than linear time."""
+
+
 class Member(Settings):
     """One member.
 
@@ -84,6 +89,8 @@ class Member(Settings):
             A member without an open port has none.
         relays: the URLs of the relays at which it listens, each with its secret. They are not hashed either.
     """
+
+    model_config = _SHORT_TEXTS
 
     name: Name
     public_key: Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")] = Field(
@@ -171,6 +178,8 @@ class RecipeSettings(Settings):
             as the number of members allows. A new genesis states it.
         revision: of the computation in rounds; by default 1. A new genesis with rounds has 4.
     """
+
+    model_config = _SHORT_TEXTS
 
     name: str = Field("trimmed", description=f"choose one of {', '.join(RECIPES)}")
     broadcast: str | None = Field(None, description=f"choose one of {', '.join(BROADCASTS)}")
@@ -302,6 +311,8 @@ class Training(Settings):
         model: fingerprint of your own model; left out for a built-in task.
         data: what every site's data must look like, and how they are scaled; by default the genesis does not say.
     """
+
+    model_config = _SHORT_TEXTS
 
     task: Annotated[str, Field(pattern=r"^[^:]+$")] = Field(
         "digits", description="choose one that `p2pnode list tasks` names, or the name of your own"
@@ -484,6 +495,11 @@ class Genesis(Settings):
         """
         recipe = self.recipe.recipe(self.committee)
         return recipe.with_gradients_only() if self.version == 1 else recipe
+
+    @property
+    def outline(self) -> Recipe:
+        """The recipe with its default rule in place of the stated one. Resolving it imports no plug-in."""
+        return self.recipe.model_copy(update={"rule": None}).recipe(self.committee, guarded=False)
 
     @property
     def network(self) -> bytes:

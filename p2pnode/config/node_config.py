@@ -48,6 +48,12 @@ class NodeConfig(Settings):
             the common model follow the genesis' `score_every` instead, and 0 leaves them out unless it has `keep_best`.
         evaluate_samples: test samples of an evaluation; the last one takes all.
         share_scores: whether the members get this site's scores of the common model, if the genesis shares any.
+        require_secure_aggregation: whether this home refuses every network without secure aggregation.
+        epsilon_max: makes this home refuse every network without privacy, or with a larger ε.
+        delta_max: the largest δ that goes with `epsilon_max`.
+        readable_columns: makes this home refuse every network that would read another column of its table.
+        table_header: the columns, in their order, of a table without a header row. With `readable_columns`, this home
+            refuses a schema that names them otherwise.
         checkpoint_every: steps between two checkpoints; 0 makes one when the node ends only.
         checkpoint_every_s: seconds after which the next step gets a checkpoint; slow steps get one sooner. 0 turns
             this off, as does `checkpoint_every = 0` alone.
@@ -96,6 +102,11 @@ class NodeConfig(Settings):
     evaluate_every: Annotated[int, Field(ge=0)] = 100
     evaluate_samples: Annotated[int, Field(ge=1)] = 500
     share_scores: bool = True
+    require_secure_aggregation: bool = False
+    epsilon_max: Annotated[float, Field(gt=0)] | None = None
+    delta_max: Annotated[float, Field(gt=0, lt=1)] = 1e-5
+    readable_columns: list[str] | None = None
+    table_header: list[str] = Field([])
     checkpoint_every: Annotated[int, Field(ge=0)] = 50
     checkpoint_every_s: Annotated[float, Field(ge=0, le=86400)] = 300.0
     rounds_bytes_max: Annotated[int, Field(ge=0)] | None = None
@@ -116,6 +127,12 @@ class NodeConfig(Settings):
     def _relay_files_have_a_relay(self) -> Self:
         if (self.relay_certificate and not self.relay) or (self.relay_key and not self.relay_certificate):
             raise ValueError("relay_key needs relay_certificate, and that needs relay = true")
+        return self
+
+    @model_validator(mode="after")
+    def _delta_has_an_epsilon(self) -> Self:
+        if self.epsilon_max is None and self.delta_max != type(self).model_fields["delta_max"].default:
+            raise ValueError("delta_max needs epsilon_max")
         return self
 
     @classmethod

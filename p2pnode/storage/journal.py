@@ -65,10 +65,7 @@ class Journal(RecordFile):
     def __init__(self, path: Path) -> None:
         super().__init__(path)
         with disk_errors(path):
-            try:
-                data = path.read_bytes()
-            except FileNotFoundError as error:
-                raise JournalMissing(f"{path}: there is none. {REMEDY}") from error
+            data = _content(path)
             self.records, sound = parse(data, path)
             self._fd = os.open(path, os.O_RDWR | os.O_APPEND)
             if sound < len(data):
@@ -97,6 +94,19 @@ class Journal(RecordFile):
 
     def close(self) -> None:
         os.close(self._fd)
+
+
+def read_records(path: Path) -> list[bytes]:
+    """The records of a journal, which stays as it is. Raises as `Journal`."""
+    with disk_errors(path):
+        return parse(_content(path), path)[0]
+
+
+def _content(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except FileNotFoundError as error:
+        raise JournalMissing(f"{path}: there is none. {REMEDY}") from error
 
 
 def frame(record: bytes) -> bytes:

@@ -29,7 +29,7 @@ from p2pnode.config.keys import NodeKey
 from p2pnode.errors import ConfigError, DiskError, JournalCorrupt, JournalError
 from p2pnode.formats import JOURNAL
 from p2pnode.protocols.header import NETWORK_BYTES, STEP_MAX, Signature, SigningRequest
-from p2pnode.storage.journal import REMEDY, Journal, parse
+from p2pnode.storage.journal import REMEDY, Journal, parse, read_records
 from p2pnode.storage.recent_signatures import TOKEN_BYTES, RecentSignatures, read_recent, release_recent
 
 _SIGNED = struct.Struct(">BQH")
@@ -218,9 +218,7 @@ class DurableSigner:
             yield _signed(step, slot_key, statement)
 
     def _recover(self, reserved_until: int, token: bytes) -> None:
-        """After a killed process, load what it signed last. After a power cut, forbid the reserved steps."""
-        recent = read_recent(self._recent_path, token)
-        for record in [_FLOOR.pack(_TAG_FLOOR, reserved_until)] if recent is None else recent:
+        for record in _left_records(self._recent_path, reserved_until, token):
             self._replay(record)
         self._journal.rewrite(self._records())
         release_recent(token)
@@ -289,6 +287,41 @@ def signed_networks(path: Path) -> list[bytes]:
             found.pop(network, None)
             found[network] = None
     return list(found)
+
+
+def signed_steps(path: Path) -> tuple[bytes, dict[bytes, int]]:
+    """A journal's public key, and the `unsigned_steps` that a signer would have. It changes nothing.
+
+    Raises:
+        As `DurableSigner`, if the journal is missing or damaged, or a later release wrote it.
+    """
+    first, *records = read_records(path) or [b""]
+    JOURNAL.refuse_newer_mark(first, path)
+    for record in records:
+        if record[:1] == bytes([_TAG_RESERVED]) and len(record) == _RESERVED.size:
+            records = [*records, *_left_records(path.with_suffix(RECENT_SUFFIX), *_RESERVED.unpack(record)[1:])]
+    network, steps = b"", dict[bytes, int]()
+    for record in _migrated(records, b""):
+        if record[:1] == bytes([_TAG_NETWORK]):
+            network = record[1:]
+        elif until := _unsigned_after(record):
+            steps[network] = max(steps.get(network, 0), until)
+    return first[1:], steps
+
+
+def _unsigned_after(record: bytes) -> int:
+    """The first step for which the key may have signed nothing, by this record alone."""
+    if record[:1] == bytes([_TAG_FLOOR]) and len(record) == _FLOOR.size:
+        return int(_FLOOR.unpack(record)[1])
+    if record[:1] == bytes([_TAG_SIGNED]) and len(record) >= _SIGNED.size:
+        return 0 if (step := _SIGNED.unpack_from(record)[1]) == STEP_MAX else int(step) + 1
+    return 0
+
+
+def _left_records(path: Path, reserved_until: int, token: bytes) -> list[bytes]:
+    """After a killed process, what it signed last. After a power cut, a floor that forbids the reserved steps."""
+    recent = read_recent(path, token)
+    return [_FLOOR.pack(_TAG_FLOOR, reserved_until)] if recent is None else recent
 
 
 def _migrated(records: list[bytes], network: bytes) -> list[bytes]:

@@ -85,12 +85,7 @@ def noise_multiplier(
         spent = [*before, Spending(sample_rate, noise, sums)]
         return all(_one_way(spent, delta, _EPSILON_ERROR * budget, added=way) <= budget for way in (False, True))
 
-    spent = epsilon(before, delta, budget)
-    if spent > (1 - _LEFT_MIN) * budget:
-        raise ConfigError(
-            f"privacy = {budget:g}: earlier runs on this node's data have spent {spent:.4g}. "
-            "Remedy: choose a larger budget, or a new home with other data"
-        )
+    require_budget_left(budget, delta, before)
     high = _enough_for_all(budget, delta, sums)
     while not keeps(high):  # because of earlier runs
         high *= 2
@@ -101,6 +96,16 @@ def noise_multiplier(
         middle = math.sqrt(low * high)
         low, high = (low, middle) if keeps(middle) else (middle, high)
     return high
+
+
+def require_budget_left(budget: float, delta: float, before: Sequence[Spending]) -> None:
+    """Raise `ConfigError` if these earlier sums leave hardly anything of the budget."""
+    spent = epsilon(before, delta, budget)
+    if spent > (1 - _LEFT_MIN) * budget:
+        raise ConfigError(
+            f"privacy = {budget:g}: earlier runs on this node's data have spent {spent:.4g}. "
+            "Remedy: choose a larger budget, or a new home with other data"
+        )
 
 
 def _enough_for_all(budget: float, delta: float, sums: int) -> float:

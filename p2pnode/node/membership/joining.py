@@ -12,6 +12,7 @@ from p2pnode.errors import ConfigError, WireError
 from p2pnode.network.decisions import fetch_decision
 from p2pnode.network.relay.connect import Route
 from p2pnode.network.tls import client_context
+from p2pnode.node.admission import admit
 from p2pnode.node.membership.decisions import decision_of, enter, successor
 from p2pnode.protocols.change import Decision
 
@@ -33,9 +34,12 @@ async def join(home: Home, ask: PassphrasePrompt, waiting: Callable[[], None]) -
         The genesis that has the key, which the home now has, too.
 
     Raises:
-        ConfigError: if anything in the home is wrong or missing.
+        ConfigError: if anything in the home is wrong or missing, or the home may not enter the network.
     """
-    genesis, key = load_genesis(home, NodeConfig.load(home.config)), NodeKey.load(home.key, ask)
+    config = NodeConfig.load(home.config)
+    genesis = load_genesis(home, config)
+    admit(home, config, genesis)  # no change weakens a network's protection
+    key = NodeKey.load(home.key, ask)
     while True:
         decision = await _next_decision(genesis, client_context(home, genesis, key), key)
         if decision is not None:

@@ -19,6 +19,7 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
 from p2pnode.files import sync
+from p2pnode.node.admission import admit
 from p2pnode.storage.signer import DurableSigner
 
 NO_PORT = "127.0.0.1:0"
@@ -171,6 +172,8 @@ def create_network(
     taken = [path for path in (genesis_file, *(folder / place.name for place in places)) if path.exists()]
     if taken:
         raise ConfigError(f"{taken[0]}: exists; choose another folder, a home is never overwritten")
+    for place in places:
+        admit(Home(folder / place.name), check(NodeConfig, _settings(place), "settings"), genesis)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         genesis.save(genesis_file)
@@ -203,15 +206,18 @@ def _copies(place: MemberSpec) -> dict[str, str]:
 
 
 def _config(place: MemberSpec) -> str:
+    check(NodeConfig, values := _settings(place), f"settings of {place.name}")
+    return toml_entries(values)
+
+
+def _settings(place: MemberSpec) -> dict[str, Any]:
     entries = {
         "name": place.name,
         "listen": place.listen or place.address or NO_PORT,
         **place.settings,
         **_copies(place),
     }
-    values = {key: value for key, value in entries.items() if value is not None}
-    check(NodeConfig, values, f"settings of {place.name}")
-    return toml_entries(values)
+    return {key: value for key, value in entries.items() if value is not None}
 
 
 def toml_entries(values: Mapping[str, Any]) -> str:

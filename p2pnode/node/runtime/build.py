@@ -17,13 +17,14 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home, load_genesis, load_member
 from p2pnode.config.keys import PassphrasePrompt, SignatureVerifier, VerificationCache, no_passphrase
 from p2pnode.config.node_config import NodeConfig
-from p2pnode.config.recipe import RETAINED_STEPS_MAX, require_own_local_steps
+from p2pnode.config.recipe import RETAINED_STEPS_MAX
 from p2pnode.config.threads import threads_for
 from p2pnode.monitoring.activity import reminding
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer, TimedSigner, timed
 from p2pnode.monitoring.run_warnings import OPENED
+from p2pnode.node.admission import admit
 from p2pnode.node.assembly import CoreStart, RoundsStart, assemble
 from p2pnode.node.events import Action
 from p2pnode.node.membership.decisions import latest_genesis, load_memory
@@ -125,7 +126,6 @@ def build_node(
     genesis = open_run(home, config, log)
     me, key = load_member(home, genesis, config.name, ask)
     recipe = genesis.resolved_recipe
-    require_own_local_steps(config.local_steps, recipe)
     _choose_threads(config, genesis, log, of_a_script=learner is not None)
 
     report = _UnusableFiles(home, log)
@@ -235,11 +235,14 @@ def open_run(home: Home, config: NodeConfig, log: Log) -> Genesis:
     Call it before reading the home's initial weights or checkpoint, which may be those of another run until then.
 
     Raises:
-        ConfigError: if the genesis is wrong, or the node cannot resume its run.
+        ConfigError: if the genesis is wrong, the home may not enter it, or the node cannot resume its run.
+        JournalError: if the record of what was signed is damaged or missing.
         DiskError: if the disk fails.
     """
     genesis = load_genesis(home, config)
     log.info(OPENED, network=genesis.first_network.hex())
+    for note in admit(home, config, genesis):
+        log.warning("other terms", code=note.code, reason=note.message)
     take_up(home, genesis, lambda text: log.warning("files kept", reason=text))
     return latest_genesis(home, genesis)
 

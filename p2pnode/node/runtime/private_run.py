@@ -5,7 +5,7 @@ noise of each run. A step counts once the node has signed anything for it, or sa
 restart spends nothing twice, and a lost file ends the home's private runs instead of renewing its budget.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Annotated
 
@@ -17,14 +17,15 @@ from p2pnode.config.keys import NodeKey
 from p2pnode.config.settings import Settings, check
 from p2pnode.errors import ConfigError
 from p2pnode.files import replace_file, write_all
+from p2pnode.findings import Finding, unless_bad
 from p2pnode.formats import PRIVACY
 from p2pnode.json_text import dump_json
-from p2pnode.training.accountant import Spending
+from p2pnode.training.accountant import Spending, epsilon, require_budget_left
 from p2pnode.training.privacy import Budget, PrivateSums, plan_budget, sample_rate
 
 _PURPOSE = "p2pnode 2026 samples and noise of a private run"
 
-_REMEDY = "Remedy: join by a new home, with data that no other run has seen"
+_NEW_HOME = "join by a new home, with data that no other run has seen"
 
 _ROUNDING = 1e-6
 """Relative difference of an ε that two machines compute."""
@@ -60,6 +61,34 @@ class PrivateRun(Settings):
         return self.spending(self.first_step + self.steps)
 
 
+def conflicts(home: Home, genesis: Genesis, key: bytes, used_steps: Mapping[bytes, int]) -> Iterator[Finding]:
+    """Why the home's other runs forbid it this network. It changes nothing.
+
+    Args:
+        key: the node's public key.
+        used_steps: as for `private_sums`.
+    """
+    runs, network, training = _read(home), genesis.network, genesis.training
+    before = _spent_elsewhere(runs, network, key, used_steps)
+    if training.privacy is None or training.delta is None:
+        if before:
+            text = "privacy: noise hid this home's samples in earlier networks, and this one has none"
+            yield Finding("privacy.dropped", "bad", text, f"take part only in a network with privacy, or {_NEW_HOME}")
+    elif (plain := next((other for other in used_steps if other not in runs), None)) is not None:
+        text = f"privacy: this home has sent vectors of {used_steps[plain]} steps without noise in network"
+        yield Finding("privacy.too-late", "bad", f"{text} {plain.hex()[:8]}, or {home.privacy} is lost", _NEW_HOME)
+    elif network in used_steps:
+        whole = epsilon([*before, runs[network].whole], training.delta, training.privacy)
+        if whole > (1 + _ROUNDING) * training.privacy:
+            text = "other runs have used this node's data since this one began, so its end would spend"
+            yield Finding("privacy.spent", "bad", f"privacy = {training.privacy:g}: {text} {whole:.4g}", _NEW_HOME)
+    elif _gradient_steps(genesis):
+        try:
+            require_budget_left(training.privacy, training.delta, before)
+        except ConfigError as error:
+            yield Finding.of("privacy.spent", "bad", error)
+
+
 def private_sums(
     home: Home, genesis: Genesis, key: NodeKey, used_steps: Mapping[bytes, int], local_batch: int, samples: int
 ) -> PrivateSums | None:
@@ -71,28 +100,16 @@ def private_sums(
         samples: in the node's data.
 
     Raises:
-        ConfigError: if the budget is spent, the home took part in a run without privacy or would now do so after one
-            with it, or its data have changed.
+        ConfigError: for any of the `conflicts`, or if the node's data have changed.
         DiskError: if the disk fails.
     """
-    runs, network = _read(home), genesis.network
-    before = _spent_elsewhere(runs, network, key, used_steps)
+    unless_bad(conflicts(home, genesis, key.public_key, used_steps))  # also with the steps that are saved, but unsigned
     if genesis.training.privacy is None:
-        if before:
-            raise ConfigError(
-                "privacy: noise hid this home's samples in earlier networks, and this one has none. "
-                f"{_REMEDY}; or create the network with --privacy"
-            )
         return None
-    for other, steps in used_steps.items():
-        if other not in runs:
-            raise ConfigError(
-                f"privacy: this home has sent vectors of {steps} steps without noise in network {other.hex()[:8]}, or "
-                f"{home.privacy} is lost. {_REMEDY}"
-            )
-    training, recipe = genesis.training, genesis.resolved_recipe
-    first_step, local_steps = genesis.first_step, recipe.local_steps
-    gradient_steps = max(0, recipe.gradient_steps(training.steps) - first_step)  # a change may leave none
+    runs, network = _read(home), genesis.network
+    before = _spent_elsewhere(runs, network, key.public_key, used_steps)
+    training, first_step, local_steps = genesis.training, genesis.first_step, genesis.resolved_recipe.local_steps
+    gradient_steps = _gradient_steps(genesis)
     planned_steps = max(1, gradient_steps)
     training = training.model_copy(update={"local_batch": local_batch})
     if network in used_steps:
@@ -115,12 +132,17 @@ def private_sums(
     return PrivateSums(budget, key.secret(_PURPOSE, network), used * local_steps, first_step * local_steps)
 
 
+def _gradient_steps(genesis: Genesis) -> int:
+    """Of this network. A change may leave none."""
+    return max(0, genesis.outline.gradient_steps(genesis.training.steps) - genesis.first_step)
+
+
 def _spent_elsewhere(
-    runs: Mapping[bytes, PrivateRun], network: bytes, key: NodeKey, used_steps: Mapping[bytes, int]
+    runs: Mapping[bytes, PrivateRun], network: bytes, key: bytes, used_steps: Mapping[bytes, int]
 ) -> tuple[Spending, ...]:
     """What the home spent in other networks, later ones included: it may return to an earlier one."""
     spent = (
-        run.spending(used_steps.get(other, 0)) if run.key == key.public_key.hex() else run.whole
+        run.spending(used_steps.get(other, 0)) if run.key == key.hex() else run.whole
         for other, run in runs.items()
         if other != network
     )
@@ -136,14 +158,7 @@ def _resumed(run: PrivateRun, training: Training, samples: int, before: tuple[Sp
         )
     assert training.privacy is not None
     assert training.delta is not None
-    budget = Budget(training.privacy, training.delta, run.whole, training.local_batch, before)
-    whole = budget.spent(budget.each.sums)
-    if whole > (1 + _ROUNDING) * budget.epsilon:
-        raise ConfigError(
-            f"privacy = {budget.epsilon:g}: other runs have used this node's data since this one began, so its end "
-            f"would spend {whole:.4g}. {_REMEDY}"
-        )
-    return budget
+    return Budget(training.privacy, training.delta, run.whole, training.local_batch, before)
 
 
 def _read(home: Home) -> dict[bytes, PrivateRun]:

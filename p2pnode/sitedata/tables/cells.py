@@ -31,6 +31,12 @@ HEAD_ROWS = 50
 _SMALLER = "Remedy: keep fewer rows or columns, or train by p2pnode.fit on a data set that reads in parts"
 NUMBER = re.compile(r"\s*[-+]?[0-9.,]+\s*")
 
+MISSING = frozenset({"", "?", "na", "n/a", "n.a.", "#n/a", "<na>", "nan", "null", "\\n"})
+"""Texts that stand for an empty cell, in any letter case."""
+
+NO_NUMBER = MISSING | {"-", "--", "–", "—", ".", "none", "missing", "unknown"}
+"""The same among numbers. Among categories, these others may have a meaning."""
+
 
 @dataclass(frozen=True)
 class Cells:
@@ -131,7 +137,7 @@ class HeaderSearch:
         width = usual_width(head)
         first = next((i for i, (_, filled) in enumerate(scores) if filled > 1 and len(head[i]) == width), best)
         for header in self._headers:
-            if len(header) == width:
+            if len(header) == width and not _is_header(head[first], head[first + 1 :]):
                 return list(header), first
         shown = [tidy(cell[:40]) for cell in head[first]]
         if near := get_close_matches(self._wanted[0], shown, n=1):
@@ -144,6 +150,16 @@ class HeaderSearch:
             f"{self._path}: no header names {listed(self._wanted)}; row {first + 1} has {listed(shown)}. "
             f"Remedy: {remedy}"
         )
+
+
+def _is_header(row: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
+    """Whether a row has only distinct names, some above numbers. Else a schema could read any column by its place."""
+    names = [cell.strip().lower() for cell in row]
+    if len(set(names)) < len(names) or any(name in NO_NUMBER - {""} or NUMBER.fullmatch(name) for name in names):
+        return False
+    columns = zip(*(one for one in below if len(one) == len(row)), strict=True)
+    filled = ([cell for cell in column if cell.strip().lower() not in NO_NUMBER] for column in columns)
+    return any(name and cells and all(map(NUMBER.fullmatch, cells)) for name, cells in zip(names, filled, strict=False))
 
 
 def usual_width(rows: Sequence[Sequence[str]]) -> int:

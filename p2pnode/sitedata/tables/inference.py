@@ -13,11 +13,12 @@ from p2pnode.config.data_schema import CLASSES_MAX, Column, DataSchema, name_key
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.tables import identifiers, people, pitfalls, sharing
+from p2pnode.sitedata.tables.cells import MISSING, NO_NUMBER
 from p2pnode.sitedata.tables.files import read_cells
 from p2pnode.sitedata.tables.missing_codes import NO_VALUE, find_codes, written
 from p2pnode.sitedata.tables.sharing import PATIENTS_MIN
 from p2pnode.sitedata.tables.survey import FEW, Survey
-from p2pnode.sitedata.tables.values import MISSING, NO_NUMBER, DecimalMark, Values, are_among
+from p2pnode.sitedata.tables.values import DecimalMark, Values, are_among
 from p2pnode.sitedata.wording import counted, listed
 
 CATEGORIES_MAX = 50

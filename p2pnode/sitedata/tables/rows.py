@@ -11,8 +11,9 @@ from p2pnode.config.data_schema import Column, DataSchema, name_key, value_key
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.sitedata.tables import site_notes
+from p2pnode.sitedata.tables.cells import NO_NUMBER
 from p2pnode.sitedata.tables.files import read_cells
-from p2pnode.sitedata.tables.values import NO_NUMBER, DecimalMark, Values, distinct
+from p2pnode.sitedata.tables.values import DecimalMark, Values, distinct
 from p2pnode.sitedata.wording import listed
 
 INPUTS_MAX = 250_000_000

@@ -14,9 +14,10 @@ import numpy as np
 
 from p2pnode.config.data_schema import OTHER, DataSchema, value_key
 from p2pnode.sitedata.statistics import Numbers
+from p2pnode.sitedata.tables.cells import NO_NUMBER
 from p2pnode.sitedata.tables.people import mentions_somebody
 from p2pnode.sitedata.tables.survey import Survey
-from p2pnode.sitedata.tables.values import NO_NUMBER, Values
+from p2pnode.sitedata.tables.values import Values
 from p2pnode.sitedata.wording import listed
 
 PATIENTS_MIN = 5

@@ -11,8 +11,9 @@ from numpy.typing import NDArray
 from p2pnode.config.data_schema import Column, tidy, value_key
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.statistics import Numbers
+from p2pnode.sitedata.tables.cells import MISSING, NO_NUMBER
 from p2pnode.sitedata.tables.missing_codes import NO_VALUE
-from p2pnode.sitedata.tables.values import MISSING, NO_NUMBER, Values, are_among, are_numbers, distinct, matching
+from p2pnode.sitedata.tables.values import Values, are_among, are_numbers, distinct, matching
 
 FEW = 10
 """So few different values are classes or codes rather than a quantity or an identifier."""

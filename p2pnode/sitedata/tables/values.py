@@ -13,16 +13,10 @@ from numpy.typing import NDArray
 
 from p2pnode.config.data_schema import MAGNITUDE_MAX, Column, value_key
 from p2pnode.errors import ConfigError
-from p2pnode.sitedata.tables.cells import Cells
+from p2pnode.sitedata.tables.cells import MISSING, NO_NUMBER, Cells
 from p2pnode.sitedata.wording import listed
 
 DecimalMark: TypeAlias = Literal["point", "comma"]
-
-MISSING = frozenset({"", "?", "na", "n/a", "n.a.", "#n/a", "<na>", "nan", "null", "\\n"})
-"""Texts that stand for an empty cell, in any letter case."""
-
-NO_NUMBER = MISSING | {"-", "--", "–", "—", ".", "none", "missing", "unknown"}
-"""The same among numbers. Among categories, these others may have a meaning."""
 
 _SPACES = " '’\xa0\u202f\u2009"
 _MARKS: dict[DecimalMark, tuple[str, str]] = {"point": (".", ","), "comma": (",", ".")}

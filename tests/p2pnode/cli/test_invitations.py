@@ -3,6 +3,7 @@
 import json
 import os
 import pty
+import re
 import signal
 import sys
 import time
@@ -69,12 +70,13 @@ def test_misfit_and_no_consent_keep_the_invitation_and_the_founder_can_amend_the
         os.write(keyboard, b"\n")
         assert "you did not agree" in start(*join, stdin=os.ttyname(terminal)).ends(1).err
         assert not (tmp_path / "b").exists()
-        os.write(keyboard, b"y\n")
+        os.write(keyboard, b"y\ny\n")  # also to the policy
         site = start(*join, stdin=os.ttyname(terminal))
         (name,) = short_names(site, founder)
     finally:
         os.close(keyboard)
         os.close(terminal)
+    assert NodeConfig.load(tmp_path / "b/node.toml").readable_columns == ["age", "pulse", "ward", "ill"]
     shown = start("genesis", "show", "b").ends().out
     assert name in shown
     assert shown[shown.index("No sample") :] in site.err
@@ -125,7 +127,9 @@ def test_own_task_gets_the_founders_weights_and_the_next_experiment_keeps_unname
         (tmp_path / folder / "code.py").write_text(TASK.replace("WIDTH", str(width)))
     founder = start("invite", "a", "--site=b", port, "--task=mine/code.py:task", "--steps=7", "--clip=2", "--wire=int8")
     join = ("join", invitations(founder)["b"], "--yes", f"--address=127.0.0.1:{free_ports(1)[0]}")
-    assert "nothing is checked" in start(*join[:2]).ends(2).err
+    unasked = start(*join[:2]).ends(2).err
+    assert "bytes of initial weights" in unasked
+    assert "nothing is checked" not in unasked, "the check would fetch them"
     assert "it is another than the genesis'" in start(*join, "--task=wider/code.py:task").ends(2).err
     assert len(short_names(start(*join, "--task=same/code.py:task"), founder)) == 1
     a, b = Home(tmp_path / "a"), Home(tmp_path / "b")
@@ -147,6 +151,35 @@ def test_own_task_gets_the_founders_weights_and_the_next_experiment_keeps_unname
     assert genesis.recipe.wire == "int8"
     assert a.start.read_bytes() == b.start.read_bytes() != weights
     assert "threads = 1 # mine" in b.config.read_text()
+
+
+def test_yes_is_bound_by_terms_and_policy_and_says_what_it_weakens(start, port, tmp_path):
+    for seed, name in enumerate("ab"):
+        write_table(tmp_path / f"{name}.csv", seed)
+    founder = start("invite", "a", "--site=b", port, "--table=a.csv", "--target=ill", "--ignore=ward")
+    join = ("join", invitations(founder)["b"], "--table=b.csv", "--yes")
+    assert "this offer has the terms" in start(*join, f"--terms={'0' * 32}").ends(2).err
+    short_names(start(*join, f"--terms={terms_of(founder)}", "--policy"), founder)
+    b, approve = Home(tmp_path / "b"), ("next", "approve", "b", "--yes")
+    before = b.genesis.read_bytes()
+
+    proposer = start("next", "propose", "a", "--target=ill")
+    proposer.wait_for("proposed")
+    assert re.search(r"would read 'ward'.*\[policy.columns\]", start(*approve).ends(2).err)
+    b.config.write_text(b.config.read_text().replace('"ill"', '"ill", "Ward"'))
+    assert "this offer has the terms" in start(*approve, f"--terms={terms_of(founder)}").ends(2).err
+    assert b.genesis.read_bytes() == before
+    approver = start(*approve, f"--terms={terms_of(proposer)}", "--json").ends()
+    (weaker,) = json.loads(approver.out)["findings"]
+    assert (weaker["code"], weaker["text"]) == ("weaker.columns", "the node now also reads 'ward'")
+    assert all(weaker["text"] in one.ends().err for one in (approver, proposer))
+
+    invitations(founder := start("invite", "a", "--site=c", port, "--task=regression"))
+    assert "replaces the home's network by one without b" in founder.err
+
+
+def terms_of(command):
+    return re.search(r"^terms +(\w{32})$", command.err, re.MULTILINE)[1]
 
 
 def test_script_is_checked_at_the_site_and_its_random_weights_travel(start, port, tmp_path, warm):

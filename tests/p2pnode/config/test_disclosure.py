@@ -1,6 +1,6 @@
 import pytest
 
-from p2pnode.config.disclosure import disclosures, masking_notes
+from p2pnode.config.disclosure import disclosures
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.network.codec import KINDS
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis
@@ -55,19 +55,3 @@ def test_running_statistics_leave_only_a_certified_run_of_a_model_that_may_have_
     assert "BatchNorm" in told(task="own", model=MODEL)["final model"]
     assert "BatchNorm" not in told(task="table", data=TABLE)["final model"]
     assert "final model" not in told("trimmed", task="own", model=MODEL)
-
-
-def test_next_experiment_warns_of_any_earlier_seed_and_of_dropped_masks():
-    def run(seed, *, masked=True):
-        training = {"task": "digits", "steps": 6, "local_batch": 16, "momentum": 0.9, "lr": 0.05}
-        values = {"seed": seed, "f": 0, "recipe": {"name": "consensus", "secure_aggregation": masked}}
-        members = [MemberSpec(f"site{i}", f"127.0.0.1:{7000 + i}", {}) for i in range(3)]
-        return build_genesis(members, values | {"training": training})[0]
-
-    first, second = run(0), run(1)
-    assert masking_notes(first, [first], second) == []
-    for present in (first, second):
-        (note,) = masking_notes(present, [first, second], first)
-        assert "another --seed" in note
-    assert "no longer masked" in masking_notes(first, [], run(1, masked=False))[0]
-    assert masking_notes(run(0, masked=False), [], run(0, masked=False)) == []

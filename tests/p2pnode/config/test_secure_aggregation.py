@@ -83,5 +83,5 @@ def test_owner_learns_what_stays_readable(tmp_path):
     assert "Any 2 members together can read it" in told["updates"]
     assert "BatchNorm" in told["not masked"]
     assert "steps" not in told["counts"]
-    assert "another --seed" in repetition_note(genesis, genesis)
+    assert "another seed" in repetition_note(genesis, genesis)
     assert repetition_note(genesis, genesis.model_copy(update={"seed": 1})) is None

@@ -1,5 +1,6 @@
 """The signer signs one statement for each slot key, over restarts, torn journals and pruning."""
 
+import random
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -11,7 +12,7 @@ from p2pnode.protocols.header import FLOAT32, STEP_MAX, Header, Slot
 from p2pnode.protocols.rounds.messages import listing
 from p2pnode.storage import recent_signatures, witness
 from p2pnode.storage.journal import Journal
-from p2pnode.storage.signer import RECENT_SUFFIX, DurableSigner
+from p2pnode.storage.signer import RECENT_SUFFIX, DurableSigner, signed_steps
 
 KEY = NodeKey.generate()
 NETWORK, OTHER = b"n" * 32, b"o" * 32
@@ -366,3 +367,24 @@ def test_paused_network_repeats_its_statements_and_signs_no_others(path):
         signer.paused = {NETWORK}
         signer.forget(4)
     assert sign(path, claim(3), claim(5), claim(5, b"x")) == [*before, None]
+
+
+@pytest.mark.parametrize("seed", range(25))
+def test_reading_a_journal_finds_the_steps_that_a_signer_would(path, boot, seed):
+    draw = random.Random(seed)
+    for _ in range(5):
+        signer = DurableSigner(KEY, path, network := draw.choice([NETWORK, OTHER]))
+        if draw.random() < 0.6:
+            signer.reserve_steps(draw.randrange(20), draw.randrange(5))
+        for step in draw.sample([*range(12), STEP_MAX], draw.randrange(3)):
+            signer.sign(
+                replace(Header(network, 0, Slot(0), FLOAT32, 1, bytes(32)).proposal(), step=step, slot_key=str(step))
+            )
+        signer.flush()
+        draw.choice([DurableSigner.close, kill, kill])(signer)
+        if draw.random() < 0.3:
+            boot()
+        content, read = path.read_bytes(), signed_steps(path)
+        assert path.read_bytes() == content
+        with running(path, b"x" * 32) as later:
+            assert read == (KEY.public_key, later.unsigned_steps)

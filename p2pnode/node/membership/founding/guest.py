@@ -11,9 +11,12 @@ from typing import TypeVar
 
 import blake3
 
+from p2pnode.aggregation.registry import plugin_in
 from p2pnode.config.genesis import Genesis, Member
+from p2pnode.config.genesis_versions import GENESIS
 from p2pnode.config.keys import NodeKey, presented_key
 from p2pnode.config.relay_url import RelayUrl
+from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError, Malformed, P2PNodeError, disk_errors
 from p2pnode.files import write_all
 from p2pnode.network.relay.connect import Route, StreamEnd, connect, streams_of
@@ -100,14 +103,16 @@ class Guest:
         self._tls.check_hostname, self._tls.verify_mode = False, ssl.CERT_NONE  # `_require_founder` checks the key
 
     async def offer(self, patience_s: float) -> Terms:
-        """The founder's terms.
+        """The founder's terms. If they name a plug-in, it is not imported, so their recipe is still to be checked.
 
         Raises:
             ConfigError: if the founder refuses, or offers no valid new network.
             NoAnswer: after `patience_s`.
         """
         reply = await self._patiently(lambda: self._ask("offer"), patience_s)
-        draft = Genesis.checked(reply.genesis or {}, "the offer")
+        GENESIS.refuse_newer((values := reply.genesis or {}).get("version"), "the offer")
+        if not plugin_in((draft := check(Genesis, values, "the offer")).recipe.rule):
+            Genesis.checked(values, "the offer")
         # A network that continues another one would start from this home's model of it.
         if draft.previous is not None or draft.version == 1:
             raise ConfigError("the offer is not of a new network. Remedy: ask for one that p2pnode made")

@@ -37,6 +37,11 @@ class Terms:
         agreed = json.dumps([_without_cards(self.draft), self.start_digest], sort_keys=True)
         return blake3.blake3(agreed.encode(), derive_key_context="p2pnode 2026 terms of a network").hexdigest()
 
+    @property
+    def short_digest(self) -> str:
+        """For people to pass on: 128 bits."""
+        return self.digest[:32]
+
     def require_kept(self, genesis: Genesis, *known: Member) -> None:
         """Check that the final genesis has these terms and these cards.
 

@@ -116,7 +116,9 @@ def test_network_without_privacy_is_refused_after_one_with_it(tmp_path):
     assert open_run(tmp_path, public) is None
     open_run(tmp_path, private)
     assert open_run(tmp_path, public) is None, "the private run has sent nothing"
-    with pytest.raises(ConfigError, match=r"noise hid this home's samples .* Remedy: join by .* with --privacy"):
+    with pytest.raises(
+        ConfigError, match=r"noise hid this home's samples .* Remedy: .* with privacy, or join by a new"
+    ):
         open_run(tmp_path, public, {private.network: 1})
 
 

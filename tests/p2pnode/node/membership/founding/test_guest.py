@@ -1,13 +1,19 @@
 """A site against a founder that lies, and a founder among strangers."""
 
 import asyncio
+import json
 import ssl
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import reduce
+from operator import getitem
+from types import SimpleNamespace
 
 import pytest
 
+from p2pnode.cli.consent import Consent
 from p2pnode.config.keys import NodeKey
+from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import split_address
 from p2pnode.errors import ConfigError
 from p2pnode.network.tls import server_context
@@ -119,3 +125,43 @@ def test_other_release_is_named(founder):
     founder.roll.answer = lambda *_: Reply(version=messages.VERSION + 1)
     with pytest.raises(ConfigError, match="another release"):
         founder.asked(lambda guest: guest.offer(0))
+
+
+def offered(values):
+    async def ask(*_):
+        return Reply(genesis=values)
+
+    guest = Guest(NodeKey.generate(), bytes(16), bytes(32), "127.0.0.1:1", ())
+    guest._ask = ask
+    return asyncio.run(guest.offer(0))
+
+
+def texts_in(value, path=()):
+    if isinstance(value, dict | list):
+        for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from texts_in(inner, (*path, key))
+    elif value is None or isinstance(value, str):
+        yield path
+
+
+def test_no_long_text_in_an_offer_is_examined_or_repeated(tmp_path):
+    text = found_network(tmp_path, 1, training={"task": "own", "model": MODEL})[0].text
+    for *path, last in texts_in(json.loads(text)):
+        values = json.loads(text)
+        reduce(getitem, path, values)[last] = f"a{' ' * 3000}b"
+        with pytest.raises(ConfigError, match=r"at most|pattern|valid|input should be") as refusal:
+            offered(values)
+        assert len(str(refusal.value)) < 1000, last
+
+
+def test_plug_in_that_an_offer_names_waits_for_the_consent(tmp_path, monkeypatch):
+    genesis, (home,) = found_network(tmp_path, 1)
+    values, loaded = genesis.model_dump(mode="json"), []
+    values["recipe"]["rule"] = "nnm + Some_Rule=3"
+    monkeypatch.setattr("p2pnode.aggregation.plugins.discover", lambda _: {"some-rule": SimpleNamespace(dist=None)})
+    monkeypatch.setattr("p2pnode.aggregation.plugins.load", lambda _, name: loaded.append(name))
+    terms, config = offered(values), NodeConfig.load(home.config)
+    for consent, reason, imports in ((Consent(), "no terminal", []), (Consent(yes=True), "is no Rule", ["some-rule"])):
+        with pytest.raises(ConfigError, match=reason):
+            consent.review(home, config, terms, [], pytest.fail, "")
+        assert loaded == imports

@@ -1,0 +1,121 @@
+"""How the owner of a site reviews an offer in `join` and `next approve`, and agrees to it."""
+
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Annotated, Any
+
+import typer
+
+from p2pnode.aggregation import registry as rules
+from p2pnode.cli.agreement import Row, print_offer
+from p2pnode.cli.console import people, print_findings, print_status
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.policy import policy_of
+from p2pnode.errors import ConfigError, P2PNodeError
+from p2pnode.findings import Finding
+from p2pnode.node.admission import admit
+from p2pnode.node.membership.founding.terms import Terms
+from p2pnode.node.membership.network_creation import toml_entries
+from p2pnode.training import registry as tasks
+
+
+@dataclass(frozen=True)
+class Consent:
+    """What the command line says in place of the owner's answers."""
+
+    yes: Annotated[
+        bool, typer.Option("--yes", "-y", help="Agree without being asked. The policy in node.toml still holds.")
+    ] = False
+    terms: Annotated[
+        str | None, typer.Option(metavar="DIGEST", help="Refuse every offer but the one whose `terms` are these.")
+    ] = None
+    policy: Annotated[
+        bool | None,
+        typer.Option(
+            "--policy/--no-policy",
+            help="Demand this network's masks, ε and columns of all later ones, in node.toml; default: `join` asks.",
+        ),
+    ] = None
+
+    def review(
+        self,
+        home: Home,
+        config: NodeConfig,
+        terms: Terms,
+        rows: Sequence[Row],
+        check_site: Callable[[], None],
+        kept: str,
+    ) -> list[Finding]:
+        """Return the gate's notes, once the home may enter, the site fits, and the owner has agreed.
+
+        Args:
+            rows: are shown above the terms.
+            check_site: fetches the initial weights, builds the task, and checks this site's data.
+            kept: tells the owner what a refusal leaves as it is.
+
+        Raises:
+            ConfigError: if the offer is refused, or there is no terminal to ask.
+            P2PNodeError: if the owner declines.
+        """
+        draft = terms.draft
+        with _leaving(kept):
+            self._require_named(terms)
+            notes = admit(home, config, draft)
+        if plugin := rules.plugin_in(draft.recipe.rule):
+            print_status("[yellow]note[/]", f"the offer's rule is the installed plug-in {plugin!r}")
+            self._require("Run its code, to check the offer?", kept)
+            Genesis.checked(draft.model_dump(mode="json"), "the offer")
+        # The owner sees first whether the site fits, unless the check would download or import what the offer chose.
+        agree_first = terms.start_bytes > 0 or draft.training.task in tasks.plugged()
+        if not agree_first:
+            with _leaving(kept):
+                check_site()
+        download = [("download", f"{terms.start_bytes:,} bytes of initial weights")] * (terms.start_bytes > 0)
+        print_offer(draft, config, [*rows, ("terms", terms.short_digest), *download])
+        print_findings(notes)
+        self._require("Do you agree?", kept)
+        if agree_first:
+            with _leaving(kept):
+                check_site()
+        return notes
+
+    def lasting_policy(self, draft: Genesis, config: NodeConfig, *, ask: bool) -> dict[str, Any]:
+        """The entries that the owner wants in `node.toml`."""
+        entries = policy_of(draft, config)
+        if not entries or self.policy is False or (self.policy is None and (self.yes or not ask)):
+            return {}
+        print_status("[bold]policy[/]", "with these lines in node.toml, this home refuses a network that protects less")
+        people.print(toml_entries(entries), end="", highlight=False, soft_wrap=True)
+        return entries if self.policy or _answers_yes("Write them?") else {}
+
+    def _require_named(self, terms: Terms) -> None:
+        if self.terms is not None and self.terms.strip().lower() not in (terms.short_digest, terms.digest):
+            raise ConfigError(
+                f"--terms {self.terms}: this offer has the terms {terms.short_digest}. Remedy: ask who sent you the "
+                "digest whether the offer has changed; or leave out --terms and --yes, to read this one"
+            )
+
+    def _require(self, question: str, kept: str) -> None:
+        if self.yes:
+            return
+        if sys.stdin is None or not sys.stdin.isatty():
+            raise ConfigError(f"there is no terminal to ask whether you agree. Remedy: add --yes if you do\n{kept}")
+        if not _answers_yes(question):
+            raise P2PNodeError(f"you did not agree\n{kept}")
+
+
+def _answers_yes(question: str) -> bool:
+    people.print(f"{question} [y/N] ", end="", highlight=False)
+    return sys.stdin.readline().strip().lower() in ("y", "yes")
+
+
+@contextmanager
+def _leaving(kept: str) -> Iterator[None]:
+    try:
+        yield
+    except ConfigError as error:
+        raise ConfigError(f"{error}\n{kept}") from error

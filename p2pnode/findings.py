@@ -1,0 +1,63 @@
+"""What a check finds, in one form for the terminal, the log and `--json`."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Literal, Self
+
+from p2pnode.errors import ConfigError
+
+Verdict = Literal["good", "note", "bad"]
+
+_REMEDY = ". Remedy: "
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """The result of one check.
+
+    Args:
+        code: stays the same in later releases, so scripts may compare it: `policy.epsilon`.
+        verdict: "good", "note" (the node can run) or "bad" (it cannot or must not, or not with its peers).
+        text: the cause, without a full stop.
+        remedy: what this site's owner can do about it, if anything.
+        about: the member that it concerns, if the check is made for each.
+    """
+
+    code: str
+    verdict: Verdict
+    text: str
+    remedy: str = ""
+    about: str = ""
+
+    @classmethod
+    def of(cls, code: str, verdict: Verdict, message: object, about: str = "") -> Self:
+        """From an error, or any message that has its remedy last."""
+        text, _, remedy = str(message).partition(_REMEDY)
+        return cls(code, verdict, text, remedy, about)
+
+    @property
+    def check(self) -> str:
+        """The code's first part, and the member."""
+        return f"{self.code.partition('.')[0]} {self.about}".strip()
+
+    @property
+    def message(self) -> str:
+        return f"{self.text}{_REMEDY}{self.remedy}" if self.remedy else self.text
+
+    def as_json(self) -> dict[str, str]:
+        return {key: getattr(self, key) for key in ("check", "verdict", "message", "code", "text", "remedy")}
+
+    def __str__(self) -> str:
+        return f"{self.message} [{self.code}]"
+
+
+def unless_bad(findings: Iterable[Finding]) -> list[Finding]:
+    """The findings, if none is bad.
+
+    Raises:
+        ConfigError: with a line for each bad one.
+    """
+    found = list(findings)
+    if bad := [str(one) for one in found if one.verdict == "bad"]:
+        raise ConfigError("\n".join(bad))
+    return found

@@ -1,0 +1,158 @@
+"""Every way into a network passes one gate. What it admits can run, and what it refuses changes nothing."""
+
+import json
+import random
+from contextlib import closing
+
+import pytest
+import torch
+
+import p2pnode
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.keys import NodeKey
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.errors import ConfigError, JournalMissing
+from p2pnode.node.admission import admit, findings
+from p2pnode.node.membership.network_creation import genesis_of
+from p2pnode.node.runtime.build import open_run
+from p2pnode.node.runtime.private_run import private_sums
+from p2pnode.protocols.header import FLOAT32, Header, Slot
+from p2pnode.storage.run_changes import replace_genesis
+from p2pnode.storage.signer import DurableSigner
+from tests.loopback import LogBook, found_network
+from tests.loops import Loop, a_model, homes_for
+
+TRAINING = {"task": "digits", "steps": 4, "local_batch": 50, "momentum": 0.9, "lr": 0.05}
+
+
+def files_of(home):
+    return {path: path.read_bytes() for path in home.path.rglob("*") if path.is_file() and path.name != home.log.name}
+
+
+def following(genesis, seed, recipe=None, **training):
+    values = {"seed": seed, "f": 0, "recipe": recipe or {}, "training": TRAINING | training}
+    return genesis_of(values, [member.model_dump() for member in genesis.members])
+
+
+def take_steps(home, genesis, steps):
+    """As its node would: plan the noise, and sign for the first steps."""
+    key = NodeKey.load(home.key)
+    with closing(DurableSigner(key, home.journal, genesis.network)) as signer:
+        private_sums(home, genesis, key, signer.unsigned_steps, 50, 200)
+        for step in range(steps):
+            signer.sign(Header(genesis.network, 0, Slot(step), FLOAT32, 1, bytes(32)).proposal())
+        signer.flush()
+
+
+def codes(home, genesis):
+    return [one.code for one in findings(home, NodeConfig.load(home.config), genesis)]
+
+
+def fit(home):
+    x = torch.randn(40, 4)
+    p2pnode.fit(a_model(), (x, x[:, :1]), torch.nn.MSELoss(), home.path)
+
+
+WAYS = {
+    "run": "run HOME",
+    "invite": "invite HOME --site=b --address=127.0.0.1:1 --task=regression",
+    "next propose": "next propose HOME --task=regression",
+    "members propose": "members propose HOME --steps=+1",
+    "members join": "members join HOME",
+    "fit": fit,
+    "attach": lambda home: Loop(a_model()).run(home),
+}
+"""`tests/p2pnode/cli/test_invitations.py` has `join` and `next approve`."""
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_policy_closes_every_way_into_a_network_before_anything_changes(tmp_path, call, way):
+    (home,) = homes_for(a_model(), tmp_path)
+    home.config.write_text(home.config.read_text() + "epsilon_max = 3.0\n")
+    before = files_of(home)
+    if callable(enter := WAYS[way]):
+        with pytest.raises(ConfigError, match=r"against this site's policy.*\[policy.epsilon\]"):
+            enter(home)
+    else:
+        code, _, error = call(*(home.path if word == "HOME" else word for word in enter.split()))
+        assert (code, "[policy.epsilon]" in error) == (2, True), error
+    assert files_of(home) == before
+
+
+def test_new_home_cannot_begin_against_its_policy(tmp_path):
+    with pytest.raises(ConfigError, match=r"policy\.masks"):
+        found_network(tmp_path / "net", 1, require_secure_aggregation=True)
+    assert not (tmp_path / "net").exists()
+
+
+def test_doctor_reports_what_the_node_would_refuse(tmp_path, call):
+    plain, (home,) = found_network(tmp_path, 1)
+    take_steps(home, plain, 1)
+    following(plain, 1, privacy=3.0).save(home.genesis)
+    code, out, _ = call("doctor", home.path, "--json")
+    (bad,) = [one for one in json.loads(out) if one["verdict"] == "bad"]
+    assert (code, bad["check"], bad["code"]) == (1, "privacy", "privacy.too-late")
+    assert bad["message"] == f"{bad['text']}. Remedy: {bad['remedy']}"
+    assert bad["message"] in call("run", home.path)[2]
+
+
+def test_loop_does_not_train_without_noise_in_a_home_that_had_some(tmp_path):
+    (home,) = homes_for(model := a_model(), tmp_path)
+    take_steps(home, following(Genesis.load(home.genesis), 1, privacy=3.0), 1)
+    with pytest.raises(ConfigError, match=r"privacy\.dropped"):
+        Loop(model).run(home)
+
+
+def test_own_local_steps_and_a_lost_journal_are_found_before_the_genesis_is_replaced(tmp_path):
+    first, (home,) = found_network(tmp_path, 1, recipe={"name": "consensus"}, local_steps=5)
+    assert codes(home, following(first, 1, {"name": "consensus", "local_steps": 5})) == []
+    assert codes(home, following(first, 1, {"name": "consensus", "local_steps": 4})) == ["settings.local-steps"]
+    home.journal.unlink()
+    with pytest.raises(JournalMissing):
+        codes(home, following(first, 1))
+
+
+def test_node_logs_once_what_a_copied_genesis_weakens(tmp_path):
+    first, (home, *_) = found_network(tmp_path, 3, recipe={"name": "consensus", "secure_aggregation": True})
+    replace_genesis(home, first, None)
+    following(first, 1, {"name": "consensus"}).save(home.genesis)
+    for expected in (["weaker.masks"], []):
+        open_run(home, NodeConfig.load(home.config), log := LogBook())
+        assert [one["code"] for one in log.of("other terms")] == expected
+
+
+def test_masked_run_warns_of_the_seed_of_any_run_that_sent_updates(tmp_path):
+    masked = {"name": "consensus", "secure_aggregation": True}
+    first, (home, *_) = found_network(tmp_path, 3, recipe=masked)
+    for genesis, steps in ((first, 1), (following(first, 1, masked), 0), (following(first, 2, masked), 1)):
+        replace_genesis(home, genesis, None)
+        take_steps(home, genesis, steps)
+    found = [codes(home, following(first, seed, masked, lr=0.01)) for seed in range(4)]
+    assert found == [["masks.same-seed"], [], ["masks.same-seed"], []]
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_gate_admits_exactly_what_the_node_can_run(tmp_path, seed):
+    """Over a home's life: new networks with and without noise, stopped early or not, and returns to earlier ones."""
+    draw, (first, (home,)) = random.Random(seed), found_network(tmp_path, 1)
+    config, known, outcomes = NodeConfig.load(home.config), [], set()
+    for number in range(1, 9):
+        new = following(first, number, privacy=draw.choice([None, 2.0, 2.0, 4.0]))
+        genesis = draw.choice([new, new, *known[-1:], *known[:1]])
+        before, steps = files_of(home), draw.choice([0, 1, 4])
+        try:
+            admit(home, config, genesis)
+        except ConfigError as refusal:
+            admitted, reason = False, str(refusal)
+        else:
+            admitted = True
+        assert files_of(home) == before
+        if admitted:
+            take_steps(home, genesis, steps)
+            known.append(genesis)
+        else:
+            with pytest.raises(ConfigError) as of_the_node:
+                take_steps(home, genesis, steps)
+            assert str(of_the_node.value) == reason
+        outcomes.add(admitted)
+    assert outcomes == {True, False}
