@@ -20,7 +20,7 @@ class Finding:
         verdict: "good", "note" (the node can run) or "bad" (it cannot or must not, or not with its peers).
         text: the cause, without a full stop.
         remedy: what this site's owner can do about it, if anything.
-        about: the member that it concerns, if the check is made for each.
+        about: the member or file that it concerns, if the check is made for several.
     """
 
     code: str
@@ -37,7 +37,7 @@ class Finding:
 
     @property
     def check(self) -> str:
-        """The code's first part, and the member."""
+        """The code's first part, and what it is about."""
         return f"{self.code.partition('.')[0]} {self.about}".strip()
 
     @property

@@ -1,10 +1,15 @@
 """Builds and runs complete nodes for tests."""
 
 import asyncio
+from contextlib import closing
 
 from safetensors.numpy import load_file
 
+from p2pnode.config.keys import NodeKey
 from p2pnode.node.runtime.build import build_node
+from p2pnode.node.runtime.private_run import private_sums
+from p2pnode.protocols.header import FLOAT32, Header, Slot
+from p2pnode.storage.signer import DurableSigner
 from tests.loopback import LogBook
 
 RUN_S = 60.0
@@ -17,6 +22,16 @@ def make(home, tamper=None):
 async def run_all(*drivers):
     """The results, in the order of the nodes."""
     return await asyncio.wait_for(asyncio.gather(*(driver.run() for driver in drivers)), RUN_S)
+
+
+def take_steps(home, genesis, steps):
+    """As its node would: plan the noise, and sign for the first steps."""
+    key = NodeKey.load(home.key)
+    with closing(DurableSigner(key, home.journal, genesis.network)) as signer:
+        private_sums(home, genesis, key, signer.unsigned_steps, 50, 200)
+        for step in range(steps):
+            signer.sign(Header(genesis.network, 0, Slot(step), FLOAT32, 1, bytes(32)).proposal())
+        signer.flush()
 
 
 def model(home):

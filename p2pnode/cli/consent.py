@@ -18,7 +18,7 @@ from p2pnode.config.policy import policy_of
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.findings import Finding
 from p2pnode.node.admission import admit
-from p2pnode.node.membership.founding.terms import Terms
+from p2pnode.node.membership.founding.terms import SHORT_DIGITS, Terms
 from p2pnode.node.membership.network_creation import toml_entries
 from p2pnode.training import registry as tasks
 
@@ -63,7 +63,7 @@ class Consent:
         """
         draft = terms.draft
         with _leaving(kept):
-            self._require_named(terms)
+            self.require_named(terms.digest)
             notes = admit(home, config, draft)
         if plugin := rules.plugin_in(draft.recipe.rule):
             print_status("[yellow]note[/]", f"the offer's rule is the installed plug-in {plugin!r}")
@@ -92,10 +92,11 @@ class Consent:
         people.print(toml_entries(entries), end="", highlight=False, soft_wrap=True)
         return entries if self.policy or _answers_yes("Write them?") else {}
 
-    def _require_named(self, terms: Terms) -> None:
-        if self.terms is not None and self.terms.strip().lower() not in (terms.short_digest, terms.digest):
+    def require_named(self, digest: str) -> None:
+        """Raise `ConfigError` if `--terms` names other terms than those of this digest."""
+        if self.terms is not None and self.terms.strip().lower() not in (digest[:SHORT_DIGITS], digest):
             raise ConfigError(
-                f"--terms {self.terms}: this offer has the terms {terms.short_digest}. Remedy: ask who sent you the "
+                f"--terms {self.terms}: this offer has the terms {digest[:SHORT_DIGITS]}. Remedy: ask who sent you the "
                 "digest whether the offer has changed; or leave out --terms and --yes, to read this one"
             )
 

@@ -20,7 +20,7 @@ from p2pnode.findings import Finding, Verdict
 from p2pnode.network.listener import listen
 from p2pnode.network.survey import survey
 from p2pnode.node import admission
-from p2pnode.node.runtime.task_setup import needs_code, site_task
+from p2pnode.node.runtime.task_setup import needs_code, require_trainable, site_task
 from p2pnode.protocols.header import NETWORK_BYTES
 from p2pnode.storage.checkpoint import load_checkpoint
 from p2pnode.storage.run_changes import require_resumable
@@ -113,7 +113,9 @@ class _Examination:
             return model.parameters
         me = next((i for i, member in enumerate(genesis.members) if member.name == config.name), 0)
         task = self._try(
-            "task", lambda: site_task(self._home, genesis, config, me=me), lambda one: f"{one.dimension:,} parameters"
+            "task",
+            lambda: require_trainable(genesis, config, site_task(self._home, genesis, config, me=me)),
+            lambda one: f"{one.dimension:,} parameters",
         )
         if task is None:
             return None
@@ -139,7 +141,8 @@ class _Examination:
         return known
 
     def _find(self, check: str, verdict: Verdict, message: str) -> None:
-        self.findings.append(Finding.of(check, verdict, message))
+        code, _, about = check.partition(" ")
+        self.findings.append(Finding.of(code, verdict, message, about))
 
     def _judge(self, check: str, problem: str | None, good: str) -> None:
         self._find(check, "good" if problem is None else "bad", problem or good)

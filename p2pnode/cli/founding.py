@@ -133,12 +133,13 @@ def check_site(applicant: Applicant, draft: Genesis, config: NodeConfig, script:
         return
     elif config.task is None:
         data_folder(draft.training.task, None if config.data_dir is None else Path(config.data_dir))
-    from p2pnode.node.runtime.task_setup import site_task
+    from p2pnode.node.runtime.task_setup import require_trainable, site_task
 
     files = {key: getattr(config, key) for key in ("table", "test_table")}
     absolute = {key: str(home / Path(file).expanduser()) for key, file in files.items() if file is not None}
     with user_code_errors():
-        site = site_task(offer, draft, config.model_copy(update=absolute)).site
+        task = site_task(offer, draft, config.model_copy(update=absolute))
+    site = require_trainable(draft, config, task).site
     counts = site.counts
     print_status(
         "[green]fits[/]", f"{counts.has:,} samples; trains on {counts.trains_on:,}, tests on {counts.tests_on:,}"
@@ -149,7 +150,8 @@ def check_site(applicant: Applicant, draft: Genesis, config: NodeConfig, script:
 
 def check_own(applicant: Applicant, draft: Genesis, config: NodeConfig, script: Sequence[str], plan: DataPlan) -> None:
     """As `check_site`, for the founder, unless making the draft has checked all."""
-    if not plan.sites and not (script and plan.schema is None):
+    is_checked = (plan.sites and draft.training.privacy is None) or (script and plan.schema is None)
+    if not is_checked:
         check_site(applicant, draft, config, script)
 
 

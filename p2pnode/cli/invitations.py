@@ -25,13 +25,14 @@ from p2pnode.config.keys import NodeKey
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.passphrase import passphrase_prompt
 from p2pnode.config.relay_url import RelayUrl
+from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.json_text import dump_json
 from p2pnode.node.admission import admit
 from p2pnode.node.membership.founding.homes import Applicant
 from p2pnode.node.membership.founding.invitation import NAME, Invitation
 from p2pnode.node.membership.founding.roll import Memory
-from p2pnode.node.membership.founding.terms import Terms
+from p2pnode.node.membership.founding.terms import Terms, changes
 from p2pnode.node.membership.network_creation import genesis_of, listen_for
 from p2pnode.storage.run_files import genesis_in
 
@@ -129,7 +130,7 @@ def invite(
         return settings | ({"relay": True} if any(own_relay in one.relays for one in genesis.members) else {})
 
     with applicant.held():
-        notes = admit(place, config, draft)
+        notes = admit(place, config, _founded(applicant, draft, renewed) or draft)
         terms = founding.stage_terms(applicant, draft, spec, learning)
         founding.check_own(applicant, terms.draft, config, script, plan)
         node.enrol(applicant, card, settings)
@@ -178,12 +179,17 @@ def join(
     founding.load_rule(applicant, site)
     guest = Guest(applicant.key, ticket.secret, ticket.founder, ticket.address, ticket.relays, founding.warn)
     if (receipt := applicant.receipt(ticket)) is not None:
-        genesis = load_genesis(applicant.home, NodeConfig.load(applicant.home.config))
+        genesis = load_genesis(applicant.home, config := NodeConfig.load(applicant.home.config))
         if genesis.first_network.hex() != receipt.network:
             raise ConfigError(
                 "this home has used this invitation, for an earlier experiment. Remedy: ask for a new one"
             )
-        print_status("[yellow]note[/]", "this home has joined by this invitation already, and stays as it is")
+        consent.require_named(receipt.terms)
+        print_status("[yellow]note[/]", "this home has joined by this invitation already, and keeps its network")
+        if consent.policy:
+            with applicant.held():
+                admit(applicant.home, config, genesis)
+                applicant.configure(consent.lasting_policy(genesis, config, ask=False))
         asyncio.run(guest.confirm(receipt.terms))
         founding.report(applicant, genesis, script, as_json=as_json)
         return
@@ -199,7 +205,10 @@ def join(
         config = applicant.config(settings)
         rows = [("founder", f"{founder.name}, {founder.where}"), ("you", f"{card.name}, {card.where}"), *replaced]
         check_site = partial(founding.fetch_and_check, applicant, guest, terms, config, script, patience)
-        kept = f"{_STILL_VALID}. If the network must change, tell {founder.name}, who repeats `p2pnode invite`"
+        kept = (
+            f"{_STILL_VALID}. If the network must change, tell {founder.name}, who repeats `p2pnode invite` with other "
+            "options or an edited --schema"
+        )
         notes = consent.review(applicant.home, config, terms, rows, check_site, kept)
         settings |= consent.lasting_policy(terms.draft, config, ask=True)
         node.enrol(applicant, card, settings)
@@ -209,6 +218,14 @@ def join(
         applicant.conclude(ticket, terms.digest, genesis)
         asyncio.run(guest.confirm(terms.digest))
     founding.report(applicant, genesis, script, notes, as_json=as_json)
+
+
+def _founded(applicant: Applicant, draft: Genesis, renewed: Sequence[str]) -> Genesis | None:
+    """The network that this very command has made before. A script may draw other initial weights in each run."""
+    if renewed or (values := applicant.memory().final) is None:
+        return None
+    final = check(Genesis, values, "the roll")
+    return final if all(one.startswith("training.model.start:") for one in changes(final, draft)) else None
 
 
 def _own_relay(card: Member, applicant: Applicant) -> str:

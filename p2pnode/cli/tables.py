@@ -313,7 +313,8 @@ def findings(found: list[dict[str, str]]) -> Table:
     table = Table(show_header=False, box=None)
     for finding in found:
         style = {"good": "green", "note": "yellow", "bad": "bold red"}[finding["verdict"]]
-        table.add_row(Text(finding["verdict"], style), finding["check"], Text(finding["message"]))
+        code = f" [{finding['code']}]" if "." in finding["code"] else ""  # else the check's name is the code
+        table.add_row(Text(finding["verdict"], style), finding["check"], Text(finding["message"] + code))
     return table
 
 

@@ -1,5 +1,6 @@
 """The owner's lasting policy in `node.toml`: the least protection of any network that the home enters."""
 
+import json
 from collections.abc import Iterator
 from typing import Any
 
@@ -32,18 +33,20 @@ def violations(config: NodeConfig, genesis: Genesis) -> Iterator[Finding]:
         # Else a schema could give a permitted name to any column of a file without a header row.
         if schema.header and [*map(name_key, schema.header)] != [*map(name_key, config.table_header)]:
             text = f"a table without a header row would get the columns {', '.join(schema.header)}"
-            yield refusal("header", "table_header", text, "that names this table's columns rightly")
+            line = f"table_header = {json.dumps(schema.header, ensure_ascii=False)}"
+            remedy = f"if this site's table has a header row, or just these columns, write into node.toml: {line}"
+            yield Finding("policy.header", "bad", f"{text}, against this site's policy", remedy)
 
 
 def policy_of(genesis: Genesis, config: NodeConfig) -> dict[str, Any]:
-    """The entries of `node.toml` that demand this network's protection of all later ones. Limits that it has stay."""
+    """The changes to `node.toml` that demand this network's protection of all later ones. It must meet the policy."""
     training, schema = genesis.training, genesis.training.data
     entries: dict[str, Any] = {}
-    if genesis.recipe.secure_aggregation and not config.require_secure_aggregation:
+    if genesis.recipe.secure_aggregation:
         entries["require_secure_aggregation"] = True
-    if training.privacy is not None and config.epsilon_max is None:
+    if training.privacy is not None:
         entries |= {"epsilon_max": training.privacy, "delta_max": training.delta}
-    if schema is not None and schema.columns_read and config.readable_columns is None:
+    if schema is not None and schema.columns_read:
         entries["readable_columns"] = list(schema.columns_read)
         entries |= {"table_header": list(schema.header)} if schema.header else {}
-    return entries
+    return {key: value for key, value in entries.items() if value != getattr(config, key)}

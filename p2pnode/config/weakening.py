@@ -11,16 +11,19 @@ from p2pnode.findings import Finding
 
 def weakened(before: Genesis, after: Genesis, config: NodeConfig) -> list[Finding]:
     """A note for each way."""
-    found = (*_of_members(before, after), *_of_updates(before, after), *_of_data(before, after, config))
+    found = (*_of_members(before, after, config.name), *_of_updates(before, after), *_of_data(before, after, config))
     return [Finding(f"weaker.{code}", "note", text) for code, text in found]
 
 
-def _of_members(before: Genesis, after: Genesis) -> Iterator[tuple[str, str]]:
-    old, new = ([member.name for member in one.members] for one in (before, after))
+def _of_members(before: Genesis, after: Genesis, me: str) -> Iterator[tuple[str, str]]:
+    old, new = ({member.name: member.public_key for member in one.members} for one in (before, after))
     if gone := [name for name in old if name not in new]:
         yield "members-gone", f"this replaces the home's network by one without {', '.join(gone)}"
     if added := [name for name in new if name not in old]:
         yield "members-added", f"what leaves this site now also reaches {', '.join(added)}"
+    # An offer by invitation has placeholders for the invited sites, and whoever holds an invitation takes that place.
+    if others := [name for name, key in new.items() if name != me and old.get(name, key) != key]:
+        yield "keys", f"other keys than before may take the place of {', '.join(others)}"
     if after.f < before.f:
         yield "f", f"the network tolerates {after.f} Byzantine members, and no longer {before.f}"
 

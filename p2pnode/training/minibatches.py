@@ -22,6 +22,15 @@ from p2pnode.training.randomness import Seeder
 from p2pnode.training.task import Task
 
 
+def require_batch(schedule: Training, samples: int) -> None:
+    """Raise `ConfigError` unless a node with so many samples can fill a batch."""
+    if schedule.local_batch > samples:
+        raise ConfigError(
+            f"local_batch: {schedule.local_batch} samples cannot be drawn from this node's {samples}. "
+            f"Remedy: choose {samples} or fewer; local_batch in its node.toml is for this node alone"
+        )
+
+
 class MiniBatches:
     """A node's mini-batches. They depend only on the arguments and the step, so a restarted node reads the same.
 
@@ -48,11 +57,7 @@ class MiniBatches:
         *,
         grow: bool,
     ) -> None:
-        if schedule.local_batch > len(indices):
-            raise ConfigError(
-                f"local_batch: {schedule.local_batch} samples cannot be drawn from this node's {len(indices)}. "
-                f"Remedy: choose {len(indices)} or fewer; local_batch in its node.toml is for this node alone"
-            )
+        require_batch(schedule, len(indices))
         weights = None if task.train.weights is None else task.train.weights[indices]
         if weights is not None and not weights.any():
             raise ConfigError(

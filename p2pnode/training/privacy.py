@@ -86,14 +86,19 @@ def plan_budget(training: Training, sums: int, samples: int, before: Sequence[Sp
     """
     assert training.privacy is not None
     assert training.delta is not None, "it has a default"
-    if training.delta * samples >= 1:
+    require_small_delta(training, samples)
+    rate = sample_rate(training, samples)
+    noise = _noise_multiplier(training.privacy, training.delta, rate, sums, tuple(before))
+    return Budget(training.privacy, training.delta, Spending(rate, noise, sums), training.local_batch, tuple(before))
+
+
+def require_small_delta(training: Training, samples: int) -> None:
+    """Raise `ConfigError` if δ allows to publish one of so many samples."""
+    if training.delta is not None and training.delta * samples >= 1:
         raise ConfigError(
             f"delta = {training.delta:g}: it allows to publish one of this node's {samples} samples. Remedy: choose "
             f"less than {1 / samples:.1g}"
         )
-    rate = sample_rate(training, samples)
-    noise = _noise_multiplier(training.privacy, training.delta, rate, sums, tuple(before))
-    return Budget(training.privacy, training.delta, Spending(rate, noise, sums), training.local_batch, tuple(before))
 
 
 def sample_rate(training: Training, samples: int) -> float:

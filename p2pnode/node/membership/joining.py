@@ -38,7 +38,7 @@ async def join(home: Home, ask: PassphrasePrompt, waiting: Callable[[], None]) -
     """
     config = NodeConfig.load(home.config)
     genesis = load_genesis(home, config)
-    admit(home, config, genesis)  # no change weakens a network's protection
+    admit(home, config, genesis)  # the settings that a policy names stay in every change
     key = NodeKey.load(home.key, ask)
     while True:
         decision = await _next_decision(genesis, client_context(home, genesis, key), key)

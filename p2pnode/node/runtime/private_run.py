@@ -86,7 +86,10 @@ def conflicts(home: Home, genesis: Genesis, key: bytes, used_steps: Mapping[byte
         try:
             require_budget_left(training.privacy, training.delta, before)
         except ConfigError as error:
-            yield Finding.of("privacy.spent", "bad", error)
+            remedy = f"take part only in a network with a larger budget, or {_NEW_HOME}"
+            if genesis.previous is not None:
+                remedy = "let the run finish without this change"
+            yield replace(Finding.of("privacy.spent", "bad", error), remedy=remedy)
 
 
 def private_sums(

@@ -16,7 +16,7 @@ from typing import Any
 from torch import nn
 
 from p2pnode.config.data_schema import DataSchema
-from p2pnode.config.genesis import Genesis, ModelFingerprint
+from p2pnode.config.genesis import Genesis, ModelFingerprint, Training
 from p2pnode.config.home import Home, member_index
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError
@@ -26,8 +26,9 @@ from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.training import weights
 from p2pnode.training.custom.notices import seem_trained
 from p2pnode.training.meaning import require_same_meaning
+from p2pnode.training.minibatches import require_batch
 from p2pnode.training.preconditioning import trainer_class
-from p2pnode.training.privacy import PrivateSums
+from p2pnode.training.privacy import PrivateSums, require_small_delta
 from p2pnode.training.registry import TaskDefaults, known
 from p2pnode.training.task import Task, build, initial
 from p2pnode.training.trainer import Trainer
@@ -205,12 +206,7 @@ def build_trainer(
         TrainingError: if the model cannot be flattened into one vector.
     """
     task = given if isinstance(given, SiteTask) else site_task(home, genesis, config, given, me)
-    training = genesis.training
-    if config.local_batch is not None:
-        training = training.model_copy(update={"local_batch": config.local_batch})
-    indices = task.rows
-    if task.is_table:  # a small site takes all its rows
-        training = training.model_copy(update={"local_batch": min(training.local_batch, len(indices))})
+    training, indices = _own_training(genesis, config, task), task.rows
     return trainer_class(genesis.resolved_recipe)(
         task if prepare is None else prepare(task),
         indices,
@@ -224,6 +220,21 @@ def build_trainer(
         micro_batches=config.micro_batches,
         private=private(training.local_batch, len(indices)) if private else None,
     )
+
+
+def require_trainable(genesis: Genesis, config: NodeConfig, task: SiteTask) -> SiteTask:
+    """The task, if its number of samples suits the network. Raises the `ConfigError` that its trainer would."""
+    training = _own_training(genesis, config, task)
+    require_batch(training, len(task.rows))
+    require_small_delta(training, len(task.rows))
+    return task
+
+
+def _own_training(genesis: Genesis, config: NodeConfig, task: SiteTask) -> Training:
+    batch = config.local_batch or genesis.training.local_batch
+    if task.is_table:  # a small site takes all its rows
+        batch = min(batch, len(task.rows))
+    return genesis.training.model_copy(update={"local_batch": batch})
 
 
 def _configured_task(home: Home, genesis: Genesis, config: NodeConfig) -> Task:

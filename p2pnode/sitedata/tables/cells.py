@@ -137,6 +137,7 @@ class HeaderSearch:
         width = usual_width(head)
         first = next((i for i, (_, filled) in enumerate(scores) if filled > 1 and len(head[i]) == width), best)
         for header in self._headers:
+            # Else a schema could read any column of a file with a header, by its place and under another name.
             if len(header) == width and not _is_header(head[first], head[first + 1 :]):
                 return list(header), first
         shown = [tidy(cell[:40]) for cell in head[first]]
@@ -153,13 +154,15 @@ class HeaderSearch:
 
 
 def _is_header(row: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
-    """Whether a row has only distinct names, some above numbers. Else a schema could read any column by its place."""
-    names = [cell.strip().lower() for cell in row]
-    if len(set(names)) < len(names) or any(name in NO_NUMBER - {""} or NUMBER.fullmatch(name) for name in names):
-        return False
-    columns = zip(*(one for one in below if len(one) == len(row)), strict=True)
-    filled = ([cell for cell in column if cell.strip().lower() not in NO_NUMBER] for column in columns)
-    return any(name and cells and all(map(NUMBER.fullmatch, cells)) for name, cells in zip(names, filled, strict=False))
+    """Whether a row has no number, and different words above two columns of numbers. One such word may be a code."""
+    words = set()
+    for cell, *column in zip(row, *(one for one in below if len(one) == len(row)), strict=True):
+        if NUMBER.fullmatch(name := cell.strip().lower()):
+            return False
+        filled = [one for one in column if one.strip().lower() not in NO_NUMBER]
+        if name[:1].isalpha() and name not in NO_NUMBER and filled and all(map(NUMBER.fullmatch, filled)):
+            words.add(name)
+    return len(words) > 1
 
 
 def usual_width(rows: Sequence[Sequence[str]]) -> int:

@@ -16,6 +16,7 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.node.membership.founding.invitation import Invitation
 from tests.consortium import invitations, short_names, write_table
 from tests.loopback import free_ports
+from tests.running_nodes import take_steps
 
 TASK = """
 import torch, p2pnode
@@ -159,7 +160,9 @@ def test_yes_is_bound_by_terms_and_policy_and_says_what_it_weakens(start, port, 
     founder = start("invite", "a", "--site=b", port, "--table=a.csv", "--target=ill", "--ignore=ward")
     join = ("join", invitations(founder)["b"], "--table=b.csv", "--yes")
     assert "this offer has the terms" in start(*join, f"--terms={'0' * 32}").ends(2).err
-    short_names(start(*join, f"--terms={terms_of(founder)}", "--policy"), founder)
+    short_names(start(*join, f"--terms={terms_of(founder)}"), founder)
+    assert "this offer has the terms" in start(*join, "--policy", "--terms=0").ends(2).err
+    start(*join, "--policy").ends()
     b, approve = Home(tmp_path / "b"), ("next", "approve", "b", "--yes")
     before = b.genesis.read_bytes()
 
@@ -176,6 +179,14 @@ def test_yes_is_bound_by_terms_and_policy_and_says_what_it_weakens(start, port, 
 
     invitations(founder := start("invite", "a", "--site=c", port, "--task=regression"))
     assert "replaces the home's network by one without b" in founder.err
+
+
+def test_founder_can_repeat_its_command_after_a_private_run(start, port, tmp_path):
+    founder = start(*(invite := ("invite", "a", "--site=b", port, "--task=digits", "--privacy=3", "--steps=4")))
+    names = short_names(start("join", invitations(founder)["b"], "--yes"), founder)
+    take_steps(a := Home(tmp_path / "a"), Genesis.load(a.genesis), 4)
+    assert short_names(start(*invite)) == names
+    assert "[privacy.spent]" in start(*invite, "--seed=1").ends(2).err
 
 
 def terms_of(command):

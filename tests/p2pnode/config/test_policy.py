@@ -9,7 +9,7 @@ from p2pnode.config.policy import policy_of, violations
 from p2pnode.config.settings import check
 from p2pnode.config.weakening import weakened
 from p2pnode.errors import ConfigError
-from p2pnode.node.membership.network_creation import MemberSpec, build_genesis
+from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, genesis_of
 
 SITE = {"name": "site0", "listen": "h:1"}
 NO_POLICY = NodeConfig(**SITE)
@@ -17,13 +17,21 @@ AGE = {"name": "age", "centre": 50.0, "scale": 10.0}
 TABLE = {"target": {"name": "ill", "categories": ["no", "yes"]}, "columns": [AGE], "statistics": "schema"}
 
 
-def network(*, n=7, f=1, masks=True, t=2, privacy=2.0, delta=1e-6, schema=None, balance=False, **top):
+def cards():
+    places = [MemberSpec(f"site{i}", f"127.0.0.1:{7000 + i}", {}) for i in range(8)]
+    training = {"steps": 6, "local_batch": 16, "momentum": 0.0, "lr": 0.05}
+    return [member.model_dump() for member in build_genesis(places, {"f": 0, "training": training})[0].members]
+
+
+CARDS, OTHER_KEYS = cards(), cards()
+
+
+def network(*, members=CARDS, n=7, f=1, masks=True, t=2, privacy=2.0, delta=1e-6, schema=None, balance=False, **top):
     training = {"task": "table", "steps": 6, "local_batch": 16, "momentum": 0.0, "lr": 0.05, "balance": balance}
     training |= {"privacy": privacy, "delta": privacy and delta, "data": TABLE | (schema or {})}
     recipe = {"name": "consensus", "secure_aggregation": masks, "collusion": t if masks else None}
-    members = [MemberSpec(f"site{i}", f"127.0.0.1:{7000 + i}", {}) for i in range(n)]
     training |= {"class_shares": "agreed"} if balance else {}
-    return build_genesis(members, {"f": f, "recipe": recipe, "training": training, "score_every": 0, **top})[0]
+    return genesis_of({"f": f, "recipe": recipe, "training": training, "score_every": 0, **top}, members[:n])
 
 
 CHANGES = {
@@ -36,6 +44,7 @@ CHANGES = {
     "scores": ({"score_every": 2}, None),
     "f": ({"f": 0}, None),
     "members-added": ({"n": 8}, None),
+    "keys": ({"members": OTHER_KEYS}, None),
     "columns": ({"schema": {"group": "hiv"}}, "columns"),
     "header": ({"schema": {"header": ["ill", "age"]}}, "header"),
 }
@@ -74,7 +83,7 @@ def test_equal_and_stronger_networks_pass_in_silence(first, policy):
     renamed = {"columns": [AGE | {"name": "AGE"}]}
     for after in (first, network(seed=1, privacy=1.0, delta=1e-7), network(schema=renamed)):
         assert [*violations(policy, after), *weakened(first, after, policy)] == []
-    assert policy_of(network(privacy=1.0), policy) == {}, "limits that the owner has set stay"
+    assert (policy_of(first, policy), policy_of(network(privacy=1.0), policy)) == ({}, {"epsilon_max": 1.0})
 
 
 def test_new_statistics_labels_and_lost_members_are_told():

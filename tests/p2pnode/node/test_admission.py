@@ -2,25 +2,21 @@
 
 import json
 import random
-from contextlib import closing
 
 import pytest
 import torch
 
 import p2pnode
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.keys import NodeKey
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError, JournalMissing
 from p2pnode.node.admission import admit, findings
 from p2pnode.node.membership.network_creation import genesis_of
 from p2pnode.node.runtime.build import open_run
-from p2pnode.node.runtime.private_run import private_sums
-from p2pnode.protocols.header import FLOAT32, Header, Slot
 from p2pnode.storage.run_changes import replace_genesis
-from p2pnode.storage.signer import DurableSigner
 from tests.loopback import LogBook, found_network
 from tests.loops import Loop, a_model, homes_for
+from tests.running_nodes import take_steps
 
 TRAINING = {"task": "digits", "steps": 4, "local_batch": 50, "momentum": 0.9, "lr": 0.05}
 
@@ -32,16 +28,6 @@ def files_of(home):
 def following(genesis, seed, recipe=None, **training):
     values = {"seed": seed, "f": 0, "recipe": recipe or {}, "training": TRAINING | training}
     return genesis_of(values, [member.model_dump() for member in genesis.members])
-
-
-def take_steps(home, genesis, steps):
-    """As its node would: plan the noise, and sign for the first steps."""
-    key = NodeKey.load(home.key)
-    with closing(DurableSigner(key, home.journal, genesis.network)) as signer:
-        private_sums(home, genesis, key, signer.unsigned_steps, 50, 200)
-        for step in range(steps):
-            signer.sign(Header(genesis.network, 0, Slot(step), FLOAT32, 1, bytes(32)).proposal())
-        signer.flush()
 
 
 def codes(home, genesis):
@@ -96,6 +82,18 @@ def test_doctor_reports_what_the_node_would_refuse(tmp_path, call):
     assert bad["message"] in call("run", home.path)[2]
 
 
+@pytest.mark.parametrize(
+    ("option", "reason"), [("--delta=0.01", "it allows to publish one"), ("--local-batch=1000", "cannot be drawn")]
+)
+def test_what_the_number_of_samples_forbids_is_found_before_the_run(tmp_path, call, option, reason):
+    options = ("--task=digits", "--privacy=3", option)
+    code, _, error = call("invite", tmp_path / "a", "--site=b", "--address=127.0.0.1:1", *options)
+    assert (code, reason in error, (tmp_path / "a").exists()) == (2, True, False)
+    assert call("init", tmp_path, "--address=a=127.0.0.1:1", "--address=b=127.0.0.1:2", *options)[0] == 0
+    assert reason in call("doctor", tmp_path / "a", "--json", "--patience=0.1")[1]
+    assert reason in call("run", tmp_path / "a")[2]
+
+
 def test_loop_does_not_train_without_noise_in_a_home_that_had_some(tmp_path):
     (home,) = homes_for(model := a_model(), tmp_path)
     take_steps(home, following(Genesis.load(home.genesis), 1, privacy=3.0), 1)
@@ -132,7 +130,7 @@ def test_masked_run_warns_of_the_seed_of_any_run_that_sent_updates(tmp_path):
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_gate_admits_exactly_what_the_node_can_run(tmp_path, seed):
+def test_gate_reads_from_the_home_the_budget_that_the_node_finds(tmp_path, seed):
     """Over a home's life: new networks with and without noise, stopped early or not, and returns to earlier ones."""
     draw, (first, (home,)) = random.Random(seed), found_network(tmp_path, 1)
     config, known, outcomes = NodeConfig.load(home.config), [], set()

@@ -122,7 +122,11 @@ class Applicant:
         if not self.has(genesis):
             replace_genesis(home, genesis, self.offer.start if self.offer.start.exists() else None)
             _write(home.member_card, next(one for one in genesis.members if one.name == self.name).card_text)
-        _write(home.config, _edited(read_text(home.config, SETTINGS_BYTES_MAX, "make it readable"), settings))
+        self.configure(settings)
+
+    def configure(self, settings: Mapping[str, Any]) -> None:
+        """Change these entries of the home's `node.toml`."""
+        _write(self.home.config, _edited(read_text(self.home.config, SETTINGS_BYTES_MAX, "make it readable"), settings))
 
     def has(self, genesis: Genesis) -> bool:
         """Whether the home is in this network, or in one that continues it."""

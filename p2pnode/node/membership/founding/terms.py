@@ -15,6 +15,9 @@ from p2pnode.errors import ConfigError
 START_BYTES_MAX = 2**33
 """The initial weights that travel to a site: 8 GiB. They go from disk to disk."""
 
+SHORT_DIGITS = 32
+"""Of the terms' digest, for people to pass on: 128 bits."""
+
 _NAME_GROUPS, _GROUP_LETTERS = 5, 5
 
 
@@ -39,8 +42,7 @@ class Terms:
 
     @property
     def short_digest(self) -> str:
-        """For people to pass on: 128 bits."""
-        return self.digest[:32]
+        return self.digest[:SHORT_DIGITS]
 
     def require_kept(self, genesis: Genesis, *known: Member) -> None:
         """Check that the final genesis has these terms and these cards.

@@ -133,14 +133,16 @@ def test_stray_quotation_marks_swallow_no_rows(tmp_path, rows):
         column(tmp_path / "a", "age")
 
 
-@pytest.mark.parametrize("first", ["age,hiv,ill", ",hiv,ill", "Alter (J),HIV?,krank"])
+@pytest.mark.parametrize("first", ["age,hiv,ill", "age,hiv,", "age,hiv,age", "Alter (J),HIV?,krank"])
 def test_schema_cannot_rename_the_columns_of_a_file_with_its_own_header(tmp_path, first):
     (tmp_path / "a.csv").write_text(f"{first}\n51,0,n\n?,1,y\n40.5,0,y\n")
     with pytest.raises(ConfigError, match="no header names 'weekend'; row 1 has"):
         column(tmp_path / "a.csv", "weekend", headers=[["years", "weekend", "outcome"]])
 
 
-@pytest.mark.parametrize("first", ["NA,yes,n", "n.d.,n.d.,n", "n.d.,1,n", "-,unknown,y"])
+@pytest.mark.parametrize(
+    "first", ["NA,yes,n", "n.d.,n.d.,n", "n.d.,1,n", "-,unknown,y", "n.d.,<5,y", "1e-3,NA,y", "n.d.,?,y"]
+)
 def test_first_row_with_missing_values_is_no_header(tmp_path, first):
     (tmp_path / "a.csv").write_text(f"{first}\n51,0,n\n?,1,y\n40.5,0,y\n")
     assert len(column(tmp_path / "a.csv", "weekend", headers=[["years", "weekend", "outcome"]])) == 4
