@@ -11,21 +11,23 @@ if TYPE_CHECKING:
 THREADS = "OMP_NUM_THREADS"
 """torch, NumPy's BLAS and Arrow read this variable when they load."""
 
-_SLEEP_WHEN_IDLE = {"OMP_WAIT_POLICY": "PASSIVE", "OPENBLAS_THREAD_TIMEOUT": "4"}
-"""By default, an idle thread spins. On a busy machine, it takes the core of the very thread that it waits for."""
+_SLEEP_WHEN_IDLE = {"OMP_WAIT_POLICY": "PASSIVE", "GOMP_SPINCOUNT": "3000", "OPENBLAS_THREAD_TIMEOUT": "4"}
+"""By default, an idle thread spins for milliseconds. On a busy machine, it takes the core of the very thread that it
+waits for. GNU OpenMP still waits a hundredth as long for the next operation: sleeping at once costs a small
+convolutional network a quarter of its speed on an idle machine."""
 
 _by_quota: dict[str, str] = {}
 """What `prepare_libraries` has put into the environment in the user's place."""
 
 
 def prepare_libraries() -> None:
-    """Let the libraries of this process and its children keep to the quota, and never spin. The user's variables win.
+    """Let the libraries of this process and its children keep to the quota, and sleep when idle. The user's variables win.
 
     Call it before NumPy and torch are loaded, and only in a process that p2pnode owns.
     """
     if THREADS not in os.environ and (cores := usable_cores()) < allowed_cores():
         _by_quota[THREADS] = str(cores)
-    for name, value in (_SLEEP_WHEN_IDLE | _by_quota).items():
+    for name, value in (_by_quota if "OMP_WAIT_POLICY" in os.environ else _SLEEP_WHEN_IDLE | _by_quota).items():
         os.environ.setdefault(name, value)
 
 
