@@ -33,8 +33,7 @@ REVISION = 4
 Since revision 2, f members can neither stop a round by abstaining (`p2pnode.updates.rule.counted`), nor shrink the
 scale of a column or a running variance, nor take a constant buffer out of the certificate. Since revision 3,
 the outer step is plain averaging where momentum would do harm (`p2pnode.updates.outer_step`). Since revision 4, f+1
-honest claims that agree decide on the best round, and one that the sites can no longer score is given up
-(`p2pnode.node.rounds.scores.best`).
+honest claims that agree decide on the best round (`p2pnode.node.rounds.scores.claims`).
 """
 
 PATIENCE_MAX_S = 86400.0

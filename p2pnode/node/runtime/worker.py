@@ -185,7 +185,7 @@ class Worker(ABC):
         self.save_checkpoint()
         if self.final is not None:
             self.final.keep()
-            if self.final.certified and (self.trainer.personal is None or self.work.taken):  # nobody else trains those
+            if self.final.certified and self.trainer.personal is None:  # nobody else trains personal layers
                 self.work.vouch()
         evaluation = self._evaluate_final()
         self.work.reject(weights_failure(self.trainer))

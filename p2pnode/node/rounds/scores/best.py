@@ -53,17 +53,10 @@ class BestRound:
         return {"best_model": self.vector, "best_round": self._counts.view(np.uint8)}
 
     def is_beaten(self, changes: Collection[int | None]) -> bool | None:
-        """By a model of which the sites claim these changes; None if too few do.
-
-        A change is None if the site has scored the model, but has no score of the best one on the same data. If too few
-        can compare, and more than f honest sites cannot, the best model gives way. It would otherwise stay for ever.
-        """
+        """By a model of which the sites claim these changes; None if too few do."""
         if self.round is None:
             return len(changes) > self._f or None
-        compared = [change for change in changes if change is not None]
-        if self._revision >= 4 and len(compared) <= self._f and len(changes) - len(compared) > 2 * self._f:
-            return True
-        return is_better(compared, self._f, self._revision)
+        return is_better([change for change in changes if change is not None], self._f, self._revision)
 
     def challenge(self, step: int, model: Vector, changes: Collection[int | None], *, counts: bool) -> bool:
         """Returns whether the model of this round is the new best. Only one that `counts` brings a stop nearer."""

@@ -55,17 +55,21 @@ class Record:
             self.rounds = {step: entry for step, entry in self.rounds.items() if step not in forgotten}
 
     def begin_anew(self, step: int) -> None:
-        """From this round on, the site may have other data. Earlier scores are still shown, but compared with none."""
+        """From this round on, the site has other data. Earlier scores are still shown, but compared with none."""
         self.since, self.local, self.unpooled = step, None, None
+
+    def repeat_from(self, step: int) -> None:
+        """The site takes the rounds from this one on again, and scores them anew."""
         self.rounds = {at: one if at < step else replace(one, own=None) for at, one in self.rounds.items()}
 
     def comparable(self) -> "Record":
-        """Without the scores that may be of other data. A peer's data have changed if their number has."""
+        """Without the scores that are known to be of other data. A site's data have changed if their number has."""
         rounds = {step: entry for step, entry in sorted(self.rounds.items()) if step >= self.since}
         samples = {name: score.samples for entry in rounds.values() for name, score in entry.sites.items()}
+        latest = [entry.own.samples for entry in rounds.values() if entry.own][-1:]
         for step, entry in rounds.items():
             sites = {name: score for name, score in entry.sites.items() if score.samples == samples[name]}
-            rounds[step] = Entry(entry.own, sites)
+            rounds[step] = Entry(entry.own if entry.own and entry.own.samples in latest else None, sites)
         return replace(self, rounds=rounds)
 
     def dump(self) -> bytes:

@@ -11,9 +11,11 @@ list while they still hold θ. After training come up to three closing rounds:
 A network that shares no scores has only the second. Its sites still score the model for themselves.
 
 A site compares only scores of the same data. Data and code may change between two `Examiner`s, as at any restart. So
-a new one scores the best model again, and earlier scores count only if a model gets exactly the score that it had.
+a new one scores the best model again. Verdicts leave out earlier scores if that model, or the final one, gets another
+score than it had, or if the number of samples has changed.
 """
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
@@ -27,7 +29,6 @@ from p2pnode.config.data_schema import TABLE_TASK
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.scoring import default_interval
-from p2pnode.json_text import finite
 from p2pnode.node.rounds.scores import verdicts
 from p2pnode.node.rounds.scores.best import BestRound
 from p2pnode.node.rounds.scores.claims import TRAILER_BYTES, Claim, Score, change, decode, encode
@@ -130,8 +131,8 @@ class Scoreboard:
         self.record = Record()
         self.exported: Score | None = None
         self._own: Score | None = None
-        self._before = Record()
-        """The record as the previous examiner left it."""
+        self._began: tuple[int, tuple[int, float] | None] = 0, None
+        """The examiner's first round, and `at_best` as the previous one left it."""
         self._publish(Slot(0))
 
     @property
@@ -238,8 +239,8 @@ class Scoreboard:
             known_loss: of that model in the site's result, if the node had finished before.
         """
         self.exported = self.exported or self._score(self._steps, whole=True)
-        if self.exported is not None and finite(self.exported.loss) != known_loss:
-            self._begin(self._steps + 1)
+        if not self._examiner.has_begun and self.exported and _differs(self.exported.loss, known_loss):
+            self.record.begin_anew(self._steps + 1)
         self._publish(position, final=True)
         earlier = next((entry.own for entry in self.record.comparable().rounds.values() if entry.own), None)
         if self.exported is None or earlier is None or earlier.samples == self.exported.samples:
@@ -262,6 +263,8 @@ class Scoreboard:
             found += verdicts.of_the_choice(
                 record, self._terms.f, step, unopposed=self._closed[0] == _UNOPPOSED, mixed=mixed, own_code=own_code
             )
+            sizes = {entry.own.samples for entry in record.rounds.values() if entry.own}
+            found += [verdicts.OTHER_DATA] * (len(sizes) > 1 and not self._examiner.measures)
         if exported is None and not claims and self.exported_round not in record.rounds:
             found.append(verdicts.NOT_CHECKED)
         return found
@@ -288,13 +291,12 @@ class Scoreboard:
             self.record.local = self.record.unpooled = None
 
     def _begin(self, step: int) -> None:
-        """Before a new examiner's first score, set the earlier ones aside."""
+        """Before a new examiner's first score. One that cannot score the best model again must trust the old score."""
         if self._examiner.has_begun:
             return
-        self._examiner.has_begun, self._before = True, replace(self.record)
-        self.record.begin_anew(step)
-        # Before revision 4, a best model that no site can score again would never be replaced.
-        if self._examiner.measures or self._terms.revision >= 4:
+        self._examiner.has_begun, self._began = True, (step, self.record.at_best)
+        self.record.repeat_from(step)
+        if self._examiner.measures:
             self.record.at_best = None
 
     def _score(self, step: int, *, whole: bool = False, common: bool = True) -> Score | None:
@@ -330,9 +332,9 @@ class Scoreboard:
         with best.loaded(self._learner, model, with_own=self.record.kept == best.round):
             score = self._score(best.round, common=False)
         self.record.at_best = None if score is None else (best.round, score.loss)
-        # An initial model may have the same loss on any data.
-        if best.round and score is not None and self.record.at_best == self._before.at_best:
-            self.record.since = self._before.since
+        step, earlier = self._began
+        if score is not None and earlier is not None and earlier[0] == best.round and _differs(score.loss, earlier[1]):
+            self.record.begin_anew(step)
 
     def _publish(self, position: Slot, *, final: bool = False) -> None:
         best, last = self.best, Entry(self.exported, self.final_claims)
@@ -345,3 +347,8 @@ class Scoreboard:
             "best": None if best is None or best.round is None else {"round": chosen, "note": FLATTERING},
             "stopped_after": best and best.stopped_after,
         }
+
+
+def _differs(loss: float, earlier: object) -> bool:
+    """Whether one model has got two losses, beyond the rounding of another device."""
+    return isinstance(earlier, float) and not math.isclose(loss, earlier, rel_tol=1e-4)

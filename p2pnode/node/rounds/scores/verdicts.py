@@ -46,6 +46,13 @@ INITIAL = Verdict(
 )
 
 
+OTHER_DATA = Verdict(
+    "not chosen",
+    "keep-best: this site's held-out data have changed, and its loop cannot score the best model again, so it compared "
+    "scores of different data. Remedy: attach(…, evaluate=function)",
+)
+
+
 def of_own_scores(record: Record, exported: Score, *, keep_best: bool, own_code: bool = True) -> Iterator[Verdict]:
     """Compare this site's score of the exported model with its earlier ones, on the same data.
 

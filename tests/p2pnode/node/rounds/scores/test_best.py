@@ -10,6 +10,7 @@ import torch
 from p2pnode.loop.evaluation import LoopExaminer
 from p2pnode.node.rounds.scores.claims import Score, change, decode
 from p2pnode.node.rounds.scores.scoreboard import Scoreboard, Terms
+from p2pnode.node.rounds.scores.verdicts import OTHER_DATA
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.rounds.plan import CLOSING, TRAINING
 
@@ -19,17 +20,17 @@ class Site:
 
     length, personal, norm_layers = 1, None, ()
 
-    def __init__(self, me, data, steps, saved=None, *, measures=True, revision=4, n=4, f=1):
-        self.data, self.model, self.own, self.measures = data, 0.0, 0.0, measures
+    def __init__(self, me, data, steps, saved=None, *, measures=True, keep_best=True, samples=10, n=4, f=1):
+        self.data, self.model, self.own, self.measures, self.samples = data, 0.0, 0.0, measures, samples
         self.examiner = LoopExaminer(lambda work: work(), (lambda *_: self.score()) if measures else None)
-        terms = Terms(list("abcd"[:n]), "abcd"[me], f, 0, steps, 1, keep_best=True, revision=revision)
+        terms = Terms(list("abcd"[:n]), "abcd"[me], f, 0, steps, 1, keep_best=keep_best)
         self.board = Scoreboard(terms, self, self.examiner, pools=False)
         if saved is not None:
             self.board.restore(dict(saved), same_network=True)
             self.take(saved)
 
     def score(self):
-        return Score(1 + abs(self.model + self.own - self.data), 10)
+        return Score(1 + abs(self.model + self.own - self.data), self.samples)
 
     def adopt(self, vector):
         self.model = float(vector[0])
@@ -134,11 +135,29 @@ def test_best_model_is_scored_again_with_the_personal_layers_of_its_round():
     assert (site.board.best.round, site.model, site.own) == (0, -4, 5)
 
 
-@pytest.mark.parametrize(("revision", "restarts", "best"), [(4, 4, 2), (4, 2, 0), (3, 4, 0)])
-def test_best_model_gives_way_only_if_the_sites_cannot_score_it_again(revision, restarts, best):
-    how = {"measures": False, "revision": revision}
-    sites = [Site(me, 0, 9, **how) for me in range(4)]
-    play(sites, 0, 0)
-    sites[:restarts] = restarted(sites[:restarts], 9, 9, **how)
-    play(sites, 1, 4), play(sites, 2, 8), play(sites, 3, 6)
-    assert {site.board.best.round for site in sites} == {best}
+@pytest.mark.parametrize("measures", [True, False])
+def test_restart_with_the_same_data_keeps_the_best_model(measures):
+    sites = [Site(me, 0, 9, measures=measures) for me in range(4)]
+    play(sites, 0, 5), play(sites, 1, 0)
+    sites = restarted(sites, 0, 9, measures=measures)
+    play(sites, 2, 90), play(sites, 3, 4)
+    assert {site.board.best.round for site in sites} == {1}
+
+
+@pytest.mark.parametrize(("samples", "told"), [(10, False), (40, True)])
+def test_loop_that_cannot_score_the_best_model_again_is_told_if_its_data_have_changed(samples, told):
+    sites = [Site(me, 0, 3, measures=False) for me in range(4)]
+    play(sites, 0, 5), play(sites, 1, 0)
+    sites = restarted(sites, 0, 3, measures=False, samples=samples)
+    play(sites, 2, 1)
+    assert (OTHER_DATA in sites[0].board.verdicts(None)) is told
+
+
+@pytest.mark.parametrize(("samples", "kinds"), [(10, ["worse than earlier"]), (40, [])])
+def test_without_a_best_round_only_other_data_end_the_comparison_with_earlier_scores(samples, kinds):
+    sites = [Site(me, 0, 3, keep_best=False) for me in range(4)]
+    play(sites, 0, 30), play(sites, 1, 0)
+    sites = restarted(sites, 0, 3, keep_best=False, samples=samples)
+    play(sites, 2, 9), play(sites, 3, 9, CLOSING)
+    board = sites[0].board
+    assert [one.kind for one in board.verdicts(board.conclude(Slot(3, CLOSING + 1)))] == kinds
