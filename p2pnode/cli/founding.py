@@ -155,6 +155,11 @@ def check_own(applicant: Applicant, draft: Genesis, config: NodeConfig, script: 
         check_site(applicant, draft, config, script)
 
 
+def repeats(earlier: Genesis, draft: Genesis, learning: Learning) -> bool:
+    """Whether the terms are the same, but for initial weights that a script has drawn anew."""
+    return all(one.startswith("training.model.start:") and learning.start is None for one in changes(earlier, draft))
+
+
 def stage_terms(applicant: Applicant, draft: Genesis, spec: "TaskSpec | None", learning: Learning) -> Terms:
     """Put the founder's offer into its home.
 
@@ -166,10 +171,9 @@ def stage_terms(applicant: Applicant, draft: Genesis, spec: "TaskSpec | None", l
             f"the initial weights take {len(spec.start):,} bytes, and at most {START_BYTES_MAX:,} travel. Remedy: "
             "freeze a base that each site loads itself, or use `p2pnode genesis new` and copy them"
         )
-    if learning.start is None and offer.start.exists() and any(one.accepted == memory.terms for one in memory.seats):
+    if offer.start.exists() and any(one.accepted == memory.terms for one in memory.seats):
         earlier = _staged(offer, Genesis.load(offer.genesis))
-        differing = [change.partition(":")[0] for change in changes(earlier.draft, draft)]
-        if earlier.digest == memory.terms and differing == ["training.model.start"]:
+        if earlier.digest == memory.terms and changes(earlier.draft, draft) and repeats(earlier.draft, draft, learning):
             print_status("[yellow]note[/]", "the initial weights stay those that sites have accepted")
             return replace(earlier, draft=draft.model_copy(update={"training": earlier.draft.training}))
     applicant.stage(draft)

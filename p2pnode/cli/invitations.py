@@ -32,7 +32,7 @@ from p2pnode.node.admission import admit
 from p2pnode.node.membership.founding.homes import Applicant
 from p2pnode.node.membership.founding.invitation import NAME, Invitation
 from p2pnode.node.membership.founding.roll import Memory
-from p2pnode.node.membership.founding.terms import Terms, changes
+from p2pnode.node.membership.founding.terms import Terms
 from p2pnode.node.membership.network_creation import genesis_of, listen_for
 from p2pnode.storage.run_files import genesis_in
 
@@ -130,7 +130,7 @@ def invite(
         return settings | ({"relay": True} if any(own_relay in one.relays for one in genesis.members) else {})
 
     with applicant.held():
-        notes = admit(place, config, _founded(applicant, draft, renewed) or draft)
+        notes = admit(place, config, _founded(applicant, draft, learning, renewed) or draft)
         terms = founding.stage_terms(applicant, draft, spec, learning)
         founding.check_own(applicant, terms.draft, config, script, plan)
         node.enrol(applicant, card, settings)
@@ -220,12 +220,12 @@ def join(
     founding.report(applicant, genesis, script, notes, as_json=as_json)
 
 
-def _founded(applicant: Applicant, draft: Genesis, renewed: Sequence[str]) -> Genesis | None:
-    """The network that this very command has made before. A script may draw other initial weights in each run."""
+def _founded(applicant: Applicant, draft: Genesis, learning: Learning, renewed: Sequence[str]) -> Genesis | None:
+    """The network that this very command has made before."""
     if renewed or (values := applicant.memory().final) is None:
         return None
     final = check(Genesis, values, "the roll")
-    return final if all(one.startswith("training.model.start:") for one in changes(final, draft)) else None
+    return final if founding.repeats(final, draft, learning) else None
 
 
 def _own_relay(card: Member, applicant: Applicant) -> str:

@@ -21,13 +21,16 @@ _by_quota: dict[str, str] = {}
 
 
 def prepare_libraries() -> None:
-    """Let the libraries of this process and its children keep to the quota, and sleep when idle. The user's variables win.
+    """Let the libraries of this process and its children keep to the quota, and sleep when idle.
 
-    Call it before NumPy and torch are loaded, and only in a process that p2pnode owns.
+    The user's variables win. Call it before NumPy and torch are loaded, and only in a process that p2pnode owns.
     """
     if THREADS not in os.environ and (cores := usable_cores()) < allowed_cores():
         _by_quota[THREADS] = str(cores)
-    for name, value in (_by_quota if "OMP_WAIT_POLICY" in os.environ else _SLEEP_WHEN_IDLE | _by_quota).items():
+    wanted = _SLEEP_WHEN_IDLE | _by_quota
+    if "OMP_WAIT_POLICY" in os.environ:
+        del wanted["GOMP_SPINCOUNT"]  # it would overrule that
+    for name, value in wanted.items():
         os.environ.setdefault(name, value)
 
 

@@ -64,7 +64,7 @@ def _of_history(home: Home, config: NodeConfig, genesis: Genesis) -> Iterator[Fi
         from p2pnode.node.runtime.private_run import conflicts  # it loads torch
 
         yield from conflicts(home, genesis, key, used_steps)
-    last = genesis_in(home.genesis), runs.present and runs.present.genesis
+    last = genesis_in(home.genesis), None if runs.present is None else runs.present.genesis
     before = next((one for one in last if one is not None and one.first_network != genesis.first_network), None)
     if before is None:
         return

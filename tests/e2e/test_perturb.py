@@ -91,7 +91,7 @@ def test_consensus_certifies_one_model_after_faults_and_forgotten_rounds_are_not
         "f": 1,
         "keep_best": True,
         "recipe": {"name": "consensus", "secure_aggregation": True, "overlap": True, "local_steps": 2},
-        "training": {"task": "digits", "steps": 28, "local_batch": 16, "momentum": 0.9, "lr": 0.1},
+        "training": {"task": "digits", "steps": 44, "local_batch": 16, "momentum": 0.9, "lr": 0.1},
     }
     plan = TestnetConfig(tmp_path / "net", values, len(NAMES), 0, (), None, RECOVER_S, relay=True)
     planned = Perturbations(recover_s=RECOVER_S, perturbation=faults)

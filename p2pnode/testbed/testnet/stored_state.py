@@ -32,7 +32,10 @@ def _last_in_outbox(home: Home) -> int:
 
 
 def lose_unflushed(home: Home, size: int) -> None:
-    """Leave what a power cut leaves of signatures and rounds: the durable records, and `size` bytes of the next."""
+    """Lose the signatures that nobody flushed, and end journal and round log in `size` bytes of a torn record.
+
+    Complete records of the round log stay, flushed or not.
+    """
     home.recent.unlink(missing_ok=True)
     for path in (home.journal, *log_files(home.rounds)[-1:]):
         with path.open("rb+") as file:

@@ -42,7 +42,7 @@ def test_libraries_keep_their_own_number_without_a_quota_and_the_users_way_to_wa
     monkeypatch.setattr(threads, "usable_cores", lambda: 64)
     os.environ["OMP_WAIT_POLICY"] = "ACTIVE"
     prepare_libraries()
-    assert os.environ == {"OMP_WAIT_POLICY": "ACTIVE"}
+    assert (os.environ["OMP_WAIT_POLICY"], os.environ.keys() & {THREADS, "GOMP_SPINCOUNT"}) == ("ACTIVE", set())
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems have other OpenMP libraries")
@@ -62,7 +62,9 @@ finally:
     import torch
     torch.ones(1 << 20).sum()
 """
-    clean = {name: value for name, value in os.environ.items() if not name.startswith(("OMP_", "GOMP_", "OPENBLAS_THREAD"))}
+    clean = {
+        name: value for name, value in os.environ.items() if not name.startswith(("OMP_", "GOMP_", "OPENBLAS_THREAD"))
+    }
     variables = clean | {"OMP_DISPLAY_ENV": "verbose"}
     done = subprocess.run([sys.executable, "-c", code], env=variables, capture_output=True, text=True, check=True)
     assert done.stdout.splitlines()[0] == "4"
