@@ -23,7 +23,8 @@ PATIENCE_S = 240.0  # only for failing tests
 STOP_S = 15.0
 """Limit for a node to end after SIGTERM. An idle machine needs 5 s."""
 
-CHOSEN = ["nodes", "byzantine", "f", "recipe", "collusion", "exchanges", "task", "attack", "relay", "seed", "steps"]
+CHOSEN = ["nodes", "byzantine", "f", "recipe", "collusion", "exchanges", "task", "attack", "engine"]
+CHOSEN += ["relay", "seed", "steps"]
 SPEED = ["seconds", "startup_seconds", "steps_per_second"]
 LEARNED = ["accuracy_min", "accuracy_mean", "disagreement", "scores", "data_notes"]
 LEARNED += ["honest", "attackers", "evidence", "failures"]

@@ -226,7 +226,7 @@ class NodeStatus:
             "links": self._links(),
             "aggregated": self._worker.tally.aggregated,
             "included": self._worker.tally.included,
-            "missed": self._worker.work.missed,
+            "missed": None if (missed := self._worker.work.missed) is None else [[*span] for span in missed],
             "bytes_sent": self._mesh.bytes_sent,
             "bytes_received": self._mesh.bytes_received,
             "peak_rss_mib": _peak_rss_mib(),

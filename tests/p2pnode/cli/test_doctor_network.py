@@ -125,7 +125,7 @@ def test_firewall_that_inspects_tls_is_named(tmp_path):
 @pytest.mark.parametrize("token", ["T" * 22, "W" * 22])
 def test_relay_that_refuses_the_token_is_named(tmp_path, token):
     url = RelayUrl(f"127.0.0.1:{free_ports(1)[0]}", token)
-    values = VALUES | {"training": VALUES["training"] | {"task": "regression"}}
+    values = VALUES | {"training": VALUES["training"] | {"task": "regression", "local_batch": 1}}
     create_network(tmp_path, [MemberSpec(name, None, {}, relays=(url.text,)) for name in "abcd"], values)
 
     async def work():

@@ -94,7 +94,7 @@ def test_manuals_command_and_block_admit_a_site_and_tell_callers_apart(nginx, tm
         options = OPTIONS.replace(UPSTREAM, upstream).replace(SITE, address).split()
         with relay_process(tmp_path / "relay", *options, "--connections", 8) as (_, text):
             assert str(url := RelayUrl.parse(text)) == f"wss://{address}/p2pnode"
-            values = VALUES | {"training": VALUES["training"] | {"task": "regression"}}
+            values = VALUES | {"training": VALUES["training"] | {"task": "regression", "local_batch": 1}}
             create_network(tmp_path, [MemberSpec(name, None, {}, relays=(text,)) for name in "abcd"], values)
             assert not bad_checks(Home(tmp_path / "a"))
             assert asyncio.run(flood(url)) == [Verdict.GRANTED] * 8 + [Verdict.FULL, Verdict.GRANTED]

@@ -52,7 +52,7 @@ class Setting:
             scores=None,
             privacy=None,
             tally=SimpleNamespace(aggregated={}, included={}),
-            work=SimpleNamespace(taken=0),
+            work=SimpleNamespace(missed=(), taken=0),
         )
         phases = SimpleNamespace(seconds=dict)
         self.status = NodeStatus(home, "node0", genesis, self.core, mesh, faults, worker, phases)
