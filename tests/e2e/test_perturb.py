@@ -44,6 +44,7 @@ def test_nodes_recover_from_every_fault_in_the_file(tmp_path, warm):
     file.write_text(planned.toml())
     words = ["--out", out, "--perturb", file, "--engine", "netns" if links else "processes", "--json"]
     words += ["--nodes", "5", "--byzantine", "0", "--f", "1", "--attack", "equivocate", "--steps", "120"]
+    words += ["--patience", "0.3"]  # else four nodes may finish within seconds, while the fifth still recovers
     done = subprocess.run(
         [sys.executable, "-m", "p2pnode", "testnet", *map(str, words)], capture_output=True, text=True, check=False
     )

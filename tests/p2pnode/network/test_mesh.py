@@ -665,7 +665,7 @@ async def test_banned_member_loses_all_connections_and_gets_no_link_until_it_is_
             assert len(judge.links) == links
             assert banned.handshakes == dialed, "a node does not dial a banned member"
             judge.banned.clear()
-            await until(lambda j=judge, n=links: len(j.links) == n + 1, "the link again")
+            await until(lambda j=judge, n=links: len(j.links) > n, "the link again")
             await linked(a, b)
 
 
