@@ -17,7 +17,7 @@ import typer
 
 from benchmarks.app import AsJson, BenchFailed, app, report, tracked
 from benchmarks.loops import testnet
-from p2pnode.cli.genesis_options import Exchange, Learning, genesis_values, task_spec_from_options
+from p2pnode.cli.draft.genesis_options import Exchange, Learning, genesis_values, task_spec_from_options
 from p2pnode.cli.options import names, one_of
 from p2pnode.config.genesis import RecipeSettings, Training
 from p2pnode.node.rounds.learning import LearningReplica

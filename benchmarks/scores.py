@@ -72,7 +72,7 @@ def _run(task: str, data_dir: Path | None, keep_best: bool | None, steps: int | 
     import structlog
     import uvloop
 
-    from p2pnode.cli.genesis_options import Exchange, Learning, genesis_values
+    from p2pnode.cli.draft.genesis_options import Exchange, Learning, genesis_values
     from p2pnode.config.home import Home
     from p2pnode.node.membership.network_creation import MemberSpec, create_network
     from p2pnode.node.runtime.build import build_node

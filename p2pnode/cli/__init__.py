@@ -6,25 +6,12 @@ from typing import Annotated
 import typer
 
 from p2pnode import __version__
-from p2pnode.cli import (
-    evidence,
-    experiment,
-    invitations,
-    members,
-    model,
-    network_setup,
-    next_experiment,
-    node,
-    planning,
-    relay,
-    runs,
-    simulation,
-    site_data,
-    taggants,
-    testnet,
-)
 from p2pnode.cli.console import print_status
+from p2pnode.cli.found import invitations, members, network_setup, next_experiment
 from p2pnode.cli.help_panels import PanelledGroup
+from p2pnode.cli.inspect import evidence, model, runs, site_data
+from p2pnode.cli.operate import node, relay
+from p2pnode.cli.study import experiment, planning, simulation, taggants, testnet
 from p2pnode.errors import EXIT_FAILED, EXIT_SETTINGS, ConfigError, P2PNodeError
 from p2pnode.user_text import prepare_streams
 

@@ -98,7 +98,7 @@ import sys
 import torch
 from p2pnode.aggregation import aggregate_with_info
 from p2pnode.cli import run
-from p2pnode.cli.listing import rows
+from p2pnode.cli.study.listing import rows
 assert {"name": "middle", "origin": "p2pnode-middle 0.1.0"} in rows("rules")
 assert aggregate_with_info("middle", torch.tensor([[1.0], [2.0], [3.0], [7.0], [99.0]]), f=1).vector.tolist() == [4.5]
 run(0.0)

@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset, default_collate
 
 import p2pnode
 from p2pnode.api import fit, fit_async
-from p2pnode.cli.doctor import examine
+from p2pnode.cli.operate.doctor import examine
 from p2pnode.config.changes import ChangeDocument
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError, UserCodeError

@@ -6,7 +6,7 @@ import pytest
 from typer.testing import CliRunner
 
 from p2pnode import cli
-from p2pnode.cli import testnet
+from p2pnode.cli.study import testnet
 from p2pnode.errors import ConfigError, P2PNodeError
 
 

@@ -197,7 +197,7 @@ def network(kind, recipe, options=""):
 
 def founding():
     """One site joins by invitation, and approves the next experiment."""
-    if not find_spec("p2pnode.cli.invitations"):
+    if not find_spec("p2pnode.node.membership") or not find_spec("p2pnode.node.membership.founding"):
         return
     first, second = (f"--address 127.0.0.1:{port}" for port in free_ports(2))
     with started(f"invite h --site g --recipe consensus --steps 2 {first}", "invite") as (_, out):

@@ -27,7 +27,7 @@ from tests.startup.warm_start import NETWORK, NUMBER_BYTES, WANTED
 
 PRELOADED = (
     "p2pnode.cli",
-    "p2pnode.cli.doctor",
+    "p2pnode.cli.operate.doctor",
     "p2pnode.api",
     "p2pnode.loop.network",
     "p2pnode.node.runtime.process",

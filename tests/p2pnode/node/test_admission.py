@@ -48,7 +48,7 @@ WAYS = {
     "fit": fit,
     "attach": lambda home: Loop(a_model()).run(home),
 }
-"""`tests/p2pnode/cli/test_invitations.py` has `join` and `next approve`."""
+"""`tests/p2pnode/cli/found/test_invitations.py` has `join` and `next approve`."""
 
 
 @pytest.mark.parametrize("way", WAYS)

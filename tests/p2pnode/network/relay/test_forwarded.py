@@ -25,8 +25,8 @@ from p2pnode.network.relay.forwarded import HEADER, caller_behind
 from p2pnode.network.relay.greeting import PATH, Request, Verdict, Wish
 from p2pnode.node.membership.network_creation import MemberSpec, create_network
 from p2pnode.testbed.testnet.testnet import free_ports
-from tests.p2pnode.cli.test_doctor_network import VALUES, bad_checks
-from tests.p2pnode.cli.test_relay import relay as relay_process
+from tests.p2pnode.cli.operate.test_doctor_network import VALUES, bad_checks
+from tests.p2pnode.cli.operate.test_relay import relay as relay_process
 from tests.p2pnode.network.relay.test_connect import CALLER, echoed, echoing, route
 from tests.relays import certificate_file, relaying
 

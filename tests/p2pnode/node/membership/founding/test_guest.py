@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from p2pnode.cli.consent import Consent
+from p2pnode.cli.found.consent import Consent
 from p2pnode.config.keys import NodeKey
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import split_address

@@ -1,0 +1,1 @@
+"""The options that describe a new network. The commands of `found` and `study` share them."""

@@ -1,0 +1,1 @@
+"""Commands that found a network, change it, and begin its next experiment."""

@@ -1,0 +1,304 @@
+"""The steps that `invite` shares with `next propose`, and `join` with `next approve`."""
+
+import asyncio
+import shlex
+import ssl
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColumn
+
+from p2pnode.aggregation.registry import find, own_rule_file
+from p2pnode.cli import options
+from p2pnode.cli.agreement import print_joined
+from p2pnode.cli.console import people, print_status
+from p2pnode.cli.draft import scripts
+from p2pnode.cli.draft.data_options import DataPlan, Decimal, Encoding
+from p2pnode.cli.draft.genesis_options import Learning, data_folder
+from p2pnode.config.genesis import Genesis, Member
+from p2pnode.config.home import Home
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.relay_url import RelayUrl
+from p2pnode.errors import ConfigError, disk_errors
+from p2pnode.findings import Finding
+from p2pnode.loop import environment
+from p2pnode.loop.description import check_script
+from p2pnode.monitoring.activity import reminding
+from p2pnode.network.tls import server_context
+from p2pnode.node.membership.founding.homes import Applicant
+from p2pnode.node.membership.founding.roll import Memory, Roll
+from p2pnode.node.membership.founding.terms import START_BYTES_MAX, Terms, changes, file_digest
+from p2pnode.node.membership.network_creation import toml_entries
+from p2pnode.training import registry
+from p2pnode.user_code import absolute_reference, is_code_reference, user_code_errors
+
+if TYPE_CHECKING:
+    from p2pnode.node.membership.founding.guest import Guest
+    from p2pnode.node.runtime.task_setup import TaskSpec
+
+Patience = Annotated[float, typer.Option(min=0, help="Seconds to wait for the first answer.")]
+
+_OF_TABLES = ("table", "test_table", "decimal", "encoding")
+
+_LATE_S = 5.0
+"""After so long, the founder names the sites that have not fetched the genesis."""
+
+
+@dataclass(frozen=True)
+class Site:
+    """What a site brings to a network."""
+
+    table: Annotated[Path | None, typer.Option(help="This site's table, for a network of tables.")] = None
+    test_table: Annotated[Path | None, typer.Option(help="Its test rows; default: a share of --table.")] = None
+    decimal: Decimal = None
+    encoding: Encoding = None
+    task: options.UserCode = None
+    data_dir: options.DataDir = None
+    rule: Annotated[str | None, typer.Option(help="Your copy of the network's own rule: FILE.py:NAME.")] = None
+
+    def settings(self, home: Home) -> dict[str, Any]:
+        """The entries of `node.toml` that these options give. A table in the home moves with it."""
+        given = {
+            "table": self.table and _from_home(self.table, home),
+            "test_table": self.test_table and _from_home(self.test_table, home),
+            "decimal": self.decimal,
+            "encoding": self.encoding,
+            "task": self.task and absolute_reference(self.task),
+            "data_dir": self.data_dir and str(self.data_dir.resolve()),
+            "rule": self.rule and absolute_reference(self.rule),
+        }
+        return {key: value for key, value in given.items() if value is not None}
+
+    @classmethod
+    def of_founder(cls, draft: Genesis, learning: Learning, spec: "TaskSpec | None", plan: DataPlan) -> "Site":
+        if len(plan.sites) > 1:
+            raise ConfigError("--table: give only this site's. Each other site checks its own when it joins")
+        site = cls(**(plan.sites[0] if plan.sites else {}))
+        source = None if spec is None else spec.source
+        return replace(site, task=source, data_dir=learning.data_dir, rule=own_rule_file(draft.recipe.rule))
+
+
+def load_rule(applicant: Applicant, site: Site) -> None:
+    """Run the owner's file of a rule, without which a genesis that names it is invalid."""
+    if rule := site.rule or applicant.stored.get("rule"):
+        if not is_code_reference(rule):
+            raise ConfigError(f"--rule {rule}: the genesis chooses the rule. Remedy: give FILE.py:NAME, or nothing")
+        find(rule)
+
+
+def settings_for(draft: Genesis, site: Site, home: Home, script: Sequence[str]) -> dict[str, Any]:
+    """The changes to `node.toml` for this network: what the options give, and None for what it cannot use."""
+    if script:
+        scripts.refuse_with_script({"table": site.table, "task": site.task})
+    unused: tuple[str, ...] = () if _is_of_tables(draft) else _OF_TABLES
+    if script or draft.training.model is None or draft.training.task in registry.known():
+        unused += ("task",)
+    if draft.vectors == "plain":
+        unused += ("relay", "relay_certificate", "relay_key")
+    given = site.settings(home)
+    if misplaced := [key for key in _OF_TABLES if key in unused and key in given]:
+        raise ConfigError(
+            f"--{misplaced[0].replace('_', '-')}: the network trains {draft.training.task}, not on tables. Remedy: "
+            "leave it out"
+        )
+    return dict.fromkeys(unused) | given
+
+
+def check_site(applicant: Applicant, draft: Genesis, config: NodeConfig, script: Sequence[str]) -> None:
+    """Check this site's data and model against the staged offer, as its node will at the start.
+
+    Raises:
+        ConfigError: with what does not fit.
+    """
+    offer, home = applicant.offer, applicant.home.path.absolute()
+    if script:
+        with disk_errors(offer.config):
+            offer.config.write_text(toml_entries(config.model_dump(exclude_unset=True)), encoding="utf-8")
+        print_status("[bold]starting[/]", f"{shlex.join(script)}, once, to check its model and data")
+        with reminding(lambda seconds: print_status("[bold]starting[/]", f"for {seconds} s")):
+            check_script(script, offer)
+        print_status("[green]fits[/]", "the script's model, and the data that it gives to `attach`")
+        return
+    if _is_of_tables(draft):
+        if config.table is None:
+            raise ConfigError("--table is missing: the network trains on tables. Remedy: give this site's")
+    elif _needs_own_code(draft, config):
+        print_status(
+            "[yellow]note[/]",
+            f"nothing is checked, since the code of {draft.training.task} is not known here. To check it, add "
+            "--task FILE.py:NAME, or end the command with `-- python SCRIPT`",
+        )
+        return
+    elif config.task is None:
+        data_folder(draft.training.task, None if config.data_dir is None else Path(config.data_dir))
+    from p2pnode.node.runtime.task_setup import require_trainable, site_task
+
+    files = {key: getattr(config, key) for key in ("table", "test_table")}
+    absolute = {key: str(home / Path(file).expanduser()) for key, file in files.items() if file is not None}
+    with user_code_errors():
+        task = site_task(offer, draft, config.model_copy(update=absolute))
+    site = require_trainable(draft, config, task).site
+    counts = site.counts
+    print_status(
+        "[green]fits[/]", f"{counts.has:,} samples; trains on {counts.trains_on:,}, tests on {counts.tests_on:,}"
+    )
+    for note in site.notes:
+        print_status("[yellow]note[/]", note)
+
+
+def check_own(applicant: Applicant, draft: Genesis, config: NodeConfig, script: Sequence[str], plan: DataPlan) -> None:
+    """As `check_site`, for the founder, unless making the draft has checked all."""
+    is_checked = (plan.sites and draft.training.privacy is None) or (script and plan.schema is None)
+    if not is_checked:
+        check_site(applicant, draft, config, script)
+
+
+def repeats(earlier: Genesis, draft: Genesis, learning: Learning) -> bool:
+    """Whether the terms are the same, but for initial weights that a script has drawn anew."""
+    return all(one.startswith("training.model.start:") and learning.start is None for one in changes(earlier, draft))
+
+
+def stage_terms(applicant: Applicant, draft: Genesis, spec: "TaskSpec | None", learning: Learning) -> Terms:
+    """Put the founder's offer into its home.
+
+    A script may draw other initial weights in each run. If nothing else differs, those that a site has accepted stay.
+    """
+    offer, memory = applicant.offer, applicant.memory()
+    if spec is not None and len(spec.start) > START_BYTES_MAX:
+        raise ConfigError(
+            f"the initial weights take {len(spec.start):,} bytes, and at most {START_BYTES_MAX:,} travel. Remedy: "
+            "freeze a base that each site loads itself, or use `p2pnode genesis new` and copy them"
+        )
+    if offer.start.exists() and any(one.accepted == memory.terms for one in memory.seats):
+        earlier = _staged(offer, Genesis.load(offer.genesis))
+        if earlier.digest == memory.terms and changes(earlier.draft, draft) and repeats(earlier.draft, draft, learning):
+            print_status("[yellow]note[/]", "the initial weights stay those that sites have accepted")
+            return replace(earlier, draft=draft.model_copy(update={"training": earlier.draft.training}))
+    applicant.stage(draft)
+    if spec is not None:
+        with disk_errors(offer.start):
+            offer.start.write_bytes(spec.start)
+    return _staged(offer, draft)
+
+
+def serve_terms(
+    applicant: Applicant,
+    terms: Terms,
+    memory: Memory,
+    card: Member,
+    settings: Callable[[Genesis], Mapping[str, Any]],
+    ready: Callable[[], None],
+) -> Genesis:
+    """As the founder: answer the sites until all have the genesis. The own home gets it first.
+
+    Args:
+        settings: gives the changes to `node.toml` for the final genesis.
+        ready: is called once sites can connect.
+    """
+    from p2pnode.node.membership.founding.host import Host
+
+    told: set[str] = set()
+
+    def tell(name: str, what: str) -> None:
+        if what == "reads" and name not in told:
+            told.add(name)
+            print_status("[bold]offered[/]", f"to {name}")
+        elif what == "accepted":
+            print_status("[green]accepted[/]", f"by {name}{_waiting(roll.undecided)}")
+
+    applicant.remember(memory)
+    roll = Roll(terms, applicant.key.public_key, memory, applicant.remember, tell)
+    tls = server_context(applicant.home, terms.draft, applicant.key)
+    tls.verify_mode = ssl.CERT_NONE  # each request proves its key
+    host = Host(roll, applicant.key, tls, applicant.offer.start)
+    listen = None if card.address is None else applicant.config(settings(terms.draft)).listen
+    peers = {seat.card.address: seat.name for seat in memory.seats if seat.card is not None}
+
+    async def serve() -> Genesis:
+        async with host.listening(listen, [RelayUrl.parse(url) for url in card.relays], warn, peers):
+            ready()
+            if roll.undecided:
+                print_status("[bold]waiting[/]", f"for {', '.join(roll.undecided)}. After Ctrl-C, repeat the command")
+            await host.until(lambda: roll.memory.final is not None)
+            genesis = roll.final
+            assert genesis is not None
+            terms.require_kept(genesis, card)
+            applicant.install(genesis, settings(genesis))
+            late = asyncio.get_running_loop().call_later(_LATE_S, lambda: warn(_unconfirmed(roll.unconfirmed)))
+            await host.until(lambda: not roll.unconfirmed)
+            late.cancel()
+            return genesis
+
+    return asyncio.run(serve())
+
+
+def fetch_and_check(
+    applicant: Applicant, guest: "Guest", terms: Terms, config: NodeConfig, script: Sequence[str], patience_s: float
+) -> None:
+    """As a guest: stage the offer with its initial weights, and check this site against it."""
+    applicant.stage(terms.draft)
+    if terms.start_bytes:
+        columns = "initial weights", BarColumn(), DownloadColumn(), TimeRemainingColumn()
+        with Progress(*columns, console=people, transient=True, disable=not people.is_terminal) as bar:
+            task = bar.add_task("", total=terms.start_bytes)
+            file = applicant.offer.start
+            asyncio.run(guest.fetch_start(terms, file, patience_s, lambda done: bar.update(task, completed=done)))
+    check_site(applicant, terms.draft, config, script)
+
+
+def accept(guest: "Guest", terms: Terms, card: Member | None) -> Genesis:
+    """As a guest: accept, and wait for the other sites."""
+
+    def waiting(names: Sequence[str]) -> None:
+        print_status("[bold]waiting[/]", f"for {', '.join(names)}")
+
+    return asyncio.run(guest.accept(terms, card, waiting))
+
+
+def report(
+    applicant: Applicant, genesis: Genesis, script: Sequence[str], notes: Sequence[Finding] = (), *, as_json: bool
+) -> None:
+    home = applicant.home
+    config = NodeConfig.load(home.config)
+    run = f"p2pnode run {shlex.quote(str(home.path))}"
+    if script or _needs_own_code(genesis, config):
+        run = f"{environment.HOME}={shlex.quote(str(home.path))} {shlex.join(script) or 'python YOUR_SCRIPT'}"
+    print_joined(genesis, home.genesis, config, run, notes, as_json=as_json)
+
+
+def warn(text: str) -> None:
+    print_status("[yellow]note[/]", text)
+
+
+def _staged(offer: Home, draft: Genesis) -> Terms:
+    if not offer.start.exists():
+        return Terms(draft)
+    return Terms(draft, offer.start.stat().st_size, file_digest(offer.start))
+
+
+def _waiting(names: Sequence[str]) -> str:
+    return f"; waiting for {', '.join(names)}" if names else ""
+
+
+def _unconfirmed(names: Sequence[str]) -> str:
+    return (
+        f"this home has the genesis, but {', '.join(names)} has not fetched it, and must repeat its command. If it "
+        "shows the network's name already, press Ctrl-C"
+    )
+
+
+def _is_of_tables(genesis: Genesis) -> bool:
+    return genesis.training.data is not None and genesis.training.data.target is not None
+
+
+def _needs_own_code(genesis: Genesis, config: NodeConfig) -> bool:
+    """As `task_setup.needs_code`, without loading torch."""
+    return config.task is None and genesis.training.model is not None and genesis.training.task not in registry.known()
+
+
+def _from_home(file: Path, home: Home) -> str:
+    file, folder = file.resolve(), home.path.resolve()
+    return str(file.relative_to(folder) if file.is_relative_to(folder) else file)

@@ -1,0 +1,327 @@
+"""The commands `invite` and `join`: they make a network of sites that mail each other one string."""
+
+import asyncio
+import re
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from p2pnode.cli import options
+from p2pnode.cli.agreement import Row, note_f, print_offer
+from p2pnode.cli.console import answer, print_findings, print_status
+from p2pnode.cli.draft import scripts
+from p2pnode.cli.draft.data_options import Data, RecipeForData
+from p2pnode.cli.draft.genesis_options import Exchange, Learning, flatten_options, genesis_values
+from p2pnode.cli.found import founding
+from p2pnode.cli.found.consent import Consent
+from p2pnode.cli.found.founding import Site
+from p2pnode.config.genesis import Genesis, Member
+from p2pnode.config.home import Home, load_genesis
+from p2pnode.config.keys import NodeKey
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.passphrase import passphrase_prompt
+from p2pnode.config.relay_url import RelayUrl
+from p2pnode.config.settings import check
+from p2pnode.errors import ConfigError, P2PNodeError
+from p2pnode.json_text import dump_json
+from p2pnode.node.admission import admit
+from p2pnode.node.membership.founding.homes import Applicant
+from p2pnode.node.membership.founding.invitation import NAME, Invitation
+from p2pnode.node.membership.founding.roll import Memory
+from p2pnode.node.membership.founding.terms import Terms
+from p2pnode.node.membership.network_creation import genesis_of, listen_for
+from p2pnode.storage.run_files import genesis_in
+
+if TYPE_CHECKING:
+    from p2pnode.node.membership.founding.guest import Guest
+
+commands = typer.Typer()
+
+_STILL_VALID = "The invitation stays valid"
+
+
+@dataclass(frozen=True)
+class Node:
+    """Where a site's node is reached, and how its new key is stored."""
+
+    address: Annotated[
+        str | None, typer.Option(help="HOST:PORT at which the others reach this site, if it has an open port.")
+    ] = None
+    listen: Annotated[
+        str | None, typer.Option(help="HOST:PORT to listen on; default: the same port on every interface.")
+    ] = None
+    relay: Annotated[list[str] | None, typer.Option(help="URL of a relay to listen at; repeat for each.")] = None
+    seal: Annotated[bool, typer.Option("--seal", help="Encrypt a new key with a passphrase.")] = False
+    passphrase_file: options.PassphraseFile = None
+
+    def applicant(self, home: Home, name: str) -> Applicant:
+        if self.listen is not None and self.address is None:
+            raise ConfigError("--listen: the others would not know of this port. Remedy: add --address HOST:PORT")
+        return Applicant(home, name, passphrase_prompt(self.passphrase_file))
+
+    def enrol(self, applicant: Applicant, card: Member, settings: dict[str, Any]) -> None:
+        new = self.seal and not applicant.home.key.exists()
+        applicant.enrol(card, settings, passphrase_prompt(self.passphrase_file, new=True)() if new else None)
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        return {"listen": self.listen or listen_for(self.address)}
+
+
+@commands.command(cls=scripts.TakesScript)
+@flatten_options
+def invite(
+    *,
+    context: typer.Context,
+    home: Annotated[Path, typer.Argument(help="The founder's home folder; it is created if it is missing.")],
+    site: Annotated[list[str], typer.Option(help="Name of a site to invite; repeat for each, or give a list.")],
+    name: Annotated[str | None, typer.Option(help="The founder's name; default: that of its home.")] = None,
+    node: Node,
+    expires: Annotated[float, typer.Option(min=0, max=24 * 366, help="Hours for which an invitation is valid.")] = 168,
+    renew: Annotated[list[str] | None, typer.Option(help="Revoke this site's invitation, and make a new one.")] = None,
+    f: Annotated[int, typer.Option("--f", min=0, help="Nodes that may be Byzantine or offline.")] = 0,
+    recipe: RecipeForData = None,
+    exchange: Exchange,
+    learning: Learning,
+    data: Data,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print the invitations as a line of JSON, then the result.")
+    ] = False,
+) -> None:
+    """Found a network: print an invitation for each site, and wait until all have joined.
+
+    The founder is a member, and its table or script gives the schema and the model. It needs --relay or --address.
+    With --address alone, it relays for the sites that have no open port.
+
+    Repeat the command to go on after Ctrl-C, or to change the network: open invitations stay valid.
+
+    Examples:
+
+      p2pnode invite a --site b,c,d --relay ws://192.0.2.9:7100/TOKEN --f 1 --table a.csv --target ill
+
+      p2pnode invite a --site b,c,d --address 192.0.2.1:7000 --f 1 -- python train.py
+    """
+    if node.address is None and not node.relay:
+        raise ConfigError(
+            "the sites could not reach the founder. Remedy: give --relay URL, as `p2pnode relay` prints it, or "
+            "--address HOST:PORT of an open port"
+        )
+    place, script = Home(home), scripts.script_of(context)
+    known = NodeConfig.load(place.config).name if place.key.exists() else home.resolve().name
+    applicant = node.applicant(place, name or known)
+    sites, renewed = ([one for text in given or () for one in options.names(text)] for given in (site, renew))
+    if unknown := set(renewed) - set(sites):
+        raise ConfigError(f"--renew {min(unknown)}: no such --site. Remedy: choose one of {', '.join(sites)}")
+    card = applicant.card(node.address, options.relay_urls(node.relay))
+    spec, plan = scripts.task_and_data(script, recipe, exchange, learning, data)
+    values = genesis_values(f, plan.recipe, exchange, learning, spec, plan)
+    own_relay = _own_relay(card, applicant)
+    relays = () if learning.vectors == "plain" else card.relays or (own_relay,)
+    members = [card.model_dump(), *(_placeholder(one, relays) for one in sites)]
+    draft = genesis_of(values, sorted(members, key=lambda member: member["name"]))
+    settings = founding.settings_for(draft, Site.of_founder(draft, learning, spec, plan), place, script) | node.settings
+    config = applicant.config(settings)
+
+    def final_settings(genesis: Genesis) -> dict[str, Any]:
+        return settings | ({"relay": True} if any(own_relay in one.relays for one in genesis.members) else {})
+
+    with applicant.held():
+        notes = admit(place, config, _founded(applicant, draft, learning, renewed) or draft)
+        terms = founding.stage_terms(applicant, draft, spec, learning)
+        founding.check_own(applicant, terms.draft, config, script, plan)
+        node.enrol(applicant, card, settings)
+        print_offer(terms.draft, config, [("terms", terms.short_digest)])
+        print_findings(notes)
+        note_f(draft)
+        if own_relay in relays:
+            print_status("[bold]relay[/]", f"this node will relay at {card.address} for sites without an --address")
+        memory = applicant.memory().inviting(terms, sites, renewed, time.time(), 3600 * expires)
+
+        def ready() -> None:
+            _print_invitations(memory, card, as_json=as_json)
+
+        genesis = founding.serve_terms(applicant, terms, memory, card, final_settings, ready)
+    founding.report(applicant, genesis, script, notes, as_json=as_json)
+
+
+@commands.command(cls=scripts.TakesScript)
+@flatten_options
+def join(
+    *,
+    context: typer.Context,
+    invitation: Annotated[str, typer.Argument(help="What `p2pnode invite` printed for this site.")],
+    home: Annotated[Path | None, typer.Option(help="The node's home folder; default: the site's name.")] = None,
+    site: Site,
+    node: Node,
+    consent: Consent,
+    patience: founding.Patience = 10.0,
+    as_json: options.AsJson = False,
+) -> None:
+    """Join a network by an invitation: check this site's data, agree, and wait until all sites have joined.
+
+    It shows the network and all that will leave this site, and asks. Only your agreement uses up the invitation.
+    Repeat the command to go on after Ctrl-C.
+
+    Examples:
+
+      p2pnode join p2pnode1_b_… --table b.csv
+
+      p2pnode join p2pnode1_b_… -- python train.py
+    """
+    from p2pnode.node.membership.founding.guest import Guest
+
+    ticket, script = Invitation.parse(invitation), scripts.script_of(context)
+    applicant = node.applicant(_default_home(ticket.site) if home is None else Home(home), ticket.site)
+    founding.load_rule(applicant, site)
+    guest = Guest(applicant.key, ticket.secret, ticket.founder, ticket.address, ticket.relays, founding.warn)
+    if (receipt := applicant.receipt(ticket)) is not None:
+        genesis = load_genesis(applicant.home, config := NodeConfig.load(applicant.home.config))
+        if genesis.first_network.hex() != receipt.network:
+            raise ConfigError(
+                "this home has used this invitation, for an earlier experiment. Remedy: ask for a new one"
+            )
+        consent.require_named(receipt.terms)
+        print_status("[yellow]note[/]", "this home has joined by this invitation already, and keeps its network")
+        if consent.policy:
+            with applicant.held():
+                admit(applicant.home, config, genesis)
+                applicant.configure(consent.lasting_policy(genesis, config, ask=False))
+        asyncio.run(guest.confirm(receipt.terms))
+        founding.report(applicant, genesis, script, as_json=as_json)
+        return
+    replaced = _replaced(applicant.home, ticket, named=home is not None)
+    terms = _offer(guest, ticket, patience)
+    founder, place = _founder_and_place(terms.draft, ticket)
+    inherited = place.relays if node.address is None or founder.relays else ()  # else the founder would relay
+    if node.address is None and not (node.relay or inherited):
+        raise ConfigError(f"this network is not relayed. {_STILL_VALID}. Remedy: give --address HOST:PORT")
+    card = applicant.card(node.address, tuple(dict.fromkeys([*options.relay_urls(node.relay), *inherited])))
+    with applicant.held():
+        settings = founding.settings_for(terms.draft, site, applicant.home, script) | node.settings
+        config = applicant.config(settings)
+        rows = [("founder", f"{founder.name}, {founder.where}"), ("you", f"{card.name}, {card.where}"), *replaced]
+        check_site = partial(founding.fetch_and_check, applicant, guest, terms, config, script, patience)
+        kept = (
+            f"{_STILL_VALID}. If the network must change, tell {founder.name}, who repeats `p2pnode invite` with other "
+            "options or an edited --schema"
+        )
+        notes = consent.review(applicant.home, config, terms, rows, check_site, kept)
+        settings |= consent.lasting_policy(terms.draft, config, ask=True)
+        node.enrol(applicant, card, settings)
+        genesis = founding.accept(guest, terms, card)
+        terms.require_kept(genesis, card, founder)
+        applicant.install(genesis, settings)
+        applicant.conclude(ticket, terms.digest, genesis)
+        asyncio.run(guest.confirm(terms.digest))
+    founding.report(applicant, genesis, script, notes, as_json=as_json)
+
+
+def _founded(applicant: Applicant, draft: Genesis, learning: Learning, renewed: Sequence[str]) -> Genesis | None:
+    """The network that this very command has made before."""
+    if renewed or (values := applicant.memory().final) is None:
+        return None
+    final = check(Genesis, values, "the roll")
+    return final if founding.repeats(final, draft, learning) else None
+
+
+def _own_relay(card: Member, applicant: Applicant) -> str:
+    """The URL of the relay that a founder with an open port can serve; empty without one."""
+    from p2pnode.network.relay.server import member_token
+
+    secure = applicant.stored.get("relay_certificate") is not None
+    return "" if card.address is None else RelayUrl(card.address, member_token(applicant.key), secure).text
+
+
+def _placeholder(name: str, relays: Sequence[str]) -> dict[str, Any]:
+    """A site's entry in the draft. It names the relays that the site may use."""
+    if not re.fullmatch(NAME, name):
+        raise ConfigError(f"--site {name}: not a name. Remedy: use lower-case letters, digits and hyphens, at most 63")
+    key = NodeKey.generate()
+    return {
+        "name": name,
+        "public_key": key.public_key.hex(),
+        "certificate": key.certificate(name),
+        "address": None if relays else f"{key.public_key.hex()[:16]}.invalid:1",
+        "relays": tuple(relays),
+    }
+
+
+def _print_invitations(memory: Memory, founder: Member, *, as_json: bool) -> None:
+    key, relays = bytes.fromhex(founder.public_key), tuple(map(RelayUrl.parse, founder.relays))
+    unused = [seat for seat in memory.seats if seat.card is None]
+    texts = {
+        seat.name: Invitation(seat.name, key, bytes.fromhex(seat.secret), seat.expires, founder.address, relays).text
+        for seat in unused
+    }
+    if as_json:
+        expires = {seat.name: seat.expires for seat in unused}
+        print(dump_json({"invitations": texts, "expires": expires, "terms": memory.terms}), flush=True)
+    elif unused:
+        until = _date(min(seat.expires for seat in unused))
+        head = f"Send each site its line, and keep it from others. Each works once, until {until}."
+        lines = [f"  p2pnode join {text}" for text in texts.values()]
+        answer.print("\n\n".join([head, *lines]) + "\n", highlight=False, soft_wrap=True)
+
+
+def _default_home(name: str) -> Home:
+    """The founder chose the name, so it must not lead into a folder that has another use."""
+    home = Home(Path(name))
+    if home.path.exists() and not (home.config.exists() or home.founding.exists()):
+        raise ConfigError(f"{name} exists here, and is no home. Remedy: name the home by --home FOLDER")
+    return home
+
+
+def _replaced(home: Home, ticket: Invitation, *, named: bool) -> list[Row]:
+    """Tells of the network that the home would leave. Only the owner can choose a home of which the founder is no peer.
+
+    Raises:
+        ConfigError: if it is such a home, and the owner has not `named` it.
+    """
+    if not home.genesis.exists():
+        return []
+    present = genesis_in(home.genesis)
+    members = () if present is None else present.members
+    if not named and all(member.public_key != ticket.founder.hex() for member in members):
+        raise ConfigError(
+            f"{home.path} is the home of another network. {_STILL_VALID}. Remedy: name a new home by --home FOLDER; or "
+            f"give --home {home.path} to leave that network, and bring the home's key and data into this one"
+        )
+    which = "the network" if present is None else f"the network of {', '.join(member.name for member in members)}"
+    return [("replaces", f"{which} in {home.path}, whose key and settings stay")]
+
+
+def _offer(guest: "Guest", ticket: Invitation, patience_s: float) -> Terms:
+    from p2pnode.node.membership.founding.guest import NoAnswer
+
+    try:
+        return asyncio.run(guest.offer(patience_s))
+    except NoAnswer as error:
+        if time.time() >= ticket.expires:
+            raise ConfigError(
+                f"this invitation has expired, at {_date(ticket.expires)}. Remedy: ask the founder for a new one"
+            ) from error
+        if error.remedy is not None:
+            raise P2PNodeError(f"the founder cannot be reached: {error}. Remedy: {error.remedy}") from error
+        raise ConfigError(
+            f"the founder takes no invitations now: this one has been used and the network is complete, or `p2pnode "
+            f"invite` was stopped ({error}). Remedy: ask the founder"
+        ) from error
+
+
+def _founder_and_place(draft: Genesis, ticket: Invitation) -> tuple[Member, Member]:
+    founder = next((one for one in draft.members if one.public_key == ticket.founder.hex()), None)
+    place = next((one for one in draft.members if one.name == ticket.site), None)
+    if founder is None or place in (None, founder):
+        raise ConfigError("the offer lacks the founder or this site. Remedy: ask the founder for a new invitation")
+    assert place is not None
+    return founder, place
+
+
+def _date(seconds: int) -> str:
+    return datetime.fromtimestamp(min(seconds, 2**37), UTC).strftime("%Y-%m-%d %H:%M UTC")

@@ -1,0 +1,1 @@
+"""Commands that read a run's results: models, reports, predictions and evidence."""

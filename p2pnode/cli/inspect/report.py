@@ -1,0 +1,187 @@
+"""Makes one self-contained HTML file from the output folder of a testnet or an experiment, or from a site's home.
+
+It draws with the scripts of the node's status page. The text of a site's report needs none.
+"""
+
+import base64
+import re
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from hashlib import sha256
+from html import escape
+from pathlib import Path
+from typing import Any
+
+from p2pnode import compat
+from p2pnode.cli.inspect import site_page
+from p2pnode.cli.inspect.runs import chosen_run, refuse_choice
+from p2pnode.cli.inspect.site_report import read_results, site_report
+from p2pnode.config.home import Home, NetworkFolder
+from p2pnode.errors import ConfigError
+from p2pnode.json_text import dump_json
+from p2pnode.monitoring.dashboard import ASSETS, plotly_file
+from p2pnode.testbed.experiments.results import FILE, Record, records_in
+from p2pnode.testbed.experiments.summary import Spread
+from p2pnode.user_files import RESULTS_BYTES_MAX, read_bytes
+
+_SCRIPTS = ("draw.js", "joining.js", "scores.js", "site.js", "report.js")
+
+_ACROSS = "attack"
+"""The setting for the columns, if it varies."""
+
+_ALWAYS_SHOWN = ("recipe", "rule", _ACROSS)
+"""Settings shown whenever they vary, even if they follow from others."""
+
+
+def write(folder: Path, out: Path | None = None, run: int | None = None, step: int | None = None) -> Path:
+    """Write the report of a finished testnet or an experiment, by default to `report.html` in its folder.
+
+    `run` and `step` choose among the runs of a site's home, as in `Runs.home_of`.
+
+    Raises:
+        ConfigError: if the folder has no results, or a file cannot be read or written.
+    """
+    home = Home(folder)
+    if home.config.exists():
+        home = chosen_run(folder, run, step)
+    else:
+        refuse_choice(folder, run, step)
+    html = _page(_load(folder, home))
+    out = out or home.result.with_name(home.report.name)
+    try:
+        out.write_text(html, encoding="utf-8")
+    except OSError as error:
+        raise ConfigError(f"--out {out}: {error.strerror}. Remedy: choose another file") from error
+    return out
+
+
+def _load(folder: Path, home: Home) -> dict[str, Any]:
+    summary = NetworkFolder(folder).summary
+    if summary.exists():
+        return {"kind": "testnet", "title": folder.name, **_testnet(folder)}
+    if (folder / FILE).exists():
+        return {"kind": "experiment", "title": folder.name, **_experiment(folder / FILE)}
+    if home.result.exists():
+        return {"kind": "site", **site_report(home)}
+    if home.config.exists():
+        raise ConfigError(f"{home.result}: missing, as this run has not finished. Remedy: run the node to its end")
+    raise ConfigError(
+        f"{folder}: neither {summary.name} of a finished testnet nor {FILE} of an experiment. "
+        f"Remedy: name the output folder of one"
+    )
+
+
+def _testnet(folder: Path) -> dict[str, Any]:
+    def read(file: Path) -> dict[str, Any]:
+        return read_results(file, "run the testnet again")
+
+    summary = read(NetworkFolder(folder).summary)
+    histories = {node["name"]: Home(folder / node["name"]).history for node in summary["honest"]}
+    # A node that was killed has none.
+    return {
+        "summary": summary,
+        "histories": {name: compat.upgrade_history(read(file)) for name, file in histories.items() if file.exists()},
+    }
+
+
+def _experiment(file: Path) -> dict[str, Any]:
+    """The cells of the grid, each with its accuracies over the seeds."""
+    records = _records(file)
+    flat = [_flat(record.trial) for record in records]
+    names = sorted({name for trial in flat for name in trial})
+    varying = [name for name in names if len({trial.get(name, "–") for trial in flat}) > 1]
+    varied = _independent(flat, [name for name in varying if name != "seed"])
+    across = _ACROSS if _ACROSS in varied else (varied[-1] if varied else "")
+    cells: dict[tuple[str, str], list[Record]] = defaultdict(list)
+    for record, trial in zip(records, flat, strict=True):
+        down = ", ".join(f"{name} {trial[name]}" for name in varied if name != across and name in trial)
+        cells[down, trial.get(across, "")].append(record)
+    return {
+        "setting": {name: flat[0][name] for name in names if name not in varying} if flat else {},
+        "across": across,
+        "cells": [_cell(down, column, found) for (down, column), found in sorted(cells.items())],
+    }
+
+
+def _independent(flat: Sequence[Mapping[str, str]], varied: list[str]) -> list[str]:
+    """The settings that are needed to distinguish the cells."""
+
+    def cells(names: Sequence[str]) -> int:
+        return len({tuple(trial.get(name) for name in names) for trial in flat})
+
+    needed = varied
+    for name in varied:
+        others = [other for other in needed if other != name]
+        if name not in _ALWAYS_SHOWN and cells(others) == cells(needed):
+            needed = others
+    return needed
+
+
+def _records(file: Path) -> list[Record]:
+    """The last valid record of each trial, also where it ran again with other code."""
+    records = records_in(read_bytes(file, RESULTS_BYTES_MAX, "make it readable"), file)
+    latest = {dump_json(record.trial, sort_keys=True): record for record in records}
+    return list(latest.values())
+
+
+def _flat(trial: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
+    """The settings as texts, with dotted names."""
+    flat: dict[str, str] = {}
+    for name, value in trial.items():
+        if isinstance(value, Mapping):
+            flat |= _flat(value, f"{prefix}{name}.")
+        elif isinstance(value, list | tuple):
+            flat[prefix + name] = ", ".join(map(str, value)) or "none"
+        else:
+            flat[prefix + name] = f"{value:g}" if isinstance(value, float) else str(value)
+    return flat
+
+
+def _cell(down: str, column: str, records: Sequence[Record]) -> dict[str, Any]:
+    results = [record.outcome for record in records if record.outcome is not None]
+    return {
+        "down": down,
+        "column": column,
+        "seeds": len(results),
+        "failed": len(records) - len(results),
+        "mean": _pair(Spread.of([result.mean for result in results])),
+        "worst": _pair(Spread.of([result.worst for result in results])),
+        "curves": [result.curve for result in results],
+    }
+
+
+def _pair(spread: Spread | None) -> tuple[float, float | None] | None:
+    return None if spread is None else (spread.mean, spread.std)
+
+
+def _page(data: Mapping[str, Any]) -> str:
+    """The HTML with all data and scripts, and a policy that allows only these scripts."""
+    scripts = filter(None, [plotly_file()])
+    texts = [file.read_text(encoding="utf-8") for file in (*scripts, *(ASSETS / name for name in _SCRIPTS))]
+    hashes = " ".join(f"'sha256-{base64.b64encode(sha256(text.encode()).digest()).decode()}'" for text in texts)
+    page = (ASSETS / "index.html").read_text(encoding="utf-8")
+    parts = {
+        "SECTIONS": page[page.index(_section("distance")) : page.index("</main>")],
+        "TITLE": escape(data["title"]),
+        "SETTING": "",
+        "NOSCRIPT": "This report needs JavaScript.",
+        "OPENING": page[page.index(_section("scores")) : page.index(_section("course"))],
+        "CLOSING": "",
+        "POLICY": f"default-src 'none'; script-src {hashes}; style-src 'unsafe-inline'; img-src data: blob:",
+        "STYLE": (ASSETS / "page.css").read_text(encoding="utf-8"),
+        "DATA": dump_json(data).replace("<", "\\u003c"),  # no text can end the script element
+        "SCRIPTS": "\n".join(f"<script>{text}</script>" for text in texts),
+    }
+    if site := data.get("site"):
+        parts |= {
+            "SETTING": escape(site_page.setting(site)),
+            "NOSCRIPT": "The charts, and the details of a comparison with training alone, need JavaScript.",
+            "OPENING": site_page.opening(data["title"], site, data["joining"]),
+            "CLOSING": site_page.closing(data["title"], site),
+        }
+    frame = (ASSETS / "report.html").read_text(encoding="utf-8")
+    return re.sub(r"@([A-Z]+)@", lambda found: parts[found[1]], frame)
+
+
+def _section(name: str) -> str:
+    return f'  <section aria-labelledby="{name}-heading"'

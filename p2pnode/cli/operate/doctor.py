@@ -1,0 +1,236 @@
+"""Checks a home before its node runs, and reports every problem with a remedy."""
+
+import os
+import resource
+import shutil
+import stat
+from collections.abc import Callable
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import TypeVar
+
+from p2pnode.cli.operate.doctor_network import judge
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home, load_genesis, load_member
+from p2pnode.config.keys import NodeKey, PassphrasePrompt, no_passphrase
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.recipe import Recipe
+from p2pnode.errors import P2PNodeError
+from p2pnode.findings import Finding, Verdict
+from p2pnode.network.listener import listen
+from p2pnode.network.survey import survey
+from p2pnode.node import admission
+from p2pnode.node.runtime.task_setup import needs_code, require_trainable, site_task
+from p2pnode.protocols.header import NETWORK_BYTES
+from p2pnode.storage.checkpoint import load_checkpoint
+from p2pnode.storage.run_changes import require_resumable
+from p2pnode.storage.runs import Runs
+from p2pnode.storage.signer import DurableSigner
+from p2pnode.testbed.planning.footprint import footprint
+from p2pnode.training.devices import resolve_devices
+
+Known = TypeVar("Known")
+
+_BASE_BYTES = 300 * 2**20
+"""Memory of a node with a small model, mostly torch."""
+
+_DISK_SPARE_BYTES = 100 * 2**20
+"""For logs, evidence and the journal."""
+
+_DESCRIPTORS_SPARE = 64
+_DESCRIPTORS_PER_MEMBER = 4  # two channels of a link, and of its replacement
+
+
+def examine(home: Home, patience_s: float, ask: PassphrasePrompt = no_passphrase) -> list[Finding]:
+    """All findings, in the order in which they would stop a node. The home is not changed, and its node may be running.
+
+    Args:
+        patience_s: timeout for the peers, which are contacted in parallel.
+    """
+    examination = _Examination(home, patience_s, ask)
+    examination.run()
+    return examination.findings
+
+
+class _Examination:
+    """Runs the checks in order. Checks that depend on a failed one are skipped."""
+
+    def __init__(self, home: Home, patience_s: float, ask: PassphrasePrompt) -> None:
+        self.findings: list[Finding] = []
+        self._home = home
+        self._patience_s = patience_s
+        self._passphrase = ask
+        self._runs = False
+
+    def run(self) -> None:
+        if not self._check_folder():
+            return
+        home = self._home
+        identity = self._try(
+            "key",
+            lambda: NodeKey.load(home.key, self._passphrase),
+            lambda key: f"Ed25519, {key.public_key.hex()[:16]}…",
+        )
+        if identity is not None:
+            self._check_key_file()
+        config = self._try("settings", lambda: NodeConfig.load(home.config), lambda config: f"of {config.name}")
+        genesis = self._try("genesis", lambda: load_genesis(home, config), _describe_genesis)
+        if identity is not None and not self._runs:
+            network = bytes(NETWORK_BYTES) if genesis is None else genesis.network
+            self._try("journal", lambda: DurableSigner(identity, home.journal, network).close(), lambda _: "intact")
+        if config is not None:
+            self._check_ports(config)
+            self._try("device", lambda: resolve_devices(config.device), lambda found: ", ".join(map(str, found)))
+        if identity is None or config is None or genesis is None:
+            return
+        found = self._try(
+            "member",
+            lambda: load_member(home, genesis, config.name, self._passphrase),
+            lambda one: f"number {one[0]} in the genesis",
+        )
+        self._check_checkpoint(genesis)
+        self._check_admission(genesis, config)
+        dimension = self._check_task(genesis, config)
+        if dimension is not None:
+            self._check_room(dimension, len(genesis.members), genesis.resolved_recipe, genesis.training.steps)
+        self._check_descriptors(len(genesis.members))
+        if found is not None:
+            seen = survey(home, genesis, config, *found, self._patience_s, runs=self._runs)
+            self.findings += judge(genesis, config, seen)
+
+    def _check_admission(self, genesis: Genesis, config: NodeConfig) -> None:
+        try:
+            self.findings += admission.findings(self._home, config, genesis)
+        except P2PNodeError as error:
+            if all(one.message != str(error) for one in self.findings):  # an earlier check may have read that file
+                self._find("history", "bad", str(error))
+
+    def _check_task(self, genesis: Genesis, config: NodeConfig) -> int | None:
+        """The number of exchanged parameters."""
+        model = genesis.training.model
+        if model is not None and needs_code(genesis, config):
+            self._find("task", "note", f"{model.parameters:,} parameters; p2pnode.fit brings the code, or run --task")
+            return model.parameters
+        me = next((i for i, member in enumerate(genesis.members) if member.name == config.name), 0)
+        task = self._try(
+            "task",
+            lambda: require_trainable(genesis, config, site_task(self._home, genesis, config, me=me)),
+            lambda one: f"{one.dimension:,} parameters",
+        )
+        if task is None:
+            return None
+        counts = task.site.counts
+        self._find(
+            "data", "good", f"{counts.has:,} samples; trains on {counts.trains_on:,}, tests on {counts.tests_on:,}"
+        )
+        for note in task.site.notes:
+            self._find("data", "note", note)
+        return task.dimension
+
+    def _try(self, check: str, act: Callable[[], Known], describe: Callable[[Known], str]) -> Known | None:
+        """The result of `act`, or None and a finding for its error."""
+        try:
+            known = act()
+        except P2PNodeError as error:
+            self._find(check, "bad", str(error))
+            return None
+        except OSError as error:
+            self._find(check, "bad", f"{error.filename}: {error.strerror}. Remedy: make it readable for this user")
+            return None
+        self._find(check, "good", describe(known))
+        return known
+
+    def _find(self, check: str, verdict: Verdict, message: str) -> None:
+        code, _, about = check.partition(" ")
+        self.findings.append(Finding.of(code, verdict, message, about))
+
+    def _judge(self, check: str, problem: str | None, good: str) -> None:
+        self._find(check, "good" if problem is None else "bad", problem or good)
+
+    def _check_folder(self) -> bool:
+        path = self._home.path
+        if not path.is_dir():
+            self._find("home", "bad", f"{path}: no such folder. Remedy: create it with `p2pnode keygen` or `init`")
+            return False
+        if self._home.retirement() is not None:
+            self._try("home", self._home.require_active, str)
+            return False
+        try:
+            with TemporaryFile(dir=path):
+                pass
+        except OSError as error:
+            self._find(
+                "home", "bad", f"{path}: {error.strerror}. Remedy: make it writable for this user, and free disk space"
+            )
+            return False
+        holder = self._home.lock_owner_pid()
+        self._runs = holder is not None
+        self._find("home", "good", f"its node runs as process {holder}" if self._runs else "writable")
+        return True
+
+    def _check_key_file(self) -> None:
+        mode = stat.S_IMODE(self._home.key.stat().st_mode)
+        problem = f"{self._home.key}: mode {mode:04o}. Remedy: chmod 600 {self._home.key}" if mode & 0o077 else None
+        self._judge("key file", problem, "readable only by its owner")
+
+    def _check_ports(self, config: NodeConfig) -> None:
+        if self._runs:
+            return
+        for what, address in (("listen", config.listen), ("admin", config.admin)):
+            problem = None
+            try:
+                listen(address).close()
+            except OSError as error:
+                remedy = f"free it, or change `{what}` in {self._home.config}"
+                problem = f"{what} = {address}: {error.strerror}. Remedy: {remedy}"
+            self._judge("ports", problem, f"{what} = {address} is free")
+
+    def _check_checkpoint(self, genesis: Genesis) -> None:
+        def unusable(path: Path, why: str) -> None:
+            self._find("checkpoint", "note", f"{path}: {why}. The node restarts from the first model, then catches up")
+
+        try:
+            require_resumable(self._home, genesis)
+        except P2PNodeError as error:
+            self._find("run", "bad", str(error))
+            return
+        runs = Runs(self._home)
+        if (run := runs.of(genesis)) is None and any(one.genesis is not None for one in runs.all):
+            self._find("run", "good", "a new one; the home keeps its earlier runs")
+            return
+        files = self._home if run is None else run.files
+        checkpoint = load_checkpoint(files.checkpoint, genesis.first_network, unusable)
+        if checkpoint is not None:
+            self._find("checkpoint", "good", f"of step {checkpoint.step}")
+
+    def _check_room(self, parameters: int, n: int, recipe: Recipe, steps: int) -> None:
+        """Check the disk space for two checkpoints and the retained vectors, and the memory for a step."""
+        model, vector = 4 * parameters, 4 * recipe.slice_length(parameters)
+        retained = 1 + recipe.retained_steps
+        own, others = retained + 1, retained * (n - 1) if recipe.total else 0
+        disk = 4 * model + (own + others) * recipe.slots(steps) * vector + _DISK_SPARE_BYTES
+        if recipe.consensus is not None:
+            disk = footprint(recipe, n, steps, parameters, model, 2 * model).disk_peak_bytes + _DISK_SPARE_BYTES
+        memory = 4 * model + 2 * n * vector + _BASE_BYTES
+        free = shutil.disk_usage(self._home.path).free
+        problem = f"{_mib(free)} free, {_mib(disk)} needed. Remedy: free disk space" if free < disk else None
+        self._judge("disk", problem, f"{_mib(free)} free")
+        pages = "SC_AVPHYS_PAGES" if "SC_AVPHYS_PAGES" in os.sysconf_names else "SC_PHYS_PAGES"  # macOS: all memory
+        available = os.sysconf(pages) * os.sysconf("SC_PAGE_SIZE")
+        if available < memory and not self._runs:
+            message = f"{_mib(available)} free, the node may use {_mib(memory)}. Remedy: stop other processes"
+            self._find("memory", "note", message)
+
+    def _check_descriptors(self, n: int) -> None:
+        allowed = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        needed = _DESCRIPTORS_PER_MEMBER * n + _DESCRIPTORS_SPARE
+        if allowed < needed:
+            self._find("limits", "bad", f"{allowed} open files allowed, {needed} needed. Remedy: ulimit -n {needed}")
+
+
+def _describe_genesis(genesis: Genesis) -> str:
+    return f"network {genesis.network.hex()[:16]}…, n={len(genesis.members)}, f={genesis.f}, {genesis.recipe.name}"
+
+
+def _mib(nbytes: int) -> str:
+    return f"{nbytes / 2**20:,.0f} MiB"

@@ -1,0 +1,201 @@
+"""Commands for one node: `run`, `doctor`, `status`, `top`."""
+
+from dataclasses import asdict
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from p2pnode import compat
+from p2pnode.cli import options, tables
+from p2pnode.cli.console import answer, print_result, print_status
+from p2pnode.cli.operate.top import EVERY_S, homes_of
+from p2pnode.cli.operate.top import show as show_nodes
+from p2pnode.cli.options import names, one_of
+from p2pnode.config.home import Home
+from p2pnode.config.passphrase import passphrase_prompt
+from p2pnode.errors import EXIT_FAILED
+from p2pnode.json_text import dump_json
+from p2pnode.monitoring.client import query_node
+from p2pnode.monitoring.levels import LEVELS, Console
+from p2pnode.testbed.attacks.registry import check_attacks
+
+LOG_FORMATS = ("text", "json")
+PROBES = {"live": "/healthz", "ready": "/readyz"}
+
+commands = typer.Typer()
+
+
+@commands.command("run")
+def run_home(
+    home: options.HomeFolder,
+    attack: Annotated[str, typer.Option(help="For tests: be Byzantine, with attacks as in `testnet`.")] = "",
+    task: options.UserCode = None,
+    accomplices: Annotated[
+        str, typer.Option("--accomplices", "--liars", help="For tests: the other Byzantine nodes, a list.")
+    ] = "",
+    passphrase_file: options.PassphraseFile = None,
+    log_level: Annotated[str, typer.Option(help=f"Lowest level to show: {', '.join(LEVELS)}.")] = "info",
+    log_format: Annotated[str, typer.Option(help="text on standard error, or json on standard output.")] = "text",
+    tensorboard: options.TensorboardDir = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Same as --log-format json.")] = False,
+    stay: Annotated[
+        bool, typer.Option("--stay", help="After the last step, answer probes until stopped, as Kubernetes needs.")
+    ] = False,
+) -> None:
+    """Run a node until the network finishes. Ctrl-C stops it cleanly.
+
+    The home's log.jsonl has the full log; the options affect only the terminal.
+    """
+    level = one_of("log-level", log_level, LEVELS)
+    log_as_json = one_of("log-format", log_format, LOG_FORMATS) == "json"
+    console: Console = "json" if as_json or log_as_json else "people"
+    attacks = names(attack) if attack else ()
+    check_attacks(attacks)
+    from p2pnode.node.runtime.process import run_node
+
+    ask = passphrase_prompt(passphrase_file)
+    behaviour = None
+    if attacks:
+        from p2pnode.testbed.attacks.byzantine_node import byzantine
+
+        behaviour = byzantine(Home(home), attacks, tuple(filter(None, names(accomplices))), ask)
+    code = run_node(
+        Home(home),
+        behaviour,
+        console=console,
+        ask=ask,
+        source=task,
+        shown=level,
+        tensorboard=tensorboard,
+        ends_process=True,
+        stay=stay,
+    )
+    raise typer.Exit(code)
+
+
+@commands.command()
+def doctor(
+    home: options.HomeFolder,
+    patience: Annotated[float, typer.Option(min=0.1, help="Seconds to wait for each peer.")] = 3.0,
+    passphrase_file: options.PassphraseFile = None,
+    as_json: options.AsJson = False,
+) -> None:
+    """Check a node's files, keys, ports, disk, device and peers before it runs.
+
+    Each problem comes with a remedy. Exit code 1 if the node cannot run.
+
+    Example:
+
+      p2pnode doctor a
+    """
+    from p2pnode.cli.operate.doctor import examine
+
+    findings = examine(Home(home), patience, passphrase_prompt(passphrase_file))
+    print_result([compat.with_former_keys(finding.as_json()) for finding in findings], tables.findings, as_json=as_json)
+    if any(finding.verdict == "bad" for finding in findings):
+        raise typer.Exit(EXIT_FAILED)
+
+
+@commands.command()
+def move(
+    home: options.HomeFolder,
+    file: Annotated[Path, typer.Argument(help="File to write. It has the node's key, so keep it secret.")],
+) -> None:
+    """Move a stopped node's home into one file, to unpack it on another machine. The old home never runs again.
+
+    After a crash, repeat the command.
+
+    Example:
+
+      p2pnode move a a.home
+    """
+    from p2pnode.storage.moving import move as move_home
+
+    move_home(Home(home), file)
+    print_status("[green]moved[/]", f"into {file}. Copy it to one machine only, and run `p2pnode unpack` there")
+
+
+@commands.command()
+def unpack(
+    file: Annotated[Path, typer.Argument(help="A file that `p2pnode move` wrote. It is used up.")],
+    home: Annotated[Path, typer.Argument(help="New folder for the home; or the old one, to undo the move.")],
+) -> None:
+    """Make a home of a file that `p2pnode move` wrote. After a crash, repeat the command.
+
+    Example:
+
+      p2pnode unpack a.home a
+    """
+    from p2pnode.storage.moving import unpack as unpack_home
+
+    unpack_home(file, Home(home))
+    print_status("[green]unpacked[/]", f"{home}. Adjust its node.toml, then run `p2pnode doctor {home}`")
+
+
+@commands.command()
+def replay(
+    file: Annotated[Path, typer.Argument(help="A file of a home's recordings.", show_default=False)],
+    as_json: options.AsJson = False,
+) -> None:
+    """Run a recorded node's core again, and compare its decisions. Exit code 1 if one differs.
+
+    A node with `record = true` in its node.toml writes a recording. The recording holds no vectors and no key.
+
+    Example:
+
+      p2pnode replay runs/testnet/node0/recordings/0.jsonl
+    """
+    from p2pnode.node.runtime.recording import replay as run_again
+
+    done = run_again(file)
+    text = f"the same {done.actions:,} actions after {done.calls:,} inputs"
+    if done.difference is not None:
+        line, recorded, found = done.difference
+        text = f"line {line} differs:\n  recorded  {recorded}\n  now       {found}"
+    print_result(asdict(done), lambda _: text, as_json=as_json)
+    if done.difference is not None:
+        raise typer.Exit(EXIT_FAILED)
+
+
+@commands.command()
+def status(
+    home: options.HomeFolder,
+    probe: Annotated[
+        str | None, typer.Option(help="Check only whether the node is live or ready; exit code 1 if not.")
+    ] = None,
+    as_json: options.AsJson = False,
+) -> None:
+    """Show what a running node does, and which peers it waits for.
+
+    Examples:
+
+      p2pnode status a
+
+      p2pnode status a --probe ready
+    """
+    if probe is not None:
+        result = query_node(Home(home), PROBES[one_of("probe", probe, PROBES)])
+        print(dump_json(result))
+        raise typer.Exit(0 if result.get("ready", True) else EXIT_FAILED)
+    print_result(query_node(Home(home), "/status"), tables.status, as_json=as_json)
+
+
+@commands.command()
+def top(
+    folders: Annotated[list[Path], typer.Argument(help="Homes, or folders of homes such as a testnet's.")],
+    every: Annotated[float, typer.Option(min=0.1, help="Seconds between updates.")] = EVERY_S,
+    once: Annotated[
+        bool, typer.Option("--once", help="Print one table and exit; exit code 1 if no node answers.")
+    ] = False,
+    as_json: options.AsJson = False,
+) -> None:
+    """Watch the nodes of this machine: step, loss, missing and late peers. Ctrl-C ends it.
+
+    Examples:
+
+      p2pnode top runs/testnet
+
+      p2pnode top a b --once --json
+    """
+    show_nodes(homes_of(folders), answer, every, once=once, as_json=as_json)

@@ -1,0 +1,1 @@
+"""Commands that study networks on one machine: testnets, simulations, experiments and plans."""

@@ -1,0 +1,106 @@
+"""Commands for experiments: `experiment`, `report`."""
+
+import signal
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from p2pnode.cli.console import answer, people, print_result, print_status
+from p2pnode.cli.inspect.runs import EndStep, RunNumber
+from p2pnode.cli.options import AsJson, DataDir, one_of
+from p2pnode.errors import EXIT_FAILED, EXIT_INTERRUPTED
+from p2pnode.json_text import dump_json
+
+if TYPE_CHECKING:
+    from p2pnode.testbed.experiments.grid import Experiment
+    from p2pnode.testbed.experiments.results import Store
+
+ENGINES = ("local", "ray", "testnet")
+
+commands = typer.Typer()
+
+
+@commands.command()
+def experiment(
+    file: Annotated[Path, typer.Argument(help="The experiment file.")],
+    out: Annotated[Path | None, typer.Option(help="Folder for results and plots; default: runs/NAME.")] = None,
+    workers: Annotated[int, typer.Option(min=0, help="Parallel trials; 0: one per core.")] = 0,
+    engine: Annotated[str, typer.Option(help=f"How trials run: {', '.join(ENGINES)}.")] = "local",
+    data_dir: DataDir = None,
+    device: Annotated[
+        str | None, typer.Option(help="Device for training: cpu, cuda, cuda:INDEX; default: the file's.")
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Run a grid of trials, and summarize them in a table, a heat map and curves.
+
+    Trials are simulated; --engine testnet runs real processes. Results are kept,
+    so the same command resumes an interrupted experiment, and runs only new trials
+    of a changed file. Exit code 1 if a trial failed.
+
+    Examples:
+
+      p2pnode experiment examples/experiments/rules-digits.toml
+
+      p2pnode experiment examples/experiments/monna-mnist.toml --data-dir data/mnist --workers 4
+    """
+    one_of("engine", engine, ENGINES)
+    from p2pnode.testbed.experiments import grid, plot, progress, summary
+    from p2pnode.testbed.experiments.results import Store
+
+    overrides = {"data_dir": None if data_dir is None else str(data_dir), "device": device}
+    planned = grid.read(file, {key: value for key, value in overrides.items() if value is not None})
+    folder = out or Path("runs") / (f"{planned.name}-testnet" if engine == "testnet" else planned.name)
+    with Store(folder) as store:
+        _run_trials(planned, store, engine, workers, quiet=as_json)
+        rows = summary.rows(planned, store.records)
+    plots = plot.write(planned, rows, folder)
+    if as_json:
+        print(dump_json(summary.to_json(planned, rows) | {"plots": [str(path) for path in plots]}, indent=2))
+    else:
+        answer.print(progress.table(planned, rows))
+        for line in progress.problems(rows):
+            answer.print(line, markup=False, highlight=False, soft_wrap=True)
+        answer.print("\n".join(map(str, [store.path, *plots])), soft_wrap=True, highlight=False)
+    if any(row.errors for row in rows):
+        raise typer.Exit(EXIT_FAILED)
+
+
+def _run_trials(planned: "Experiment", store: "Store", engine: str, workers: int, *, quiet: bool) -> None:
+    """Run the trials that have no result yet. After a signal, finished results are kept."""
+    from p2pnode.testbed.experiments.engine import local, run_trials
+    from p2pnode.testbed.experiments.progress import Watch
+    from p2pnode.testbed.experiments.ray_engine import on_ray
+    from p2pnode.testbed.experiments.testnet_engine import on_testnets
+
+    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        with Watch(people, planned, quiet=quiet) as watch:
+            run_trials(
+                planned, store, {"local": local, "ray": on_ray, "testnet": on_testnets}[engine], watch.show, workers
+            )
+    except KeyboardInterrupt:
+        print_status("[yellow]interrupted[/]", f"{store.path} has the finished trials. The same command continues")
+        raise typer.Exit(EXIT_INTERRUPTED) from None
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+
+@commands.command("report")
+def make_report(
+    folder: Annotated[Path, typer.Argument(help="Output folder of a testnet or an experiment, or a site's home.")],
+    out: Annotated[Path | None, typer.Option(help="File to write; default: report.html in the folder.")] = None,
+    as_json: AsJson = False,
+    run: RunNumber = None,
+    step: EndStep = None,
+) -> None:
+    """Make a single HTML file with the results and plots of a testnet or an experiment.
+
+    Example:
+
+      p2pnode report runs/testnet
+    """
+    from p2pnode.cli.inspect import report
+
+    print_result({"report": str(report.write(folder, out, run, step))}, lambda made: made["report"], as_json=as_json)

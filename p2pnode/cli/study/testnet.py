@@ -1,0 +1,392 @@
+"""`testnet`: a whole network on this machine."""
+
+import signal
+import time
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from p2pnode.aggregation.registry import own_rule_file
+from p2pnode.cli import scores, tables
+from p2pnode.cli.console import answer, people, print_status
+from p2pnode.cli.draft import scripts
+from p2pnode.cli.draft.data_options import Compare, Data, RecipeForData, plan_data
+from p2pnode.cli.draft.genesis_options import (
+    Exchange,
+    Learning,
+    data_folder,
+    flatten_options,
+    genesis_values,
+)
+from p2pnode.cli.inspect import site_data
+from p2pnode.cli.options import AsJson, TensorboardDir, names, one_of
+from p2pnode.config.home import NetworkFolder
+from p2pnode.errors import EXIT_FAILED, EXIT_INTERRUPTED, ConfigError, P2PNodeError
+from p2pnode.json_text import dump_json
+from p2pnode.testbed.attacks.registry import ATTACKS, PoisonTarget, check_attacks, require_masks, require_rounds
+from p2pnode.training.registry import TASKS
+from p2pnode.user_code import is_code_reference
+
+if TYPE_CHECKING:
+    from p2pnode.testbed.testnet.perturbations import Perturbations
+    from p2pnode.testbed.testnet.provider import Provider
+    from p2pnode.testbed.testnet.testnet import TestnetConfig
+
+ENGINES = ("processes", "netns", "containers")
+
+_SCRIPT_POLL_S = 1.0
+"""A status takes its time from the training loop, and scripts run for long."""
+
+commands = typer.Typer()
+
+
+@dataclass(frozen=True)
+class Committee:
+    """The nodes of the testnet."""
+
+    nodes: Annotated[int | None, typer.Option(min=1, help="Number of nodes; default: 7.")] = None
+    byzantine: Annotated[
+        int | None,
+        typer.Option(min=0, help="Byzantine nodes among them; default: 1. With --table: further nodes; default: 0."),
+    ] = None
+    f: Annotated[
+        int | None,
+        typer.Option("--f", help="Nodes that may be Byzantine or offline; default: --byzantine, 0 for dsgd."),
+    ] = None
+    attack: Annotated[
+        str | None,
+        typer.Option(
+            help=f"Attacks of the Byzantine nodes, a list: {', '.join(ATTACKS)}; or your FILE.py:NAME. Default: alie, "
+            "and equivocate from the middle of the run."
+        ),
+    ] = None
+    poisoned_share: Annotated[
+        float, typer.Option(min=0, max=1, help="Share of poisons among the samples of every honest node.")
+    ] = 0.0
+    poison_target: Annotated[
+        PoisonTarget | None, typer.Option(help="Attack on gradients that these poisons imitate. Default: ascent.")
+    ] = None
+
+    def sizes(self, tables: int) -> tuple[int, int]:
+        """The number of all nodes, and of the Byzantine ones."""
+        if not tables:
+            return self.nodes or 7, 1 if self.byzantine is None else self.byzantine
+        nodes = tables + (self.byzantine or 0)
+        if self.nodes not in (None, nodes):
+            raise ConfigError(f"--nodes {self.nodes}: the tables and --byzantine make {nodes}. Remedy: leave it out")
+        return nodes, nodes - tables
+
+
+@dataclass(frozen=True)
+class Machines:
+    """Where the nodes run."""
+
+    engine: Annotated[
+        str, typer.Option(help="Where nodes run: processes; netns, each in its own network namespace; or containers.")
+    ] = "processes"
+    link_mbit: Annotated[
+        float | None, typer.Option(min=0.1, help="Bandwidth of each node's link in Mbit/s; needs --engine netns.")
+    ] = None
+    link_delay: Annotated[
+        float | None, typer.Option(min=0, help="One-way delay of each node's link in ms; needs --engine netns.")
+    ] = None
+    image: Annotated[str | None, typer.Option(help="Container image; default: p2pnode.")] = None
+    relay: Annotated[bool, typer.Option("--relay", help="Run all links through one relay, as behind firewalls.")] = (
+        False
+    )
+
+
+@dataclass(frozen=True)
+class Perturbing:
+    """Which faults to inject."""
+
+    perturb: Annotated[
+        str | None, typer.Option(help="Inject the faults listed in this file, or random ones; random=N draws N.")
+    ] = None
+    perturb_seed: Annotated[int | None, typer.Option(help="Seed of --perturb random; default: --seed.")] = None
+
+
+@commands.command("testnet", cls=scripts.TakesScript)
+@flatten_options
+def run_testnet(
+    *,
+    context: typer.Context,
+    out: Annotated[Path, typer.Option(help="Folder for the genesis, homes and summary.json.")] = Path("runs/testnet"),
+    committee: Committee,
+    recipe: RecipeForData = None,
+    exchange: Exchange,
+    learning: Learning,
+    data: Data,
+    compare: Compare = None,
+    machines: Machines,
+    stall: Annotated[float, typer.Option(help="Stop after this many seconds in which all nodes only wait.")] = 60.0,
+    evaluations: Annotated[
+        int | None, typer.Option(min=1, help="How often each node tests its model on the way; default: 20 times.")
+    ] = None,
+    tensorboard: TensorboardDir = None,
+    page: Annotated[bool, typer.Option("--page", help="Serve a live status page on localhost.")] = False,
+    perturbing: Perturbing,
+    as_json: AsJson = False,
+) -> None:
+    """Run a network with Byzantine nodes on this machine: real processes, sockets and signatures.
+
+    Examples:
+
+      p2pnode testnet
+
+      p2pnode testnet --recipe dsgd --attack sign-flip
+
+      p2pnode testnet --page
+
+      p2pnode testnet --relay
+
+      p2pnode testnet --task mnist --data-dir data/mnist --recipe monna --alpha 1
+
+      p2pnode testnet --task examples/own_cnn.py:task --nodes 5
+
+      p2pnode testnet --nodes 4 -- python examples/own_loop.py
+
+      p2pnode testnet --table a.csv --table b.xlsx --target outcome
+
+      sudo p2pnode testnet --engine netns --link-mbit 100 --link-delay 20
+
+      p2pnode testnet --perturb random
+    """
+    if script := scripts.script_of(context):
+        unused = {"table": data.table, "poisoned_share": committee.poisoned_share, "evaluations": evaluations}
+        scripts.refuse_with_script(unused | {"compare": compare})
+    plan = replace(
+        _plan(out, committee, recipe, exchange, learning, data, stall, tensorboard, script),
+        compare=compare,
+        relay=machines.relay,
+    )
+    plan = plan if evaluations is None else replace(plan, evaluations=evaluations)
+    if machines.engine == "containers":
+        _check_containers(plan, learning.task)
+    perturbations = _perturbations(plan, perturbing, machines.engine)
+    began = context.find_object(float)
+    with _provider(machines, plan.nodes) as provider:
+        placed = replace(plan, provider=provider or plan.provider)
+        summary = _run(placed, perturbations, time.time() if began is None else began, quiet=as_json, page=page)
+    if as_json:
+        print(dump_json(summary, indent=2))
+    else:
+        answer.print(tables.summary(summary, answer.width))
+        if perturbations is not None:
+            answer.print(tables.perturbations(summary))
+        if "joining" in summary:
+            answer.print(site_data.joining(summary["joining"]))
+        answer.print(tables.closing(summary, NetworkFolder(plan.out).summary), soft_wrap=True)
+    for node, notes in summary.get("data_notes", {}).items():
+        for note in notes:
+            print_status("[yellow]note[/]", f"{node}: {note}")
+    for note in summary.get("script_notes", ()):
+        print_status("[yellow]note[/]", note)
+    if script and not as_json:
+        print_status("[bold]output[/]", f"of each script in {out}/NODE/output.txt; network.report(…) fills the table")
+    scores.print_verdicts(summary.get("honest", ()))
+    for failure in summary.get("failures", ()):
+        print_status("[bold red]broken[/]", failure)
+    if summary.get("failures"):
+        raise typer.Exit(EXIT_FAILED)
+
+
+def _plan(
+    out: Path,
+    committee: Committee,
+    recipe: str | None,
+    exchange: Exchange,
+    learning: Learning,
+    data: Data,
+    stall: float,
+    tensorboard: Path | None,
+    script: tuple[str, ...] = (),
+) -> "TestnetConfig":
+    from p2pnode.testbed.testnet.scripts import require_no_attack_on_data
+    from p2pnode.testbed.testnet.testnet import POLL_S, TestnetConfig
+
+    nodes, byzantine = committee.sizes(len(data.table or ()))
+    f = committee.f if committee.f is not None else (0 if recipe == "dsgd" else byzantine)
+    if byzantine >= nodes:
+        raise ConfigError(
+            f"--byzantine {byzantine}: at least one of the {nodes} nodes must be honest. "
+            f"Remedy: choose {nodes - 1} or fewer"
+        )
+    if script:
+        recipe = recipe or scripts.RECIPE
+        require_no_attack_on_data(names(committee.attack) if committee.attack else ())
+    spec = scripts.spec_of(script, recipe, exchange, learning, nodes)
+    source, start = (None, None) if spec is None else (spec.source, spec.start)
+    if spec is not None and source is None and is_code_reference(learning.task):
+        raise ConfigError(
+            f"--task {learning.task}: a model without data. Remedy: name a p2pnode.task(model, data, loss)"
+        )
+    plan = plan_data(data, learning, recipe or exchange.needed_recipe, spec)
+    values = genesis_values(f, plan.recipe, exchange, learning, spec, plan)
+    if plan.defaults is not None and not plan.sites:
+        raise ConfigError(f"--schema {data.schema}: it is of tables. Remedy: add --table FILE for each site")
+    attacks = names(committee.attack or f"alie,equivocate={values['training']['steps'] // 2}")
+    if committee.attack is None and not script and plan.schema is not None and plan.schema.statistics == "agreed":
+        attacks += ("false-statistics",)
+    check_attacks(attacks)
+    if committee.poison_target is not None and not committee.poisoned_share:
+        raise ConfigError(
+            f"--poison-target {committee.poison_target}: no honest node has poisons. Remedy: add --poisoned-share 0.03"
+        )
+    require_rounds(attacks, plan.recipe)
+    require_masks(attacks, masked=exchange.secure_aggregation)
+    if byzantine > f:
+        print_status("[yellow]note[/]", f"{byzantine} Byzantine, but the recipe tolerates {f}: learning may fail")
+    folder = data_folder(learning.task, learning.data_dir)
+    if learning.data_dir is not None and not learning.data_dir.is_dir():
+        remedy = TASKS[learning.task].remedy if learning.task in TASKS else "name their folder"
+        raise ConfigError(f"--data-dir {learning.data_dir}: no such folder with the task's files. Remedy: {remedy}")
+    return TestnetConfig(
+        out,
+        values,
+        nodes,
+        byzantine,
+        attacks,
+        folder,
+        stall,
+        source=source,
+        start=start,
+        tensorboard=tensorboard,
+        poisoned_share=committee.poisoned_share,
+        poison_target=committee.poison_target or "ascent",
+        sites=plan.sites,
+        script=script,
+        poll_s=_SCRIPT_POLL_S if script else POLL_S,
+    )
+
+
+def _check_containers(plan: "TestnetConfig", task: str) -> None:
+    """Reject options that need access to a node's process or files."""
+    for option, reason in (
+        (plan.script and "engine containers", "your script is not in the image"),
+        (plan.source and f"task {task}", "your code is not in the image"),
+        (any(map(is_code_reference, plan.attacks)) and "attack", "your code is not in the image"),
+        (own_rule_file(plan.values["recipe"]["rule"]) and "rule", "your code is not in the image"),
+        (plan.relay and "relay", "containers cannot reach a relay on this machine"),
+        (plan.tensorboard and "tensorboard", "containers write to their homes only"),
+    ):
+        if option:
+            raise ConfigError(f"--{option}: {reason}. Remedy: choose another engine")
+
+
+def _perturbations(plan: "TestnetConfig", perturbing: Perturbing, engine: str) -> "Perturbations | None":
+    """The faults to inject, checked against the plan."""
+    from p2pnode.testbed.testnet.perturbations import RANDOM, Perturbations, draw
+    from p2pnode.testbed.testnet.perturbed_testnet import topology
+
+    perturb, seed = perturbing.perturb, perturbing.perturb_seed
+    source, counted, count = (perturb or "").partition("=")
+    if seed is not None and source != RANDOM:
+        raise ConfigError(f"--perturb-seed {seed}: no random faults. Remedy: add --perturb random, or leave it out")
+    if perturb is None:
+        return None
+    net = topology(plan, one_of("engine", engine, ENGINES))
+    if source != RANDOM:
+        return Perturbations.load(Path(perturb)).checked(net, perturb)
+    if counted and not (count.isdecimal() and int(count)):
+        raise ConfigError(f"--perturb {perturb}: no number of faults. Remedy: choose 1 or more, as random=20")
+    if plan.values.get("stop_after"):
+        raise ConfigError(
+            f"--perturb {perturb}: --stop-after may end the network before the faults begin. "
+            "Remedy: leave --stop-after out; --keep-best also keeps the best round"
+        )
+    drawn = draw(seed if seed is not None else plan.values["seed"], net, int(count) if counted else None)
+    listed = "" if counted else f":\n{drawn.toml()}"
+    print_status("[yellow]faults[/]", f"as in {NetworkFolder(plan.out).perturbations}{listed}")
+    return drawn
+
+
+def _provider(machines: Machines, nodes: int) -> "AbstractContextManager[Provider | None]":
+    """Where the nodes run; None for plain processes."""
+    engine = one_of("engine", machines.engine, ENGINES)
+    for option, value, needed in (
+        ("link-mbit", machines.link_mbit, "netns"),
+        ("link-delay", machines.link_delay, "netns"),
+        ("image", machines.image, "containers"),
+    ):
+        if value is not None and engine != needed:
+            raise ConfigError(f"--{option} {value}: not with --engine {engine}. Remedy: add --engine {needed}")
+    if engine == "netns":
+        from p2pnode.testbed.testnet.netns import NetnsProvider
+
+        return NetnsProvider(nodes, machines.link_mbit, (machines.link_delay or 0.0) / 1000)
+    if engine == "containers":
+        from p2pnode.testbed.testnet.containers import IMAGE, ContainerProvider
+
+        return ContainerProvider(machines.image or IMAGE)
+    return nullcontext()
+
+
+def stop_signals() -> list[signal.Signals]:
+    """The signals that end the testnet. Under `nohup`, which ignores SIGHUP, it outlives its terminal."""
+    hangup = [] if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN else [signal.SIGHUP]
+    return [signal.SIGINT, signal.SIGTERM, *hangup]
+
+
+def _run(
+    plan: "TestnetConfig", perturbations: "Perturbations | None", began: float, *, quiet: bool, page: bool
+) -> dict[str, Any]:
+    """Run the testnet with a live display, and return its summary."""
+    import asyncio
+
+    import uvloop
+
+    from p2pnode.network.relay.service import load_url
+    from p2pnode.testbed.testnet.dashboard import TestnetDashboard
+    from p2pnode.testbed.testnet.perturbed_testnet import PerturbedTestnet
+    from p2pnode.testbed.testnet.relaying import FOLDER
+    from p2pnode.testbed.testnet.supervision import describe_stop
+    from p2pnode.testbed.testnet.testnet import NodeView, Testnet
+
+    nodes: list[NodeView] = []
+    if NetworkFolder(plan.out).genesis.exists() and not quiet:
+        print_status("[bold]earlier run[/]", f"it moves to the next free one of {plan.out}.1, {plan.out}.2, …")
+
+    def stop(task: "asyncio.Task[Any]") -> None:
+        if not task.cancelling():  # supervisors repeat their signals
+            task.cancel()
+            print_status("[yellow]stopping[/]", "the nodes end their gradients and save; Ctrl-C kills them")
+            loop = asyncio.get_running_loop()
+            loop.call_later(1.0, loop.add_signal_handler, signal.SIGINT, kill)  # wrappers pass one Ctrl-C on twice
+
+    def kill() -> None:
+        for node in nodes:
+            with suppress(OSError, P2PNodeError):  # it has ended
+                plan.provider.signal(node, signal.SIGKILL)
+
+    async def run() -> dict[str, Any]:
+        with tables.Progress(people, plan, quiet=quiet) as progress:
+            task = asyncio.current_task()
+            assert task is not None
+            for number in stop_signals():
+                asyncio.get_running_loop().add_signal_handler(number, stop, task)
+            if perturbations is None:
+                net = Testnet(plan, began, progress.show)
+            else:
+                net = PerturbedTestnet(
+                    plan, began, progress.show, perturbations, lambda line: print_status("[yellow]fault[/]", line)
+                )
+            nodes.extend(net.nodes)
+            if not page:
+                return await net.run()
+            async with TestnetDashboard(net.nodes) as dashboard:
+                print_status("[bold]page[/]", dashboard.address)
+                return await net.run()
+
+    try:
+        return uvloop.run(run())
+    except asyncio.CancelledError:
+        resume = f"The script with P2PNODE_HOME={plan.out}/NODE" if plan.script else f"`p2pnode run {plan.out}/NODE`"
+        again = f"{resume} continues each; the same command begins anew"
+        if plan.relay and (url := load_url(plan.out / FOLDER)) is not None:
+            again += f". The nodes need `p2pnode relay {plan.out / FOLDER} --listen {url.address}`"
+        print_status("[yellow]interrupted[/]", f"{describe_stop(nodes, plan.out)}. {again}")
+        raise typer.Exit(EXIT_INTERRUPTED) from None

@@ -1,0 +1,94 @@
+import pytest
+
+from p2pnode.cli.draft import inheritance
+from p2pnode.cli.found import founding
+from p2pnode.config.genesis import Genesis
+from p2pnode.node.membership.founding.terms import changes
+
+TASK = """
+import torch, p2pnode
+x = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
+def own(): return torch.nn.Linear(4, 1)
+task = p2pnode.task(own, (x, x[:, :1]), torch.nn.MSELoss())
+"""
+
+
+class Drafted(Exception):
+    pass
+
+
+@pytest.fixture
+def init(call, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "own.py").write_text(TASK)
+
+    def run(folder, *options):
+        places = [f"--address={name}=127.0.0.1:{7001 + number}" for number, name in enumerate("abc")]
+        code, _, err = call("init", folder, *places, "--f=0", "--recipe=consensus", *options)
+        assert code == 0, err
+        return Genesis.load(tmp_path / folder / "genesis.json")
+
+    return run
+
+
+@pytest.fixture
+def propose(call, monkeypatch):
+    def stop(_, draft, *__):
+        raise Drafted(draft)
+
+    def run(*options):
+        with pytest.raises(Drafted) as ended:
+            pytest.fail(call("next", "propose", *options)[2])
+        return ended.value.args[0]
+
+    monkeypatch.setattr(founding, "stage_terms", stop)
+    return run
+
+
+@pytest.mark.parametrize(
+    ("kept", "dropped"),
+    [
+        ("--keep-best", "--overlap"),
+        ("--overlap", "--secure-aggregation --collusion=1 --rule=mean"),
+        ("--secure-aggregation", "--balance --class-shares=equal"),
+        ("--expel", "--keep-best --stop-after=3"),
+        ("--keep-best", "--stop-after=3"),
+        ("--certify", "--expel"),
+        ("--clip=2", "--privacy=8 --delta=1e-6"),
+        ("--proximal=0.1", "--clip=2"),
+        ("--alpha=1", "--lr=0.3"),
+        ("--task=own.py:task", "--standardize"),
+    ],
+)
+def test_dropped_option_gives_the_network_that_never_had_it(init, propose, kept, dropped):
+    present, without = init("with", kept, *dropped.split()), init("without", kept)
+    assert changes(present, propose("with/a")) == []
+    assert changes(present, without) != []
+    assert changes(without, propose("with/a", "--no-" + dropped.split()[0].split("=")[0][2:])) == []
+
+
+def test_option_that_cannot_be_dropped_is_refused(init, rejected):
+    init("net", "--keep-best")
+    assert "--clip is given, too" in rejected("next", "propose", "net/a", "--no-clip", "--clip=1")
+    assert "give --score-every 0" in rejected("next", "propose", "net/a", "--no-score-every")
+    assert "also without --keep-best" in rejected("next", "propose", "net/a", "--no-keep-best", "--stop-after=2")
+
+
+@pytest.mark.parametrize(
+    ("shares", "option", "then", "noted"),
+    [
+        ("9,1", "--seed=5", (9, 1), False),
+        ("9,1", "--table=rows.csv", (9, 1), True),
+        ("9,1", "--target=old", "agreed", False),
+        ("equal", "--target=old", "equal", False),
+    ],
+)
+def test_stated_shares_of_the_classes_stay_only_with_their_target(
+    init, propose, monkeypatch, tmp_path, shares, option, then, noted
+):
+    rows = [f"{i / 7},{'yes' if i % 3 else 'no'},{'yes' if i % 2 else 'no'}" for i in range(90)]
+    (tmp_path / "rows.csv").write_text("\n".join(["x,ill,old", *rows]))
+    init("net", *["--table=rows.csv"] * 3, "--target=ill", "--balance", f"--class-shares={shares}")
+    notes = []
+    monkeypatch.setattr(inheritance, "print_status", lambda *words: notes.append(words))
+    assert (propose("net/a", option).training.class_shares, bool(notes)) == (then, noted)
