@@ -24,7 +24,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.config.keys import NodeKey
 from p2pnode.config.node_config import NodeConfig
-from p2pnode.config.recipe import BROADCASTS
+from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.monitoring.log import open_log
 from p2pnode.network.codec import Have, Want, WireMessage
 from p2pnode.network.mesh import Mesh

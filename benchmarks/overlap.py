@@ -17,9 +17,10 @@ import typer
 
 from benchmarks.app import AsJson, BenchFailed, app, report, tracked
 from benchmarks.loops import testnet
-from p2pnode.cli.draft.genesis_options import Exchange, Learning, genesis_values, task_spec_from_options
+from p2pnode.cli.draft.drafting import draft_network
 from p2pnode.cli.options import names, one_of
 from p2pnode.config.genesis import RecipeSettings, Training
+from p2pnode.config.settings.table import choose
 from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
@@ -118,10 +119,8 @@ def overlap_accuracy(
 ) -> None:
     """Five sites run the nodes' code of rounds in one process, so they take exactly so many steps ahead."""
     torch.set_num_threads(1)
-    learning = Learning(task, data_dir, alpha, rounds, balance=balance)
-    values = genesis_values(
-        1, "consensus", Exchange(local_steps=local_steps), learning, task_spec_from_options(learning)
-    )
+    chosen = choose(task=task, data_dir=data_dir, alpha=alpha, steps=rounds, balance=balance, local_steps=local_steps)
+    values = draft_network(chosen | {"recipe": "consensus"}, 1).values
     settings, training = RecipeSettings(**values["recipe"]).for_new_network(), Training(**values["training"])
     loaded = load_task(task, data_dir)
 

@@ -72,13 +72,15 @@ def _run(task: str, data_dir: Path | None, keep_best: bool | None, steps: int | 
     import structlog
     import uvloop
 
-    from p2pnode.cli.draft.genesis_options import Exchange, Learning, genesis_values
+    from p2pnode.cli.draft.drafting import draft_network
     from p2pnode.config.home import Home
+    from p2pnode.config.settings.table import choose
     from p2pnode.node.membership.network_creation import MemberSpec, create_network
     from p2pnode.node.runtime.build import build_node
     from p2pnode.testbed.testnet.provider import free_ports
 
-    learning = Learning(task, steps=steps, keep_best=bool(keep_best), score_every=0 if keep_best is None else None)
+    chosen = choose(recipe="consensus", task=task, data_dir=data_dir, steps=steps, keep_best=bool(keep_best))
+    chosen |= {"score_every": 0 if keep_best is None else None}
     settings: dict[str, object] = {"device": "cpu", "threads": 1, "data_dir": data_dir and str(data_dir.resolve())}
     settings["evaluate_every"] = 0 if keep_best is None else 10**9  # no curve beside the scores
     members = [MemberSpec(f"node{i}", f"127.0.0.1:{port}", settings) for i, port in enumerate(free_ports(2))]
@@ -93,5 +95,5 @@ def _run(task: str, data_dir: Path | None, keep_best: bool | None, steps: int | 
         return Run(result.steps, seconds, evaluation, (seconds - result.phases["gradient"] - evaluation) / result.steps)
 
     with TemporaryDirectory() as folder:
-        create_network(Path(folder), members, genesis_values(0, "consensus", Exchange(), learning))
+        create_network(Path(folder), members, draft_network(chosen, 0).values)
         return uvloop.run(run(Path(folder)))

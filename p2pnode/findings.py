@@ -51,13 +51,24 @@ class Finding:
         return f"{self.message} [{self.code}]"
 
 
+class Refusal(ConfigError):
+    """Bad findings as an error, with a line for each."""
+
+    def __init__(self, *findings: Finding) -> None:
+        super().__init__(*findings)
+        self.findings = findings
+
+    def __str__(self) -> str:
+        return "\n".join(map(str, self.findings))
+
+
 def unless_bad(findings: Iterable[Finding]) -> list[Finding]:
     """The findings, if none is bad.
 
     Raises:
-        ConfigError: with a line for each bad one.
+        Refusal: of the bad ones.
     """
     found = list(findings)
-    if bad := [str(one) for one in found if one.verdict == "bad"]:
-        raise ConfigError("\n".join(bad))
+    if bad := [one for one in found if one.verdict == "bad"]:
+        raise Refusal(*bad)
     return found

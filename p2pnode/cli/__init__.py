@@ -8,7 +8,7 @@ import typer
 from p2pnode import __version__
 from p2pnode.cli.console import print_status
 from p2pnode.cli.found import invitations, members, network_setup, next_experiment
-from p2pnode.cli.help_panels import PanelledGroup
+from p2pnode.cli.help_panels import PanelledGroup, use_own_class
 from p2pnode.cli.inspect import evidence, model, runs, site_data
 from p2pnode.cli.operate import node, relay
 from p2pnode.cli.study import experiment, planning, simulation, taggants, testnet
@@ -44,6 +44,7 @@ for group in (
     app.add_typer(group.commands)
 app.add_typer(members.commands, name="members")
 app.add_typer(next_experiment.commands, name="next")
+use_own_class(app)
 
 
 def _print_version(wanted: bool) -> None:

@@ -1,5 +1,6 @@
 """Shows what a site's owner agrees to: the network, and all that leaves the site."""
 
+import json
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
@@ -7,11 +8,13 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.cli.console import people, print_result, print_status
+from p2pnode.config.data_schema import Column
 from p2pnode.config.disclosure import disclosures
 from p2pnode.config.genesis import Genesis, loopback_among_remote
 from p2pnode.config.home import START
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.secure_aggregation import collusion_note
+from p2pnode.config.settings import harmless
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding
 from p2pnode.node.membership.founding.terms import short_name
@@ -23,7 +26,7 @@ _LABEL_WIDTH, _TOPIC_WIDTH, _WIDTH = 9, 14, 100
 
 _MEMBERS_TRIED = 16
 
-_SHOWN_APART = {"version", "f", "recipe", "training", "members", "deal", "previous", "name", "task", "steps"}
+_SHOWN_APART = {"f", "recipe", "training", "members", "previous", "name", "task", "steps"}
 _SHOWN_APART |= {"local_batch", "momentum", "lr", "lr_decay_every", "model", "data"}
 """Every other setting of a genesis is listed by its name, also one that a later release adds."""
 
@@ -124,12 +127,15 @@ def _terms(genesis: Genesis) -> Iterator[Row]:
     yield "members", f"{', '.join(member.name for member in genesis.members)}; f = {genesis.f}, {recipe.name}"
     if (schema := training.data) is not None and schema.target is not None:
         classes = f" ({listed(schema.target.classes)})" if schema.target.classes else ""
-        yield "table", f"{schema.target.name!r}{classes} from {len(schema.columns)} columns, {schema.model}"
+        layers = f" with layers of {', '.join(map(str, schema.hidden))}" * bool(schema.hidden)
+        yield "table", f"{schema.target.name!r}{classes} from {len(schema.columns)} columns, {schema.model}{layers}"
     elif training.model is None:
         yield "task", training.task
     if schema is not None and schema.columns:
         yield from _wrapped("columns", ", ".join(column.name for column in schema.columns))
     if schema is not None and schema.target is not None:
+        values = filter(None, map(_values_read, (*schema.columns, schema.target)))
+        yield from labelled("values", [line for text in values for _, line in _wrapped("", text)])
         chosen = "rows" if schema.group is None else f"values of the column {schema.group!r}, with all their rows"
         yield from _wrapped("tests", f"Without a test table, on {100 * schema.test_share:g} % of the {chosen}.")
     if schema is not None and schema.header:
@@ -149,9 +155,19 @@ def _terms(genesis: Genesis) -> Iterator[Row]:
         yield "", "A script, or a task with an optimizer of its own, uses its own instead."
     others = {"rule": recipe.exchanges[0].rule}
     for table in (genesis.recipe, training, genesis):
-        others |= _set_apart(table.model_dump(exclude_defaults=True))
+        stated = _set_apart(table.model_dump(exclude_defaults=True))
+        others |= {key: value for key, value in stated.items() if not harmless(type(table), key)}
     settings = ", ".join(f"{key}={value}" for key, value in others.items())
     yield from _wrapped("settings", settings)
+
+
+def _values_read(column: Column) -> str | None:
+    """All values that the schema singles out, since a rare one may stand for one patient."""
+    stated = {key: value for key, value in column.model_dump().items() if key != "name" and not harmless(Column, key)}
+    parts = [
+        key if value is True else f"{key} {json.dumps(value, ensure_ascii=False)}" for key, value in stated.items()
+    ]
+    return f"{column.name}: {'; '.join(parts)}" if parts else None
 
 
 def _wrapped(label: str, text: str) -> list[Row]:

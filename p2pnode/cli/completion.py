@@ -9,9 +9,9 @@ from typer.models import ParameterInfo
 
 from p2pnode.aggregation import PRE_AGGREGATIONS, RULES
 from p2pnode.aggregation import registry as rules
+from p2pnode.cli.help_panels import registered_commands
 from p2pnode.config.consensus import CODECS
-from p2pnode.config.recipe import BROADCASTS, WIRES
-from p2pnode.config.recipe_templates import RECIPES
+from p2pnode.config.recipe_templates import BROADCASTS, RECIPES, WIRES
 from p2pnode.errors import ConfigError
 from p2pnode.monitoring.levels import LEVELS
 from p2pnode.testbed.attacks.registry import PARAMETERS, known_attacks
@@ -24,20 +24,11 @@ Offer = Callable[[str], Iterable[tuple[str, str]]]
 
 def complete(app: typer.Typer) -> None:
     """Add completion to every option and argument that has an entry in `OFFERS`."""
-    for callback in _callbacks(app):
+    for callback in filter(None, (command.callback for command in registered_commands(app))):
         for name, parameter in inspect.signature(callback).parameters.items():
             for info in getattr(parameter.annotation, "__metadata__", ()):
                 if isinstance(info, ParameterInfo):
                     info.autocompletion = _completed(name)
-
-
-def _callbacks(app: typer.Typer) -> Iterator[Callable[..., object]]:
-    for command in app.registered_commands:
-        if command.callback is not None:
-            yield command.callback
-    for group in app.registered_groups:
-        if group.typer_instance is not None:
-            yield from _callbacks(group.typer_instance)
 
 
 def _completed(name: str) -> Callable[[typer.Context, str], list[tuple[str, str]]] | None:

@@ -1,9 +1,15 @@
-"""Groups the commands and their options in `--help`, with the usual ones first."""
+"""Groups the commands and their options in the help, with the usual ones first."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from typer.core import TyperGroup
+import typer
+from typer.core import TyperCommand, TyperGroup
+from typer.models import CommandInfo
+
+from p2pnode.cli.command import OPTIONS_IN_ONE_PANEL, Command
+from p2pnode.config.settings import table
+from p2pnode.config.settings.declaration import Panel
 
 COMMANDS = {
     "Try it on one machine": "testnet plan list",
@@ -15,25 +21,17 @@ COMMANDS = {
 }
 
 OPTIONS = {
-    "Usual options": "out address nodes byzantine f attack recipe task data-dir steps seed seeds json",
-    "Consent": "yes terms policy",
-    "Tables": "table target model test-table schema columns ignore categories group decimal encoding compare",
-    "Other data": "alpha balance class-shares classes standardize",
-    "Training": "local-steps local-batch lr momentum lr-decay-every start clip average-samples proximal",
-    "Privacy": "secure-aggregation collusion privacy delta clip-samples",
-    "Defence": "rule patience expel certify",
-    "Rounds of consensus": "codec outer-lr outer-momentum overlap",
-    "Scores of the common model": "keep-best stop-after score-every",
-    "Asynchronous recipes": "broadcast sub-rounds gather redundancy placement wire staleness slices circle",
-    "Links and processes": "relay link link-mbit link-delay vectors engine image device",
-    "Watching": "page evaluations tensorboard stall show",
-    "More attacks and faults": "poisoned-share poison-target perturb perturb-seed schedule colluders beyond-the-bound",
-    "Simulation": "train first-seed parameters real-signatures",
+    Panel.USUAL: "site relay address out nodes byzantine f attack table target seeds train link yes",
+    Panel.SITES: "name listen expires renew seal passphrase-file",
+    Panel.CONSENT: "terms policy",
+    Panel.TABLES: "model test-table schema columns ignore categories group decimal encoding compare",
+    Panel.DATA: "classes standardize",
+    Panel.LINKS: "link-mbit link-delay engine image device",
+    Panel.WATCHING: "page evaluations tensorboard stall show",
+    Panel.FAULTS: "poisoned-share poison-target perturb perturb-seed schedule colluders change beyond-the-bound",
+    Panel.SIMULATION: "first-seed parameters real-signatures",
 }
-"""An option that is missing here comes first among the usual ones."""
-
-OPTIONS_IN_ONE_PANEL = 15
-"""A command with no more options lists them as it defines them."""
+"""The options that are no settings of a genesis. One that is missing here comes last among the usual ones."""
 
 
 class PanelledGroup(TyperGroup):
@@ -48,24 +46,39 @@ class PanelledGroup(TyperGroup):
             _arrange_options(command)
 
 
+def registered_commands(app: typer.Typer) -> Iterator[CommandInfo]:
+    yield from app.registered_commands
+    for group in app.registered_groups:
+        if group.typer_instance is not None:
+            yield from registered_commands(group.typer_instance)
+
+
+def use_own_class(app: typer.Typer) -> None:
+    """Make each command a `Command`."""
+    for command in registered_commands(app):
+        if command.cls in (None, TyperCommand):
+            command.cls = Command
+
+
 def _arrange_options(command: Any) -> None:  # noqa: ANN401  typer keeps the class of commands private
     for below in getattr(command, "commands", {}).values():
         _arrange_options(below)
     options = {one.opts[0].removeprefix("--"): one for one in command.params if one.param_type_name == "option"}
     if len(options) <= OPTIONS_IN_ONE_PANEL:
         return
-    panels, usual = _panels(OPTIONS), next(iter(OPTIONS))
+    panels = _panels(OPTIONS) | {one.flag.removeprefix("--"): one.setting.panel for one in table.OPTIONS.values()}
+    ordered = [options[name] for name in _in_order(options, panels)]
     for name, option in options.items():
-        option.rich_help_panel = panels.get(name, usual)
+        option.rich_help_panel = panels.get(name, Panel.USUAL)
     arguments = [one for one in command.params if one.param_type_name != "option"]
-    command.params = arguments + [options[name] for name in _in_order(options, panels)]
+    command.params = arguments + sorted(ordered, key=lambda option: list(Panel).index(option.rich_help_panel))
 
 
-def _panels(table: Mapping[str, str]) -> dict[str, str]:
-    return {name: panel for panel, names in table.items() for name in names.split()}
+def _panels(names_by_panel: Mapping[Any, str]) -> dict[str, Any]:
+    return {name: panel for panel, names in names_by_panel.items() for name in names.split()}
 
 
 def _in_order(names: Iterable[str], panels: Mapping[str, str]) -> list[str]:
-    """Names without a panel come first."""
+    """Names without a panel come last."""
     places = {name: place for place, name in enumerate(panels)}
-    return sorted(names, key=lambda name: places.get(name, -1))
+    return sorted(names, key=lambda name: places.get(name, len(places)))

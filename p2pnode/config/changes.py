@@ -18,6 +18,7 @@ from pydantic import Field, model_validator
 from p2pnode.config.genesis import Digest, Genesis, Member, Name, PreviousEpoch
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings import Settings, check
+from p2pnode.config.settings.table import SCHEDULE
 from p2pnode.errors import ConfigError
 from p2pnode.formats import CHANGE
 from p2pnode.protocols.change import Change, document_digest
@@ -26,9 +27,6 @@ from p2pnode.protocols.rounds.handover import Succession, staying_min
 
 CHANGE_BYTES_MAX = 8192
 """Largest change, some 14 new members. Bounds the memory that a peer's proposal takes."""
-
-SCHEDULE = ("steps", "local_batch", "momentum", "lr", "lr_decay_every")
-"""Settings of `Training` that can change while the network learns."""
 
 _REMEDY = "Remedy: get it again from where it came"
 

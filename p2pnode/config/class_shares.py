@@ -24,20 +24,16 @@ ClassShares: TypeAlias = (
 
 REMEDY = f"write {AGREED}, {EQUAL}, or a number above 0 for each class, such as 0.98,0.02"
 
-IN_THE_SCRIPT = (
-    "the node cannot change the draws and the loss of your loop. Remedy: before attach, write `sampler, loss = "
-    "p2pnode.balance(labels)`, and train with both"
-)
+NOT_IN_A_LOOP = "the node cannot change the draws and the loss of your loop"
+IN_A_SCRIPT = "before attach, write `sampler, loss = p2pnode.balance(labels)`, and train with both"
 
 
-def parse(given: ClassShares | str | None) -> ClassShares | None:
+def parse(given: str) -> ClassShares:
     """The setting of an option's value.
 
     Raises:
         ConfigError: if it is none.
     """
-    if not isinstance(given, str):
-        return given
     if given in (AGREED, EQUAL):
         return AGREED if given == AGREED else EQUAL
     try:
@@ -49,23 +45,3 @@ def parse(given: ClassShares | str | None) -> ClassShares | None:
 def stated_floor(recipe: str, f: int, *, balance: bool) -> float | None:
     """The `balance_floor` of a new network."""
     return FLOOR_AMONG_COLLUDERS if balance and recipe == "consensus" and f >= 2 else None
-
-
-def require_balance(shares: ClassShares | None, *, balance: bool, private: bool) -> None:
-    """Raise `ConfigError` unless these settings fit together."""
-    if shares is not None and not balance:
-        raise ConfigError("class_shares: only a balanced run uses them. Remedy: add --balance, or leave them out")
-    if balance and private:
-        raise ConfigError(
-            "balance: a site's draws and its loss would depend on its exact counts of labels, which the noise of "
-            "privacy does not cover. Remedy: leave out --balance; beside that noise, it would gain little"
-        )
-
-
-def require_agreement(recipe: str, *, consensus: bool) -> None:
-    """Raise `ConfigError` unless the nodes of this recipe can agree on the shares."""
-    if not consensus:
-        raise ConfigError(
-            f"class_shares: nodes of {recipe} cannot agree on them. Remedy: choose --recipe consensus, or state them, "
-            "as in --class-shares 0.98,0.02"
-        )

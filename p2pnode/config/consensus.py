@@ -3,7 +3,6 @@
 The defaults are part of what a genesis means. Nodes with other defaults would compute other models.
 """
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 
 from p2pnode.aggregation.rule import Rule
@@ -15,9 +14,9 @@ from p2pnode.protocols.rounds.plan import ROUND_MEMBERS_MAX
 CODECS = ("int4", "int8", "float32", "sparse")
 """The encodings of an update; see `p2pnode.updates.codecs`."""
 
-_COORDINATE_RULES = ("trimmed-mean", "median")
+COORDINATE_RULES = ("trimmed-mean", "median")
 
-RULES = ("narrow-huber-mean", "group-huber-mean", "huber-mean", "geometric-median", "mean", *_COORDINATE_RULES)
+RULES = ("narrow-huber-mean", "group-huber-mean", "huber-mean", "geometric-median", "mean", *COORDINATE_RULES)
 PRE_AGGREGATIONS = ("arc", "nnm", "clip")
 """The parts of a rule that give the same bits on every machine; see `p2pnode.updates.rule`."""
 
@@ -44,18 +43,6 @@ and the two together make the model oscillate."""
 
 LOCAL_MOMENTUM_MAX = 0.9
 """Of a built-in task by default, for the same reason."""
-
-_SENSELESS = {
-    "broadcast": "it needs the certificates of signed-echo. Remedy: leave it out",
-    "sub_rounds": "its nodes have the same model after one exchange. Remedy: leave it out",
-    "gather": "it waits for all members until its patience is over. Remedy: choose a longer patience",
-    "redundancy": "it waits for all members until its patience is over. Remedy: choose a shorter patience",
-    "placement": "it has momentum in both places. Remedy: choose momentum and outer_momentum",
-    "wire": f"it sends encoded updates, not models. Remedy: choose a codec ({', '.join(CODECS)})",
-    "staleness": "every update starts from the agreed model. Remedy: choose overlap, or more local_steps",
-    "slices": "every round updates the whole model. Remedy: choose more local_steps to send less",
-    "circle": "all members agree on all updates. Remedy: leave it out, or choose the recipe circles",
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,21 +82,6 @@ def resolve_consensus(
     return Consensus(codec, outer_lr, outer_momentum, overlap=overlap)
 
 
-def require_overlap(recipe: str, local_steps: int, *, consensus: bool) -> None:
-    """Check that a round has local steps to take during an exchange.
-
-    Raises:
-        ConfigError: if it has none.
-    """
-    if not consensus:
-        raise ConfigError(f"overlap: {recipe} has no rounds. Remedy: choose the recipe consensus, or staleness 1")
-    if local_steps < 2:
-        raise ConfigError(
-            "overlap: the last local step of a round needs the common model, and local_steps = 1 leaves no other. "
-            "Remedy: choose more local_steps; `p2pnode plan --link …` finds how many"
-        )
-
-
 def resolve_patience(patience: float | None, patience_max: float | None) -> tuple[float, float]:
     """The shortest and the longest patience of a round.
 
@@ -123,31 +95,6 @@ def resolve_patience(patience: float | None, patience_max: float | None) -> tupl
     if patience_max is not None and patience_max < least:
         raise ConfigError(f"patience_max = {patience_max:g}: the patience is {least:g}. Remedy: choose at least that")
     return least, most if patience_max is None else patience_max
-
-
-def refuse_asynchronous_options(options: Mapping[str, object]) -> None:
-    """Check that all these options of other recipes are None.
-
-    Raises:
-        ConfigError: with the option to choose instead.
-    """
-    for name, value in options.items():
-        if value is not None:
-            raise ConfigError(f"{name} = {value!r}: consensus has no such option, as {_SENSELESS[name]}")
-
-
-def refuse_consensus_options(recipe: str, options: Mapping[str, object]) -> None:
-    """Check that all these options of `consensus` are None.
-
-    Raises:
-        ConfigError: if one is not.
-    """
-    for name, value in options.items():
-        if value is not None:
-            raise ConfigError(
-                f"{name} = {value!r}: it acts on updates of a common model, and nodes of {recipe} have none. "
-                "Remedy: choose the recipe consensus, or leave it out"
-            )
 
 
 def require_reproducible(rule: Rule) -> None:
@@ -172,21 +119,6 @@ def collusion_risk(rule: str, f: int) -> str | None:
         f"if the sites' data differ much, {f} colluding members can stop {rule} from learning. "
         "Remedy: create a new genesis with --rule narrow-huber-mean"
     )
-
-
-def require_weighable(rule: str, *, private: bool) -> None:
-    """Check that members can state their numbers of samples, and that the rule can weight them.
-
-    Raises:
-        ConfigError: if not.
-    """
-    if private:
-        raise ConfigError(
-            "average_samples: in consensus each site states its exact number of samples, which privacy does not hide. "
-            "Remedy: leave out one of the two"
-        )
-    if rule.rpartition("+")[2] in _COORDINATE_RULES:
-        raise ConfigError(f"average_samples: {rule} counts all updates alike. Remedy: leave out one of the two")
 
 
 def require_quorums(committee: Committee) -> None:

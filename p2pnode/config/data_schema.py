@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, Field, SerializerFunctionWrapHandler, model_serializer, model_validator
 
-from p2pnode.config.settings import Settings
+from p2pnode.config.settings import Harmless, Settings
 
 TABLE_TASK = "table"
 """The task of a genesis whose schema describes a table."""
@@ -40,6 +40,9 @@ def _printable(label: str) -> str:
 
 Label = Annotated[str, Field(min_length=1, max_length=LABEL_MAX), AfterValidator(_printable)]
 Labels = Annotated[tuple[Label, ...], Field(max_length=CLASSES_MAX, strict=False)]
+
+_ONLY_CHECKS = Harmless("a site only checks its own data against it")
+_OF_A_NAMED_COLUMN = Harmless("it shifts or scales all values of a column that the consent names, and selects no row")
 
 
 def tidy(text: str) -> str:
@@ -107,13 +110,15 @@ class Column(_Sparse):
     categories: Labels = ()
     aliases: dict[Label, Label] = Field({}, max_length=CLASSES_MAX)
     missing: Labels = ()
-    centre: Annotated[float, Field(ge=-MAGNITUDE_MAX, le=MAGNITUDE_MAX)] | None = None
-    scale: Annotated[float, Field(ge=1 / MAGNITUDE_MAX, le=MAGNITUDE_MAX)] | None = None
+    centre: Annotated[Annotated[float, Field(ge=-MAGNITUDE_MAX, le=MAGNITUDE_MAX)] | None, _OF_A_NAMED_COLUMN] = None
+    scale: Annotated[Annotated[float, Field(ge=1 / MAGNITUDE_MAX, le=MAGNITUDE_MAX)] | None, _OF_A_NAMED_COLUMN] = None
     above: float | None = None
     other: bool = False
     zero: Annotated[tuple[Label | Literal[""], ...], Field(max_length=16, strict=False)] = ()
     indicator: bool = False
-    codes: Annotated[tuple[Annotated[int, Field(ge=-99, le=99)], ...], Field(max_length=16, strict=False)] = ()
+    codes: Annotated[
+        tuple[Annotated[int, Field(ge=-99, le=99)], ...], Field(max_length=16, strict=False), _ONLY_CHECKS
+    ] = ()
 
     @model_validator(mode="after")
     def _is_of_one_kind(self) -> Self:
@@ -166,9 +171,11 @@ class DataSchema(_Sparse):
     group: Label | None = None
     test_share: Annotated[float, Field(gt=0, lt=1)] = 0.25
     header: Labels = ()
-    shape: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(max_length=16, strict=False)] | None = None
-    dtype: Label | None = None
-    classes: Labels = ()
+    shape: Annotated[
+        Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(max_length=16, strict=False)] | None, _ONLY_CHECKS
+    ] = None
+    dtype: Annotated[Label | None, _ONLY_CHECKS] = None
+    classes: Annotated[Labels, _ONLY_CHECKS] = ()
     target: Column | None = None
     columns: Annotated[tuple[Column, ...], Field(max_length=COLUMNS_MAX, strict=False)] = ()
 

@@ -7,8 +7,9 @@ default, so that default must never change. A genesis of version 1 neither shows
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from pydantic import BaseModel
+from pydantic import BaseModel, ConfigDict, SerializerFunctionWrapHandler, model_serializer
 
+from p2pnode.config.settings import Settings
 from p2pnode.formats import Format
 
 GENESIS = Format("genesis", 2)
@@ -37,6 +38,27 @@ VERSION_1: Keys = {
 }
 
 FIRST_RELEASE: Keys = {**VERSION_1, "training": FIRST_TRAINING}
+
+_ALWAYS_WRITTEN = set().union(
+    *VERSION_1.values(), {"certify", "patience", "patience_max", "codec", "outer_lr", "outer_momentum", "data"}
+)
+"""The keys of the first release with version 2."""
+
+SHORT_TEXTS = ConfigDict(str_max_length=2000)
+"""A peer may have written the genesis, and some checks of a text take more than linear time."""
+
+
+class Growing(Settings):
+    """A table of a genesis. It writes a later setting only if it is in use, since earlier releases refuse the key."""
+
+    model_config = SHORT_TEXTS
+
+    @model_serializer(mode="wrap")
+    def _write(self, write: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        return self._stated(write(self))
+
+    def _stated(self, dumped: dict[str, Any]) -> dict[str, Any]:
+        return {key: value for key, value in dumped.items() if key in _ALWAYS_WRITTEN or not _is_default(self, key)}
 
 
 def without_defaults(table: BaseModel, dumped: dict[str, Any], kept: Keys, name: str = "") -> dict[str, Any]:

@@ -5,7 +5,6 @@
 
 from dataclasses import dataclass, replace
 from fractions import Fraction
-from typing import Literal, get_args
 
 import p2pnode.aggregation.registry as rules
 from p2pnode.aggregation.rule import Rule
@@ -13,20 +12,28 @@ from p2pnode.config import batch_signatures
 from p2pnode.config.circles import check_circle, resolve_circle
 from p2pnode.config.consensus import (
     Consensus,
-    refuse_asynchronous_options,
-    refuse_consensus_options,
-    require_overlap,
     require_quorums,
     require_reproducible,
     resolve_consensus,
     resolve_patience,
 )
-from p2pnode.config.recipe_templates import MODEL_RECIPES, RECIPES, ExchangeTemplate, Placement, What
-from p2pnode.config.secure_aggregation import MASKED_RULE, refuse_masks, refuse_reading, resolve_collusion
+from p2pnode.config.recipe_templates import (
+    BROADCASTS,
+    MODEL_RECIPES,
+    RECIPES,
+    SLICES_MAX,
+    WIRES,
+    ExchangeTemplate,
+    Placement,
+    Staleness,
+    Wait,
+    What,
+    Wire,
+)
+from p2pnode.config.secure_aggregation import MASKED_RULE, resolve_collusion
 from p2pnode.config.settings import require_known
+from p2pnode.config.settings.table import choose, require_compatible, require_limits
 from p2pnode.errors import ConfigError
-from p2pnode.protocols.best_effort import BestEffortBroadcast
-from p2pnode.protocols.broadcast import Broadcast
 from p2pnode.protocols.circle import Circle, deal
 from p2pnode.protocols.committee import (
     PLAIN_BROADCAST,
@@ -38,26 +45,15 @@ from p2pnode.protocols.committee import (
     masking,
     sub_rounds,
 )
-from p2pnode.protocols.direct_echo import DirectEchoBroadcast
-from p2pnode.protocols.header import BFLOAT16, FLOAT16, FLOAT32, INT8, PeerId
-from p2pnode.protocols.reliable import ReliableBroadcast
-from p2pnode.protocols.shown import ShownBroadcast
-from p2pnode.protocols.signed_echo import SignedEchoBroadcast
+from p2pnode.protocols.header import PeerId
 
 RETAINED_STEPS_MIN = 3
 """Past steps that a node always answers for. With fewer, one lost link and one Byzantine node can leave an honest node
 waiting for a peer that skipped its slot."""
 
-RETAINED_STEPS_MAX = 64
-"""Past steps that a node answers for at most: some 3 s of the fastest task, about as far as nodes start apart."""
-
-BROADCASTS: dict[str, type[Broadcast]] = {
-    "plain": BestEffortBroadcast,
-    "shown": ShownBroadcast,
-    "signed-echo": SignedEchoBroadcast,
-    "direct-echo": DirectEchoBroadcast,
-    "reliable": ReliableBroadcast,
-}
+RETAINED_STEPS_MAX = SLICES_MAX
+"""Past steps that a node answers for at most: the longest pass over the slices. That is some 3 s of the fastest task,
+about as far as nodes start apart."""
 
 BROADCAST_BOUNDS = {
     "plain": PLAIN_BROADCAST,
@@ -70,18 +66,8 @@ BROADCAST_BOUNDS = {
 PRECONDITIONED_MAX = 2000
 """Most parameters d of a model with a pre-conditioner: a vector holds d + d² + 1 numbers, then 16 MB."""
 
-SLICES_MAX = RETAINED_STEPS_MAX
-"""Slices of a model at most: a node answers for as many past steps as exchange the whole model."""
-
 PRECISION_MAX = 63
 """Largest N of AVG_N. float32 cannot resolve a smaller diameter."""
-
-Wait = Literal["quorum", "all"]
-Wire = Literal["float32", "bfloat16", "float16", "int8"]
-Staleness = Literal[0, 1]
-
-WIRES: dict[str, int] = {"float32": FLOAT32, "bfloat16": BFLOAT16, "float16": FLOAT16, "int8": INT8}
-"""Dtype of proposed vectors → wire code."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -271,88 +257,48 @@ def build_recipe(
     rule: str | None = None,
     rounds: int | None = None,
     *,
-    gather: Wait | None = None,
-    redundancy: int | None = None,
-    local_steps: int | None = None,
-    placement: Placement | None = None,
-    wire: Wire | None = None,
-    staleness: Staleness | None = None,
-    slices: int | None = None,
-    circle: int | None = None,
-    patience: float | None = None,
-    patience_max: float | None = None,
-    codec: str | None = None,
-    outer_lr: float | None = None,
-    outer_momentum: float | None = None,
-    overlap: bool = False,
-    secure_aggregation: bool | None = None,
-    collusion: int | None = None,
     guarded: bool = True,
+    **options: object,
 ) -> Recipe:
     """The recipe of this name; arguments that are not None replace its defaults.
 
     Args:
-        broadcast, rule, …: see `p2pnode.config.genesis.RecipeSettings`.
+        broadcast, rule, options: see `p2pnode.config.settings.recipe`. With `gather` "all", as in server-based papers,
+            all nodes hold one model. Only with f > 0, which simulates a trusted server, do they exchange no models
+            after gradients.
         rounds: sub-rounds of each averaging agreement; see `ExchangeTemplate` for the default.
-        gather: "all" waits for every member, as server-based papers do: all nodes then hold one model. Only with f > 0,
-            which simulates a trusted server, do they exchange no models after gradients.
         guarded: False skips the theorem guard, for simulations of what then breaks.
 
     Raises:
         ConfigError: for an unknown name, for an option that the recipe does not have, or where no theorem covers the
             choice at this n and f.
     """
-    template = RECIPES[require_known("recipe", name, RECIPES)]
+    chosen = choose(recipe=name, broadcast=broadcast, rule=rule, sub_rounds=rounds, **options)
+    require_compatible(chosen)
+    require_limits(chosen)
+    template, local_steps = chosen.template, chosen.gradients
     broadcast = require_known("broadcast", template.broadcast if broadcast is None else broadcast, BROADCASTS)
     own_rule = rules.find(template.rule if rule is None else rule)
-    choices = (("gather", gather, get_args(Wait)), ("placement", placement, get_args(Placement)), ("wire", wire, WIRES))
-    for option, choice, known in choices:
-        if choice is not None:
-            require_known(option, choice, known)
-    if staleness not in (None, 0, 1):
-        raise ConfigError(f"staleness = {staleness}: a gradient is at most one step old. Remedy: choose 0 or 1")
-    if local_steps is not None and local_steps < 1:
-        raise ConfigError(f"local_steps = {local_steps}: a step has at least one gradient. Remedy: choose from 1")
-    if overlap:
-        require_overlap(name, local_steps or template.local_steps, consensus=template.consensus)
     if template.consensus:
-        refuse_asynchronous_options(
-            {
-                "broadcast": None if broadcast == template.broadcast else broadcast,
-                "sub_rounds": None if rounds == 1 else rounds,
-                "gather": gather,
-                "redundancy": redundancy,
-                "placement": placement,
-                "wire": wire,
-                "staleness": staleness or None,
-                "slices": None if slices == 1 else slices,
-                "circle": circle,
-            }
-        )
-        if secure_aggregation:
-            refuse_reading(None if rule is None else own_rule.name, codec)
+        if chosen.secure_aggregation:
             own_rule = rules.find(MASKED_RULE)
         require_reproducible(own_rule)
-        t = resolve_collusion(committee, secure_aggregation, collusion)  # first: it needs more members than a quorum
+        t = resolve_collusion(committee, chosen.secure_aggregation, chosen.collusion)  # needs more than a quorum
         if guarded:
             require_quorums(committee)
-        patience_s, patience_max_s = resolve_patience(patience, patience_max)
-        consensus = resolve_consensus(local_steps or template.local_steps, codec, outer_lr, outer_momentum, overlap)
+        patience_s, patience_max_s = resolve_patience(chosen.patience, chosen.patience_max)
+        consensus = resolve_consensus(local_steps, chosen.codec, chosen.outer_lr, chosen.outer_momentum, chosen.overlap)
         return Recipe(
             name,
             (Exchange("model", broadcast, own_rule.name, (1,)),),
-            local_steps=local_steps or template.local_steps,
+            local_steps=local_steps,
             patience_s=patience_s,
             patience_max_s=patience_max_s,
             consensus=replace(consensus, collusion=t),
         )
-    refuse_consensus_options(
-        name, {"codec": codec, "outer_lr": outer_lr, "outer_momentum": outer_momentum, "patience_max": patience_max}
-    )
-    refuse_masks(name, secure_aggregation, collusion)
-    dealt = resolve_circle(committee, template.circle if circle is None else circle, guarded=guarded)
+    dealt = resolve_circle(committee, template.circle if chosen.circle is None else chosen.circle, guarded=guarded)
     committee = dealt or committee
-    allowed = _stragglers_allowed(committee, gather, redundancy)
+    allowed = _stragglers_allowed(committee, chosen.gather, chosen.redundancy)
     parts = template.parts
     if dealt is not None:
         check_circle(dealt, parts, own_rule.name, consistent=BROADCASTS[broadcast].consistent, rounds=rounds)
@@ -370,18 +316,15 @@ def build_recipe(
         name,
         tuple(exchanges),
         template.batch_grows,
-        local_steps or template.local_steps,
-        placement or template.momentum_placement,
-        wire or "float32",
-        staleness or 0,
+        local_steps,
+        chosen.placement or template.momentum_placement,
+        chosen.wire or "float32",
+        chosen.staleness or 0,
         template.preconditioned,
-        1 if slices is None else slices,
+        chosen.slices or 1,
         dealt,
-        patience or 0.0,
+        chosen.patience or 0.0,
     )
-    _check_local_work(recipe)
-    _check_slices(recipe)
-    _check_wire(recipe)
     return recipe.with_gradients_only() if committee.f else recipe
 
 
@@ -395,10 +338,6 @@ def _check_centre(part: ExchangeTemplate, rule: Rule) -> None:
 
 def _stragglers_allowed(committee: Committee, gather: Wait | None, redundancy: int | None) -> int | None:
     if gather == "all":
-        if redundancy:
-            raise ConfigError(
-                f"redundancy = {redundancy}: gather = 'all' waits for every member. Remedy: leave out one of the two"
-            )
         return 0
     if redundancy is None or redundancy == committee.f:
         return None
@@ -407,48 +346,6 @@ def _stragglers_allowed(committee: Committee, gather: Wait | None, redundancy: i
             f"redundancy = {redundancy}: a node must wait for at least one of {committee.n} members. Remedy: lower it"
         )
     return redundancy
-
-
-def _check_local_work(recipe: Recipe) -> None:
-    exchanged = [exchange.what for exchange in recipe.exchanges]
-    if recipe.local_steps > 1 and "gradient" in exchanged:
-        raise ConfigError(
-            f"local_steps = {recipe.local_steps}: {recipe.name} exchanges gradients, one a step. Remedy: leave it out, "
-            "or choose a recipe that exchanges models alone, as ce"
-        )
-    if recipe.momentum_placement == "update" and "gradient" not in exchanged:
-        raise ConfigError(
-            f"placement = 'update': {recipe.name} agrees on no direction for momentum. Remedy: leave it out, or choose "
-            "a recipe that exchanges gradients, as distributed-momentum"
-        )
-    if recipe.staleness and (exchanged != ["model"] or recipe.local_steps > 1 or recipe.preconditioned):
-        reason = f"takes {recipe.local_steps} gradients a step, each at the outcome of the last"
-        if exchanged != ["model"]:
-            reason = "exchanges more than one model a step"
-        elif recipe.preconditioned:
-            reason = "takes the gradient and the Hessian of a step at one model"
-        raise ConfigError(
-            f"staleness = 1: {recipe.name} {reason}. Remedy: leave it out, or choose a recipe of one gradient and one "
-            "exchange of models a step, as trimmed or monna with local_steps = 1"
-        )
-
-
-def _check_slices(recipe: Recipe) -> None:
-    if not 1 <= recipe.slices <= SLICES_MAX:
-        raise ConfigError(f"slices = {recipe.slices}: out of bounds. Remedy: choose from 1 to {SLICES_MAX}")
-    if recipe.slices > 1 and not recipe.exchanges_one_model:
-        raise ConfigError(
-            f"slices = {recipe.slices}: a step of {recipe.name} exchanges other vectors than the model. Remedy: leave "
-            "it out, or choose trimmed, monna, ce or dsgd"
-        )
-
-
-def _check_wire(recipe: Recipe) -> None:
-    if recipe.preconditioned and recipe.wire_dtype == "int8":
-        raise ConfigError(
-            f"wire = 'int8': {recipe.name} exchanges a model and its pre-conditioner, whose numbers differ too much in "
-            "size for common scales. Remedy: choose float16"
-        )
 
 
 def _check_theorem(
@@ -582,12 +479,12 @@ def require_own_local_steps(local_steps: int | None, recipe: Recipe) -> None:
         )
 
 
-def require_preconditioner(parameters: int | None, personal: str | None, clip_samples: float | None) -> None:
+def require_preconditioner(parameters: int | None, personal: str | None) -> None:
     """Check that nodes can agree on a pre-conditioner of their model.
 
     Args:
         parameters: of the model; None if unknown.
-        personal, clip_samples: as in `Task` and `Training`.
+        personal: as in `Task`.
 
     Raises:
         ConfigError: if not.
@@ -600,8 +497,3 @@ def require_preconditioner(parameters: int | None, personal: str | None, clip_sa
         )
     if personal is not None:
         raise ConfigError("personal: ipg exchanges the whole model. Remedy: leave it out, or choose trimmed")
-    if clip_samples is not None:
-        raise ConfigError(
-            "clip_samples, privacy: the Hessian that ipg exchanges would still show each sample. Remedy: leave them "
-            "out, or choose another recipe"
-        )

@@ -3,8 +3,33 @@
 from dataclasses import dataclass
 from typing import Literal
 
+from p2pnode.protocols.best_effort import BestEffortBroadcast
+from p2pnode.protocols.broadcast import Broadcast
+from p2pnode.protocols.direct_echo import DirectEchoBroadcast
+from p2pnode.protocols.header import BFLOAT16, FLOAT16, FLOAT32, INT8
+from p2pnode.protocols.reliable import ReliableBroadcast
+from p2pnode.protocols.shown import ShownBroadcast
+from p2pnode.protocols.signed_echo import SignedEchoBroadcast
+
 What = Literal["model", "parameters", "gradient"]
 Placement = Literal["worker", "update"]
+Wait = Literal["quorum", "all"]
+Wire = Literal["float32", "bfloat16", "float16", "int8"]
+Staleness = Literal[0, 1]
+
+WIRES: dict[str, int] = {"float32": FLOAT32, "bfloat16": BFLOAT16, "float16": FLOAT16, "int8": INT8}
+"""Dtype of proposed vectors → wire code."""
+
+BROADCASTS: dict[str, type[Broadcast]] = {
+    "plain": BestEffortBroadcast,
+    "shown": ShownBroadcast,
+    "signed-echo": SignedEchoBroadcast,
+    "direct-echo": DirectEchoBroadcast,
+    "reliable": ReliableBroadcast,
+}
+
+SLICES_MAX = 64
+"""Slices of a model at most."""
 
 
 @dataclass(frozen=True, slots=True)

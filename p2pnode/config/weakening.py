@@ -2,17 +2,21 @@
 
 from collections.abc import Iterator
 
-from p2pnode.config.class_shares import AGREED
 from p2pnode.config.data_schema import name_key
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.settings.declaration import Choices
+from p2pnode.config.settings.table import weakenings
 from p2pnode.findings import Finding
 
 
 def weakened(before: Genesis, after: Genesis, config: NodeConfig) -> list[Finding]:
     """A note for each way."""
-    found = (*_of_members(before, after, config.name), *_of_updates(before, after), *_of_data(before, after, config))
-    return [Finding(f"weaker.{code}", "note", text) for code, text in found]
+    members, data = (
+        [Finding(f"weaker.{code}", "note", text) for code, text in found]
+        for found in (_of_members(before, after, config.name), _of_data(before, after))
+    )
+    return [*members, *weakenings(_in_force(before, config), _in_force(after, config)), *data]
 
 
 def _of_members(before: Genesis, after: Genesis, me: str) -> Iterator[tuple[str, str]]:
@@ -24,32 +28,17 @@ def _of_members(before: Genesis, after: Genesis, me: str) -> Iterator[tuple[str,
     # An offer by invitation has placeholders for the invited sites, and whoever holds an invitation takes that place.
     if others := [name for name, key in new.items() if name != me and old.get(name, key) != key]:
         yield "keys", f"other keys than before may take the place of {', '.join(others)}"
-    if after.f < before.f:
-        yield "f", f"the network tolerates {after.f} Byzantine members, and no longer {before.f}"
 
 
-def _of_updates(before: Genesis, after: Genesis) -> Iterator[tuple[str, str]]:
-    if before.recipe.secure_aggregation and not after.recipe.secure_aggregation:
-        yield "masks", "updates are no longer masked, so every member can read them"
-    elif before.recipe.secure_aggregation and (t := after.outline.collusion) < (earlier := before.outline.collusion):
-        yield "collusion", f"{t + 1} members together can read an update, where it took {earlier + 1}"
-    old, new = before.training, after.training
-    if old.privacy is not None and new.privacy is None:
-        yield "noise", "updates no longer have noise"
-    for code, symbol, then, now in (("epsilon", "ε", old.privacy, new.privacy), ("delta", "δ", old.delta, new.delta)):
-        if then is not None and now is not None and now > then:
-            yield code, f"{symbol} rises from {then:g} to {now:g}"
-    if before.vectors == "tls" and after.vectors == "plain":
-        yield "encryption", "updates are no longer encrypted between the members"
+def _in_force(genesis: Genesis, config: NodeConfig) -> Choices:
+    """The settings as they apply at this site."""
+    scores = genesis.score_every if config.share_scores else 0
+    return genesis.choices | {"collusion": genesis.outline.collusion, "score_every": scores}
 
 
-def _of_data(before: Genesis, after: Genesis, config: NodeConfig) -> Iterator[tuple[str, str]]:
-    if config.share_scores and after.score_every and not before.score_every:
-        yield "scores", "this site now shares its scores of the common model"
+def _of_data(before: Genesis, after: Genesis) -> Iterator[tuple[str, str]]:
     if after.training.opens and not before.training.opens:
         yield "statistics", "this site now shares the mean and deviation of its columns"
-    if after.training.class_shares == AGREED != before.training.class_shares:
-        yield "labels", "this site now shares its number of samples of each class"
     old, new = before.training.data, after.training.data
     known = set(map(name_key, () if old is None else old.columns_read))
     if new is not None and (more := [repr(name) for name in new.columns_read if name_key(name) not in known]):

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.nn import functional
 from torch.utils.data import WeightedRandomSampler
 
-from p2pnode.config.class_shares import AGREED, FLOOR, IN_THE_SCRIPT
+from p2pnode.config.class_shares import AGREED, FLOOR, IN_A_SCRIPT, NOT_IN_A_LOOP
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
 from p2pnode.loop.ranks import Ranks
@@ -118,7 +118,9 @@ def require_active(genesis: Genesis) -> Balance | None:
         ConfigError: if the network balances, and the script does not.
     """
     if genesis.training.balance and active() is None:
-        raise ConfigError(f"balance: the network corrects for skewed labels, but {IN_THE_SCRIPT}")
+        raise ConfigError(
+            f"balance: the network corrects for skewed labels, but {NOT_IN_A_LOOP}. Remedy: {IN_A_SCRIPT}"
+        )
     return active()
 
 

@@ -66,7 +66,6 @@ class MiniBatches:
         self._balance, self.loss = None, task.loss
         """The loss in training."""
         if schedule.balance and task.may_balance:
-            schedule.require_balance()
             classes = require_classes(task.train)[indices]
             self._balance = Balance(classes, _shares(task, schedule), weights, schedule.balance_floor)
             weights, self.loss = self._balance.weights, self._balance.adjusted(task.loss)

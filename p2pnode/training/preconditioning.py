@@ -40,7 +40,7 @@ class PreconditionedTrainer(Trainer):
         """
         super().__init__(*arguments, **options)  # type: ignore[arg-type]
         d = len(self._model.vector)
-        require_preconditioner(d, self._task.personal, self._schedule.clip_samples)
+        require_preconditioner(d, self._task.personal)
         if self._copies:
             raise ConfigError("device: ipg computes Hessians on one device. Remedy: name a single one")
         self._adopted = self._preconditioner = self._model.vector.new_zeros(d * d + 1)  # K and s

@@ -24,7 +24,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
-from p2pnode.config.genesis import Training, require_constant_batches
+from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import ConfigError
 from p2pnode.training.accountant import Spending, epsilon, noise_multiplier
@@ -201,7 +201,6 @@ def require_private(task: Task, model: FlatModel, recipe: Recipe) -> None:
     Raises:
         ConfigError: naming what does.
     """
-    require_constant_batches(recipe)
     trained, tested = task.train.identities(), task.test.identities()
     embeddings = [each for each in model.module.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag)]
     for found, remedy in (

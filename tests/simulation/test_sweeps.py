@@ -4,7 +4,7 @@ import pytest
 
 import p2pnode.node.steps.meeting
 import p2pnode.testbed.simulation.network
-from p2pnode.config.recipe import BROADCASTS
+from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.simulation.network import SimulatedNetwork
 from p2pnode.testbed.simulation.schedules import SCHEDULES

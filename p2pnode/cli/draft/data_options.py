@@ -11,20 +11,14 @@ import typer
 from p2pnode.cli.console import print_status
 from p2pnode.cli.options import names
 from p2pnode.config.data_schema import DataSchema
-from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.config.settings import check
+from p2pnode.config.settings.declaration import Choices
 from p2pnode.errors import ConfigError
-from p2pnode.sitedata.schema_file import disclosure, load_schema
-from p2pnode.sitedata.tables import schedule
+from p2pnode.sitedata.schema_file import load_schema
 from p2pnode.sitedata.wording import counted, listed
-from p2pnode.training.registry import TaskDefaults
 
 if TYPE_CHECKING:
-    from p2pnode.cli.draft.genesis_options import Learning
     from p2pnode.node.runtime.task_setup import TaskSpec
-
-_UNEQUAL = 2
-"""Sites are unequal if one has more than so many times the rows of another."""
 
 Decimal = Annotated[
     Literal["point", "comma"] | None, typer.Option(help="Decimal mark of the tables; default: as each file shows.")
@@ -34,13 +28,6 @@ Encoding = Annotated[
 ]
 Compare = Annotated[
     bool | None, typer.Option(help="Each site also trains alone, to see whether joining helped; default: for tables.")
-]
-RecipeForData = Annotated[
-    str | None,
-    typer.Option(
-        help=f"Protocol and aggregation of a step: {', '.join(RECIPES)}. Default: trimmed; consensus for scripts, "
-        "tables, --standardize, --balance, --overlap and --keep-best."
-    ),
 ]
 
 
@@ -94,79 +81,43 @@ class DataPlan:
         class_counts: the training rows of each class in all tables.
     """
 
-    recipe: str
     schema: DataSchema | None = None
     sites: Sequence[dict[str, Any]] = field(default_factory=list)
     rows: Sequence[int] = ()
-    private: bool = False
     class_counts: Sequence[int] = ()
 
     @property
-    def defaults(self) -> TaskDefaults | None:
-        """Training settings for tables."""
-        if self.schema is None or self.schema.target is None:
-            return None
-        local_steps = RECIPES[self.recipe].local_steps if self.recipe in RECIPES else 1
-        return schedule.defaults(self.schema, local_steps, private=self.private)
-
-    @property
-    def clip(self) -> float | None:
-        """The default of --clip."""
-        return None if self.schema is None else schedule.clip(self.schema, private=self.private)
-
-    def average_samples(self, learning: "Learning", f: int, rule: str | None, *, masked: bool = False) -> float | None:
-        """The genesis' setting. Unequal tables get weights where that is exact and weakens no defence, else a note."""
-        if learning.average_samples is not None or not self.rows or max(self.rows) <= _UNEQUAL * min(self.rows):
-            return learning.average_samples or None
-        average = round(sum(self.rows) / len(self.rows))
-        sizes = f"the sites train on {min(self.rows):,} to {max(self.rows):,} rows"
-        weighable = self.recipe == "consensus" and not self.private
-        if weighable and not f and rule is None:
-            how = "as in a pooled analysis, and states their number to its peers"
-            if masked:
-                how = "but only up to the common bound on an update's length"
-            print_status(
-                "[yellow]note[/]",
-                f"{sizes}, so each counts by its rows, {how}. With --average-samples 0 all count alike",
-            )
-            return float(average)
-        remedy = "adjust them to a site's patients by `p2pnode predict --calibrate TABLE`"
-        if weighable:
-            limit = ", up to a third of the weight for any f sites" if f else ""
-            limit = ", but none more than the median site" if f and masked else limit
-            remedy = f"--average-samples {average} counts sites by their rows{limit}. Or {remedy}"
-        print_status(
-            "[yellow]note[/]", f"{sizes}, but count alike, so predictions lean towards small sites. Remedy: {remedy}"
-        )
-        return None
+    def is_of_tables(self) -> bool:
+        return self.schema is not None and self.schema.target is not None
 
 
-def plan_data(data: Data, learning: "Learning", recipe: str | None, spec: "TaskSpec | None") -> DataPlan:
-    """Find the schema, check all tables against it, and tell the owner.
+def given_schema(data: Data) -> DataSchema | None:
+    """The content of `--schema`.
 
     Raises:
-        ConfigError: if options contradict each other, or a table does not fit.
+        ConfigError: if the file is wrong, or another option contradicts it.
     """
-    schema = None if data.schema is None else load_schema(data.schema)
-    if schema is not None:
-        _refuse(data, ("target", "columns", "ignore", "categories", "classes", "group"), "--schema decides this")
-    if data.table or (schema is not None and schema.target is not None):
-        plan = _plan_tables(data, learning, recipe or "consensus", schema)
-    else:
-        of_tables = "target", "ignore", "categories", "model", "decimal", "encoding", "group", "test_table"
-        _refuse(data, of_tables, "there is no --table")
-        if spec is None:
-            _refuse(data, ("schema", "columns", "classes", "standardize"), "it is for tables and your own --task")
-        schema = _own_schema(data, schema or (spec.schema if spec and learning.privacy is None else None))
-        scores = learning.keep_best or learning.stop_after or learning.score_every
-        agrees = learning.balance or scores or (schema is not None and schema.statistics == "agreed")
-        plan = DataPlan(recipe or ("consensus" if agrees else "trimmed"), schema)
-    if plan.schema is not None and (plan.schema.columns or plan.schema.classes or plan.schema.statistics):
-        print_status("[bold]shared[/]", disclosure(plan.schema))
-    return plan
+    if data.schema is None:
+        return None
+    schema = load_schema(data.schema)
+    _refuse(data, ("target", "columns", "ignore", "categories", "classes", "group"), "--schema decides this")
+    return schema
 
 
-def _refuse(options: "Data | Learning", unwanted: Sequence[str], reason: str) -> None:
+def plan_own_data(data: Data, chosen: Choices, schema: DataSchema | None, spec: "TaskSpec | None") -> DataPlan:
+    """The plan of a task or a script.
+
+    Raises:
+        ConfigError: if an option is only for tables, or only for the user's own code.
+    """
+    of_tables = "target", "ignore", "categories", "model", "decimal", "encoding", "group", "test_table"
+    _refuse(data, of_tables, "there is no --table")
+    if spec is None:
+        _refuse(data, ("schema", "columns", "classes", "standardize"), "it is for tables and your own --task")
+    return DataPlan(_own_schema(data, schema or (spec.schema if spec and chosen.privacy is None else None)))
+
+
+def _refuse(options: Data, unwanted: Sequence[str], reason: str) -> None:
     for option in fields(options):
         if option.name in unwanted and getattr(options, option.name) not in (option.default, []):
             raise ConfigError(f"--{option.name.replace('_', '-')}: {reason}. Remedy: leave it out")
@@ -246,12 +197,16 @@ def _files(data: Data) -> list[tuple[Path, Path | None]]:
     return [(table, tests[i] if tests else None) for i, table in enumerate(tables)]
 
 
-def _plan_tables(data: Data, learning: "Learning", recipe: str, schema: DataSchema | None) -> DataPlan:
-    _refuse(learning, ("task", "data_dir", "alpha", "start"), "the tables are the task, and each is one site's data")
+def plan_tables(data: Data, chosen: Choices, schema: DataSchema | None) -> DataPlan:
+    """Find the schema, check all tables against it, and tell the owner.
+
+    Raises:
+        ConfigError: if options contradict each other, or a table does not fit.
+    """
     _refuse(data, ("classes",), "the target of a table has the classes")
     if schema is not None and schema.target is None:
         raise ConfigError(f"{data.schema}: no [target]. Remedy: write the schema of tables with `p2pnode schema`")
-    if learning.privacy is not None and (schema is None or (schema.quantities and schema.statistics != "schema")):
+    if chosen.privacy is not None and (schema is None or (schema.quantities and schema.statistics != "schema")):
         raise ConfigError(
             "--privacy: inferred categories and statistics would reveal single rows. Remedy: write a file for --schema "
             'with `p2pnode schema`, and put in statistics = "schema" and public categories, centres and scales'
@@ -263,7 +218,7 @@ def _plan_tables(data: Data, learning: "Learning", recipe: str, schema: DataSche
     values = schema.model_dump()
     if schema.statistics is None and schema.quantities:
         values["statistics"] = "agreed"
-        if reports and recipe in RECIPES and not RECIPES[recipe].consensus:
+        if reports and not chosen.rounds:
             _fix_statistics(values, schema, reports)
     sites = [
         {
@@ -275,7 +230,7 @@ def _plan_tables(data: Data, learning: "Learning", recipe: str, schema: DataSche
         for path, test in _files(data)
     ]
     checked = check(DataSchema, values, data.schema or "settings")
-    return DataPlan(recipe, checked, sites, sizes, private=learning.privacy is not None, class_counts=class_counts)
+    return DataPlan(checked, sites, sizes, class_counts)
 
 
 def _fix_statistics(values: dict[str, Any], schema: DataSchema, reports: Sequence[bytes]) -> None:

@@ -3,22 +3,18 @@
 import math
 import shlex
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import typer
-from typer.core import TyperCommand
 
+from p2pnode.cli.command import Command
 from p2pnode.cli.console import print_status
-from p2pnode.cli.draft.data_options import Data, DataPlan, plan_data
-from p2pnode.cli.draft.genesis_options import Exchange, Learning, task_spec_from_options
-from p2pnode.config.recipe_templates import RECIPES
-from p2pnode.config.settings import require_known
+from p2pnode.config.settings.declaration import Choices
 from p2pnode.errors import ConfigError
 from p2pnode.loop import environment
 from p2pnode.loop.description import Description, describe
-from p2pnode.loop.fitness import require_fit
 from p2pnode.loop.wishes import Wishes
 from p2pnode.monitoring.activity import reminding
 from p2pnode.training.registry import TaskDefaults
@@ -26,18 +22,27 @@ from p2pnode.training.registry import TaskDefaults
 if TYPE_CHECKING:
     from p2pnode.node.runtime.task_setup import TaskSpec
 
-RECIPE = "consensus"
-"""The default for scripts."""
-
 ROUNDS = 50
 """Of a script that does not tell its length."""
 
 _KEY = "p2pnode.script"
 
-_OF_THE_SCRIPT = ("task", "data_dir", "local_batch", "momentum", "lr", "lr_decay_every", "start")
+
+@dataclass(frozen=True)
+class Trial:
+    """How a testnet or a forecast runs a script, which then splits its data.
+
+    Args:
+        timed: optimizer steps to measure.
+        colocated: whether the nodes share the cores of this machine.
+    """
+
+    nodes: int
+    timed: int = 0
+    colocated: bool = True
 
 
-class TakesScript(TyperCommand):
+class TakesScript(Command):
     """A command that takes all words after `--` for a script; see `script_of`.
 
     The words remain its own arguments if it lacks these, or if they are further join cards.
@@ -65,63 +70,26 @@ def script_of(context: typer.Context) -> tuple[str, ...]:
     return tuple(context.meta.get(_KEY, ()))
 
 
-def task_and_data(
-    script: Sequence[str], recipe: str | None, exchange: Exchange, learning: Learning, data: Data
-) -> tuple["TaskSpec | None", DataPlan]:
-    """What a new network trains: the script after `--`, a task, or tables."""
-    if script:
-        recipe = recipe or RECIPE
-        refuse_with_script({"table": data.table})
-    spec = spec_of(script, recipe, exchange, learning)
-    return spec, plan_data(data, learning, recipe or exchange.needed_recipe, spec)
-
-
-def spec_of(
-    command: Sequence[str], recipe: str | None, exchange: Exchange, learning: Learning, nodes: int | None = None
-) -> "TaskSpec | None":
-    """The description of the script, if there is one, or else of the task that the options name."""
-    if not command:
-        return task_spec_from_options(learning)
-    return script_spec(command, recipe or RECIPE, exchange, learning, nodes)[0]
-
-
-def script_spec(
-    command: Sequence[str],
-    recipe: str,
-    exchange: Exchange,
-    learning: Learning,
-    nodes: int | None = None,
-    timed: int = 0,
-    *,
-    colocated: bool = True,
-) -> tuple["TaskSpec", Description]:
+def script_spec(command: Sequence[str], chosen: Choices, trial: Trial | None) -> tuple["TaskSpec", Description]:
     """Run a script until it attaches, and describe it as a task.
 
-    Args:
-        nodes: of a testnet, in which the script splits its data; None for real sites.
-        timed: optimizer steps to measure.
-        colocated: whether those nodes share the cores of this machine.
-
     Raises:
-        ConfigError: if an option is the script's own business, or the script fails or does not attach.
+        ConfigError: if the script fails or does not attach.
     """
-    require_fit(require_known("recipe", recipe, RECIPES), asdict(learning) | asdict(exchange))
-    unused = _OF_THE_SCRIPT if nodes else (*_OF_THE_SCRIPT, "alpha")
-    refuse_with_script({name: getattr(learning, name) != getattr(Learning, name) for name in unused})
-    variables = environment.of_shard(0, nodes, learning.seed, learning.alpha) if nodes else {}
-    if nodes and colocated:
-        variables |= environment.of_shared_machine(nodes)
+    variables = {} if trial is None else environment.of_shard(0, trial.nodes, chosen.seed, chosen.alpha)
+    if trial is not None and trial.colocated:
+        variables |= environment.of_shared_machine(trial.nodes)
     print_status("[bold]starting[/]", f"{shlex.join(command)}, once, to find its model")
     with reminding(lambda seconds: print_status("[bold]starting[/]", f"for {seconds} s")):
-        found, start = describe(command, variables, timed)
-    if learning.alpha is not None and not found.sharded:
+        found, start = describe(command, variables, 0 if trial is None else trial.timed)
+    if chosen.alpha is not None and not found.sharded:
         print_status(
             "[yellow]note[/]",
             f"--alpha has no effect unless the script reads {environment.ALPHA}: it did not call p2pnode.shard(labels)",
         )
-    local_steps = max(1, exchange.local_steps or RECIPES[recipe].local_steps)
+    local_steps = max(1, chosen.gradients)
     rounds = ROUNDS if found.steps is None else math.ceil(found.steps / local_steps)
-    if learning.steps is None:
+    if chosen.steps is None:
         print_status("[bold]rounds[/]", f"{rounds}, of {local_steps} optimizer steps; see --steps and --local-steps")
     if found.thawed:
         print_status(
@@ -129,8 +97,8 @@ def script_spec(
             f"the members also exchange {found.thawed:,} frozen parameters, so that the script can unfreeze them. If "
             "it never does, give attach unfreeze=False",
         )
-    wished = Wishes(**found.wishes).settings(learning.steps or rounds, local_steps, learning.score_every)
-    scoring = wished if RECIPES[recipe].consensus else {}
+    wished = Wishes(**found.wishes).settings(chosen.steps or rounds, local_steps, chosen.score_every)
+    scoring = wished if chosen.rounds else {}
     if scoring:
         stops = ", and stops when its scores no longer improve" if "stop_after" in scoring else ""
         print_status("[yellow]note[/]", f"as the script asks, the network keeps its best model{stops}")

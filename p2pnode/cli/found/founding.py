@@ -17,11 +17,12 @@ from p2pnode.cli.agreement import print_joined
 from p2pnode.cli.console import people, print_status
 from p2pnode.cli.draft import scripts
 from p2pnode.cli.draft.data_options import DataPlan, Decimal, Encoding
-from p2pnode.cli.draft.genesis_options import Learning, data_folder
+from p2pnode.cli.draft.drafting import data_folder
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.home import Home
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.relay_url import RelayUrl
+from p2pnode.config.settings.declaration import Choices
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.findings import Finding
 from p2pnode.loop import environment
@@ -73,12 +74,12 @@ class Site:
         return {key: value for key, value in given.items() if value is not None}
 
     @classmethod
-    def of_founder(cls, draft: Genesis, learning: Learning, spec: "TaskSpec | None", plan: DataPlan) -> "Site":
+    def of_founder(cls, draft: Genesis, chosen: Choices, spec: "TaskSpec | None", plan: DataPlan) -> "Site":
         if len(plan.sites) > 1:
             raise ConfigError("--table: give only this site's. Each other site checks its own when it joins")
         site = cls(**(plan.sites[0] if plan.sites else {}))
         source = None if spec is None else spec.source
-        return replace(site, task=source, data_dir=learning.data_dir, rule=own_rule_file(draft.recipe.rule))
+        return replace(site, task=source, data_dir=chosen.data_dir, rule=own_rule_file(draft.recipe.rule))
 
 
 def load_rule(applicant: Applicant, site: Site) -> None:
@@ -156,12 +157,12 @@ def check_own(applicant: Applicant, draft: Genesis, config: NodeConfig, script: 
         check_site(applicant, draft, config, script)
 
 
-def repeats(earlier: Genesis, draft: Genesis, learning: Learning) -> bool:
+def repeats(earlier: Genesis, draft: Genesis, chosen: Choices) -> bool:
     """Whether the terms are the same, but for initial weights that a script has drawn anew."""
-    return all(one.startswith("training.model.start:") and learning.start is None for one in changes(earlier, draft))
+    return all(one.startswith("training.model.start:") and chosen.start is None for one in changes(earlier, draft))
 
 
-def stage_terms(applicant: Applicant, draft: Genesis, spec: "TaskSpec | None", learning: Learning) -> Terms:
+def stage_terms(applicant: Applicant, draft: Genesis, spec: "TaskSpec | None", chosen: Choices) -> Terms:
     """Put the founder's offer into its home.
 
     A script may draw other initial weights in each run. If nothing else differs, those that a site has accepted stay.
@@ -174,7 +175,7 @@ def stage_terms(applicant: Applicant, draft: Genesis, spec: "TaskSpec | None", l
         )
     if offer.start.exists() and any(one.accepted == memory.terms for one in memory.seats):
         earlier = _staged(offer, Genesis.load(offer.genesis))
-        if earlier.digest == memory.terms and changes(earlier.draft, draft) and repeats(earlier.draft, draft, learning):
+        if earlier.digest == memory.terms and changes(earlier.draft, draft) and repeats(earlier.draft, draft, chosen):
             print_status("[yellow]note[/]", "the initial weights stay those that sites have accepted")
             return replace(earlier, draft=draft.model_copy(update={"training": earlier.draft.training}))
     applicant.stage(draft)

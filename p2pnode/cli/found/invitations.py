@@ -14,10 +14,11 @@ import typer
 
 from p2pnode.cli import options
 from p2pnode.cli.agreement import Row, note_f, print_offer
+from p2pnode.cli.command import flatten_options
 from p2pnode.cli.console import answer, print_findings, print_status
 from p2pnode.cli.draft import scripts
-from p2pnode.cli.draft.data_options import Data, RecipeForData
-from p2pnode.cli.draft.genesis_options import Exchange, Learning, flatten_options, genesis_values
+from p2pnode.cli.draft.data_options import Data
+from p2pnode.cli.draft.drafting import draft_network
 from p2pnode.cli.found import founding
 from p2pnode.cli.found.consent import Consent
 from p2pnode.cli.found.founding import Site
@@ -28,6 +29,7 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.passphrase import passphrase_prompt
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings import check
+from p2pnode.config.settings.declaration import Choices
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.json_text import dump_json
 from p2pnode.node.admission import admit
@@ -85,10 +87,8 @@ def invite(
     node: Node,
     expires: Annotated[float, typer.Option(min=0, max=24 * 366, help="Hours for which an invitation is valid.")] = 168,
     renew: Annotated[list[str] | None, typer.Option(help="Revoke this site's invitation, and make a new one.")] = None,
-    f: Annotated[int, typer.Option("--f", min=0, help="Nodes that may be Byzantine or offline.")] = 0,
-    recipe: RecipeForData = None,
-    exchange: Exchange,
-    learning: Learning,
+    f: options.F = 0,
+    chosen: Choices,
     data: Data,
     as_json: Annotated[
         bool, typer.Option("--json", help="Print the invitations as a line of JSON, then the result.")
@@ -119,21 +119,21 @@ def invite(
     if unknown := set(renewed) - set(sites):
         raise ConfigError(f"--renew {min(unknown)}: no such --site. Remedy: choose one of {', '.join(sites)}")
     card = applicant.card(node.address, options.relay_urls(node.relay))
-    spec, plan = scripts.task_and_data(script, recipe, exchange, learning, data)
-    values = genesis_values(f, plan.recipe, exchange, learning, spec, plan)
+    drafted = draft_network(chosen, f, data, script)
+    spec, plan, values = drafted.spec, drafted.plan, drafted.values
     own_relay = _own_relay(card, applicant)
-    relays = () if learning.vectors == "plain" else card.relays or (own_relay,)
+    relays = () if chosen.vectors == "plain" else card.relays or (own_relay,)
     members = [card.model_dump(), *(_placeholder(one, relays) for one in sites)]
     draft = genesis_of(values, sorted(members, key=lambda member: member["name"]))
-    settings = founding.settings_for(draft, Site.of_founder(draft, learning, spec, plan), place, script) | node.settings
+    settings = founding.settings_for(draft, Site.of_founder(draft, chosen, spec, plan), place, script) | node.settings
     config = applicant.config(settings)
 
     def final_settings(genesis: Genesis) -> dict[str, Any]:
         return settings | ({"relay": True} if any(own_relay in one.relays for one in genesis.members) else {})
 
     with applicant.held():
-        notes = admit(place, config, _founded(applicant, draft, learning, renewed) or draft)
-        terms = founding.stage_terms(applicant, draft, spec, learning)
+        notes = admit(place, config, _founded(applicant, draft, chosen, renewed) or draft)
+        terms = founding.stage_terms(applicant, draft, spec, chosen)
         founding.check_own(applicant, terms.draft, config, script, plan)
         node.enrol(applicant, card, settings)
         print_offer(terms.draft, config, [("terms", terms.short_digest)])
@@ -222,12 +222,12 @@ def join(
     founding.report(applicant, genesis, script, notes, as_json=as_json)
 
 
-def _founded(applicant: Applicant, draft: Genesis, learning: Learning, renewed: Sequence[str]) -> Genesis | None:
+def _founded(applicant: Applicant, draft: Genesis, chosen: Choices, renewed: Sequence[str]) -> Genesis | None:
     """The network that this very command has made before."""
     if renewed or (values := applicant.memory().final) is None:
         return None
     final = check(Genesis, values, "the roll")
-    return final if founding.repeats(final, draft, learning) else None
+    return final if founding.repeats(final, draft, chosen) else None
 
 
 def _own_relay(card: Member, applicant: Applicant) -> str:

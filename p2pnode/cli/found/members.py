@@ -29,6 +29,7 @@ from p2pnode.config.home import Home, load_genesis
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.passphrase import passphrase_prompt
 from p2pnode.config.settings import check
+from p2pnode.config.settings.table import OPTIONS
 from p2pnode.errors import ConfigError
 from p2pnode.node.admission import admit
 from p2pnode.storage import proposals as files
@@ -118,7 +119,7 @@ def propose(
     local_batch: Annotated[int | None, typer.Option(help="Samples per step and node.")] = None,
     momentum: Annotated[float | None, typer.Option(help="β in m ← βm + (1−β)g.")] = None,
     lr: Annotated[float | None, typer.Option(help="Learning rate, before its decay.")] = None,
-    lr_decay_every: options.LrDecayEvery = None,
+    lr_decay_every: Annotated[int | None, typer.Option(help=OPTIONS["lr_decay_every"].setting.help)] = None,
     as_json: options.AsJson = False,
 ) -> None:
     """Propose a change to the other members, and approve it. It takes effect once enough of them approve it, too.

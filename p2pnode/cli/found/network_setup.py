@@ -9,22 +9,18 @@ import typer
 
 from p2pnode.cli import options
 from p2pnode.cli.agreement import note_f, note_loopback, print_genesis
+from p2pnode.cli.command import flatten_options
 from p2pnode.cli.console import answer, print_result, print_status
 from p2pnode.cli.draft import scripts
-from p2pnode.cli.draft.data_options import Compare, Data, Decimal, Encoding, RecipeForData
-from p2pnode.cli.draft.genesis_options import (
-    Exchange,
-    Learning,
-    data_folder,
-    flatten_options,
-    genesis_values,
-)
+from p2pnode.cli.draft.data_options import Compare, Data, Decimal, Encoding
+from p2pnode.cli.draft.drafting import data_folder, draft_network
 from p2pnode.cli.found.founding import Site
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import START, Home, NetworkFolder, load_genesis
 from p2pnode.config.keys import NodeKey
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.passphrase import passphrase_prompt
+from p2pnode.config.settings.declaration import Choices
 from p2pnode.errors import ConfigError
 from p2pnode.node.membership.network_creation import (
     MemberSpec,
@@ -102,10 +98,8 @@ def new(
     context: typer.Context,
     cards: Annotated[list[Path], typer.Argument(help="Join cards from `keygen`.")],
     out: Annotated[Path, typer.Option(help="File to write.")] = Path("genesis.json"),
-    f: Annotated[int, typer.Option("--f", min=0, help="Nodes that may be Byzantine or offline.")] = 0,
-    recipe: RecipeForData = None,
-    exchange: Exchange,
-    learning: Learning,
+    f: options.F = 0,
+    chosen: Choices,
     data: Data,
     as_json: options.AsJson = False,
 ) -> None:
@@ -124,13 +118,11 @@ def new(
     """
     if out.exists():
         raise ConfigError(f"{out} exists. Remedy: choose another file; a genesis is never overwritten")
-    script = scripts.script_of(context)
-    spec, plan = scripts.task_and_data(script, recipe, exchange, learning, data)
-    values = genesis_values(f, plan.recipe, exchange, learning, spec, plan)
-    genesis = genesis_from_cards(cards, values)
+    drafted = draft_network(chosen, f, data, scripts.script_of(context))
+    genesis = genesis_from_cards(cards, drafted.values)
     try:
-        if spec is not None:
-            out.with_name(START).write_bytes(spec.start)
+        if drafted.spec is not None:
+            out.with_name(START).write_bytes(drafted.spec.start)
         genesis.save(out)
     except OSError as error:
         raise ConfigError(f"{out}: {error.strerror}. Remedy: choose another file") from error
@@ -189,10 +181,8 @@ def init(
     address: Annotated[
         list[str], typer.Option(help="NAME=HOST:PORT of a member; repeat for each. An IPv6 address needs brackets.")
     ],
-    f: Annotated[int, typer.Option("--f", min=0, help="Nodes that may be Byzantine or offline.")] = 0,
-    recipe: RecipeForData = None,
-    exchange: Exchange,
-    learning: Learning,
+    f: options.F = 0,
+    chosen: Choices,
     data: Data,
     compare: Compare = None,
     as_json: options.AsJson = False,
@@ -210,15 +200,15 @@ def init(
     if genesis_file.exists():
         raise ConfigError(f"{out} already has a genesis. Remedy: choose another folder")
     script = scripts.script_of(context)
-    spec, plan = scripts.task_and_data(script, recipe, exchange, learning, data)
-    values = genesis_values(f, plan.recipe, exchange, learning, spec, plan)
+    drafted = draft_network(chosen, f, data, script)
+    spec, plan, values = drafted.spec, drafted.plan, drafted.values
     source, weights = (None, None) if spec is None else (spec.source, spec.start)
-    settings = {"data_dir": data_folder(learning.task, learning.data_dir), "task": source, "compare": compare}
+    settings = {"data_dir": data_folder(chosen.task, chosen.data_dir), "task": source, "compare": compare}
     if len(plan.sites) > len(address):
         raise ConfigError(f"--table: {len(plan.sites)} files for {len(address)} members. Remedy: give at most one each")
     members = [_member_spec(text, settings | (site or {})) for text, site in zip_longest(address, plan.sites)]
     genesis = create_network(out, members, values, weights)
-    for member in members if plan.defaults else ():
+    for member in members if plan.is_of_tables else ():
         table = member.settings.get("table")
         has = f"has a copy of {table}" if table else 'needs table = "FILE" in its node.toml'
         print_status("[bold]home[/]", f"{out / member.name} {has}")

@@ -6,16 +6,17 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
 from p2pnode.cli import options
 from p2pnode.cli.agreement import labelled, note_f, print_offer
+from p2pnode.cli.command import flatten_options
 from p2pnode.cli.console import print_findings, print_status
 from p2pnode.cli.draft import inheritance, scripts
-from p2pnode.cli.draft.data_options import Data, DataPlan, RecipeForData
-from p2pnode.cli.draft.genesis_options import Exchange, Learning, flatten_options, genesis_values
+from p2pnode.cli.draft.data_options import Data
+from p2pnode.cli.draft.drafting import draft_network
 from p2pnode.cli.found import founding
 from p2pnode.cli.found.consent import Consent
 from p2pnode.cli.found.founding import Site
@@ -24,6 +25,8 @@ from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.home import Home, load_genesis, load_member
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.passphrase import passphrase_prompt
+from p2pnode.config.settings.declaration import Choices
+from p2pnode.config.settings.table import OPTIONS, SCHEDULE, inherited
 from p2pnode.errors import ConfigError
 from p2pnode.node.admission import admit
 from p2pnode.node.membership.founding.homes import Applicant
@@ -32,9 +35,6 @@ from p2pnode.node.membership.network_creation import genesis_of
 from p2pnode.sitedata.schema_file import schema_text
 from p2pnode.storage.runs import Runs
 from p2pnode.training import registry
-
-if TYPE_CHECKING:
-    from p2pnode.node.runtime.task_setup import TaskSpec
 
 commands = typer.Typer(help="Begin the next experiment among the same members.", no_args_is_help=True)
 
@@ -47,9 +47,7 @@ def propose(
     home: options.HomeFolder,
     fresh: Annotated[bool, typer.Option("--fresh", help="Give options that you leave out their defaults.")] = False,
     f: NewF = None,
-    recipe: RecipeForData = None,
-    exchange: Exchange,
-    learning: Learning,
+    chosen: Choices,
     data: Data,
     passphrase_file: options.PassphraseFile = None,
     as_json: options.AsJson = False,
@@ -70,27 +68,25 @@ def propose(
     """
     applicant, present, config = _open(Home(home), passphrase_file)
     script = scripts.script_of(context)
-    given = {name for name in context.params if getattr(context.get_parameter_source(name), "name", "") != "DEFAULT"}
-    dropped = inheritance.dropped_of(context, given)
+    given, dropped = inheritance.given_of(context), inheritance.dropped_of(context)
     same_task = not (fresh or script or given & {"task", "target", "schema"})
-    recipe = recipe or (None if fresh else present.recipe.name)
     if not fresh:
-        same_recipe = recipe == present.recipe.name
-        exchange, learning = inheritance.inherit(present, exchange, learning, given, dropped, same_recipe=same_recipe)
+        chosen |= inherited(present.choices, chosen | {"given": given}, dropped)
     with applicant.held(), TemporaryDirectory(dir=applicant.home.founding) as folder:
         if same_task:
-            learning, data = _present_task(applicant.home, present, config, learning, data, Path(folder), dropped)
-        spec, plan = _task_and_data(applicant.home, config, script, recipe, exchange, learning, data)
-        values = genesis_values(present.f if f is None else f, plan.recipe, exchange, learning, spec, plan)
-        if same_task and recipe == present.recipe.name and "model" not in given:
+            chosen, data = _present_task(applicant.home, present, config, chosen, data, Path(folder), dropped)
+        chosen, data = _with_own_data(applicant.home, config, script, chosen, data)
+        drafted = draft_network(chosen, present.f if f is None else f, data, script)
+        spec, plan, values = drafted.spec, drafted.plan, drafted.values
+        if same_task and drafted.recipe == present.recipe.name and "model" not in given:
             values["training"] |= {key: one for key, one in _schedule(present).items() if key not in given | dropped}
         draft = genesis_of(values, [member.model_dump() for member in present.members])
         inheritance.require_dropped(present, draft, dropped)
-        site = Site.of_founder(draft, learning, spec, plan)
+        site = Site.of_founder(draft, chosen, spec, plan)
         settings = founding.settings_for(draft, site, applicant.home, script)
         notes = admit(applicant.home, applicant.config(settings), draft)
         inheritance.note_shares(present, draft, given, script=bool(script))
-        terms = founding.stage_terms(applicant, draft, spec, learning)
+        terms = founding.stage_terms(applicant, draft, spec, chosen)
         card = next(member for member in present.members if member.name == config.name)
         memory = applicant.memory().proposing(terms, [member for member in present.members if member != card])
         if memory.final is None:
@@ -171,12 +167,12 @@ def _open(home: Home, passphrase_file: Path | None) -> tuple[Applicant, Genesis,
 def _schedule(genesis: Genesis) -> dict[str, Any]:
     training = genesis.training
     lr = training.lr * (1 - training.momentum) if training.lr_is_step_size else training.lr
-    return {key: getattr(training, key) for key in inheritance.SCHEDULE} | {"lr": lr}
+    return {key: getattr(training, key) for key in SCHEDULE} | {"lr": lr}
 
 
 def _present_task(
-    home: Home, genesis: Genesis, config: NodeConfig, learning: Learning, data: Data, folder: Path, dropped: set[str]
-) -> tuple[Learning, Data]:
+    home: Home, genesis: Genesis, config: NodeConfig, chosen: Choices, data: Data, folder: Path, dropped: set[str]
+) -> tuple[Choices, Data]:
     """The options that name the present task and schema. The schema's file goes into `folder`."""
     training = genesis.training
     if training.data is not None and not (data.columns or data.classes):
@@ -186,36 +182,32 @@ def _present_task(
             schema = schema.model_copy(update={"statistics": None})
         (folder / "schema.toml").write_text(schema_text(schema), encoding="utf-8")
     if training.data is not None and training.data.target is not None:
-        return learning, data
+        return chosen, data
     if config.task is None and training.task not in registry.known():
         raise ConfigError(
             f"the code of {training.task} is not known here. Remedy: end the command with `-- python SCRIPT`, or give "
             "--task FILE.py:NAME"
         )
-    learning = replace(learning, task=config.task or training.task)
-    if learning.start is None and config.task is None and training.model is not None:
-        learning = replace(learning, start=home.start)
-    return learning, data
+    chosen |= {"task": config.task or training.task}
+    if chosen.start is None and config.task is None and training.model is not None:
+        chosen |= {"start": home.start}
+    return chosen, data
 
 
-def _task_and_data(
-    home: Home,
-    config: NodeConfig,
-    script: tuple[str, ...],
-    recipe: str | None,
-    exchange: Exchange,
-    learning: Learning,
-    data: Data,
-) -> tuple["TaskSpec | None", DataPlan]:
-    """As for a new network, with the data that the home knows."""
-    of_tables = data.target is not None or (data.schema is not None and not script and learning.task == Learning.task)
+def _with_own_data(
+    home: Home, config: NodeConfig, script: tuple[str, ...], chosen: Choices, data: Data
+) -> tuple[Choices, Data]:
+    """The options, with the data that the home knows."""
+    of_tables = data.target is not None or (
+        data.schema is not None and not script and not OPTIONS["task"].in_use(chosen)
+    )
     if of_tables and not data.table and config.table is not None:
         table, test = (file and [home.path / Path(file).expanduser()] for file in (config.table, config.test_table))
         data = replace(data, table=table or None, test_table=test or None)
         data = replace(data, decimal=data.decimal or config.decimal, encoding=data.encoding or config.encoding)
-    elif not (of_tables or script) and learning.data_dir is None and config.data_dir is not None:
-        learning = replace(learning, data_dir=Path(config.data_dir))
-    return scripts.task_and_data(script, recipe, exchange, learning, data)
+    elif not (of_tables or script) and chosen.data_dir is None and config.data_dir is not None:
+        chosen |= {"data_dir": Path(config.data_dir)}
+    return chosen, data
 
 
 def _require_new(home: Home, present: Genesis, draft: Genesis) -> None:

@@ -9,6 +9,8 @@ import typer
 from p2pnode.cli.console import answer, people, print_result, print_status
 from p2pnode.cli.inspect.runs import EndStep, RunNumber
 from p2pnode.cli.options import AsJson, DataDir, one_of
+from p2pnode.cli.study.simulation import SIMULATED
+from p2pnode.config.settings.table import choose
 from p2pnode.errors import EXIT_FAILED, EXIT_INTERRUPTED
 from p2pnode.json_text import dump_json
 
@@ -51,6 +53,9 @@ def experiment(
 
     overrides = {"data_dir": None if data_dir is None else str(data_dir), "device": device}
     planned = grid.read(file, {key: value for key, value in overrides.items() if value is not None})
+    if engine != "testnet":
+        for trial in planned.trials:
+            SIMULATED.require(choose(**trial.options))
     folder = out or Path("runs") / (f"{planned.name}-testnet" if engine == "testnet" else planned.name)
     with Store(folder) as store:
         _run_trials(planned, store, engine, workers, quiet=as_json)

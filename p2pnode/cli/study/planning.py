@@ -1,6 +1,5 @@
 """Commands to prepare a network: `plan`, `list`."""
 
-from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -8,11 +7,12 @@ import typer
 
 from p2pnode import compat
 from p2pnode.cli import options, tables
+from p2pnode.cli.command import Only, flatten_options
 from p2pnode.cli.console import print_result, print_status
-from p2pnode.cli.draft import balance_options, scripts
-from p2pnode.cli.draft.data_options import RecipeForData
-from p2pnode.cli.draft.genesis_options import Exchange, Learning, data_folder, genesis_values, task_spec_from_options
+from p2pnode.cli.draft import scripts
+from p2pnode.cli.draft.drafting import data_folder, draft_network
 from p2pnode.config.genesis import Genesis
+from p2pnode.config.settings.declaration import Choices
 from p2pnode.errors import ConfigError
 
 LISTS = ("rules", "attacks", "recipes", "tasks")
@@ -24,33 +24,13 @@ commands = typer.Typer()
 
 
 @commands.command(cls=scripts.TakesScript)
+@flatten_options
 def plan(
+    *,
     context: typer.Context,
     nodes: Annotated[int, typer.Option(min=1, help="Number of nodes.")] = 7,
     byzantine: Annotated[int, typer.Option(min=0, help="f, the nodes that may be Byzantine or offline.")] = 1,
-    recipe: RecipeForData = None,
-    rule: options.Rule = None,
-    broadcast: options.Broadcast = None,
-    sub_rounds: options.SubRounds = None,
-    local_steps: options.LocalSteps = None,
-    wire: options.Wire = None,
-    staleness: options.Staleness = None,
-    slices: options.Slices = None,
-    circle: options.Circle = None,
-    codec: options.Codec = None,
-    outer_momentum: options.OuterMomentum = None,
-    overlap: options.Overlap = False,
-    secure_aggregation: options.SecureAggregation = False,
-    collusion: options.Collusion = None,
-    task: options.Task = "digits",
-    data_dir: options.DataDir = None,
-    steps: options.Steps = None,
-    local_batch: options.LocalBatch = None,
-    momentum: options.Momentum = None,
-    privacy: options.Privacy = None,
-    delta: options.Delta = None,
-    vectors: options.Vectors = "tls",
-    certify: options.Certify = False,
+    chosen: Annotated[Choices, Only(lambda setting: setting.planned, "the forecast does not take it into account")],
     link: Annotated[
         str | None,
         typer.Option(
@@ -62,8 +42,6 @@ def plan(
         Path | None,
         typer.Option(help="Take the number of nodes and f from this genesis, and name the relays that it depends on."),
     ] = None,
-    balance: balance_options.Balance = False,
-    keep_best: options.KeepBest = False,
     as_json: options.AsJson = False,
 ) -> None:
     """Estimate what a network tolerates and costs: guarantees, bytes, memory, disk and time per step.
@@ -93,43 +71,22 @@ def plan(
             if (source := context.get_parameter_source(name)) is not None and source.name != "DEFAULT":
                 raise ConfigError(f"--{name}: the genesis sets it. Remedy: leave it out")
         network = Genesis.load(genesis)
-        nodes, byzantine, recipe = len(network.members), network.f, recipe or network.recipe.name
-        secure_aggregation, collusion = (
-            secure_aggregation or network.recipe.secure_aggregation,
-            collusion or network.recipe.collusion,
-        )
-        overlap = overlap or (network.recipe.overlap and recipe == network.recipe.name)
+        nodes, byzantine, recipe = len(network.members), network.f, chosen.recipe or network.recipe.name
+        chosen |= {
+            "recipe": recipe,
+            "secure_aggregation": chosen.secure_aggregation or network.recipe.secure_aggregation,
+            "collusion": chosen.collusion or network.recipe.collusion,
+            "overlap": chosen.overlap or (network.recipe.overlap and recipe == network.recipe.name),
+        }
         relays = [str(relay) for relay in sole_relays(network)]
         print_status(
             "[bold]genesis[/]", f"{nodes} nodes, f = {byzantine}, {recipe}; the training is that of the options"
         )
     rate = None if link is None else bits_per_second(link)
-    exchange = Exchange(
-        rule,
-        broadcast,
-        sub_rounds,
-        local_steps=local_steps,
-        wire=wire,
-        staleness=staleness,
-        slices=slices,
-        circle=circle,
-        codec=codec,
-        outer_momentum=outer_momentum,
-        overlap=overlap,
-        secure_aggregation=secure_aggregation,
-        collusion=collusion,
-    )
-    learning = Learning(task, data_dir, steps=steps, local_batch=local_batch, momentum=momentum, vectors=vectors)
-    learning = replace(learning, privacy=privacy, delta=delta, certify=certify, balance=balance, keep_best=keep_best)
-    folder = data_folder(task, data_dir)
-    script = scripts.script_of(context)
-    recipe = recipe or (scripts.RECIPE if script or keep_best or balance or exchange.needed_recipe else "trimmed")
-    spec, own = (
-        scripts.script_spec(script, recipe, exchange, learning, nodes, _TIMED_STEPS, colocated=link is None)
-        if script
-        else (task_spec_from_options(learning), task)
-    )
-    values = genesis_values(byzantine, recipe, exchange, learning, spec)
+    folder = data_folder(chosen.task, chosen.data_dir)
+    trial = scripts.Trial(nodes, _TIMED_STEPS, colocated=link is None)
+    drafted = draft_network(chosen, byzantine, script=scripts.script_of(context), trial=trial)
+    values, spec, own = drafted.values, drafted.spec, drafted.found or chosen.task
     print_status("measuring", "this machine")
     estimate = plan(values, nodes, None if folder is None else Path(folder), rate, own, len(spec.start) if spec else 0)
     estimate["sole_relays"] = relays

@@ -1,19 +1,20 @@
 """`simulate`: whole networks in one process, at virtual time."""
 
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from p2pnode.cli import options, tables
+from p2pnode.cli.command import Only, flatten_options
 from p2pnode.cli.console import answer, people, print_result
-from p2pnode.cli.draft import balance_options
-from p2pnode.cli.draft.genesis_options import Exchange, data_folder, flatten_options
+from p2pnode.cli.draft.drafting import data_folder
 from p2pnode.cli.options import names
-from p2pnode.config.recipe import BROADCASTS
-from p2pnode.config.recipe_templates import RECIPES
+from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.config.secure_aggregation import resolve_collusion
+from p2pnode.config.settings.declaration import Choices
+from p2pnode.config.settings.table import OPTIONS, needs_rounds
 from p2pnode.errors import EXIT_FAILED, ConfigError
 from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.protocols.committee import Committee as Members
@@ -22,6 +23,10 @@ from p2pnode.user_code import is_code_reference
 
 if TYPE_CHECKING:
     from p2pnode.testbed.simulation.sweep import Sweep
+
+RECIPE = "jungle-rb"
+
+SIMULATED = Only(lambda setting: setting.simulated, "the simulator does not model it")
 
 commands = typer.Typer()
 
@@ -36,8 +41,12 @@ class Committee:
         int | None, typer.Option("--f", min=0, help="Nodes that may be Byzantine or offline; default: --byzantine")
     ] = None
     recipe: Annotated[
-        str, typer.Option(help=f"A recipe ({', '.join(RECIPES)}), or one broadcast alone: {', '.join(BROADCASTS)}.")
-    ] = "jungle-rb"
+        str | None,
+        typer.Option(
+            help=f"A recipe of `p2pnode list recipes`, or one broadcast alone: {', '.join(BROADCASTS)}. Default: "
+            f"{RECIPE}; consensus for options that need its rounds."
+        ),
+    ] = None
 
 
 @dataclass(frozen=True)
@@ -80,6 +89,8 @@ class Runs:
     seeds: Annotated[int, typer.Option(min=1, help="Number of runs.")] = 100
     first_seed: Annotated[int, typer.Option(min=0, help="Seed of the first run.")] = 0
     steps: Annotated[int, typer.Option(min=1, help="Learning steps per run.")] = 2
+    train: Annotated[bool, typer.Option("--train", help="Train real models instead of small random vectors.")] = False
+    device: Annotated[str, typer.Option(help="Device for training: cpu, cuda, cuda:INDEX or auto.")] = "cpu"
     real_signatures: Annotated[bool, typer.Option("--real-signatures", help="Compute Ed25519 signatures; slower.")] = (
         False
     )
@@ -88,35 +99,13 @@ class Runs:
     ] = False
 
 
-@dataclass(frozen=True)
-class Training:
-    """How models are trained."""
-
-    train: Annotated[bool, typer.Option("--train", help="Train real models instead of small random vectors.")] = False
-    task: options.Task = "digits"
-    data_dir: options.DataDir = None
-    alpha: options.Alpha = None
-    local_batch: options.LocalBatch = None
-    momentum: options.Momentum = None
-    lr: options.Lr = None
-    lr_decay_every: options.LrDecayEvery = None
-    clip: options.Clip = None
-    clip_samples: options.ClipSamples = None
-    privacy: options.Privacy = None
-    delta: options.Delta = None
-    device: Annotated[str, typer.Option(help="Device for training: cpu, cuda, cuda:INDEX or auto.")] = "cpu"
-    balance: balance_options.Balance = False
-    keep_best: options.KeepBest = False
-
-
 @commands.command()
 @flatten_options
 def simulate(
     *,
     committee: Committee,
-    exchange: Exchange,
+    chosen: Annotated[Choices, SIMULATED],
     runs: Runs,
-    training: Training,
     show: Annotated[bool, typer.Option("--show", help="Draw the end of the first run as a diagram.")] = False,
     as_json: options.AsJson = False,
 ) -> None:
@@ -139,11 +128,11 @@ def simulate(
 
       p2pnode simulate --train --recipe monna --nodes 6 --attack alie --schedule random --seeds 1 --steps 200
     """
-    sweep = _sweep(committee, exchange, runs, training).checked()
+    sweep = _sweep(committee, chosen, runs).checked()
     _simulate(sweep, range(runs.first_seed, runs.first_seed + runs.seeds), show=show, as_json=as_json)
 
 
-def _sweep(committee: Committee, exchange: Exchange, runs: Runs, training: Training) -> "Sweep":
+def _sweep(committee: Committee, chosen: Choices, runs: Runs) -> "Sweep":
     from p2pnode.testbed.simulation.rounds.changes import CHANGES, possible_changes
     from p2pnode.testbed.simulation.scenario import ADJACENT, training_settings
     from p2pnode.testbed.simulation.sweep import (
@@ -157,26 +146,27 @@ def _sweep(committee: Committee, exchange: Exchange, runs: Runs, training: Train
         Sweep,
     )
 
-    settings = asdict(training) | {"balance": training.balance or None, "keep_best": training.keep_best or None}
-    train, task, data_dir, device = (settings.pop(name) for name in ("train", "task", "data_dir", "device"))
-    unused = [name.replace("_", "-") for name, value in settings.items() if value is not None]
-    if unused and not train:
-        raise ConfigError(f"--{unused[0]}: no model is trained. Remedy: add --train, or leave it out")
-    del settings["keep_best"]
+    train, recipe = runs.train, committee.recipe or ("consensus" if needs_rounds(chosen) else RECIPE)
+    used = [entry for entry in OPTIONS.values() if entry.in_use(chosen)]
+    if not train and (
+        idle := [one.flag for one in used if one.section != "recipe"] + ["--device"] * (runs.device != "cpu")
+    ):
+        raise ConfigError(f"{idle[0]}: no model is trained. Remedy: add --train, or leave it out")
     if train:
-        data_folder(task, data_dir)
-    recipe_options = asdict(exchange)
-    rule, broadcast, sub_rounds = (recipe_options.pop(name) for name in ("rule", "broadcast", "sub_rounds"))
-    rounds = committee.recipe == "consensus"
+        data_folder(chosen.task, chosen.data_dir)
+    settings = {one.name: chosen[one.name] for one in used if one.section == "training" and one.name != "task"}
+    recipe_options = {one.name: chosen[one.name] for one in OPTIONS.values() if one.section == "recipe"}
+    rule, broadcast, sub_rounds, _ = map(recipe_options.pop, ("rule", "broadcast", "sub_rounds", "recipe"))
+    rounds = recipe == "consensus"
     in_turn = ROUND_ATTACKS_IN_TURN if rounds else ATTACKS_IN_TURN
-    in_turn = MASK_ATTACKS_IN_TURN if rounds and exchange.secure_aggregation else in_turn
+    in_turn = MASK_ATTACKS_IN_TURN if rounds and chosen.secure_aggregation else in_turn
     schedules = ROUND_SCHEDULES_IN_TURN if rounds else tuple(SCHEDULES)
     placement = runs.colluders or (ALL if rounds and not train else ADJACENT)
     sizes = PARAMETERS_IN_TURN if rounds and not train else (0,)
     f = committee.byzantine if committee.f is None else committee.f
     changes: tuple[str, ...] = () if runs.change is None else (runs.change,)
     if runs.change == ALL and f < committee.nodes <= MEMBERS_MAX:
-        t = resolve_collusion(Members(committee.nodes, f), exchange.secure_aggregation, exchange.collusion)
+        t = resolve_collusion(Members(committee.nodes, f), chosen.secure_aggregation, chosen.collusion)
         changes = possible_changes(committee.nodes, committee.byzantine, f, t) or tuple(
             CHANGES
         )  # `checked` says why not
@@ -186,26 +176,24 @@ def _sweep(committee: Committee, exchange: Exchange, runs: Runs, training: Train
         committee.nodes,
         committee.byzantine,
         f,
-        committee.recipe,
+        recipe,
         in_turn if runs.attack == ALL else (names(runs.attack),),
         schedules if runs.schedule == ALL else (runs.schedule,),
         runs.steps,
         broadcast,
         rule,
         sub_rounds,
-        training_settings(task, committee.recipe, runs.steps, **settings).for_new_network(committee.recipe, f)
-        if train
-        else None,
-        task if is_code_reference(task) else None,
-        data_dir,
-        device,
+        training_settings(chosen.task, recipe, runs.steps, **settings).for_new_network(recipe, f) if train else None,
+        chosen.task if is_code_reference(chosen.task) else None,
+        chosen.data_dir,
+        runs.device,
         runs.real_signatures,
         runs.beyond_the_bound,
         tuple((name, value) for name, value in recipe_options.items() if value is not None and value is not False),
         PLACEMENTS_IN_TURN if placement == ALL else (placement,),
         sizes if runs.parameters is None else (runs.parameters,),
         changes,
-        keep_best=training.keep_best,
+        keep_best=chosen.keep_best,
     )
 
 

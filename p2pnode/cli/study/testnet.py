@@ -11,22 +11,18 @@ import typer
 
 from p2pnode.aggregation.registry import own_rule_file
 from p2pnode.cli import scores, tables
+from p2pnode.cli.command import flatten_options
 from p2pnode.cli.console import answer, people, print_status
 from p2pnode.cli.draft import scripts
-from p2pnode.cli.draft.data_options import Compare, Data, RecipeForData, plan_data
-from p2pnode.cli.draft.genesis_options import (
-    Exchange,
-    Learning,
-    data_folder,
-    flatten_options,
-    genesis_values,
-)
+from p2pnode.cli.draft.data_options import Compare, Data
+from p2pnode.cli.draft.drafting import data_folder, draft_network
 from p2pnode.cli.inspect import site_data
 from p2pnode.cli.options import AsJson, TensorboardDir, names, one_of
 from p2pnode.config.home import NetworkFolder
+from p2pnode.config.settings.declaration import Choices
 from p2pnode.errors import EXIT_FAILED, EXIT_INTERRUPTED, ConfigError, P2PNodeError
 from p2pnode.json_text import dump_json
-from p2pnode.testbed.attacks.registry import ATTACKS, PoisonTarget, check_attacks, require_masks, require_rounds
+from p2pnode.testbed.attacks.registry import PoisonTarget, check_attacks, require_masks, require_rounds
 from p2pnode.training.registry import TASKS
 from p2pnode.user_code import is_code_reference
 
@@ -59,8 +55,8 @@ class Committee:
     attack: Annotated[
         str | None,
         typer.Option(
-            help=f"Attacks of the Byzantine nodes, a list: {', '.join(ATTACKS)}; or your FILE.py:NAME. Default: alie, "
-            "and equivocate from the middle of the run."
+            help="Attacks of the Byzantine nodes, a list; see `p2pnode list attacks`. Or your FILE.py:NAME. Default: "
+            "alie, and equivocate from the middle of the run."
         ),
     ] = None
     poisoned_share: Annotated[
@@ -116,9 +112,7 @@ def run_testnet(
     context: typer.Context,
     out: Annotated[Path, typer.Option(help="Folder for the genesis, homes and summary.json.")] = Path("runs/testnet"),
     committee: Committee,
-    recipe: RecipeForData = None,
-    exchange: Exchange,
-    learning: Learning,
+    chosen: Choices,
     data: Data,
     compare: Compare = None,
     machines: Machines,
@@ -159,13 +153,13 @@ def run_testnet(
         unused = {"table": data.table, "poisoned_share": committee.poisoned_share, "evaluations": evaluations}
         scripts.refuse_with_script(unused | {"compare": compare})
     plan = replace(
-        _plan(out, committee, recipe, exchange, learning, data, stall, tensorboard, script),
+        _plan(out, committee, chosen, data, stall, tensorboard, script),
         compare=compare,
         relay=machines.relay,
     )
     plan = plan if evaluations is None else replace(plan, evaluations=evaluations)
     if machines.engine == "containers":
-        _check_containers(plan, learning.task)
+        _check_containers(plan, chosen.task)
     perturbations = _perturbations(plan, perturbing, machines.engine)
     began = context.find_object(float)
     with _provider(machines, plan.nodes) as provider:
@@ -197,9 +191,7 @@ def run_testnet(
 def _plan(
     out: Path,
     committee: Committee,
-    recipe: str | None,
-    exchange: Exchange,
-    learning: Learning,
+    chosen: Choices,
     data: Data,
     stall: float,
     tensorboard: Path | None,
@@ -209,24 +201,20 @@ def _plan(
     from p2pnode.testbed.testnet.testnet import POLL_S, TestnetConfig
 
     nodes, byzantine = committee.sizes(len(data.table or ()))
-    f = committee.f if committee.f is not None else (0 if recipe == "dsgd" else byzantine)
+    f = committee.f if committee.f is not None else (0 if chosen.recipe == "dsgd" else byzantine)
     if byzantine >= nodes:
         raise ConfigError(
             f"--byzantine {byzantine}: at least one of the {nodes} nodes must be honest. "
             f"Remedy: choose {nodes - 1} or fewer"
         )
     if script:
-        recipe = recipe or scripts.RECIPE
         require_no_attack_on_data(names(committee.attack) if committee.attack else ())
-    spec = scripts.spec_of(script, recipe, exchange, learning, nodes)
+    drafted = draft_network(chosen, f, data, script, scripts.Trial(nodes))
+    spec, plan, values = drafted.spec, drafted.plan, drafted.values
     source, start = (None, None) if spec is None else (spec.source, spec.start)
-    if spec is not None and source is None and is_code_reference(learning.task):
-        raise ConfigError(
-            f"--task {learning.task}: a model without data. Remedy: name a p2pnode.task(model, data, loss)"
-        )
-    plan = plan_data(data, learning, recipe or exchange.needed_recipe, spec)
-    values = genesis_values(f, plan.recipe, exchange, learning, spec, plan)
-    if plan.defaults is not None and not plan.sites:
+    if spec is not None and source is None and is_code_reference(chosen.task):
+        raise ConfigError(f"--task {chosen.task}: a model without data. Remedy: name a p2pnode.task(model, data, loss)")
+    if plan.is_of_tables and not plan.sites:
         raise ConfigError(f"--schema {data.schema}: it is of tables. Remedy: add --table FILE for each site")
     attacks = names(committee.attack or f"alie,equivocate={values['training']['steps'] // 2}")
     if committee.attack is None and not script and plan.schema is not None and plan.schema.statistics == "agreed":
@@ -236,14 +224,14 @@ def _plan(
         raise ConfigError(
             f"--poison-target {committee.poison_target}: no honest node has poisons. Remedy: add --poisoned-share 0.03"
         )
-    require_rounds(attacks, plan.recipe)
-    require_masks(attacks, masked=exchange.secure_aggregation)
+    require_rounds(attacks, drafted.recipe)
+    require_masks(attacks, masked=chosen.secure_aggregation)
     if byzantine > f:
         print_status("[yellow]note[/]", f"{byzantine} Byzantine, but the recipe tolerates {f}: learning may fail")
-    folder = data_folder(learning.task, learning.data_dir)
-    if learning.data_dir is not None and not learning.data_dir.is_dir():
-        remedy = TASKS[learning.task].remedy if learning.task in TASKS else "name their folder"
-        raise ConfigError(f"--data-dir {learning.data_dir}: no such folder with the task's files. Remedy: {remedy}")
+    folder = data_folder(chosen.task, chosen.data_dir)
+    if chosen.data_dir is not None and not chosen.data_dir.is_dir():
+        remedy = TASKS[chosen.task].remedy if chosen.task in TASKS else "name their folder"
+        raise ConfigError(f"--data-dir {chosen.data_dir}: no such folder with the task's files. Remedy: {remedy}")
     return TestnetConfig(
         out,
         values,

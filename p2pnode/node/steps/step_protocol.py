@@ -22,7 +22,8 @@ In a step the node trains, runs an averaging agreement for each exchange of the 
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
-from p2pnode.config.recipe import BROADCASTS, Recipe
+from p2pnode.config.recipe import Recipe
+from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.node.events import (
     Aggregated,
     ApplyGradient,

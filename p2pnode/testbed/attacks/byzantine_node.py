@@ -23,7 +23,8 @@ import torch
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.config.keys import NodeKey, PassphrasePrompt, no_passphrase
-from p2pnode.config.recipe import BROADCASTS, Recipe
+from p2pnode.config.recipe import Recipe
+from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.node.events import (
     CatchUp,
     CommitModel,

@@ -21,29 +21,30 @@ or the task's own value applies. Further choices of a recipe vary like other key
 """
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import cache
 from hashlib import blake2b
 from itertools import product
 from math import prod
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any
 
-from pydantic import Field
+from pydantic import Field, create_model
 
 from p2pnode.aggregation import registry as rules
-from p2pnode.config.circles import CIRCLE_MIN
-from p2pnode.config.consensus import CODECS, PATIENCE_MAX_S
-from p2pnode.config.recipe import BROADCASTS, SLICES_MAX, WIRES, Recipe, Staleness, Wire, build_recipe
-from p2pnode.config.recipe_templates import RECIPES
-from p2pnode.config.scoring import require_scoring
-from p2pnode.config.settings import Settings, check, load
+from p2pnode.config.recipe import Recipe, build_recipe
+from p2pnode.config.recipe_templates import BROADCASTS, RECIPES
+from p2pnode.config.settings import Settings, check, declaration, load
+from p2pnode.config.settings.remedies import with_keys
+from p2pnode.config.settings.table import OPTIONS, Entry, require_compatible
 from p2pnode.errors import ConfigError
+from p2pnode.findings import Refusal
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.testbed.attacks.registry import check_attacks, require_masks, require_rounds
 from p2pnode.testbed.experiments.provenance import provenance
 from p2pnode.testbed.simulation.schedules import SCHEDULES
+from p2pnode.testbed.simulation.sweep import simulated_choices
 from p2pnode.testbed.simulation.trial import Trial
 from p2pnode.training.user_task import defaults_of
 from p2pnode.user_code import is_code_reference
@@ -80,51 +81,43 @@ Choices = dict[str, Any]
 """Settings of the file in one flat table, with keys such as `options.gather`."""
 
 
-class Options(Settings):
-    """Further choices of a recipe. The recipe's own value applies to omitted ones.
-
-    Args:
-        gather: vectors that a node waits for: a quorum of n−f, or all.
-        redundancy: members that a node does not wait for, at least f; default f.
-        local_steps: gradient steps before each exchange of models.
-        placement: momentum of the node's own gradients (worker), or of the aggregated directions (update).
-        wire: number format of vectors on the network.
-        staleness: 1 computes a gradient while the last step's models are exchanged; 0 does not.
-        slices: parts of the model, of which a step exchanges one.
-        circle: nodes with which each node exchanges vectors; default the recipe's, or all others.
-        patience: seconds for which a node that has a quorum's vectors waits for the other members, at most.
-        codec: how consensus encodes an update.
-        outer_lr: the rate of the step that consensus takes along the aggregate of the updates.
-        outer_momentum: the Nesterov momentum of that step.
-        secure_aggregation: whether consensus masks updates. In the simulator, attacks on vectors still see them.
-        collusion: the members that together still cannot read a masked update; default f, and at least 1.
-    """
-
-    gather: Literal["quorum", "all"] | None = Field(None, description="choose quorum or all")
-    redundancy: Annotated[int, Field(ge=0, lt=MEMBERS_MAX)] | None = Field(
-        None, description="choose a number of members, from f"
-    )
-    local_steps: Annotated[int, Field(ge=1, le=10**6)] | None = Field(None, description="choose at least 1")
-    placement: Literal["worker", "update"] | None = Field(None, description="choose worker or update")
-    wire: Wire | None = Field(None, description=f"choose one of {', '.join(WIRES)}")
-    staleness: Staleness | None = Field(None, description="choose 0 or 1")
-    slices: Annotated[int, Field(ge=1, le=SLICES_MAX)] | None = Field(
-        None, description=f"choose from 1 to {SLICES_MAX}"
-    )
-    circle: Annotated[int, Field(ge=CIRCLE_MIN, lt=MEMBERS_MAX, multiple_of=2)] | None = Field(
-        None, description=f"choose an even number from {CIRCLE_MIN}"
-    )
-    patience: Annotated[float, Field(ge=0, le=PATIENCE_MAX_S)] | None = Field(
-        None, description="choose seconds, from 0"
-    )
-    codec: str | None = Field(None, description=f"choose one of {', '.join(CODECS)}")
-    outer_lr: Annotated[float, Field(gt=0, le=10)] | None = Field(None, description="choose a rate above 0, up to 10")
-    outer_momentum: Annotated[float, Field(ge=0, le=0.99)] | None = Field(None, description="choose from 0 to 0.99")
-    secure_aggregation: bool | None = Field(None, description="choose true or false")
-    collusion: Annotated[int, Field(ge=1, lt=MEMBERS_MAX)] | None = Field(None, description="choose at least 1")
+_AT_THE_TOP = ("recipe", "rule", "broadcast", "sub_rounds")
+"""The settings of a recipe that are not in the table `options`."""
 
 
-class TrialSettings(Settings):
+def _optional(entries: Iterable[Entry]) -> dict[str, Any]:
+    """The fields of these settings, of which none is required."""
+    fields: dict[str, Any] = {}
+    for entry in entries:
+        annotation, default = entry.field.rebuild_annotation(), entry.open
+        if default is None:
+            annotation = Annotated[annotation | None, entry.setting]
+        fields[entry.name] = annotation, Field(default, description=entry.field.description)
+    return fields
+
+
+Options: Any = create_model(
+    "Options",
+    __base__=Settings,
+    __doc__="Further choices of a recipe. The recipe's own value applies to omitted ones.",
+    **_optional(one for one in OPTIONS.values() if one.section == "recipe" and one.name not in _AT_THE_TOP),
+)
+
+_OWN = ("task", "recipe", "rule", "data_dir")
+"""A trial may name the user's files by them, and a genesis must not."""
+
+_Shared: Any = create_model(
+    "_Shared",
+    __base__=Settings,
+    **_optional(
+        one
+        for one in OPTIONS.values()
+        if one.setting.simulated and one.name not in _OWN and (one.section != "recipe" or one.name in _AT_THE_TOP)
+    ),
+)
+
+
+class TrialSettings(_Shared):
     """Settings of one trial, as in `p2pnode testnet`. Defaults come from the recipe or the task.
 
     Args:
@@ -136,22 +129,8 @@ class TrialSettings(Settings):
         attack: a list of attacks; `none` makes all nodes honest.
         schedule: behaviour of the network.
         rule: name, alias or pipeline of an aggregation rule, or your own as `FILE.py:NAME`.
-        broadcast: the broadcast protocol of vectors.
-        sub_rounds: of each averaging agreement; default as many as the recipe's guarantee needs.
         options: further choices of the recipe.
-        alpha: Dirichlet concentration of labels per node; omitted, the split is i.i.d.
         seed: of the initial model, data split, batches, attacks and schedule.
-        steps: learning steps.
-        local_batch: samples in a mini-batch of one node.
-        momentum: Polyak's β, in m ← βm + (1−β)g.
-        lr: the first learning rate.
-        lr_decay_every: steps after which the learning rate is divided by 2, 3, …; 0 keeps it.
-        clip: the largest norm of a gradient, to which longer ones are scaled; omitted, there is no limit.
-        clip_samples: the same for the gradient of each sample, before their mean is taken.
-        privacy: ε of differential privacy for each sample of a node, over the whole run; omitted, there is none.
-        delta: its δ.
-        balance: whether each node corrects its draws and its loss for its skew of labels.
-        keep_best: whether consensus ends with the model of its best round.
         device: for training.
         data_dir: the folder of the task's data files.
         evaluate_every: steps between two points of the curve; by default the curve has 20.
@@ -167,26 +146,8 @@ class TrialSettings(Settings):
     attack: str = Field(NO_ATTACK, description=f"choose some that `p2pnode list attacks` shows, or {NO_ATTACK}")
     schedule: str = Field("random", description=f"choose one of {', '.join(SCHEDULES)}")
     rule: str | None = Field(None, description="choose one that `p2pnode list rules` shows")
-    broadcast: str | None = Field(None, description=f"choose one of {', '.join(BROADCASTS)}")
-    sub_rounds: Annotated[int, Field(ge=1, le=64)] | None = Field(None, description="choose from 1 to 64")
     options: Options = Field(Options(), description="write a table of recipe options")
-    alpha: Annotated[float, Field(gt=0, le=1e6)] | None = Field(
-        None, description="choose a positive Dirichlet concentration, or omit it for i.i.d. data"
-    )
     seed: Annotated[int, Field(ge=0, lt=2**63)] = Field(0, description="choose an integer from 0")
-    steps: Annotated[int, Field(ge=1, le=10**9)] | None = Field(None, description="choose at least 1")
-    local_batch: Annotated[int, Field(ge=1, le=2**20)] | None = Field(None, description="choose at least 1 sample")
-    momentum: Annotated[float, Field(ge=0, lt=1)] | None = Field(None, description="choose 0 ≤ momentum < 1")
-    lr: Annotated[float, Field(gt=0)] | None = Field(None, description="choose a positive learning rate")
-    lr_decay_every: Annotated[int, Field(ge=0)] | None = Field(None, description="choose a number of steps, 0: never")
-    clip: Annotated[float, Field(gt=0)] | None = Field(None, description="choose a largest norm of a gradient, above 0")
-    clip_samples: Annotated[float, Field(gt=0)] | None = Field(
-        None, description="choose a largest norm of a sample's gradient, above 0"
-    )
-    privacy: Annotated[float, Field(gt=0, le=1000)] | None = Field(None, description="choose ε, above 0")
-    delta: Annotated[float, Field(gt=0, lt=1)] | None = Field(None, description="choose δ, below 1 / samples")
-    balance: bool = Field(False, description="choose true or false")
-    keep_best: bool = Field(False, description="choose true or false")
     device: str = Field("cpu", description="choose cpu, or cuda, or cuda:1")
     data_dir: str | None = Field(None, description="name the folder of the task's files")
     evaluate_every: Annotated[int, Field(ge=1)] | None = Field(None, description="choose a number of steps, from 1")
@@ -200,7 +161,6 @@ class TrialSettings(Settings):
             ConfigError: if a name is unknown, n and f form no committee, or no theorem covers the settings.
         """
         attack = () if self.attack == NO_ATTACK else tuple(name.strip() for name in self.attack.split(","))
-        self._check_names(attack)
         task = defaults_of(self.task)
         byzantine = self.byzantine if attack else 0
         f = self.f if self.f is not None else (0 if self.recipe == "dsgd" else self.byzantine)
@@ -211,33 +171,35 @@ class TrialSettings(Settings):
                 )
         if task.needs_data_dir and self.data_dir is None:
             raise ConfigError(f"data_dir is missing: {task.name} reads files from a folder. Remedy: {task.remedy}")
-        options = self.options.model_dump(exclude_none=True)
-        steps = self.steps or task.steps
-        self._check_theorem(byzantine, f, options, steps)
-        if self.keep_best:
-            require_scoring(self.recipe, 1, None, keep_best=True, private=False)
-        return Trial(
-            **self.model_dump()
-            | {
-                "options": options,
-                "attack": attack if byzantine else (),
-                "byzantine": byzantine,
-                "f": f,
-                "rule": None if self.rule is None else _canonical_rule(self.rule),
-                "steps": steps,
-                "balance": self.balance or None,  # so that earlier trials keep their keys
-                "keep_best": self.keep_best or None,
-                "data_dir": None if self.data_dir is None else Path(self.data_dir).resolve(),
-                "evaluate_every": self.evaluate_every or max(1, steps // CURVE_POINTS),
-            }
-        )
+        options = self.options.model_dump(exclude_unset=True)
+        shared = {name: getattr(self, name) for name in _Shared.model_fields}
+        chosen = simulated_choices(self.recipe, rule=self.rule, **shared, **options)
+        steps = chosen.steps or task.steps
+        self._check_names(attack, chosen)
+        require_compatible(chosen)
+        self._check_theorem(byzantine, f, chosen, options, steps)
+        values: dict[str, Any] = {
+            **self.model_dump(),
+            **{name: value or None for name, value in shared.items() if isinstance(value, bool)},  # keeps earlier keys
+            "options": options,
+            "attack": attack if byzantine else (),
+            "byzantine": byzantine,
+            "f": f,
+            "rule": None if self.rule is None else _canonical_rule(self.rule),
+            "steps": steps,
+            "data_dir": None if self.data_dir is None else Path(self.data_dir).resolve(),
+            "evaluate_every": self.evaluate_every or max(1, steps // CURVE_POINTS),
+        }
+        return Trial(**values)
 
-    def _check_theorem(self, byzantine: int, f: int, options: Mapping[str, Any], steps: int) -> None:
+    def _check_theorem(
+        self, byzantine: int, f: int, chosen: declaration.Choices, options: Mapping[str, Any], steps: int
+    ) -> None:
         """Refuse settings before other trials run for hours."""
         remedy = "or set beyond_the_bound = true, to see it break"
         if byzantine > f and not self.beyond_the_bound:
             raise ConfigError(f"byzantine = {byzantine}: more than f={f}. Remedy: choose fewer, or raise f, {remedy}")
-        choice = (self.recipe, self.nodes, f, self.broadcast, self.rule, self.sub_rounds, tuple(options.items()))
+        choice = (self.recipe, self.nodes, f, chosen.broadcast, self.rule, chosen.sub_rounds, tuple(options.items()))
         _check_recipe(*choice, guarded=False).gradient_steps(steps)
         if not self.beyond_the_bound:
             try:
@@ -245,10 +207,10 @@ class TrialSettings(Settings):
             except ConfigError as error:
                 raise ConfigError(f"{error}, {remedy}") from error
 
-    def _check_names(self, attack: Sequence[str]) -> None:
+    def _check_names(self, attack: Sequence[str], chosen: declaration.Choices) -> None:
         for key, name, known in (
             ("recipe", self.recipe, RECIPES),
-            ("broadcast", self.broadcast, BROADCASTS),
+            ("broadcast", chosen.broadcast, BROADCASTS),
             ("schedule", self.schedule, SCHEDULES),
         ):
             if name is not None and name not in known:
@@ -256,7 +218,7 @@ class TrialSettings(Settings):
         named = [name for name in attack if name != "twins"]
         check_attacks(named)
         require_rounds(named, self.recipe)
-        require_masks(named, masked=bool(self.options.secure_aggregation))
+        require_masks(named, masked=chosen.secure_aggregation)
 
 
 def _canonical_rule(text: str) -> str:
@@ -384,7 +346,7 @@ def read(file: Path, overrides: Mapping[str, Any] | None = None) -> Experiment:
     try:
         return _Reader(file, tables, dict(overrides or {})).experiment()
     except ConfigError as error:
-        text = str(error)
+        text = with_keys(error) if isinstance(error, Refusal) else str(error)
         raise ConfigError(text if text.startswith(str(file)) else f"{file}: {text}") from error
 
 

@@ -6,11 +6,12 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.aggregation.limits import limits
-from p2pnode.config.genesis import RecipeSettings, Training, require_closing_round, require_constant_batches
+from p2pnode.config.genesis import RecipeSettings, Training
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.recipe import build_recipe
-from p2pnode.config.scoring import require_scoring
 from p2pnode.config.settings import check
+from p2pnode.config.settings.declaration import Facts
+from p2pnode.config.settings.table import choose, require_compatible
 from p2pnode.errors import ConfigError
 from p2pnode.loop.description import Description
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
@@ -65,12 +66,9 @@ def plan(
     training = check(Training, values["training"], "settings")
     committee = Committee(nodes, f)
     recipe = check(RecipeSettings, values["recipe"], "settings").for_new_network().recipe(committee)
-    if training.privacy is not None:
-        require_constant_batches(recipe)
-    if keep_best := bool(values.get("keep_best")):
-        require_scoring(recipe.name, 1, None, keep_best=True, private=False)
-    if closes := values.get("certify") and recipe.consensus is None:
-        require_closing_round(committee)
+    keep_best, closes = bool(values.get("keep_best")), values.get("certify") and recipe.consensus is None
+    choices = {"privacy": training.privacy, "keep_best": keep_best, "certify": closes}
+    require_compatible(choose(recipe=recipe.name, facts=Facts(new=True, members=nodes, f=f), **choices))
     if isinstance(own, Description):
         subject = of_script(own, recipe)
     else:

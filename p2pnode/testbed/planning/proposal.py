@@ -4,7 +4,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from p2pnode.config.genesis import Training
-from p2pnode.config.recipe import Recipe, Wire, build_recipe
+from p2pnode.config.recipe import Recipe, build_recipe
+from p2pnode.config.recipe_templates import Wire
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.planning.cost_model import Calibration, Workload, step_seconds
 from p2pnode.training.registry import TASKS

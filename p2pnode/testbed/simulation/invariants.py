@@ -8,7 +8,8 @@ from itertools import combinations
 import numpy as np
 import torch
 
-from p2pnode.config.recipe import BROADCASTS, contraction
+from p2pnode.config.recipe import contraction
+from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.errors import P2PNodeError
 from p2pnode.node.steps.step_protocol import DEFERRED_MAX
 from p2pnode.protocols.effects import Certificate, Echo, Gathered, HeaderEcho, Message, Proposal, Ready, ReportFault

@@ -9,7 +9,8 @@ from random import Random
 from typing import Any, Protocol
 
 from p2pnode.config.keys import NodeKey, SignatureVerifier
-from p2pnode.config.recipe import BROADCASTS, Recipe
+from p2pnode.config.recipe import Recipe
+from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.network.peer_scores import PeerScores, bans_max
 from p2pnode.node.core import NodeCore
 from p2pnode.node.events import Event

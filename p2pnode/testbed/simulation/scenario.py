@@ -124,9 +124,7 @@ def training_settings(task: str, recipe: str, steps: int, **chosen: float | None
 
     defaults = defaults_of(task)
     values = defaults.schedule(RECIPES.get(recipe), {**chosen, "steps": steps})
-    training = check(Training, {"task": defaults.name, **values}, "training")
-    training.require_balance()
-    return training
+    return check(Training, {"task": defaults.name, **values}, "training")
 
 
 def _options(train: Training) -> list[str]:

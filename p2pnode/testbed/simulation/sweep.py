@@ -19,10 +19,11 @@ import torch
 
 from p2pnode.config.cores import usable_cores
 from p2pnode.config.genesis import Training
-from p2pnode.config.recipe import BROADCAST_BOUNDS, BROADCASTS, Recipe, build_recipe
-from p2pnode.config.recipe_templates import RECIPES
-from p2pnode.config.scoring import require_scoring
+from p2pnode.config.recipe import BROADCAST_BOUNDS, Recipe, build_recipe
+from p2pnode.config.recipe_templates import BROADCASTS, RECIPES
 from p2pnode.config.settings import require_known
+from p2pnode.config.settings.declaration import Choices
+from p2pnode.config.settings.table import OPTIONS, choose, require_compatible
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.protocols.header import PeerId
@@ -197,21 +198,26 @@ class Sweep:
             raise ConfigError(
                 f"sub-rounds = {self.sub_rounds}: out of bounds. Remedy: choose from 1 to {SUB_ROUNDS_MAX}"
             )
-        if self.recipe in BROADCASTS and any(
-            choice is not None for choice in (self.broadcast, self.rule, self.sub_rounds)
-        ):
-            raise ConfigError(
-                f"recipe = {self.recipe!r}: a single broadcast aggregates nothing. Remedy: leave out --rule, "
-                "--broadcast and --sub-rounds, or choose a recipe"
-            )
+        self._check_settings()
         self.scenario(0).recipe.gradient_steps(self.steps)  # raises if there are none
         named = [name for attacks in self.attacks for name in attacks if name != "twins"]
         require_rounds(named, self.recipe)
         require_masks(named, masked=self.plan().collusion > 0)
         self._check_options_of_rounds()
-        if self.keep_best:
-            require_scoring(self.recipe, 1, None, keep_best=True, private=False)
         return self
+
+    def _check_settings(self) -> None:
+        options = {"broadcast": self.broadcast, "rule": self.rule, "sub_rounds": self.sub_rounds, **dict(self.options)}
+        if self.recipe in BROADCASTS:
+            given = [name for name, value in options.items() if value is not None] + ["keep_best"] * self.keep_best
+            if given:
+                raise ConfigError(
+                    f"{OPTIONS[given[0]].flag}: a single broadcast aggregates nothing. Remedy: leave it out, or choose "
+                    "a recipe"
+                )
+        elif require_known("recipe", self.recipe, (*RECIPES, *BROADCASTS)) in RECIPES:
+            training = {name: value for name, value in self.train or () if name in OPTIONS}
+            require_compatible(simulated_choices(self.recipe, keep_best=self.keep_best, **options, **training))
 
     def _check_options_of_rounds(self) -> None:
         nominal = "--parameters" if any(self.parameters) else "--change" if self.changes else None
@@ -256,6 +262,11 @@ class Sweep:
                 f"f={bound.tolerated(self.nodes)}, or add --beyond-the-bound to see it fail"
             )
         return one_broadcast(self.recipe)
+
+
+def simulated_choices(recipe: str, **values: object) -> Choices:
+    """The choices of a simulated network. Its sites have no secrets, so they share the scores that it needs."""
+    return choose(recipe=recipe, score_every=1 if values.get("keep_best") and recipe == "consensus" else None, **values)
 
 
 @cache

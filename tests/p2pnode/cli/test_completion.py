@@ -11,8 +11,7 @@ from typer.main import get_command
 from p2pnode import cli
 from p2pnode.aggregation import PRE_AGGREGATIONS, RULES
 from p2pnode.cli import completion
-from p2pnode.config.recipe import BROADCASTS
-from p2pnode.config.recipe_templates import RECIPES
+from p2pnode.config.recipe_templates import BROADCASTS, RECIPES
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.registry import ATTACKS
 from p2pnode.training import registry

@@ -5,8 +5,8 @@ from fractions import Fraction
 import pytest
 
 from p2pnode.aggregation.registry import RULES
-from p2pnode.config.recipe import BROADCASTS, PRECISION_MAX, SLICES_MAX, Exchange, Recipe, build_recipe, contraction
-from p2pnode.config.recipe_templates import RECIPES
+from p2pnode.config.recipe import PRECISION_MAX, Exchange, Recipe, build_recipe, contraction
+from p2pnode.config.recipe_templates import BROADCASTS, RECIPES, SLICES_MAX
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 

@@ -5,7 +5,8 @@ from typing import get_args
 
 import pytest
 
-from p2pnode.config.recipe import BROADCASTS, Exchange, Recipe
+from p2pnode.config.recipe import Exchange, Recipe
+from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.network.codec import decode, encode
 from p2pnode.node.events import CommitModel, Received, Started, UpdateReady, VectorReceived
 from p2pnode.node.steps.step_protocol import StepProtocol

@@ -1,11 +1,13 @@
 """Checked settings: a table of a file or command line becomes a frozen model, or an error with cause and remedy.
 
-An error prints the description of its field as the remedy, or what the class's docstring says of the field.
+An error prints the description of its field as the remedy, or else what is documented of the field.
+The modules of this package declare the settings of a genesis; `table` is the place to begin.
 """
 
 import inspect
 import re
 from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 from difflib import get_close_matches
 from ipaddress import IPv6Address, ip_address
 from pathlib import Path
@@ -49,6 +51,20 @@ Address = Annotated[
     Field(pattern=r"^([^:\s\[\]]+|\[[^\s\[\]]+\]):[0-9]{1,5}$", description="write it as host:port, or [IPv6]:port"),
     AfterValidator(_is_valid),
 ]
+
+
+@dataclass(frozen=True)
+class Described:
+    """Annotates a field with its meaning, in whole sentences."""
+
+    help: str
+
+
+@dataclass(frozen=True)
+class Harmless:
+    """Annotates a field of a genesis that the consent need not show, with the reason."""
+
+    reason: str
 
 
 class Settings(BaseModel):
@@ -135,10 +151,17 @@ def _remedy(table: type[Settings], detail: ErrorDetails) -> str:
 
 
 def documented(table: type[Settings]) -> dict[str, str]:
-    """Key → meaning, from the "Args" of the class's docstring."""
+    """Key → meaning, from the field's annotation or the "Args" of the class's docstring."""
     _, _, arguments = inspect.cleandoc(table.__doc__ or "").partition("Args:\n")
     found = re.findall(r"^    (\w+): (.*(?:\n {8}.*)*)", arguments, re.MULTILINE)
+    for name, field in table.model_fields.items():
+        found += [(name, one.help) for one in field.metadata if isinstance(one, Described)]
+    found.sort(key=lambda pair: [*table.model_fields, pair[0]].index(pair[0]))
     return {name: " ".join(text.split()).removesuffix(".") for name, text in found}
+
+
+def harmless(table: type[Settings], key: str) -> bool:
+    return any(isinstance(one, Harmless) for one in table.model_fields[key].metadata)
 
 
 def _inner(annotation: Any) -> Any:  # noqa: ANN401

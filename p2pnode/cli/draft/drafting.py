@@ -1,0 +1,124 @@
+"""Gathers the facts of a new network's script, task or tables, and drafts its genesis."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from p2pnode.cli.console import print_status
+from p2pnode.cli.draft import scripts
+from p2pnode.cli.draft.data_options import Data, DataPlan, given_schema, plan_own_data, plan_tables
+from p2pnode.config.draft import genesis_values, with_facts
+from p2pnode.config.settings.declaration import Choices, Facts
+from p2pnode.errors import ConfigError
+from p2pnode.sitedata.schema_file import disclosure
+from p2pnode.sitedata.tables import schedule
+from p2pnode.training import registry
+from p2pnode.user_code import is_code_reference
+
+if TYPE_CHECKING:
+    from p2pnode.loop.description import Description
+    from p2pnode.node.runtime.task_setup import TaskSpec
+
+
+@dataclass(frozen=True)
+class Draft:
+    """A new network without its members.
+
+    Args:
+        values: of its genesis.
+        spec: of the user's own task or initial weights.
+        found: what the script has told of itself.
+    """
+
+    values: dict[str, Any]
+    spec: "TaskSpec | None"
+    plan: DataPlan
+    found: "Description | None" = None
+
+    @property
+    def recipe(self) -> str:
+        return str(self.values["recipe"]["name"])
+
+
+def draft_network(
+    chosen: Choices, f: int, data: Data | None = None, script: Sequence[str] = (), trial: scripts.Trial | None = None
+) -> Draft:
+    """Draft the network of a script, a task or tables, and print what its owner should know.
+
+    Args:
+        trial: how a testnet or a forecast runs the script; None for real sites.
+
+    Raises:
+        ConfigError: if options conflict, the code fails, or a table does not fit.
+    """
+    data, spec, found = data or Data(), None, None
+    schema = given_schema(data)
+    facts = Facts(new=True, f=f, source="task", shards=trial is not None)
+    if script:
+        scripts.refuse_with_script({"table": data.table})
+        facts = replace(facts, source="script", loop=True)
+        spec, found = scripts.script_spec(script, with_facts(chosen, facts), trial)
+    if data.table or (schema is not None and schema.target is not None):
+        facts = facts if script else replace(facts, source="table")
+        plan = plan_tables(data, with_facts(chosen, facts), schema)
+    else:
+        spec = spec or _task_spec(chosen)
+        plan = plan_own_data(data, chosen, schema, spec)
+    if plan.schema is not None and (plan.schema.columns or plan.schema.classes or plan.schema.statistics):
+        print_status("[bold]shared[/]", disclosure(plan.schema))
+    facts = replace(facts, schema=plan.schema, rows=plan.rows, class_counts=plan.class_counts)
+    return Draft(_values(chosen, facts, spec, plan), spec, plan, found)
+
+
+def data_folder(task: str, data_dir: Path | None) -> str | None:
+    """The absolute path of the data folder.
+
+    Raises:
+        ConfigError: if the task needs one.
+    """
+    if data_dir is None and not is_code_reference(task) and (found := registry.find(task)).needs_data_dir:
+        raise ConfigError(f"--data-dir is missing: task {task} needs data files. Remedy: {found.remedy}")
+    return None if data_dir is None else str(data_dir.resolve())
+
+
+def _task_spec(chosen: Choices) -> "TaskSpec | None":
+    """The description of a user's task or initial weights; None for a built-in task."""
+    if not is_code_reference(chosen.task):
+        data_folder(chosen.task, chosen.data_dir)
+        if chosen.start is None:
+            return None
+    from p2pnode.node.runtime.task_setup import describe_task
+
+    return describe_task(chosen.task, chosen.data_dir, chosen.seed, chosen.start)
+
+
+def _values(chosen: Choices, facts: Facts, spec: "TaskSpec | None", plan: DataPlan) -> dict[str, Any]:
+    chosen, private = with_facts(chosen, _of_spec(facts, spec)), chosen.privacy is not None
+    facts = chosen.facts
+    if plan.is_of_tables:
+        from p2pnode.sitedata.tables.model import layer_sizes  # it loads Arrow
+
+        assert plan.schema is not None
+        defaults = schedule.defaults(plan.schema, chosen.template.local_steps, private=private)
+        parameters = sum((inputs + 1) * outputs for inputs, outputs in layer_sizes(plan.schema))
+        facts = replace(facts, parameters=parameters, wishes={"clip": schedule.clip(plan.schema, private=private)})
+    elif spec is None:
+        defaults = registry.find(chosen.task)
+        facts = replace(facts, parameters=defaults.parameters)
+    else:
+        defaults = spec.defaults
+    values, notes = genesis_values(chosen, facts, defaults.schedule)
+    for note in notes:
+        print_status(*(("[bold]shared[/]", note.text) if note.check == "shared" else ("[yellow]note[/]", note)))
+    values["training"] |= {"task": defaults.name, "model": None if spec is None else spec.model}
+    if spec is not None and spec.planned and chosen.steps is None and chosen.rounds:
+        values["training"]["loop_rounds"] = defaults.steps
+    return values
+
+
+def _of_spec(facts: Facts, spec: "TaskSpec | None") -> Facts:
+    if spec is None:
+        return facts
+    known = {name: getattr(spec, name) for name in ("own_optimiser", "personal", "opponents", "balanced")}
+    return replace(facts, parameters=spec.model["parameters"], wishes=spec.scoring, **known)

@@ -1,0 +1,75 @@
+"""The defaults of a new network that follow from its model or data, and what the owner is told of them."""
+
+from p2pnode.config import class_shares as shares
+from p2pnode.config.settings.declaration import Choices, Tell
+from p2pnode.findings import Finding
+
+SMALL_MODEL = 2**16
+"""Parameters up to which a new network sends float32. Such an update has 256 KiB, so quantization would save little.
+It would drown the small coefficients of large features, as 128 numbers share one scale."""
+
+_UNEQUAL = 2
+"""Sites are unequal if one has more than so many times the rows of another."""
+
+_SKEWED_ALPHA = 0.5
+
+
+def codec(c: Choices, _tell: Tell) -> str | None:
+    is_small = c.facts.parameters is not None and c.facts.parameters <= SMALL_MODEL
+    return "float32" if c.rounds and is_small and not c.secure_aggregation else None
+
+
+def outer_momentum(c: Choices, tell: Tell) -> float | None:
+    if not (c.rounds and c.facts.opponents):
+        return None
+    text = "several optimizers train the model, so there is no outer momentum: it makes a GAN oscillate"
+    remedy = "if they all lower one loss, --outer-momentum 0.95 learns faster"
+    tell(Finding("default.outer-momentum", "note", text, remedy))
+    return 0.0
+
+
+def average_samples(c: Choices, tell: Tell) -> float | None:
+    """Unequal tables get weights where that is exact and weakens no defence, else a note."""
+    rows, f = c.facts.rows, c.facts.f
+    if not rows or max(rows) <= _UNEQUAL * min(rows):
+        return None
+    average = round(sum(rows) / len(rows))
+    sizes = f"the sites train on {min(rows):,} to {max(rows):,} rows"
+    weighable = c.rounds and c.privacy is None
+    if weighable and not f and c.rule is None:
+        how = "as in a pooled analysis, and states their number to its peers"
+        if c.secure_aggregation:
+            how = "but only up to the common bound on an update's length"
+        text = f"{sizes}, so each counts by its rows, {how}. With --average-samples 0 all count alike"
+        tell(Finding("default.weighted", "note", text))
+        return float(average)
+    remedy = "adjust them to a site's patients by `p2pnode predict --calibrate TABLE`"
+    if weighable:
+        limit = ", up to a third of the weight for any f sites" if f else ""
+        limit = ", but none more than the median site" if f and c.secure_aggregation else limit
+        remedy = f"--average-samples {average} counts sites by their rows{limit}. Or {remedy}"
+    text = f"{sizes}, but count alike, so predictions lean towards small sites"
+    tell(Finding("default.unweighted", "note", text, remedy))
+    return None
+
+
+def balance(c: Choices, tell: Tell) -> bool:
+    if not c.facts.balanced and c.alpha is not None and c.alpha <= _SKEWED_ALPHA and c.privacy is None:
+        option = "--balance" if c.facts.balanced is None else "p2pnode.balance(labels) in the script"
+        text = f"the nodes' labels are skewed. With {option}, an attacker costs less"
+        tell(Finding("default.unbalanced", "note", text))
+    return bool(c.facts.balanced)
+
+
+def class_shares(c: Choices, tell: Tell) -> shares.ClassShares | None:
+    if c.balance and c.rounds:
+        text = "each site's number of samples of each class, unless you give --class-shares"
+        tell(Finding("shared.class-counts", "note", text))
+        return shares.AGREED
+    if not (c.balance and c.facts.class_counts and c.privacy is None):
+        return None
+    counts = [count or 0.5 for count in c.facts.class_counts]
+    found = tuple(float(f"{count / sum(counts):.2g}") for count in counts)
+    text = f"the shares of the classes in these tables: {', '.join(map(str, found))}"
+    tell(Finding("shared.class-shares", "note", text))
+    return found

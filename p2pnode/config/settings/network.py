@@ -1,0 +1,195 @@
+"""The settings at the top of a genesis, and the files from which a new one is made."""
+
+from pathlib import Path
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from p2pnode.config import scoring
+from p2pnode.config.genesis_versions import Growing
+from p2pnode.config.settings import Harmless, Settings
+from p2pnode.config.settings.declaration import Choices, Need, Panel, Setting, Weakening, never, with_recipe
+from p2pnode.config.settings.needs import NO_SCRIPT, NO_TABLES, SCORED_MODEL
+from p2pnode.protocols.committee import MEMBERS_MAX
+from p2pnode.protocols.rounds.plan import ROUND_MEMBERS_MAX
+
+
+def _keeps_interval(old: Choices, new: Choices) -> bool:
+    """A default interval follows the next experiment's steps and privacy."""
+    usual = old.score_every == scoring.default_interval(old.steps, keep_best=old.keep_best)
+    return with_recipe(old, new) and not usual and not (old.score_every and "privacy" in new.given)
+
+
+_SCORES = (
+    SCORED_MODEL,
+    Need(
+        "privacy",
+        lambda c: c.score_every is not None or not c.privacy,
+        "it needs the sites' scores, and --privacy does not cover their held-out data",
+        ("add --score-every ROUNDS if these may be revealed",),
+    ),
+    Need(
+        "scores",
+        lambda c: c.score_every or (c.score_every is None and c.facts.new),
+        "it needs the sites' scores",
+        ("choose --score-every 1 or more",),
+    ),
+)
+
+
+class NetworkFields(Growing):
+    version: Annotated[
+        Literal[1, 2],
+        Setting("Of this format. A new genesis has 2; by default the lowest that has all settings in use."),
+        Harmless("it only limits the settings that the genesis can have"),
+    ] = Field(1, description="make the genesis with this version of p2pnode")
+
+    seed: Annotated[
+        int,
+        Field(ge=0, lt=2**63),
+        Setting("Seed of the initial model, data split and batches.", Panel.TRAINING, example=1),
+    ] = 0
+
+    f: Annotated[
+        int,
+        Field(ge=0, lt=MEMBERS_MAX),
+        Setting(
+            "How many members may be Byzantine or offline.",
+            weakens=(
+                Weakening(
+                    "f",
+                    lambda old, new: new.f < old.f,
+                    "the network tolerates {new.f} Byzantine members, and no longer {old.f}",
+                ),
+            ),
+        ),
+    ]
+
+    vectors: Annotated[
+        Literal["tls", "plain"],
+        Setting(
+            "How vectors are sent: tls, or plain for trusted networks. Messages always travel under TLS.",
+            Panel.LINKS,
+            example="plain",
+            needs=(
+                Need(
+                    "relay",
+                    lambda c: c.facts.relayed is None,
+                    "the relay of {c.facts.relayed} could read them",
+                    ("use no relays",),
+                ),
+            ),
+            weakens=(
+                Weakening(
+                    "encryption",
+                    lambda old, new: new.vectors == "plain" != old.vectors,
+                    "updates are no longer encrypted between the members",
+                ),
+            ),
+            planned=True,
+        ),
+    ] = Field("tls", description="choose tls, or plain where nobody but the members can listen to the network")
+
+    expel: Annotated[
+        bool,
+        Setting(
+            "Remove a node as soon as it is proven to equivocate. Its owner is not asked.", Panel.DEFENCE, example=True
+        ),
+    ] = False
+
+    certify: Annotated[
+        bool,
+        Setting(
+            "End with one signed model in any recipe, as consensus always does.",
+            Panel.DEFENCE,
+            example=True,
+            needs=(
+                Need(
+                    "members",
+                    lambda c: c.facts.members is None or 3 * c.facts.f < c.facts.members <= ROUND_MEMBERS_MAX,
+                    f"agreeing on one model needs from 3f+1 to {ROUND_MEMBERS_MAX} members, and there are "
+                    "{c.facts.members} with f = {c.facts.f}",
+                    ("change f or the members",),
+                ),
+            ),
+            planned=True,
+        ),
+    ] = False
+
+    score_every: Annotated[
+        Annotated[int, Field(ge=0, le=10**9)] | None,
+        Setting(
+            "How often sites share scores of the common model; 0: never. Default of a new network: ten times, with "
+            "--privacy never.",
+            Panel.SCORES,
+            example=2,
+            metavar="ROUNDS",
+            idle=0,
+            needs=(SCORED_MODEL,),
+            off_at_zero=True,
+            inherit=_keeps_interval,
+            weakens=(
+                Weakening(
+                    "scores",
+                    lambda old, new: new.score_every and not old.score_every,
+                    "this site now shares its scores of the common model",
+                ),
+            ),
+        ),
+    ] = None
+
+    keep_best: Annotated[
+        bool,
+        Setting(
+            "Certify the model of the best round, not of the last.",
+            Panel.USUAL,
+            example=True,
+            needs=_SCORES,
+            inherit=with_recipe,
+            simulated=True,
+            planned=True,
+        ),
+    ] = False
+
+    stop_after: Annotated[
+        Annotated[int, Field(ge=1, le=10**9)] | None,
+        Setting(
+            "End after so many scores without a better one; keeps the best.",
+            Panel.SCORES,
+            example=2,
+            metavar="SCORES",
+            needs=(
+                *_SCORES,
+                Need(
+                    "best", lambda c: c.keep_best or c.facts.new, "it counts from the best round", ("add --keep-best",)
+                ),
+            ),
+            inherit=lambda old, new: with_recipe(old, new) and new.keep_best,
+        ),
+    ] = None
+
+
+class Files(Settings):
+    """Options of a new network that its genesis does not keep."""
+
+    data_dir: Annotated[
+        Path | None,
+        Setting(
+            "Folder with the task's data files.",
+            Panel.DATA,
+            needs=(NO_SCRIPT, NO_TABLES),
+            inherit=never,
+            simulated=True,
+            planned=True,
+        ),
+    ] = None
+
+    start: Annotated[
+        Path | None,
+        Setting(
+            "Initial weights, a safetensors file; default: random.",
+            Panel.TRAINING,
+            needs=(NO_SCRIPT, NO_TABLES),
+            inherit=never,
+        ),
+    ] = None

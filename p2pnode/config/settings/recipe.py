@@ -1,0 +1,423 @@
+"""The settings in the table `recipe` of a genesis: what a step exchanges, and how."""
+
+from typing import Annotated
+
+from pydantic import Field
+
+from p2pnode.aggregation import registry as rules
+from p2pnode.config import consensus
+from p2pnode.config.circles import CIRCLE_MIN
+from p2pnode.config.genesis_versions import Growing
+from p2pnode.config.recipe_templates import (
+    BROADCASTS,
+    MODEL_RECIPES,
+    RECIPES,
+    SLICES_MAX,
+    WIRES,
+    Placement,
+    Staleness,
+    Wait,
+    Wire,
+)
+from p2pnode.config.secure_aggregation import MASKED_RULE
+from p2pnode.config.settings import defaults
+from p2pnode.config.settings.declaration import Choices, Need, Panel, Setting, Weakening, with_recipe
+from p2pnode.config.settings.needs import COMMON_MODEL, CONSENSUS, gradients, no_rounds, rounds
+from p2pnode.protocols.committee import MEMBERS_MAX
+
+_ONE_MODEL = "choose a --recipe of one gradient and one exchange of models a step, as trimmed or monna"
+_ALL_MEMBERS = "it waits for all members until its patience is over"
+
+
+def _with_masks(old: Choices, new: Choices) -> bool:
+    return with_recipe(old, new) and old.secure_aggregation == new.secure_aggregation
+
+
+def _exchanges_one_model(c: Choices) -> bool:
+    return c.exchanged == ["model"] and not c.template.preconditioned
+
+
+class RecipeFields(Growing):
+    name: Annotated[
+        str,
+        Setting(
+            "Protocol and aggregation of a step; see `p2pnode list recipes`. Default: trimmed; consensus for scripts, "
+            "tables and options that use its rounds.",
+            Panel.USUAL,
+            needs=(
+                Need(
+                    "loop",
+                    lambda c: not c.facts.loop or (c.recipe in MODEL_RECIPES and not c.template.preconditioned),
+                    "the node needs gradients for it, and cannot see those of your own loop",
+                    (CONSENSUS,),
+                ),
+            ),
+            simulated=True,
+            planned=True,
+        ),
+    ] = Field("trimmed", description=f"choose one of {', '.join(RECIPES)}")
+
+    broadcast: Annotated[
+        str | None,
+        Setting(
+            f"Broadcast protocol; default: the recipe's. One of {', '.join(BROADCASTS)}.",
+            Panel.ASYNCHRONOUS,
+            example="reliable",
+            needs=(
+                Need(
+                    "asynchronous",
+                    lambda c: not c.rounds or c.broadcast == c.template.broadcast,
+                    "consensus has no such option, as it needs the certificates of signed-echo",
+                ),
+            ),
+            inherit=with_recipe,
+            simulated=True,
+            planned=True,
+        ),
+    ] = Field(None, description=f"choose one of {', '.join(BROADCASTS)}")
+
+    rule: Annotated[
+        Annotated[str, Field(pattern=r"^[^:]+$")] | None,
+        Setting(
+            "Aggregation rule; default: the recipe's. A name or pipeline of `p2pnode list rules`; or your "
+            "FILE.py:NAME, which a genesis names with the digest of the file, as `name@digest`.",
+            Panel.DEFENCE,
+            example="median",
+            needs=(
+                Need(
+                    "masks",
+                    lambda c: not c.secure_aggregation or rules.find(c.rule).name == MASKED_RULE,
+                    "it must read each update, and --secure-aggregation hides them. Without a rule, the members take "
+                    "the mean of updates that are proven to be within a bound",
+                ),
+            ),
+            inherit=_with_masks,
+            simulated=True,
+            planned=True,
+        ),
+    ] = Field(None, description="choose one that `p2pnode list rules` names")
+
+    sub_rounds: Annotated[
+        Annotated[int, Field(ge=1, le=64)] | None,
+        Setting(
+            "Sub-rounds of each averaging agreement; default: as many as the recipe's guarantee needs.",
+            Panel.ASYNCHRONOUS,
+            example=3,
+            idle=1,
+            needs=(no_rounds("its nodes have the same model after one exchange"),),
+            inherit=with_recipe,
+            simulated=True,
+            planned=True,
+        ),
+    ] = None
+
+    gather: Annotated[
+        Wait | None,
+        Setting(
+            "Vectors to wait for: quorum (n−f) or all.",
+            Panel.ASYNCHRONOUS,
+            example="all",
+            needs=(no_rounds(_ALL_MEMBERS, "choose a longer --patience"),),
+            inherit=with_recipe,
+            simulated=True,
+        ),
+    ] = Field(None, description="choose quorum or all")
+
+    redundancy: Annotated[
+        Annotated[int, Field(ge=0, lt=MEMBERS_MAX)] | None,
+        Setting(
+            "Number of nodes not to wait for, at least f; default: f.",
+            Panel.ASYNCHRONOUS,
+            example=1,
+            needs=(
+                no_rounds(_ALL_MEMBERS, "choose a shorter --patience"),
+                Need(
+                    "gather",
+                    lambda c: c.gather != "all" or not c.redundancy,
+                    "--gather all waits for every member",
+                    ("leave --gather out",),
+                ),
+            ),
+            inherit=with_recipe,
+            simulated=True,
+        ),
+    ] = None
+
+    local_steps: Annotated[
+        Annotated[int, Field(ge=1, le=10**6)] | None,
+        Setting(
+            "Gradient steps in a round, between two exchanges; default: 10 in consensus, else mostly 1.",
+            Panel.TRAINING,
+            example=2,
+            idle=1,
+            needs=(
+                Need(
+                    "gradients",
+                    lambda c: "gradient" not in c.exchanged,
+                    "{c.recipe} exchanges gradients, one a step",
+                    ("choose a --recipe that exchanges models alone, as ce",),
+                ),
+            ),
+            inherit=with_recipe,
+            simulated=True,
+            planned=True,
+        ),
+    ] = None
+
+    placement: Annotated[
+        Placement | None,
+        Setting(
+            "Momentum of the node's gradients (worker) or of agreed directions (update).",
+            Panel.ASYNCHRONOUS,
+            example="update",
+            needs=(
+                no_rounds("it has momentum in both places", "choose --momentum and --outer-momentum"),
+                Need(
+                    "direction",
+                    lambda c: c.rounds or c.placement != "update" or "gradient" in c.exchanged,
+                    "{c.recipe} agrees on no direction for momentum",
+                    ("choose a --recipe that exchanges gradients, as distributed-momentum",),
+                ),
+            ),
+            inherit=with_recipe,
+            simulated=True,
+        ),
+    ] = Field(None, description="choose worker or update")
+
+    wire: Annotated[
+        Wire | None,
+        Setting(
+            f"Number format of vectors in the asynchronous recipes: {', '.join(WIRES)}; default: float32.",
+            Panel.ASYNCHRONOUS,
+            example="float16",
+            needs=(
+                no_rounds("it sends encoded updates, not models", f"choose a --codec ({', '.join(consensus.CODECS)})"),
+                Need(
+                    "scales",
+                    lambda c: c.wire != "int8" or not c.template.preconditioned,
+                    "{c.recipe} exchanges a model and its pre-conditioner, whose numbers differ too much in size for "
+                    "common scales",
+                    ("choose --wire float16",),
+                ),
+            ),
+            inherit=with_recipe,
+            simulated=True,
+            planned=True,
+        ),
+    ] = Field(None, description=f"choose one of {', '.join(WIRES)}")
+
+    staleness: Annotated[
+        Staleness | None,
+        Setting(
+            "1: compute the next gradient while models are exchanged; default: 0, afterwards.",
+            Panel.ASYNCHRONOUS,
+            example=1,
+            idle=0,
+            needs=(
+                no_rounds("every update starts from the agreed model", "add --overlap", "choose more --local-steps"),
+                gradients("take gradients while models travel"),
+                Need(
+                    "models",
+                    lambda c: c.exchanged == ["model"],
+                    "{c.recipe} exchanges more than one model a step",
+                    (_ONE_MODEL,),
+                ),
+                Need(
+                    "hessian",
+                    lambda c: not c.template.preconditioned,
+                    "{c.recipe} takes the gradient and the Hessian of a step at one model",
+                    (_ONE_MODEL,),
+                ),
+                Need(
+                    "local-steps",
+                    lambda c: c.gradients == 1,
+                    "{c.recipe} takes {c.gradients} gradients a step, each at the outcome of the last",
+                    ("choose --local-steps 1",),
+                ),
+            ),
+            inherit=with_recipe,
+            simulated=True,
+            planned=True,
+        ),
+    ] = None
+
+    slices: Annotated[
+        Annotated[int, Field(ge=1, le=SLICES_MAX)] | None,
+        Setting(
+            "Parts of the model, of which a step exchanges one; default: 1, the whole model.",
+            Panel.ASYNCHRONOUS,
+            example=2,
+            idle=1,
+            needs=(
+                no_rounds("every round updates the whole model", "choose more --local-steps to send less"),
+                Need(
+                    "models",
+                    _exchanges_one_model,
+                    "a step of {c.recipe} exchanges other vectors than the model",
+                    ("choose --recipe trimmed, monna, ce or dsgd",),
+                ),
+            ),
+            inherit=with_recipe,
+            simulated=True,
+            planned=True,
+        ),
+    ] = None
+
+    circle: Annotated[
+        Annotated[int, Field(ge=CIRCLE_MIN, lt=MEMBERS_MAX, multiple_of=2)] | None,
+        Setting(
+            "Nodes with which each node exchanges vectors, other ones in each pass over the slices; default: the "
+            "recipe's, or all others.",
+            Panel.ASYNCHRONOUS,
+            example=CIRCLE_MIN,
+            needs=(no_rounds("all members agree on all updates", "choose --recipe circles"),),
+            inherit=with_recipe,
+            simulated=True,
+            planned=True,
+        ),
+    ] = None
+
+    patience: Annotated[
+        Annotated[float, Field(ge=0, le=consensus.PATIENCE_MAX_S)] | None,
+        Setting(
+            f"Seconds that a round waits for slow nodes; default: {consensus.PATIENCE_S:g} in consensus, else 0. In "
+            f"consensus, values from {consensus.PATIENCE_S:g} on grow with the length of a round, up to "
+            f"{consensus.GROWN_PATIENCE_S:g}.",
+            Panel.DEFENCE,
+            example=20.0,
+            inherit=with_recipe,
+            simulated=True,
+        ),
+    ] = None
+
+    patience_max: Annotated[
+        Annotated[float, Field(ge=0, le=consensus.PATIENCE_MAX_S)] | None,
+        Setting(
+            "Lets the patience of consensus grow to twice the time that the quorum took, up to these seconds. A new "
+            f"genesis has {consensus.GROWN_PATIENCE_S:g}, unless its patience is longer or below "
+            f"{consensus.PATIENCE_S:g}.",
+            needs=(COMMON_MODEL,),
+        ),
+    ] = None
+
+    codec: Annotated[
+        str | None,
+        Setting(
+            f"Encoding of updates in consensus: {', '.join(consensus.CODECS)}; default: {consensus.Consensus().codec}. "
+            "A new network with a small model has float32.",
+            Panel.ROUNDS,
+            example="int8",
+            needs=(
+                COMMON_MODEL,
+                Need(
+                    "masks",
+                    lambda c: not c.secure_aggregation,
+                    "with --secure-aggregation an update is masked integers of 56 bits",
+                    ("leave --secure-aggregation out",),
+                ),
+            ),
+            default=defaults.codec,
+            inherit=_with_masks,
+            simulated=True,
+            planned=True,
+        ),
+    ] = Field(None, description=f"choose one of {', '.join(consensus.CODECS)}")
+
+    outer_lr: Annotated[
+        Annotated[float, Field(gt=0, le=10)] | None,
+        Setting(
+            "Rate of the outer step, which consensus takes along the aggregate; default: "
+            f"{consensus.Consensus().outer_lr:g}; 1 without momentum.",
+            Panel.ROUNDS,
+            example=0.5,
+            needs=(COMMON_MODEL,),
+            inherit=with_recipe,
+            simulated=True,
+        ),
+    ] = None
+
+    outer_momentum: Annotated[
+        Annotated[float, Field(ge=0, le=0.99)] | None,
+        Setting(
+            f"Nesterov momentum of the outer step in consensus; default: {consensus.Consensus().outer_momentum:g}; "
+            f"0 below {consensus.MOMENTUM_STEPS_MIN} local steps.",
+            Panel.ROUNDS,
+            example=0.5,
+            needs=(COMMON_MODEL,),
+            default=defaults.outer_momentum,
+            off_at_zero=True,
+            inherit=with_recipe,
+            simulated=True,
+            planned=True,
+        ),
+    ] = None
+
+    overlap: Annotated[
+        bool,
+        Setting(
+            "In consensus, go on with the local steps while a round is exchanged.",
+            Panel.ROUNDS,
+            example=True,
+            needs=(
+                rounds("{c.recipe} has no rounds", "choose --staleness 1"),
+                Need(
+                    "local-steps",
+                    lambda c: c.gradients > 1,
+                    "the last local step of a round needs the common model, and --local-steps 1 leaves no other",
+                    ("choose more --local-steps, as `p2pnode plan --link …` finds them",),
+                ),
+            ),
+            inherit=with_recipe,
+            planned=True,
+        ),
+    ] = False
+
+    secure_aggregation: Annotated[
+        bool,
+        Setting(
+            "In consensus, mask the updates: members see only their sum. Needs 2f+3 and 3f+1 members or more.",
+            Panel.USUAL,
+            example=True,
+            needs=(COMMON_MODEL,),
+            inherit=with_recipe,
+            weakens=(
+                Weakening(
+                    "masks",
+                    lambda old, new: old.secure_aggregation and not new.secure_aggregation,
+                    "updates are no longer masked, so every member can read them",
+                ),
+            ),
+            simulated=True,
+            planned=True,
+        ),
+    ] = False
+
+    collusion: Annotated[
+        Annotated[int, Field(ge=1, lt=MEMBERS_MAX)] | None,
+        Setting(
+            "t, the members that together still cannot read a masked update. Needs 2f+2t+1 members; default: f and at "
+            "least 1, as far as the members allow. A new genesis states it.",
+            Panel.PRIVACY,
+            example=2,
+            needs=(
+                COMMON_MODEL,
+                Need("masks", lambda c: c.secure_aggregation, "no update is masked", ("add --secure-aggregation",)),
+            ),
+            inherit=_with_masks,
+            weakens=(
+                Weakening(
+                    "collusion",
+                    lambda old, new: 0 < new.collusion < old.collusion,
+                    "an update is hidden from {new.collusion} of the members together, and no longer from "
+                    "{old.collusion}",
+                ),
+            ),
+            simulated=True,
+            planned=True,
+        ),
+    ] = None
+
+    revision: Annotated[
+        Annotated[int, Field(ge=1, le=consensus.REVISION)] | None,
+        Setting(f"Of the computation in rounds; by default 1. A new genesis with rounds has {consensus.REVISION}."),
+    ] = Field(None, description="upgrade p2pnode")

@@ -1,0 +1,347 @@
+"""The settings in the table `training` of a genesis: the task, its schedule, and the protection of samples."""
+
+from typing import Annotated
+
+from pydantic import Field
+
+from p2pnode.aggregation import registry as rules
+from p2pnode.config import class_shares as shares
+from p2pnode.config.consensus import COORDINATE_RULES
+from p2pnode.config.genesis_versions import Growing
+from p2pnode.config.settings import defaults
+from p2pnode.config.settings.declaration import Choices, Need, Panel, Setting, Weakening, never
+from p2pnode.config.settings.needs import (
+    CONSENSUS,
+    NO_HESSIAN,
+    NO_OWN_OPTIMISER,
+    NO_SCRIPT,
+    NO_TABLES,
+    OWN_STEPS,
+    gradients,
+)
+
+WITH_PRIVACY = {"delta": 1e-5, "clip_samples": 1.0}
+"""Defaults of a run with privacy."""
+
+_OTHER_CLASSES = {"task", "target", "schema", "classes"}
+"""Options that may change the classes."""
+
+
+def _classes(c: Choices) -> tuple[str, ...]:
+    """Those that the schema names."""
+    schema = c.facts.schema
+    return () if schema is None else schema.classes if schema.target is None else schema.target.classes
+
+
+def _has_classes(c: Choices) -> bool:
+    is_table = c.facts.schema is not None and c.facts.schema.target is not None
+    return not c.facts.new or (c.task != "regression" and (not is_table or bool(_classes(c))))
+
+
+def _keeps_shares(old: Choices, new: Choices) -> bool:
+    """Agreed shares are a default, which follows the data and the recipe."""
+    same_classes = old.class_shares == shares.EQUAL or not new.given & _OTHER_CLASSES
+    return new.balance and old.class_shares != shares.AGREED and same_classes
+
+
+def _rises(name: str, symbol: str, code: str) -> Weakening:
+    return Weakening(
+        code,
+        lambda old, new: old[name] and new[name] and new[name] > old[name],
+        f"{symbol} rises from {{old.{name}:g}} to {{new.{name}:g}}",
+    )
+
+
+class TrainingFields(Growing):
+    task: Annotated[
+        str,
+        Field(pattern=r"^[^:]+$"),
+        Setting(
+            "Task to learn; see `p2pnode list tasks`. Or your code as FILE.py:NAME or MODULE:NAME, of which a genesis "
+            "has only the name.",
+            Panel.USUAL,
+            needs=(NO_SCRIPT, NO_TABLES),
+            inherit=never,
+            simulated=True,
+            planned=True,
+        ),
+    ] = Field("digits", description="choose one that `p2pnode list tasks` names, or the name of your own")
+
+    alpha: Annotated[
+        Annotated[float, Field(gt=0, le=1e6)] | None,
+        Setting(
+            "Dirichlet concentration of each node's labels: the smaller, the fewer labels a node has. Default: i.i.d. "
+            "data.",
+            Panel.DATA,
+            example=5.0,
+            needs=(
+                Need(
+                    NO_SCRIPT.code, lambda c: NO_SCRIPT.holds(c) or c.facts.shards, NO_SCRIPT.cause, NO_SCRIPT.remedies
+                ),
+                NO_TABLES,
+            ),
+            simulated=True,
+        ),
+    ] = None
+
+    steps: Annotated[
+        int,
+        Field(ge=1, le=10**9),
+        Setting(
+            "Rounds of the network, each of --local-steps gradient steps; default: the task's.",
+            Panel.USUAL,
+            example=7,
+            scheduled=True,
+            simulated=True,
+            planned=True,
+        ),
+    ]
+
+    local_batch: Annotated[
+        int,
+        Field(ge=1, le=2**20),
+        Setting(
+            "Samples in each gradient step of a node; default: the task's.",
+            Panel.TRAINING,
+            example=8,
+            needs=(NO_SCRIPT,),
+            scheduled=True,
+            simulated=True,
+            planned=True,
+        ),
+    ]
+
+    momentum: Annotated[
+        float,
+        Field(ge=0, lt=1),
+        Setting(
+            "Polyak's β in m ← βm + (1−β)g; default: the task's.",
+            Panel.TRAINING,
+            example=0.5,
+            needs=(NO_SCRIPT, NO_OWN_OPTIMISER),
+            scheduled=True,
+            off_at_zero=True,
+            simulated=True,
+            planned=True,
+        ),
+    ]
+
+    lr: Annotated[
+        float,
+        Field(gt=0),
+        Setting(
+            "The first learning rate, as of `torch.optim.SGD`; default: the task's.",
+            Panel.TRAINING,
+            example=0.02,
+            needs=(NO_SCRIPT, NO_OWN_OPTIMISER),
+            scheduled=True,
+            simulated=True,
+        ),
+    ]
+
+    lr_decay_every: Annotated[
+        int,
+        Field(ge=0),
+        Setting(
+            "Steps after which the learning rate is divided by 2, 3, …; 0: never.",
+            Panel.TRAINING,
+            example=2,
+            needs=(NO_SCRIPT, NO_OWN_OPTIMISER),
+            scheduled=True,
+            off_at_zero=True,
+            simulated=True,
+        ),
+    ] = 0
+
+    clip: Annotated[
+        Annotated[float, Field(gt=0)] | None,
+        Setting(
+            "Largest norm of a gradient; longer ones are scaled down to it. Default: no limit.",
+            Panel.TRAINING,
+            example=0.05,
+            needs=(gradients("clip gradients"),),
+            simulated=True,
+        ),
+    ] = None
+
+    clip_samples: Annotated[
+        Annotated[float, Field(gt=0)] | None,
+        Setting(
+            "Largest norm of each sample's gradient, before their mean, so that no sample and no poison moves a step "
+            "far. Default: 1 with --privacy, else no limit.",
+            Panel.PRIVACY,
+            example=0.5,
+            needs=(gradients("clip the gradient of each sample"), NO_HESSIAN),
+            inherit=lambda old, new: new.privacy or not old.privacy or old.clip_samples != WITH_PRIVACY["clip_samples"],
+            simulated=True,
+        ),
+    ] = None
+
+    privacy: Annotated[
+        Annotated[float, Field(gt=0, le=1000)] | None,
+        Setting(
+            "Differential privacy: how much a member's vectors may reveal about any of its samples, in this run and "
+            "all earlier ones of its home. Default: no limit.",
+            Panel.PRIVACY,
+            example=50.0,
+            metavar="EPSILON",
+            needs=(
+                gradients("clip the gradient of each sample and add noise"),
+                NO_HESSIAN,
+                Need(
+                    "batches",
+                    lambda c: not c.template.batch_grows,
+                    "the batches of {c.recipe} grow, and reveal more with each step",
+                    ("choose a --recipe with constant batches, as trimmed or monna",),
+                ),
+            ),
+            weakens=(
+                Weakening("noise", lambda old, new: old.privacy and not new.privacy, "updates no longer have noise"),
+                _rises("privacy", "ε", "epsilon"),
+            ),
+            simulated=True,
+            planned=True,
+        ),
+    ] = None
+
+    delta: Annotated[
+        Annotated[float, Field(gt=0, lt=1)] | None,
+        Setting(
+            "δ of --privacy: the probability with which they may reveal more; default: 1e-5.",
+            Panel.PRIVACY,
+            example=1e-7,
+            needs=(Need("privacy", lambda c: c.privacy, "there is no privacy", ("add --privacy EPSILON",)),),
+            inherit=lambda _, new: new.privacy,
+            weakens=(_rises("delta", "δ", "delta"),),
+            simulated=True,
+            planned=True,
+        ),
+    ] = None
+
+    average_samples: Annotated[
+        Annotated[float, Field(gt=0)] | None,
+        Setting(
+            "Average samples of a node, to weight nodes by theirs: in consensus by weights, else by steps of up to "
+            "twice the length. 0 counts all alike, as the default does except for unequal tables.",
+            Panel.TRAINING,
+            example=90.0,
+            idle=0,
+            needs=(
+                OWN_STEPS,
+                Need(
+                    "privacy",
+                    lambda c: not (c.rounds and c.privacy),
+                    "in consensus each site states its exact number of samples, which --privacy does not hide",
+                    ("leave --privacy out",),
+                ),
+                Need(
+                    "rule",
+                    lambda c: (
+                        not (c.rounds and c.rule and rules.find(c.rule).name.rpartition("+")[2] in COORDINATE_RULES)
+                    ),
+                    "{c.rule} counts all updates alike",
+                    ("leave --rule out",),
+                ),
+            ),
+            default=defaults.average_samples,
+        ),
+    ] = None
+
+    proximal: Annotated[
+        Annotated[float, Field(gt=0)] | None,
+        Setting(
+            "FedProx's μ: how strongly local steps draw the model back to where they began; default: 0.",
+            Panel.TRAINING,
+            example=0.5,
+            needs=(
+                gradients("add a term to gradients"),
+                Need(
+                    "local-steps",
+                    lambda c: c.gradients > 1,
+                    "it acts from the second local step on, but nodes of {c.recipe} take only one between exchanges",
+                    ("choose more --local-steps",),
+                ),
+            ),
+        ),
+    ] = None
+
+    balance: Annotated[
+        bool,
+        Setting(
+            "Each site corrects its draws and its loss for its skew of labels, so attacks cost less.",
+            Panel.DATA,
+            example=True,
+            needs=(
+                Need(
+                    "privacy",
+                    lambda c: not c.privacy,
+                    "a site's draws and its loss would depend on its exact counts of labels, which the noise of "
+                    "--privacy does not cover. Beside that noise, it would gain little",
+                ),
+                Need("script", lambda c: c.facts.balanced is not False, shares.NOT_IN_A_LOOP, (shares.IN_A_SCRIPT,)),
+                Need("classes", _has_classes, "the target is a number, not a class"),
+            ),
+            default=defaults.balance,
+            prefers_rounds=True,
+            simulated=True,
+            planned=True,
+        ),
+    ] = False
+
+    class_shares: Annotated[
+        shares.ClassShares | None,
+        Setting(
+            "True shares of the classes for --balance, such as 0.98,0.02, or equal; then no site sends its counts. "
+            "Default: agreed from the sites' counts in a new network of consensus; else those of the data at hand, or "
+            "equal.",
+            Panel.DATA,
+            example=shares.EQUAL,
+            parse=shares.parse,
+            needs=(
+                Need(
+                    "balance",
+                    lambda c: c.balance or (c.facts.source == "script" and c.facts.balanced is not False),
+                    "only a balanced run uses them",
+                    ("add --balance",),
+                ),
+                Need(
+                    "agreement",
+                    lambda c: c.rounds or c.class_shares != shares.AGREED,
+                    "nodes of {c.recipe} cannot agree on them",
+                    (CONSENSUS, "state them, as in --class-shares 0.98,0.02"),
+                ),
+                Need(
+                    "classes",
+                    lambda c: isinstance(c.class_shares, str) or len(_classes(c)) in (0, len(c.class_shares)),
+                    "the schema has another number of classes",
+                    ("give one for each, in the order of the schema",),
+                ),
+            ),
+            default=defaults.class_shares,
+            inherit=_keeps_shares,
+            weakens=(
+                Weakening(
+                    "labels",
+                    lambda old, new: new.class_shares == shares.AGREED != old.class_shares,
+                    "this site now shares its number of samples of each class",
+                ),
+            ),
+        ),
+    ] = Field(None, description=shares.REMEDY)
+
+    balance_floor: Annotated[
+        Annotated[float, Field(gt=0, le=1)] | None,
+        Setting(
+            "The least share of a class in a balanced site's loss, relative to a site with all classes. A low one "
+            "resists colluders better, but separates classes slowly if no site has both. By default "
+            f"{shares.FLOOR}; a new genesis of consensus with f ≥ 2 has {shares.FLOOR_AMONG_COLLUDERS}."
+        ),
+    ] = None
+
+    loop_rounds: Annotated[
+        Annotated[int, Field(ge=1, le=10**9)] | None,
+        Setting(
+            "The rounds that the creator's script needed. While `steps` equals it, each site spreads the steps that "
+            "its own script plans over the rounds. By default all sites take the same number of local steps."
+        ),
+    ] = None
