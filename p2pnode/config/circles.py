@@ -19,8 +19,6 @@ def resolve_circle(members: Committee, s: int | None, *, guarded: bool) -> Commi
     """
     if s is None or s >= members.n - 1:
         return None
-    if s < CIRCLE_MIN or s % 2:
-        raise ConfigError(f"circle = {s}: no such circle. Remedy: choose an even number from {CIRCLE_MIN}")
     if guarded and risk(members.n, members.f, s) > RISK_MAX:
         most = most_byzantine(members.n, s)
         raise ConfigError(

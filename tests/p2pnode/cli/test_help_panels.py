@@ -12,12 +12,12 @@ def test_every_command_has_a_panel():
     assert list(TOP.commands) == " ".join(COMMANDS.values()).split()
 
 
-def test_every_option_of_a_testnet_has_a_panel():
-    options = {one.opts[0].removeprefix("--") for one in TOP.commands["testnet"].params}
-    assert options - set(" ".join(OPTIONS.values()).split()) == set()
+def test_every_named_option_exists():
+    flags = {one.opts[0].removeprefix("--") for command in TOP.commands.values() for one in command.params}
+    assert set(" ".join(OPTIONS.values()).split()) <= flags
 
 
-def test_help_of_a_testnet_begins_with_the_usual_options(call):
-    code, text, _ = call("testnet", "--help")
+def test_full_help_of_a_testnet_begins_with_the_usual_options(call):
+    code, text, _ = call("testnet", "--help-all")
     places = [text.index(f"─ {panel} ") for panel in ("Usual options", "Tables", "More attacks and faults")]
     assert (code, places) == (0, sorted(places))

@@ -31,13 +31,13 @@ from tests.loopback import found_network
     ],
 )
 def test_senseless_option_is_refused_by_name(option):
-    with pytest.raises(ConfigError, match=rf"{next(iter(option))} = .*Remedy"):
+    with pytest.raises(ConfigError, match=rf"{next(iter(option))}\b.*Remedy"):
         build_recipe("consensus", Committee(7, 1), **option)
 
 
 @pytest.mark.parametrize("option", [{"codec": "int4"}, {"outer_lr": 1.0}, {"outer_momentum": 0.0}])
 def test_other_recipes_refuse_its_options(option):
-    with pytest.raises(ConfigError, match="choose the recipe consensus"):
+    with pytest.raises(ConfigError, match="choose --recipe consensus"):
         build_recipe("trimmed", Committee(7, 1), **option)
 
 
@@ -50,7 +50,7 @@ def test_sizes_of_a_network(fits, refused, f):
 
 @pytest.mark.parametrize(("recipe", "training"), [({"rule": "nnm+median"}, {}), ({}, {"privacy": 3.0})])
 def test_weights_are_refused_where_they_would_be_ignored_or_leak(tmp_path, recipe, training):
-    with pytest.raises(ConfigError, match="average_samples"):
+    with pytest.raises(ConfigError, match="--average-samples"):
         found_network(
             tmp_path, 1, recipe={"name": "consensus", **recipe}, training={"average_samples": 9.0, **training}
         )

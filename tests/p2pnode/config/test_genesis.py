@@ -212,12 +212,12 @@ def error_of(tmp_path, values):
 @pytest.mark.parametrize(
     ("path", "value", "wanted"),
     [
-        ("seed", -1, ["seed = '-1'", "greater than or equal to 0", "Remedy: correct it (of the initial model"]),
+        ("seed", -1, ["seed = '-1'", "greater than or equal to 0", "Remedy: correct it (Seed of the initial model"]),
         ("f", 2, ["f = 2", "n=5 tolerates f=1", "needs n ≥ 9", "Remedy: use n ≥ 9 nodes, or choose f=1"]),
         ("f", 5, ["f = 5: at least one of the 5 members must be honest. Remedy: choose f < 5"]),
         ("f", 10**4000, ["f = '1000", "less than 1024", "Remedy: "]),
         ("version", 3, ["genesis format 3 is from a later release", "Remedy: upgrade p2pnode"]),
-        ("training.lr", 0, ["training.lr = '0'", "greater than 0", "Remedy: correct it (the first learning rate"]),
+        ("training.lr", 0, ["training.lr = '0'", "greater than 0", "Remedy: correct it (The first learning rate"]),
         ("training.momentum", 1, ["training.momentum = '1'", "less than 1", "Remedy: correct it (Polyak's β"]),
         ("training.step", 1, ["training.step = '1'", "Remedy: remove it, or mend its spelling"]),
         ("recipe.name", "trimed", ["recipe = 'trimed'", "did you mean 'trimmed'?"]),
@@ -226,7 +226,7 @@ def error_of(tmp_path, values):
         ("recipe.staleness", 2, ["recipe.staleness = '2'", "should be 0 or 1"]),
         ("recipe.slices", 100, ["recipe.slices = '100'", "less than or equal to 64"]),
         ("recipe.gather", "all", ["waits for 5 of 5 members waits forever if f are silent"]),
-        ("training.clip", 0, ["training.clip = '0'", "Remedy: correct it (the largest norm"]),
+        ("training.clip", 0, ["training.clip = '0'", "Remedy: correct it (Largest norm"]),
         ("recipe.sub_rounds", 65, ["recipe.sub_rounds = '65'", "less than or equal to 64"]),
         ("members", [], ["members = '[]'", "Remedy: list from 1 to 1024 members"]),
         ("members.3", member(3, name="n1"), ["2 members share the name n1", "Remedy: list", "each with its own name"]),
@@ -251,8 +251,8 @@ def test_weights_by_samples_need_nodes_that_take_steps_of_their_own(tmp_path):
     assert check(Genesis, weighted, "test").training.average_samples == 100
     weighted["recipe"]["name"] = "resam"
     message = error_of(tmp_path, weighted)
-    assert "average_samples: nodes of resam agree on gradients" in message
-    assert "Remedy: choose a recipe that exchanges models (dsgd, trimmed, " in message
+    assert "--average-samples 100: nodes of resam agree on gradients" in message
+    assert "Remedy: choose a --recipe that exchanges models (dsgd, trimmed, " in message
 
 
 def test_privacy_has_defaults_that_count(tmp_path):
@@ -261,7 +261,7 @@ def test_privacy_has_defaults_that_count(tmp_path):
     assert (training.delta, training.clip_samples) == (1e-5, 1.0)
     own = {**values, "training": {**values["training"], "delta": 1e-6, "clip_samples": 0.5}}
     assert (check(Genesis, own, "test").training.delta, network(own)) != (1e-5, network(values))
-    assert "Remedy: leave it out, or choose one with a privacy" in error_of(tmp_path, changed("training.delta", 1e-6))
+    assert "Remedy: add --privacy EPSILON, or leave --delta out" in error_of(tmp_path, changed("training.delta", 1e-6))
     values["recipe"]["name"] = "jungle-rb"
     assert "the batches of jungle-rb grow" in error_of(tmp_path, values)
 
@@ -281,8 +281,8 @@ def test_slices_leave_steps_with_gradients(tmp_path):
 
 def test_proximal_term_needs_several_local_steps(tmp_path):
     message = error_of(tmp_path, values := changed("training.proximal", 0.1))
-    assert "proximal: it acts from the second local step on" in message
-    assert "Remedy: choose more local_steps" in message
+    assert "--proximal 0.1: it acts from the second local step on" in message
+    assert "Remedy: choose more --local-steps" in message
     values["recipe"]["local_steps"] = 2
     assert Genesis.checked(values, "test").training.proximal == 0.1
 

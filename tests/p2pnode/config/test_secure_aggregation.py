@@ -46,7 +46,7 @@ def test_settings_allow_exactly_what_the_scheme_covers():
         (5, 1, {"rule": "median"}, "must read each update.*Remedy"),
         (5, 1, {"codec": "int8"}, "--codec int8: .*Remedy"),
         (5, 1, {"secure_aggregation": False, "collusion": 1}, "no update is masked"),
-        (5, 1, {"name": "trimmed"}, "choose the recipe consensus"),
+        (5, 1, {"name": "trimmed"}, "choose --recipe consensus"),
     ],
 )
 def test_refusal_names_the_remedy(n, f, options, words):

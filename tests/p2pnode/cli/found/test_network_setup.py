@@ -130,8 +130,8 @@ def test_options_that_an_own_optimiser_would_ignore_are_refused(rejected, tmp_pa
     code = written(tmp_path, "code_of_optimiser")
     code.write_text(code.read_text() + "own = p2pnode.task(Net, data, nn.CrossEntropyLoss(), optimiser=lambda _: None)")
     init = ("init", tmp_path / "net", *ADDRESSES, "--task", f"{code}:own")
-    assert "--lr-decay-every: " in (error := rejected(*init, "--lr-decay-every", 9))
-    assert "has an optimiser of its own. Remedy: leave the option out" in error
+    assert "--lr-decay-every 9: " in (error := rejected(*init, "--lr-decay-every", 9))
+    assert "has an optimiser of its own. Remedy: change the function" in error
     assert "choose a recipe that exchanges models (dsgd, trimmed" in rejected(*init, "--recipe", "resam")
 
 

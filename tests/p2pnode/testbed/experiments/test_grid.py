@@ -154,8 +154,11 @@ def test_axes_are_those_of_the_file_or_the_first_varying_keys(tmp_path, plot, ax
         ('name = "x"\n[base]\noptions.gather = "some"', ["options.gather = 'some'", "quorum or all"]),
         ('name = "x"\n[base]\noptions.gathr = "all"', ["options.gathr = 'all'", "mend its spelling"]),
         ('name = "x"\n[base]\noptions.wire = "float8"', ["options.wire = 'float8'", "float32, bfloat16, float16"]),
-        ('name = "x"\n[base]\noptions.staleness = 1\nrecipe = "ce"', ["staleness = 1: ce takes 3 gradients"]),
-        ('name = "x"\n[base]\noptions.placement = "update"', ["placement = 'update'", "distributed-momentum"]),
+        (
+            'name = "x"\n[base]\noptions.staleness = 1\nrecipe = "ce"',
+            ["staleness 1: ce takes 3 gradients", "choose local_steps 1"],
+        ),
+        ('name = "x"\n[base]\noptions.placement = "update"', ["placement update", "distributed-momentum"]),
         ('name = "x"\n[base]\nf = 2', ["n ≥ 4f+1", "n ≥ 9", "beyond_the_bound = true"]),
         ('name = "x"\n[base]\nf = 0\nbyzantine = 1\nattack = "alie"', ["byzantine = 1", "beyond_the_bound = true"]),
         ('name = "x"\n[base]\noptions = 1', ["options = '1'", "a table of recipe options"]),
