@@ -23,13 +23,14 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
+from typing import NamedTuple
 
 from p2pnode.config.batch_signatures import sign_batch
 from p2pnode.config.keys import NodeKey
 from p2pnode.errors import ConfigError, DiskError, JournalCorrupt, JournalError
 from p2pnode.formats import JOURNAL
 from p2pnode.protocols.header import NETWORK_BYTES, STEP_MAX, Signature, SigningRequest
-from p2pnode.storage.journal import REMEDY, Journal, parse, read_records
+from p2pnode.storage.journal import REMEDY, Journal, read_records
 from p2pnode.storage.recent_signatures import TOKEN_BYTES, RecentSignatures, read_recent, release_recent
 
 _SIGNED = struct.Struct(">BQH")
@@ -59,8 +60,6 @@ class DurableSigner:
         self._network = network
         self.paused: Collection[bytes] = ()
         """Other networks that the home may resume."""
-        self._written_network = b""
-        """The network of the journal's last records."""
         self._other_floors: dict[bytes, int] = {}
         """For each other network, the first step without a signature."""
         self._other_votes: dict[bytes, list[bytes]] = {}
@@ -80,16 +79,18 @@ class DurableSigner:
         self._since: list[bytes] = []
         """Records for reserved steps since the last `reserve_steps`."""
         self._lock = threading.Lock()
-        self._left: tuple[int, bytes] | None = None
-        """The reservation of a process that did not end in good order: its step, and the token of its file."""
         self._recent_path = path.with_suffix(RECENT_SUFFIX)
         self._journal = Journal(path)
         self._check_key(path)
-        if not all(map(self._replay, _migrated(self._journal.records[1:], network))):
+        try:
+            replayed = _Replay(self._journal.records[1:], path, network)
+        except JournalCorrupt:
             self._journal.close()
-            raise JournalCorrupt(f"{path}: it has an invalid record. {REMEDY}")
-        if self._left is not None:
-            self._recover(*self._left)
+            raise
+        self._load(replayed)
+        if replayed.token is not None:
+            self._journal.rewrite(self._records())
+            release_recent(replayed.token)
 
     @staticmethod
     def begin(identity: NodeKey, path: Path) -> None:
@@ -114,8 +115,7 @@ class DurableSigner:
     @property
     def unsigned_steps(self) -> dict[bytes, int]:
         """For each network in which the key signed anything, the first step for which it signed nothing yet."""
-        own = max([self.min_step, *(step + 1 for step, _ in self._signed.values() if step != STEP_MAX)])
-        return self._other_floors | ({self._network: own} if own else {})
+        return _Replay(list(self._records())[1:], self._journal.path).unsigned_steps
 
     def sign(self, claim: SigningRequest) -> Signature | None:
         """The signature, a batch signature if `sign_batch` made one; None if `reserve` fails."""
@@ -217,12 +217,6 @@ class DurableSigner:
         for slot_key, (step, statement) in self._signed.items():
             yield _signed(step, slot_key, statement)
 
-    def _recover(self, reserved_until: int, token: bytes) -> None:
-        for record in _left_records(self._recent_path, reserved_until, token):
-            self._replay(record)
-        self._journal.rewrite(self._records())
-        release_recent(token)
-
     def _check_key(self, path: Path) -> None:
         first = self._journal.records[0] if self._journal.records else b""
         if first == _key(self._identity):
@@ -233,41 +227,80 @@ class DurableSigner:
             raise ConfigError(f"{path}: the journal of another key. Remedy: restore the one of this key")
         raise JournalCorrupt(f"{path}: its beginning is lost. {REMEDY}")
 
-    def _replay(self, record: bytes) -> bool:
-        """Load a record. False if it is invalid."""
-        if record[:1] == bytes([_TAG_NETWORK]) and len(record) == 1 + NETWORK_BYTES:
-            self._written_network = record[1:]
-            return True
-        if record[:1] == bytes([_TAG_FLOOR]) and len(record) == _FLOOR.size:
-            self._replay_floor(_FLOOR.unpack(record)[1], record)
-            return True
-        if record[:1] == bytes([_TAG_RESERVED]) and len(record) == _RESERVED.size:
-            _, step, token = _RESERVED.unpack(record)
-            self._left = step, token
-            return True
-        if record[:1] != bytes([_TAG_SIGNED]) or len(record) < _SIGNED.size:
-            return False
-        _, step, length = _SIGNED.unpack_from(record)
-        end = _SIGNED.size + length
-        try:
-            slot_key = record[_SIGNED.size : end].decode()
-        except UnicodeDecodeError:
-            return False
-        if self._written_network == self._network:
-            self._signed[slot_key] = (step, record[end:])
-        elif step == STEP_MAX:
-            self._other_votes.setdefault(self._written_network, []).append(record)
-        else:
-            self._replay_floor(min(step + 1, _FLOOR_MAX), record)
-        return bool(end <= len(record))
+    def _load(self, replayed: "_Replay") -> None:
+        self._other_floors = {one: step for one, step in replayed.unsigned_steps.items() if one != self._network}
+        for network, record, step, slot_key, statement in replayed.entries:
+            if network != self._network:
+                is_vote = slot_key is not None and step == STEP_MAX
+                (self._other_votes if is_vote else self._other_steps).setdefault(network, []).append(record)
+            elif slot_key is None:
+                self.min_step = max(self.min_step, step)
+            else:
+                self._signed[slot_key] = (step, statement)
 
-    def _replay_floor(self, step: int, record: bytes) -> None:
-        if self._written_network == self._network:
-            self.min_step = max(self.min_step, step)
+
+class _Entry(NamedTuple):
+    """The record of a statement, or of a floor, which has no slot key."""
+
+    network: bytes
+    record: bytes
+    step: int
+    slot_key: str | None = None
+    statement: bytes = b""
+
+
+class _Replay:
+    """What a journal's records after the key say, with those that a killed process left. It changes no file.
+
+    Args:
+        network: as in `_migrated`; empty if the reader has none.
+
+    Attributes:
+        unsigned_steps: as of `DurableSigner`.
+        networks: those with any record, the latest one last.
+        token: of the reservation of a process that did not end in good order.
+
+    Raises:
+        JournalCorrupt: if a record is invalid.
+    """
+
+    def __init__(self, records: list[bytes], path: Path, network: bytes = b"") -> None:
+        self.entries: list[_Entry] = []
+        self.unsigned_steps: dict[bytes, int] = {}
+        self.networks: dict[bytes, None] = {}
+        self.token: bytes | None = None
+        self._network, self._reserved_until = network, 0
+        try:
+            for record in _migrated(records, network):
+                self._read(record)
+            if self.token is not None:
+                left = read_recent(path.with_suffix(RECENT_SUFFIX), self.token)
+                # After a power cut, a floor forbids the reserved steps.
+                for record in [_FLOOR.pack(_TAG_FLOOR, self._reserved_until)] if left is None else left:
+                    self._read(record)
+        except (ValueError, struct.error) as error:
+            raise JournalCorrupt(f"{path}: it has an invalid record. {REMEDY}") from error
+
+    def _read(self, record: bytes) -> None:
+        tag = int.from_bytes(record[:1])
+        if tag == _TAG_NETWORK and (len(record) == 1 + NETWORK_BYTES or record[1:] == self._network):
+            self._network = record[1:]
+            return
+        self.networks[self._network] = self.networks.pop(self._network, None)
+        if tag == _TAG_RESERVED:
+            _, self._reserved_until, self.token = _RESERVED.unpack(record)
+            return
+        if tag == _TAG_FLOOR:
+            entry = _Entry(self._network, record, unsigned := _FLOOR.unpack(record)[1])
         else:
-            known = self._other_floors.get(self._written_network, 0)
-            self._other_floors[self._written_network] = max(known, step)
-            self._other_steps.setdefault(self._written_network, []).append(record)
+            _, step, length = _SIGNED.unpack_from(record)
+            if tag != _TAG_SIGNED or (end := _SIGNED.size + length) > len(record):
+                raise ValueError(record)
+            entry = _Entry(self._network, record, step, record[_SIGNED.size : end].decode(), record[end:])
+            unsigned = 0 if step == STEP_MAX else min(step + 1, _FLOOR_MAX)
+        self.entries.append(entry)
+        if unsigned > self.unsigned_steps.get(self._network, 0):
+            self.unsigned_steps[self._network] = unsigned
 
 
 def signed_networks(path: Path) -> list[bytes]:
@@ -276,17 +309,9 @@ def signed_networks(path: Path) -> list[bytes]:
     A journal that cannot be read names none; no signer opens it.
     """
     try:
-        records = parse(path.read_bytes(), path)[0]
-    except (OSError, JournalError):
+        return [network for network in _Replay(read_records(path)[1:], path).networks if network]
+    except (DiskError, JournalError):
         return []
-    network, found = b"", dict[bytes, None]()
-    for record in _migrated(records[1:], b""):
-        if record[:1] == bytes([_TAG_NETWORK]):
-            network = record[1:]
-        elif network:
-            found.pop(network, None)
-            found[network] = None
-    return list(found)
 
 
 def signed_steps(path: Path) -> tuple[bytes, dict[bytes, int]]:
@@ -297,31 +322,7 @@ def signed_steps(path: Path) -> tuple[bytes, dict[bytes, int]]:
     """
     first, *records = read_records(path) or [b""]
     JOURNAL.refuse_newer_mark(first, path)
-    for record in records:
-        if record[:1] == bytes([_TAG_RESERVED]) and len(record) == _RESERVED.size:
-            records = [*records, *_left_records(path.with_suffix(RECENT_SUFFIX), *_RESERVED.unpack(record)[1:])]
-    network, steps = b"", dict[bytes, int]()
-    for record in _migrated(records, b""):
-        if record[:1] == bytes([_TAG_NETWORK]):
-            network = record[1:]
-        elif until := _unsigned_after(record):
-            steps[network] = max(steps.get(network, 0), until)
-    return first[1:], steps
-
-
-def _unsigned_after(record: bytes) -> int:
-    """The first step for which the key may have signed nothing, by this record alone."""
-    if record[:1] == bytes([_TAG_FLOOR]) and len(record) == _FLOOR.size:
-        return int(_FLOOR.unpack(record)[1])
-    if record[:1] == bytes([_TAG_SIGNED]) and len(record) >= _SIGNED.size:
-        return 0 if (step := _SIGNED.unpack_from(record)[1]) == STEP_MAX else int(step) + 1
-    return 0
-
-
-def _left_records(path: Path, reserved_until: int, token: bytes) -> list[bytes]:
-    """After a killed process, what it signed last. After a power cut, a floor that forbids the reserved steps."""
-    recent = read_recent(path, token)
-    return [_FLOOR.pack(_TAG_FLOOR, reserved_until)] if recent is None else recent
+    return first[1:], _Replay(records, path).unsigned_steps
 
 
 def _migrated(records: list[bytes], network: bytes) -> list[bytes]:

@@ -102,7 +102,8 @@ class _Examination:
         try:
             self.findings += admission.findings(self._home, config, genesis)
         except P2PNodeError as error:
-            if all(one.message != str(error) for one in self.findings):  # an earlier check may have read that file
+            # The gate reads the files of these two checks, too.
+            if not any(one.verdict == "bad" and one.code in ("journal", "run") for one in self.findings):
                 self._find("history", "bad", str(error))
 
     def _check_task(self, genesis: Genesis, config: NodeConfig) -> int | None:

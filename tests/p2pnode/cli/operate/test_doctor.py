@@ -106,6 +106,12 @@ def test_each_problem_is_found_with_its_remedy(network, tmp_path, fault):
     assert remedy in found[check]
 
 
+def test_damaged_file_that_only_the_gate_reads_is_found(network):
+    home = network[1][0]
+    home.privacy.write_text("{", encoding="utf-8")
+    assert set(bad(examined(home))) == {"history"}
+
+
 def test_missing_data_is_found(tmp_path):
     genesis, homes = found_network(tmp_path, 5, 1, data_dir=str(tmp_path / "nowhere"))
     training = genesis.training.model_copy(update={"task": "mnist"})
