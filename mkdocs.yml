@@ -68,6 +68,7 @@ nav:
       - reference/secure-aggregation.md
       - reference/wire.md
       - reference/files.md
+      - reference/findings.md
       - benchmarks.md
   - Explanation:
       - explanation/architecture.md

@@ -22,7 +22,8 @@ from p2pnode.config.passphrase import passphrase_prompt
 from p2pnode.errors import ConfigError
 from p2pnode.export.trained_model import save_final
 from p2pnode.monitoring.levels import Console
-from p2pnode.monitoring.log import open_log
+from p2pnode.monitoring.log import finding_of, open_log
+from p2pnode.monitoring.run_warnings import CONCLUSIONS
 from p2pnode.node.runtime.build import build_node, open_run
 from p2pnode.node.runtime.status import Result
 from p2pnode.node.runtime.stop_signals import StopSignals
@@ -187,7 +188,13 @@ async def _fit(
         printed = notices.Notices()
         if console == "none":
             printed.send_to(logging.getLogger("p2pnode").warning)
-        log = open_log(home.log, config.name, console, bytes_max=config.log_bytes_max, watch=printed.add_event)
+        log = open_log(
+            home.log,
+            config.name,
+            console,
+            bytes_max=config.log_bytes_max,
+            watch=lambda event: printed.add_logged(finding_of(event)),
+        )
         open_run(home, config, log)
         unused = [*unused, *notices.of_call(model, plain), *_replaced_weights(home, plain)]
         ask = cache(passphrase_prompt())  # for each network that the node takes part in
@@ -222,10 +229,9 @@ async def _fit(
                     loss.to(device)
             unflatten(model)
             set_modes(modes)
-    if console == "none" and result is not None and (warning := result.used_by_peers.get("warning")):
-        logging.getLogger("p2pnode").warning("%s: %s", config.name, warning)
-    for verdict in result.verdicts if console == "none" and result is not None else ():
-        logging.getLogger("p2pnode").warning("%s: %s", config.name, verdict.text)
+    for finding in result.findings if console == "none" and result is not None else ():
+        if finding.code.startswith(CONCLUSIONS):
+            logging.getLogger("p2pnode").warning("%s: %s", config.name, finding)
     if result is not None:
         result.require_success()
     return Fitted(

@@ -32,8 +32,9 @@ def print_verdicts(nodes: list[Mapping[str, Any]]) -> None:
     """One of each kind, with the sites that came to it."""
     found: dict[str, list[tuple[str, str]]] = {}
     for node in nodes:
-        for verdict in node.get("verdicts") or ():
-            found.setdefault(verdict["kind"], []).append((node["name"], verdict["text"]))
+        for one in node.get("findings") or ():
+            if one["code"].startswith("verdict."):
+                found.setdefault(one["code"], []).append((node["name"], f"{one['message']} [{one['code']}]"))
     for (name, text), *others in found.values():
         likewise = f". Likewise {listed([other for other, _ in others])}" if others else ""
         print_status("[bold yellow]verdict[/]", f"{name}: {text}{likewise}")

@@ -310,7 +310,8 @@ def _checkpoint(home: Home, genesis: Genesis) -> Checkpoint:
     checkpoint = load_checkpoint(home.checkpoint, genesis.first_network, lambda path, why: reasons.append(why))
     if checkpoint is None:
         why = ", ".join(reasons) or "it is not there"
-        raise P2PNodeError(f"{home.checkpoint}: {why}. Remedy: run the node until it has saved one")
+        others = "" if home.result.exists() else Runs(Home(home.path)).or_finished()
+        raise P2PNodeError(f"{home.checkpoint}: {why}. Remedy: run the node until it has saved one{others}")
     return checkpoint
 
 

@@ -114,7 +114,9 @@ class ProgressLog:
             self._log.info("waiting", step=status["step"], waiting_for=status["waiting_for"])
         elif seconds >= 2 * self._warned_after_s:
             self._warned_after_s = seconds
-            self._log.warning("no progress", **{key: status[key] for key in ("step", "phase", "waiting_for")})
+            reason = "the node waits for its peers. Remedy: check that they run; `p2pnode status` names them"
+            where = {key: status[key] for key in ("step", "phase", "waiting_for")}
+            self._log.warning("no progress", reason=reason, **where)
             for peer, cause in list(causes_of_waiting(status).items())[:_EXPLAINED_MAX]:
                 self._log.warning("waits for member", peer=peer, reason=cause)
 

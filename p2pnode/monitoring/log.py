@@ -3,13 +3,19 @@
 Each line has time, level, node and event, and the node's step and phase. A full file gets a number, and the oldest one
 is deleted. Only the process that holds the home's lock may open its log, so no two rename its files.
 
+A warning or an error is also a `Finding`, and its line has `code` and `remedy`. Unless the caller gives a `code`, it
+follows from the event. `docs/reference/findings.md` lists all codes, so an event with new words must give its old code.
+
 A kill or a full disk may leave half a line. The next event then begins on a line of its own.
 """
 
+import json
 import os
+import re
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from io import FileIO, TextIOWrapper
 from logging import LogRecord, makeLogRecord
 from logging.handlers import RotatingFileHandler
@@ -19,6 +25,7 @@ from typing import Any
 import structlog
 
 from p2pnode.errors import disk_errors
+from p2pnode.findings import Finding
 from p2pnode.json_text import dump_json
 from p2pnode.monitoring.levels import LEVELS, Console, Level
 from p2pnode.user_text import printable
@@ -28,6 +35,9 @@ Log = structlog.typing.FilteringBoundLogger
 _INFO = 20
 
 _EVENT_WIDTH = 20
+
+_TEXTS = ("peer", "reason", "note", "advice", "fault", "attacks")
+"""The fields of a line that explain it, in the order of a sentence."""
 
 _OLD_FILES = 3
 """Full files that are kept beside the present one, so that at least three quarters of the allowed bytes are there."""
@@ -78,7 +88,30 @@ def open_log(
 def read_log(path: Path) -> list[str]:
     """The lines of a log, oldest first, from all its files."""
     files = [path.with_name(f"{path.name}.{number}") for number in range(_OLD_FILES, 0, -1)]
-    return [line for file in (*files, path) if file.exists() for line in file.read_text(encoding="utf-8").splitlines()]
+    texts = (file.read_text(encoding="utf-8", errors="replace") for file in (*files, path) if file.is_file())
+    return [line for text in texts for line in text.splitlines()]
+
+
+def events_in(lines: Iterable[str]) -> Iterator[dict[str, Any]]:
+    """The events of a log, without the half lines that a kill or a full disk leaves."""
+    for line in lines:
+        with suppress(ValueError, RecursionError):
+            if isinstance(event := json.loads(line), dict):
+                yield event
+
+
+def code_of(group: str, words: object) -> str:
+    """`run.rounds-missed`, of "run" and "rounds missed"."""
+    return f"{group}.{'-'.join(re.findall('[a-z]+', str(words).lower()))}"
+
+
+def finding_of(event: Mapping[str, Any]) -> Finding | None:
+    """The finding of a warning or an error, also of an earlier release. It is a note: the run may yet succeed."""
+    if event.get("level") not in ("warning", "error"):
+        return None
+    message = ": ".join(str(event[key]) for key in _TEXTS if event.get(key) is not None) or event.get("event")
+    found = Finding.of(str(event.get("code") or code_of("run", event.get("event"))), "note", message)
+    return replace(found, remedy=found.remedy or str(event.get("remedy") or ""))
 
 
 class _File(RotatingFileHandler):
@@ -135,7 +168,10 @@ class _Tee:
 
     def _write(self, **event: object) -> None:
         fields = self._exceptions(None, "", dict(event))
-        line = str(self._json(None, "", fields))
+        remedy = {}  # people read it in the reason
+        if (finding := finding_of(fields)) is not None:
+            fields["code"], remedy = finding.code, {"remedy": finding.remedy}
+        line = str(self._json(None, "", {**fields, **remedy}))
         self._file.write(line)
         if event["level"] in self._hidden:
             return

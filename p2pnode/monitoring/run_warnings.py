@@ -1,17 +1,22 @@
-"""Finds the warnings of one run in a home's log, which all runs of the home share."""
+"""Gathers the findings of one run, from its result and from the home's log, which all runs of the home share."""
 
-import json
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home
+from p2pnode.errors import disk_errors
+from p2pnode.findings import Finding
+from p2pnode.monitoring.log import code_of, events_in, finding_of, read_log
 
 OPENED = "run opened"
 """The event with which a process names the network of all its further lines."""
 
 _NAMES_NETWORK = (OPENED, "node starts")  # homes of earlier releases have only the second
 
-_TEXTS = ("reason", "note", "advice", "fault", "attacks", "remedy")
-"""The fields of a line that explain it, in the order of a sentence."""
+CONCLUSIONS = ("verdict.", "usage.")
+"""Codes that hold only if the result has them. A later step, or more steps, may overturn what the log says."""
 
 WARNINGS_MAX = 100
 """Different warnings that are kept of a run."""
@@ -26,8 +31,8 @@ class RunWarning:
     """
 
     event: str
-    text: str
-    step: int | None
+    finding: Finding
+    step: int | None = None
     times: int = 1
 
 
@@ -45,31 +50,57 @@ class RunWarnings:
 
 def warnings_of(lines: Iterable[str], networks: Collection[str]) -> RunWarnings:
     """The warnings that the log's lines hold for a run, which is named by the hashes of its networks."""
-    found: dict[tuple[str, str], RunWarning] = {}
+    found: dict[Finding, RunWarning] = {}
     ours, from_start, crowded = None, False, False
-    for line in _events(lines):
+    for line in events_in(lines):
         event = str(line.get("event"))
         if event in _NAMES_NETWORK:
             ours = str(line.get("network")) in networks
             from_start |= ours and line.get("model_step") == 0
-        elif ours and line.get("level") in ("warning", "error"):
-            text = ": ".join(str(line[key]) for key in ("peer", *_TEXTS) if line.get(key) is not None)
-            if (known := found.get((event, text))) is not None:
+        elif ours and (finding := finding_of(line)) is not None:
+            if (known := found.get(finding)) is not None:
                 known.times += 1
             elif len(found) < WARNINGS_MAX:
                 step = line.get("step")
-                found[event, text] = RunWarning(event, text, step if isinstance(step, int) else None)
+                found[finding] = RunWarning(event, finding, step if isinstance(step, int) else None)
             else:
                 crowded = True
     return RunWarnings(list(found.values()), from_start and not crowded)
 
 
-def _events(lines: Iterable[str]) -> Iterator[dict[str, Any]]:
-    """A kill or a full disk may have left half a line."""
-    for line in lines:
-        try:
-            event = json.loads(line)
-        except (ValueError, RecursionError):
-            continue
-        if isinstance(event, dict):
-            yield event
+def logged_warnings(home: Home, genesis: Genesis) -> RunWarnings:
+    """Those of the run that ends with this genesis.
+
+    Raises:
+        DiskError: if the log cannot be read.
+    """
+    with disk_errors(home.log):
+        networks = {genesis.network.hex(), genesis.first_network.hex(), *(file.name for file in home.changes.glob("*"))}
+        return warnings_of(read_log(home.log), networks)
+
+
+def with_result(logged: Iterable[RunWarning], result: Mapping[str, Any]) -> list[RunWarning]:
+    """All findings of a finished run, each once. Only its failure is bad. The result may be of any release."""
+    stated = {one.message: one for one in _findings_in(result)}
+    found = [
+        one
+        for one in logged
+        if one.finding.message != result.get("failure")
+        and (one.finding.message in stated or not one.finding.code.startswith(CONCLUSIONS))
+    ]
+    known = {one.finding.message for one in found}
+    rest = (one for message, one in stated.items() if message not in known)
+    return found + [RunWarning(one.code.partition(".")[2].replace("-", " "), one) for one in rest]
+
+
+def _findings_in(result: Mapping[str, Any]) -> Iterator[Finding]:
+    for one in result.get("findings", ()):  # the result outlasts the log
+        yield Finding(one["code"], one["verdict"], one["text"], one["remedy"])
+    for note in result.get("data_notes", ()):
+        yield Finding.of("run.data", "note", note)
+    for one in result.get("verdicts", ()):
+        yield Finding.of(code_of("verdict", one["kind"]), "note", one["text"])
+    if (used := result.get("used_by_peers", {})).get("warning"):
+        yield Finding.of(code_of("usage", used.get("problem")), "note", used["warning"])
+    if result.get("failure"):
+        yield Finding.of("run.failed", "bad", result["failure"])

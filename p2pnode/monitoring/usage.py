@@ -7,7 +7,7 @@ Byzantine members cannot cause a warning, and cannot prevent one that the honest
 
 import threading
 from collections import deque
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean
 from typing import Any
@@ -25,6 +25,8 @@ RARELY = 0.25
 
 LITTLE = 0.5
 """A site with a smaller weight is mostly trimmed away."""
+
+SMALLER_BATCHES = "lower `local_batch` in its node.toml"
 
 _STEPS_MIN, _EXAMINED_MIN = 8, 3
 """Fewer steps, or fewer examined vectors, justify no warning."""
@@ -72,6 +74,10 @@ class UsageBook:
         self._reports: dict[PeerId, Usage] = {}
         self.recorded = 0
         """Steps recorded so far."""
+        self.absence: Callable[[int], int] = lambda _window: 0
+        """Of so many latest steps, those for which this site was away, as after a crash. They shut nobody out."""
+        self.smaller_batches = SMALLER_BATCHES
+        """How this site's owner makes its steps faster."""
 
     def record(self, weights: Mapping[PeerId, float | None], eligible: Collection[PeerId] | None = None) -> None:
         """Record a step or round.
@@ -119,6 +125,8 @@ class UsageBook:
         with self._lock:
             reports = list(self._reports.values())
         counted, sure_counted = self._estimate([(one.counted / one.steps, one.steps >= _STEPS_MIN) for one in reports])
+        when_here, sure_here = self._estimate([self._share_when_here(one) for one in reports])
+        shut_out = sure_counted and sure_here and when_here is not None and when_here < RARELY
         weight, sure_weight = self._estimate(
             [
                 (one.weight / FULL_WEIGHT, one.steps >= _STEPS_MIN and one.examined >= _EXAMINED_MIN)
@@ -127,18 +135,18 @@ class UsageBook:
             ]
         )
         problem = warning = None
-        if sure_counted and counted == 0:
+        if shut_out and counted == 0:
             problem = "shut out"
             warning = (
                 "the peers never used this site, so they trained the model without its data: it started after them, or "
-                "its vectors come too late. Remedy: start all sites together. If it is slow, lower `local_batch` in "
-                "its node.toml, or let the network wait with --patience"
+                f"its vectors come too late. Remedy: start all sites together. If it is slow, {self.smaller_batches}, "
+                "or let the network wait with --patience"
             )
-        elif sure_counted and counted is not None and counted < RARELY:
+        elif shut_out:
             problem = "shut out"
             warning = (
-                f"the peers used this site in {counted:.0%} of their steps: its vectors come too late. Remedy: lower "
-                "`local_batch` in its node.toml, use a faster machine or link, or let the network wait with --patience"
+                f"the peers used this site in {counted:.0%} of their steps: its vectors come too late. Remedy: "
+                f"{self.smaller_batches}, use a faster machine or link, or let the network wait with --patience"
             )
         elif sure_weight and weight is not None and weight < LITTLE:
             problem = "trimmed away"
@@ -148,6 +156,12 @@ class UsageBook:
                 "or find more sites with such data. Of all recipes, consensus keeps most of them"
             )
         return {"counted": counted, "weight": weight, "reports": len(reports), "problem": problem, "warning": warning}
+
+    def _share_when_here(self, report: Usage) -> tuple[float, bool]:
+        """The share of the steps outside this site's absence in which it counted, and whether these are enough."""
+        never_counted = not report.counted and report.steps < WINDOW_STEPS
+        steps = report.steps - (0 if never_counted else self.absence(report.steps))
+        return report.counted / max(1, steps), steps >= _STEPS_MIN
 
     def _estimate(self, reports: Sequence[tuple[float, bool]]) -> tuple[float | None, bool]:
         """The value of these reports, and whether it rests on those alone that cover enough steps."""

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Sequence
 
-from p2pnode.monitoring.log import Log
+from p2pnode.monitoring.log import Log, code_of
 from p2pnode.monitoring.usage import Usage, UsageBook
 from p2pnode.protocols.header import PeerId
 
@@ -39,12 +39,14 @@ class UsageReporter:
                 self._log.warning(
                     "peer rarely counts",
                     peer=self._names[peer],
-                    reason=f"its vector came in time for {report.counted} of {report.steps} steps. Remedy: if it runs "
-                    "and its data matter, let the network wait with --patience",
+                    reason=f"its vector came in time for {report.counted} of {report.steps} steps, so the model is "
+                    "trained almost without it. Remedy: if it runs and its data matter, let the network wait with "
+                    "--patience",
                 )
         summary = self._book.summary()
         if summary["problem"] and timed and self._may_warn(summary["problem"], now):
-            self._log.warning(f"this site is {summary['problem']}", reason=summary["warning"])
+            problem = summary["problem"]
+            self._log.warning(f"this site is {problem}", code=code_of("usage", problem), reason=summary["warning"])
 
     def _may_warn(self, subject: str | PeerId, now: float) -> bool:
         if due := now - self._warned_at.get(subject, -math.inf) >= _WARN_EVERY_S:

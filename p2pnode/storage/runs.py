@@ -157,6 +157,11 @@ class Runs:
             return self.home
         return run.files
 
+    def or_finished(self) -> str:
+        """The end of a remedy for a run that lacks its model or result; empty unless another run has finished."""
+        numbers = [f"--run {run.number}" for run in self.all if run.finished and not run.entry.deleted]
+        return f", or choose a finished run by {' or '.join(numbers[-3:])}" if numbers else ""
+
     def _choose(self, option: str) -> str:
         numbers = [f"{option} {run.number}" for run in self.all if not run.entry.deleted]
         if not numbers:

@@ -42,6 +42,7 @@ HONEST = [
     "peak_rss_mib",
     "used_by_peers",
     "verdicts",
+    "findings",
     "model_file",
     "exit",
 ]

@@ -20,6 +20,7 @@ from p2pnode.config.home import Home, NetworkFolder
 from p2pnode.errors import ConfigError
 from p2pnode.json_text import dump_json
 from p2pnode.monitoring.dashboard import ASSETS, plotly_file
+from p2pnode.storage.runs import Runs
 from p2pnode.testbed.experiments.results import FILE, Record, records_in
 from p2pnode.testbed.experiments.summary import Spread
 from p2pnode.user_files import RESULTS_BYTES_MAX, read_bytes
@@ -64,7 +65,8 @@ def _load(folder: Path, home: Home) -> dict[str, Any]:
     if home.result.exists():
         return {"kind": "site", **site_report(home)}
     if home.config.exists():
-        raise ConfigError(f"{home.result}: missing, as this run has not finished. Remedy: run the node to its end")
+        remedy = f"run the node to its end{Runs(Home(folder)).or_finished()}"
+        raise ConfigError(f"{home.result}: missing, as this run has not finished. Remedy: {remedy}")
     raise ConfigError(
         f"{folder}: neither {summary.name} of a finished testnet nor {FILE} of an experiment. "
         f"Remedy: name the output folder of one"

@@ -133,7 +133,7 @@ def _size(path: Path) -> int:
 
 def _table(listing: dict[str, Any]) -> Table | str:
     notes = [
-        f"run {run['run']} had also finished at --step {', '.join(map(str, run['earlier_ends']))}"
+        f"run {run['run']} had also finished at step {', '.join(map(str, run['earlier_ends']))}; see `export --step`"
         for run in listing["runs"]
         if run["earlier_ends"]
     ]

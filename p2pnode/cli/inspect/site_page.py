@@ -137,7 +137,8 @@ def _warnings(site: Json) -> Html:
     def item(warning: Json) -> Html:
         step, times, text = warning["step"], warning["times"], warning["text"]
         when = ", ".join(filter(None, [step and f"from {site['unit']} {step}", times > 1 and f"{times} times"]))
-        return _tag("li", _tag("strong", warning["event"]), when and f" ({when})", _sentence(text and f": {text}"))
+        words = _tag("strong", warning["event"]), when and f" ({when})", _sentence(text and f": {text}")
+        return _tag("li", *words, " ", _tag("code", warning["code"]))
 
     note = "" if site["warnings"] else "None."
     if not site["all_warnings"]:

@@ -16,11 +16,10 @@ from p2pnode.config.disclosure import disclosures
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home, load_genesis
 from p2pnode.config.node_config import NodeConfig
-from p2pnode.errors import P2PNodeError, disk_errors
+from p2pnode.errors import P2PNodeError
 from p2pnode.export.best_round import best_round
 from p2pnode.formats import RESULTS
-from p2pnode.monitoring.log import read_log
-from p2pnode.monitoring.run_warnings import RunWarning, warnings_of
+from p2pnode.monitoring.run_warnings import logged_warnings, with_result
 from p2pnode.node.membership.founding.terms import short_name
 from p2pnode.user_files import RESULTS_BYTES_MAX, read_json
 
@@ -161,16 +160,19 @@ def _curves(history: Mapping[str, Any]) -> dict[str, list[tuple[int, float]]]:
 
 
 def _warnings(home: Home, genesis: Genesis, result: Mapping[str, Any], plain: Callable[[str], str]) -> dict[str, Any]:
-    with disk_errors(home.log):
-        networks = {genesis.network.hex(), genesis.first_network.hex(), *(file.name for file in home.changes.glob("*"))}
-        logged = warnings_of(read_log(home.log), networks)
-    kept = [("data", note) for note in result.get("data_notes", ())]  # the result outlasts the log
-    kept += [(one["kind"], one["text"]) for one in result.get("verdicts", ())]
-    kept += [("little weight", text) for text in [result.get("used_by_peers", {}).get("warning")] if text]
-    known = {one.text for one in logged.found} | {result.get("failure")}
-    found = [one for one in logged.found if one.text != result.get("failure")]
-    found += [RunWarning(event, text, None) for event, text in kept if text not in known]
-    return {"warnings": [asdict(one) | {"text": plain(one.text)} for one in found], "all_warnings": logged.whole}
+    logged = logged_warnings(home, genesis)
+    warnings = [
+        {
+            "event": one.event,
+            "code": one.finding.code,
+            "text": "" if one.finding.message == one.event else plain(one.finding.message),
+            "step": one.step,
+            "times": one.times,
+        }
+        for one in with_result(logged.found, result)
+        if one.finding.verdict != "bad"  # the report opens with it
+    ]
+    return {"warnings": warnings, "all_warnings": logged.whole}
 
 
 def _certificate(home: Home, genesis: Genesis, plain: Callable[[str], str]) -> dict[str, Any] | None:

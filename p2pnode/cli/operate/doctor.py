@@ -110,7 +110,8 @@ class _Examination:
         """The number of exchanged parameters."""
         model = genesis.training.model
         if model is not None and needs_code(genesis, config):
-            self._find("task", "note", f"{model.parameters:,} parameters; p2pnode.fit brings the code, or run --task")
+            code = "p2pnode.fit brings the code, or `p2pnode run --task`"
+            self._find("task", "note", f"{model.parameters:,} parameters; {code}")
             return model.parameters
         me = next((i for i, member in enumerate(genesis.members) if member.name == config.name), 0)
         task = self._try(

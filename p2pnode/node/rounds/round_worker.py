@@ -11,7 +11,7 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.secure_aggregation import collusion_note
 from p2pnode.errors import Interrupted
 from p2pnode.monitoring.history import History
-from p2pnode.monitoring.log import Log
+from p2pnode.monitoring.log import Log, code_of
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.node.rounds.certified.final_model import FinalModel
 from p2pnode.node.rounds.learning import LearningReplica
@@ -111,7 +111,7 @@ class RoundWorker(Worker, LearningReplica):
             self._warn_once(
                 "fewer local steps",
                 f"this site is slower than its peers, and took {self.steps_taken} of {self._local_steps} local steps. "
-                "It still counts, but less. Remedy: set a smaller local_batch in node.toml, or use a faster device",
+                f"It still counts, but less. Remedy: {self._smaller_batches}, or use a faster device",
             )
         return update
 
@@ -194,7 +194,7 @@ class RoundWorker(Worker, LearningReplica):
             return None
         self.verdicts = scores.verdicts(comparable)
         for verdict in self.verdicts:
-            self._log.warning("verdict", reason=verdict.text)
+            self._log.warning("verdict", code=code_of("verdict", verdict.kind), reason=verdict.text)
         if scores.exported_round < self._steps:
             self._log.info("best round kept", round=scores.exported_round, note=FLATTERING)
             self.work.judge_round(self._steps, updates=1, counted=1)  # a later divergence has not ruined this model

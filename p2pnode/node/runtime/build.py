@@ -273,7 +273,11 @@ def _built_in_learner(
     trainer.notices.send_to(lambda text: log.warning("not as set up", reason=text))
     of_the_loader, of_this_node = trainer.batch_sizes
     if of_the_loader not in (None, of_this_node):
-        log.warning("batch size", of_the_loader=of_the_loader, of_this_node=of_this_node)
+        reason = (
+            f"data: the node takes batches of {of_this_node}, not its DataLoader's {of_the_loader}. Remedy: set "
+            "local_batch in node.toml"
+        )
+        log.warning("batch size", reason=reason, of_the_loader=of_the_loader, of_this_node=of_this_node)
     trainer.start_workers()
     begins("rehearses a step")
     rehearse(trainer)

@@ -27,6 +27,7 @@ from p2pnode.monitoring.history import History
 from p2pnode.monitoring.home_server import HomeServer
 from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer
+from p2pnode.monitoring.run_warnings import logged_warnings
 from p2pnode.monitoring.usage import Usage
 from p2pnode.monitoring.usage_reports import UsageReporter
 from p2pnode.network.codec import Described, Done, Have, Heartbeat, Want, WireMessage
@@ -135,6 +136,7 @@ class NodeRuntime:
         """The node's data; None if only the user's own loop knows them."""
         self.complete_result: Callable[[Result], Result] = lambda result: result
         """Adds what only the user's own loop knows."""
+        self._genesis = genesis
         self._first_model_step = worker.model_step
         self._refusing = False
         self._names = [member.name for member in genesis.members]
@@ -341,6 +343,9 @@ class NodeRuntime:
             return
         self._usage.update(time.monotonic(), final=True)
         result = replace(self._status.result(), used_by_peers=self._history.usage.summary(), **of_the_data)
+        with suppress(DiskError):  # the log only adds to the result
+            logged = await self._threads.compute(partial(logged_warnings, self.home, self._genesis))
+            result = replace(result, logged=tuple(logged.found))
         result = self.complete_result(result)
         await self._threads.write(partial(result.save, self.home))
         self._result = result

@@ -57,7 +57,11 @@ class FaultLog:
         if self.faults[peer, fault] == 1:
             self._log.warning("fault", peer=self._name(peer), fault=fault.value)
             if self._name(peer) == self._own_name:
-                self._log.error("another process signs with this node's key", remedy="stop it, and replace the key")
+                self._log.error(
+                    "another process signs with this node's key",
+                    code="run.key-in-use",
+                    remedy="stop it, and replace the key",
+                )
         proof = report.evidence
         if proof is None or peer in self.proofs:
             return None

@@ -83,6 +83,11 @@ class WorkRecord:
         """The steps that the node completed, discarded ones included."""
         return self._next_step - self._first_step - self.skipped
 
+    def absence(self, window: int) -> int:
+        """The most steps in a row that the node missed of the latest `window`. A late start is no absence."""
+        later = [(first - 1, last) for first, last in self.missed or () if first - 1 > self._first_step]
+        return max([0, *(end - max(begin, self._next_step - window) for begin, end in later)])
+
     def begin(self, step: int) -> None:
         """The node works on this step. It skipped all earlier ones that it has not completed."""
         if step > self._next_step:

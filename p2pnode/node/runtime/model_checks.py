@@ -16,9 +16,12 @@ from p2pnode.vectors import Vector, from_wire, to_wire
 AGAINST_DIVERGENCE = "lower the learning rate, check the data for NaN, and against attacks choose a robust recipe"
 
 UNTRAINED = (
-    "nobody trained the model: it still has its initial weights. Remedy: check that the learning rate is above 0, and "
-    "that the loops call step() of the attached optimizer. If they step otherwise, write attach(model, None), and call "
-    "network.step() after each step"
+    "nobody trained the model: it still has its initial weights. Remedy: check that the learning rate is above 0"
+)
+
+UNTRAINED_BY_LOOPS = (
+    f"{UNTRAINED}, and that the loops call step() of the attached optimizer. If they step otherwise, write "
+    "attach(model, None), and call network.step() after each step"
 )
 
 _EXPLODED = 1e4

@@ -107,8 +107,10 @@ def _run_in_network(
     tamper, prepare = None, None
     if byzantine is not None:
         tamper, prepare = byzantine.tamper, byzantine.prepare
-        what = "this node is Byzantine" if tamper is not None else "this node's data are poisoned"
-        log.warning(what, attacks=byzantine.attacks)
+        if tamper is not None:
+            log.warning("this node is Byzantine", attacks=byzantine.attacks)
+        else:
+            log.warning("this node's data are poisoned", code="run.data-poisoned", attacks=byzantine.attacks)
     try:
         with user_code_errors():
             data_dir = Path(config.data_dir) if config.data_dir else None

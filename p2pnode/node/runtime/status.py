@@ -13,9 +13,11 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.errors import RunFailed
 from p2pnode.files import replace_file, write_all
+from p2pnode.findings import Finding
 from p2pnode.json_text import dump_json, finite
 from p2pnode.monitoring.memory import peak_bytes
 from p2pnode.monitoring.phase_timer import PhaseTimer
+from p2pnode.monitoring.run_warnings import RunWarning, with_result
 from p2pnode.network.codec import BODY_KINDS, KINDS, WireMessage
 from p2pnode.network.mesh import Mesh
 from p2pnode.node.core import NodeCore
@@ -67,6 +69,7 @@ class Result:
         scores, verdicts: the sites' scores of the common model, if there is one; and what they show to be wrong.
         computing_share: of the time between the latest process's first and last step, spent on local steps; else None.
         used_by_peers: how often and how much the peers used this site: `counted`, `weight`, and perhaps a `warning`.
+        logged: the warnings of the run in the log. The file has them among the `findings`.
     """
 
     name: str
@@ -97,10 +100,18 @@ class Result:
     comparison: Comparison | None = field(default=None, kw_only=True)
     scores: dict[str, Any] | None = field(default=None, kw_only=True)
     verdicts: tuple[Verdict, ...] = field(default=(), kw_only=True)
+    logged: tuple[RunWarning, ...] = field(default=(), kw_only=True, repr=False, compare=False)
+
+    @property
+    def findings(self) -> list[Finding]:
+        """The run's warnings, verdicts and failure, each with its code and remedy."""
+        return [one.finding for one in with_result(self.logged, asdict(self))]
 
     def save(self, home: Home) -> None:
         """Write `result.json` durably, with the keys of earlier releases."""
-        text = dump_json(compat.with_former_keys(asdict(self)), indent=2) + "\n"
+        values = asdict(self) | {"findings": [one.as_json() for one in self.findings]}
+        del values["logged"]
+        text = dump_json(compat.with_former_keys(values), indent=2) + "\n"
         replace_file(home.result, lambda fd: write_all(fd, text.encode()))
 
     def require_success(self) -> None:

@@ -14,12 +14,20 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer
+from p2pnode.monitoring.usage import SMALLER_BATCHES
 from p2pnode.node.rounds.certified.final_model import FinalModel
 from p2pnode.node.rounds.replica import Replica
 from p2pnode.node.rounds.scores.scoreboard import Scoreboard
 from p2pnode.node.rounds.scores.verdicts import Verdict
 from p2pnode.node.runtime.lost_steps import WorkRecord
-from p2pnode.node.runtime.model_checks import UNTRAINED, InitialModel, has_exploded, loss_failure, weights_failure
+from p2pnode.node.runtime.model_checks import (
+    UNTRAINED,
+    UNTRAINED_BY_LOOPS,
+    InitialModel,
+    has_exploded,
+    loss_failure,
+    weights_failure,
+)
 from p2pnode.node.runtime.tally import Tally
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
 from p2pnode.storage.checkpoint_timer import CheckpointTimer
@@ -106,6 +114,8 @@ class Worker(ABC):
         self.saved_step = -1
         """Completed steps of the last checkpoint."""
         self.work = WorkRecord(home.work, genesis.first_network, genesis.first_step)
+        self._smaller_batches = SMALLER_BATCHES if isinstance(trainer, Trainer) else "use smaller batches in the script"
+        history.usage.smaller_batches, history.usage.absence = self._smaller_batches, self.work.absence
         self._checkpoint = home.checkpoint
         self._first_network = genesis.first_network
         self._steps = genesis.training.steps
@@ -191,7 +201,7 @@ class Worker(ABC):
         self.work.reject(weights_failure(self.trainer))
         self.work.reject(None if evaluation is None else loss_failure(evaluation.loss))
         if self.model_step and self._initial.matches(self.exchanged_model):
-            self.work.reject(UNTRAINED)
+            self.work.reject(UNTRAINED if isinstance(self.trainer, Trainer) else UNTRAINED_BY_LOOPS)
 
     def _evaluate_final(self) -> Evaluation | None:
         return self._evaluate(self._steps, None)

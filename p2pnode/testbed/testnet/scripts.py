@@ -8,7 +8,7 @@ from typing import Any
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
 from p2pnode.loop import environment
-from p2pnode.monitoring.log import read_log
+from p2pnode.monitoring.log import events_in, finding_of, read_log
 from p2pnode.testbed.attacks.registry import ON_FALSE_LABELS, ON_THE_DATA, has_backdoor, parse
 from p2pnode.testbed.testnet.provider import NodeView, free_ports
 
@@ -41,7 +41,7 @@ def script_notes(nodes: Iterable[NodeView]) -> list[str]:
     """The nodes' warnings about their script, each once. In a testnet, nobody sees the script's terminal."""
     names: dict[str, list[str]] = {}
     for node in nodes:
-        lines = [line for line in read_log(node.home.log) if '"not as set up"' in line and line.endswith("}")]
-        for reason in dict.fromkeys(json.loads(line)["reason"] for line in lines):
+        found = filter(None, map(finding_of, events_in(read_log(node.home.log))))
+        for reason in dict.fromkeys(one.message for one in found if one.code == "run.not-as-set-up"):
             names.setdefault(reason, []).append(node.name)
     return [f"{', '.join(each)}: {reason}" for reason, each in names.items()]

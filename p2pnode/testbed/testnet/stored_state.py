@@ -4,17 +4,13 @@ The engine of steps writes the outbox, the engine of rounds the round log, and b
 here covers all these stores, so the testbed need not know which engine runs. An unused store is just empty.
 """
 
-import json
 import os
-from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from pathlib import Path
-from typing import Any, Self
+from typing import Self
 
 from p2pnode.config.home import Home
-from p2pnode.monitoring.log import read_log
+from p2pnode.monitoring.log import events_in, read_log
 from p2pnode.node.rounds.payloads import OWN_UPDATE, PEER_UPDATE, PIECE, SUMMED, VOTES
 from p2pnode.storage.checkpoint import load_checkpoint
 from p2pnode.storage.round_log import Head, log_files, read_heads
@@ -70,7 +66,8 @@ class StoredState:
 
     def losses(self) -> list[str]:
         """A sentence for each thing that the node's next start lacked, by its log."""
-        later = [event for event in logged(self.home.log) if datetime.fromisoformat(event["timestamp"]) >= self.at]
+        logged = events_in(read_log(self.home.log))
+        later = [event for event in logged if datetime.fromisoformat(event["timestamp"]) >= self.at]
         first = {event["event"]: event for event in reversed(later)}
         name, start, recovered = self.home.path.name, first.get("node starts"), first.get("rounds recovered", {})
         if start is None:
@@ -106,11 +103,4 @@ class StoredState:
 
 def blamed(home: Home) -> set[str]:
     """The members of which a node has logged a fault. Only an equivocation also leaves a file of evidence."""
-    return {event["peer"] for event in logged(home.log) if event["event"] == "fault"}
-
-
-def logged(log: Path) -> Iterator[dict[str, Any]]:
-    """The events of a log, without the half lines that a kill or a full disk leaves."""
-    for line in read_log(log):
-        with suppress(ValueError):
-            yield json.loads(line)
+    return {event["peer"] for event in events_in(read_log(home.log)) if event["event"] == "fault"}

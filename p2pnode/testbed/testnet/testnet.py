@@ -493,6 +493,7 @@ def _node_row(node: NodeView) -> dict[str, Any]:
         "peak_rss_mib",
         "used_by_peers",
         "verdicts",
+        "findings",
     )
     model = digest_of(np.fromfile(node.home.model, np.uint8)).hex() if result.get("certified") else None
     return {"name": node.name, **{key: result.get(key) for key in keys}, "model_file": model, "exit": node.exit}

@@ -4,12 +4,12 @@ import math
 import signal
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from p2pnode.findings import Finding
 from p2pnode.training.weights import constants, plain_names, read
 
 FINISHED = (
@@ -17,14 +17,10 @@ FINISHED = (
     "needs a new network"
 )
 
-_OF_EVENTS = {
-    "batch size": "data: the node takes batches of {of_this_node}, not its DataLoader's {of_the_loader}. Remedy: set "
-    "local_batch in node.toml",
-    "no progress": "the node waits for its peers. Remedy: check that they run; `p2pnode status` names them",
-    "waits for member": "the node waits for {peer}: {reason}",
-    "peer rarely counts": "the model is trained almost without {peer}, which started late or is slow; see the log",
-    **dict.fromkeys(("sites differ", "fewer local steps", "model unchanged", "changes undone"), "{reason}"),
-    **dict.fromkeys(("changes dropped", "statistics differ", "rounds missed"), "{reason}"),
+_ALWAYS_SHOWN = {
+    *("run.no-progress", "run.waits-for-member", "run.peer-rarely-counts", "run.rounds-missed"),
+    *("run.batch-size", "run.fewer-local-steps", "run.model-unchanged"),
+    *("run.sites-differ", "run.statistics-differ", "run.changes-undone", "run.changes-dropped"),
 }
 """The warnings of a node that the caller of `fit` needs even without a console."""
 
@@ -51,10 +47,10 @@ class Notices:
                 for report in self._reports:
                     report(text)
 
-    def add_event(self, event: Mapping[str, Any]) -> None:
-        """Add the text for an event of the node's log, if it has one."""
-        if (text := _OF_EVENTS.get(event["event"])) is not None:
-            self.add(text.format_map(event))
+    def add_logged(self, finding: Finding | None) -> None:
+        """Add the finding of an event in the node's log, if the caller needs it."""
+        if finding is not None and finding.code in _ALWAYS_SHOWN:
+            self.add(str(finding))
 
     def send_to(self, report: Callable[[str], object]) -> None:
         """Report all earlier and later texts there, too."""

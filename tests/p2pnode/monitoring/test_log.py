@@ -24,6 +24,20 @@ def test_events_are_appended_as_json_lines_with_the_nodes_position(tmp_path):
     assert lines[0]["timestamp"].endswith("Z")
 
 
+def test_warning_has_code_and_remedy_and_the_terminal_shows_the_remedy_once(tmp_path, capsys):
+    log = open_log(tmp_path / "log", "a", "people")
+    log.warning("rounds missed", reason="it was away. Remedy: keep it running")
+    log.error("new words", code="run.old-words")
+    log.info("step")
+    assert [(line.get("code"), line.get("remedy")) for line in map(json.loads, read_log(tmp_path / "log"))] == [
+        ("run.rounds-missed", "keep it running"),
+        ("run.old-words", ""),
+        (None, None),
+    ]
+    shown = capsys.readouterr().err
+    assert (shown.count("keep it running"), shown.count("code=run.rounds-missed")) == (1, 1)
+
+
 def test_half_a_line_does_not_spoil_the_next(tmp_path):
     """A killed process leaves one, or a disk that was full for a time."""
     path = tmp_path / "log.jsonl"
@@ -57,7 +71,7 @@ def test_level_limits_only_the_terminal(tmp_path, capsys, console, shown, wanted
     log.warning("connected")
     log.error("connected")
     out, err = capsys.readouterr()
-    assert (out if console == "json" else err).count("connected") == wanted
+    assert (out if console == "json" else err).count("node0") == wanted
     assert len((tmp_path / "log.jsonl").read_text().splitlines()) == 3
 
 

@@ -3,7 +3,8 @@ import json
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pnode.monitoring.run_warnings import OPENED, WARNINGS_MAX, RunWarning, warnings_of
+from p2pnode.findings import Finding
+from p2pnode.monitoring.run_warnings import OPENED, WARNINGS_MAX, RunWarning, warnings_of, with_result
 
 
 def start(network, model_step=0):
@@ -17,6 +18,10 @@ def warning(reason, **more):
     return {"event": "odd", "level": "warning", "reason": reason, **more}
 
 
+def odd(text, step=None, times=1):
+    return RunWarning("odd", Finding("run.odd", "note", text), step, times)
+
+
 def read(events, *networks):
     return warnings_of(map(json.dumps, events), networks)
 
@@ -26,15 +31,35 @@ def test_run_gets_its_own_warnings_also_when_the_home_went_back_to_it():
     events = [opened, warning("before the start"), started, warning("twice", step=3, peer="b")]
     events += [*start("other"), warning("not ours"), *start("a", 5), warning("twice", step=7, peer="b")]
     found = read(events, "a")
-    assert found.found == [RunWarning("odd", "before the start", None), RunWarning("odd", "b: twice", 3, 2)]
+    assert found.found == [odd("before the start"), odd("b: twice", 3, 2)]
     assert found.whole
-    assert [one.text for one in read(events, "other").found] == ["not ours"]
+    assert [one.finding.text for one in read(events, "other").found] == ["not ours"]
 
 
 def test_rotated_or_crowded_log_is_not_called_whole():
     assert not read([warning("whose?"), *start("a", 5)], "a").whole
     crowded = read([*start("a"), *(warning(str(i)) for i in range(WARNINGS_MAX + 1))], "a")
     assert (len(crowded.found), crowded.whole) == (WARNINGS_MAX, False)
+
+
+def test_result_overturns_conclusions_of_the_log_and_outlasts_it():
+    events = [
+        warning("overturned", code="verdict.no-better"),
+        warning("over", code="usage.shut-out"),
+        warning("holds. Remedy: wait", code="verdict.not-chosen", remedy="wait", step=4),
+        {"event": "failed", "level": "error", "reason": "the disk was full"},
+        {"event": "failed", "level": "error", "reason": "ruined"},
+    ]
+    result = {"verdicts": [{"kind": "not chosen", "text": "holds. Remedy: wait"}], "failure": "ruined"}
+    found = with_result(read([*start("a"), *events], "a").found, result)
+    assert [one.finding for one in found] == [
+        Finding("verdict.not-chosen", "note", "holds", "wait"),
+        Finding("run.failed", "note", "the disk was full"),
+        Finding("run.failed", "bad", "ruined"),
+    ]
+    assert found[0].step == 4
+    saved = result | {"findings": [one.finding.as_json() for one in found]}
+    assert [one.finding for one in with_result([], saved)] == [one.finding for one in found]
 
 
 VALUES = st.none() | st.integers() | st.sampled_from(["a", "warning", OPENED]) | st.lists(st.integers(), max_size=1)
@@ -45,4 +70,4 @@ EVENTS = st.dictionaries(st.sampled_from(["event", "level", "network", "step", "
 @given(st.lists(st.text(max_size=5) | EVENTS.map(json.dumps), max_size=5))
 def test_damaged_lines_hide_no_other_warning(lines):
     whole = [json.dumps(event) for event in (*start("a"), warning("kept"))]
-    assert RunWarning("odd", "kept", None) in warnings_of([*lines, *whole], ["a"]).found
+    assert odd("kept") in warnings_of([*lines, *whole], ["a"]).found

@@ -10,6 +10,7 @@ import uvloop
 from p2pnode.aggregation import aggregate
 from p2pnode.aggregation.contribution import weights
 from p2pnode.monitoring.usage import WINDOW_STEPS, Usage, UsageBook
+from p2pnode.node.runtime.lost_steps import WorkRecord
 from tests.loopback import found_network, until
 from tests.running_nodes import make, run_all
 
@@ -33,6 +34,26 @@ def test_liars_neither_cause_nor_hide_a_warning(n, f, problem):
             book.receive(peer, report)
             assert book.summary()["problem"] in (None, problem)
         assert (book.summary()["problem"], book.summary()["counted"]) == (problem, HONEST[problem].counted / 50)
+
+
+@pytest.mark.parametrize(
+    ("taken", "steps", "counted", "problem"),
+    [
+        ([*range(5), *range(55, 60)], 60, 10, None),  # it crashed, and came back
+        ([*range(300), 599], WINDOW_STEPS, 0, None),  # the reports cover only its absence
+        ([*range(5), *range(30, 60)], 60, 5, "shut out"),  # too late since its return
+        (range(0, 60, 6), 60, 2, "shut out"),  # it is slow
+        ([0, 59], 60, 0, "shut out"),  # the peers never used it
+        (range(50, 60), 60, 10, "shut out"),  # it started late
+    ],
+)
+def test_absence_shuts_no_site_out(tmp_path, taken, steps, counted, problem):
+    book, work = UsageBook(0, 2, 0), WorkRecord(tmp_path / "work", b"a", 0)
+    book.absence = work.absence
+    for step in taken:
+        work.complete(step)
+    book.receive(1, Usage(steps, counted, 0, 0))
+    assert (book.summary()["problem"], book.summary()["counted"]) == (problem, round(counted / steps, 3))
 
 
 def test_report_covers_the_latest_steps_in_which_the_peer_could_count():
@@ -63,6 +84,7 @@ def test_late_site_and_its_peers_warn_that_it_did_not_count(tmp_path):
 
     result, others = uvloop.run(work())
     assert (result.used_by_peers["counted"], result.used_by_peers["problem"]) == (0, "shut out")
+    assert "usage.shut-out" in [one.code for one in result.findings]
     assert "Remedy" in late._log.of("this site is shut out")[0]["reason"]
     assert [other.used_by_peers["counted"] for other in others] == [1] * 4
     assert [one["peer"] for one in early[0]._log.of("peer rarely counts")] == ["node4"]

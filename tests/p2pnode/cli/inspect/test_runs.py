@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from p2pnode.config.genesis import Genesis
 from p2pnode.storage import run_changes
 from tests.loopback import found_network
 from tests.old_homes import leave_files, variant
@@ -33,6 +34,14 @@ def test_table_has_each_run_and_the_genesis_that_waits(home, call):
 def test_report_of_a_run_lies_with_its_result(home, call, run, folder):
     assert call("report", home.path, "--run", run)[0] == 0
     assert f"of run {run}" in (home.path / folder / "report.html").read_text()
+
+
+@pytest.mark.parametrize(("line", "code"), [("report node0", 2), ("export node0 out", 1)])
+def test_run_without_a_model_names_the_finished_ones(home, call, monkeypatch, line, code):
+    monkeypatch.chdir(home.path.parent)
+    run_changes.take_up(home, Genesis.load(home.genesis))
+    ended, _, error = call(*line.split())
+    assert (ended, "choose a finished run by --run 1 or --run 2" in error) == (code, True), error
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,8 @@ from typer.testing import CliRunner
 from p2pnode import cli
 from p2pnode.cli.inspect import report
 from p2pnode.cli.inspect.site_report import site_report
-from p2pnode.monitoring.log import open_log
+from p2pnode.monitoring.log import events_in, open_log, read_log
+from p2pnode.monitoring.usage import Usage
 from p2pnode.node.runtime.build import build_node
 from tests.browser import chromium, tab
 from tests.loopback import found_network
@@ -52,6 +53,20 @@ def test_report_names_no_folder(homes):
     assert data["site"]["warnings"][0]["text"].startswith("a.csv, (b.csv) and c.csv: 1/2 and/or <")
     assert data["site"]["warnings"][1]["text"] == "file:e.csv, task:f.py, https://a.org:1/b/c.d"
     assert not any(part in json.dumps(data) for part in ("Secret", "Ward", "ward/", homes[0].path.parents[1].name))
+
+
+def test_log_result_and_report_have_the_same_codes(homes):
+    logged = [line["code"] for line in events_in(read_log(homes[0].log)) if "code" in line]
+    assert logged[:2] == ["run.data", "run.data"]
+    assert [one["code"] for one in json.loads(homes[0].result.read_text(encoding="utf-8"))["findings"]] == logged
+    assert re.findall("<code>([^<]*)</code></li>", report.write(homes[0].path).read_text(encoding="utf-8")) == logged
+
+
+def test_site_that_came_back_is_not_shut_out(returned):
+    book = make(returned).worker._history.usage
+    for peer in book.peers:
+        book.receive(peer, Usage(9, 2, 0, 0))
+    assert (book.summary()["counted"], book.summary()["problem"]) == (0.222, None)
 
 
 def test_changed_model_is_not_called_certified(homes):

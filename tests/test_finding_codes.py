@@ -1,0 +1,52 @@
+"""The reference lists exactly the codes of the source, so none changes unnoticed."""
+
+import ast
+import re
+from pathlib import Path
+from typing import get_args, get_type_hints
+
+from p2pnode.monitoring.log import code_of
+from p2pnode.node.rounds.scores.verdicts import Verdict
+
+ROOT = Path(__file__).parents[1]
+
+LOGS = re.compile(r".*log\.(warning|error|exception)|.*log_once|.*_warn_once|Notice")
+FINDS = re.compile(r"Finding(\.of)?")
+CHECKS = re.compile(r"self\._(find|try|judge)")
+"""The calls whose first argument is an event, a code, or a check of `doctor`."""
+
+COMPUTED = {
+    "'{} discarded'": [code_of("run", f"{what} discarded") for what in ("update", "aggregate", "small updates")],
+    "'this site is {}'": ["usage.shut-out", "usage.trimmed-away"],
+    "'verdict'": [code_of("verdict", kind) for kind in get_args(get_type_hints(Verdict)["kind"])],
+}
+
+
+def literal(node):
+    """With `{}` for each value; None if it is no string."""
+    if isinstance(node, ast.JoinedStr):
+        return "".join(one.value if isinstance(one, ast.Constant) else "{}" for one in node.values)
+    return node.value if isinstance(node, ast.Constant) and isinstance(node.value, str) else None
+
+
+def codes_of(call, module):
+    name, named = ast.unparse(call.func), {one.arg: one.value for one in call.keywords}
+    if not call.args or (first := literal(call.args[0])) is None:
+        return []
+    if LOGS.fullmatch(name) or (name == "Log" and "warning" in named):
+        if repr(first) in COMPUTED:
+            return COMPUTED[repr(first)]
+        return [*filter(None, [literal(named["code"])])] if "code" in named else [code_of("run", first)]
+    if FINDS.fullmatch(name):
+        return [re.sub(r"\{\}.*", "*", first)]
+    return [first.split()[0]] if CHECKS.fullmatch(name) and module == "doctor" else []
+
+
+def test_reference_lists_every_code_and_no_other():
+    codes = {"peer"}  # of `doctor`, by `partial`
+    for path in (ROOT / "p2pnode").rglob("*.py"):
+        calls = (node for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))) if isinstance(node, ast.Call))
+        codes.update(code for call in calls for code in codes_of(call, path.stem))
+    page = (ROOT / "docs" / "reference" / "findings.md").read_text(encoding="utf-8")
+    cells = re.findall(r"^\| ([^|]+) \|", page[page.index("\n## ") :], re.MULTILINE)
+    assert set(re.findall("`([^`]+)`", " ".join(cells))) == codes
