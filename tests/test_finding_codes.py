@@ -44,9 +44,11 @@ def codes_of(call, module):
 
 def test_reference_lists_every_code_and_no_other():
     codes = {"peer"}  # of `doctor`, by `partial`
-    for path in (ROOT / "p2pnode").rglob("*.py"):
+    for path in {path.resolve() for folder in ("p2pnode", "protocols") for path in (ROOT / folder).rglob("*.py")}:
         calls = (node for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))) if isinstance(node, ast.Call))
         codes.update(code for call in calls for code in codes_of(call, path.stem))
     page = (ROOT / "docs" / "reference" / "findings.md").read_text(encoding="utf-8")
     cells = re.findall(r"^\| ([^|]+) \|", page[page.index("\n## ") :], re.MULTILINE)
-    assert set(re.findall("`([^`]+)`", " ".join(cells))) == codes
+    listed = set(re.findall("`([^`]+)`", " ".join(cells)))
+    groups = {code: f"{code.partition('.')[0]}.*" for code in codes}
+    assert listed == {group if group in listed else code for code, group in groups.items()}

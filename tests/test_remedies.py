@@ -87,7 +87,7 @@ def unknown_flags(text, served):
 
 def test_every_flag_in_a_message_exists_in_its_command():
     unknown, remedies = [], 0
-    for path in sorted(SOURCE.rglob("*.py")):
+    for path in sorted({*SOURCE.rglob("*.py"), *(SOURCE / "protocols").rglob("*.py")}):
         module = path.relative_to(SOURCE).as_posix()
         served = served_by(module)
         for line, text in sentences(ast.parse(path.read_text(encoding="utf-8"))):

@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 
 from p2pnode import __version__
-from p2pnode.cli.console import print_status
+from p2pnode.cli.console import findings_as_json, print_status
 from p2pnode.cli.found import invitations, members, network_setup, next_experiment
 from p2pnode.cli.help_panels import PanelledGroup, use_own_class
 from p2pnode.cli.inspect import evidence, model, runs, site_data
@@ -67,7 +67,8 @@ def run(began: float) -> None:
     """
     prepare_streams()
     try:
-        app(obj=began)
+        with findings_as_json():
+            app(obj=began)
     except UnicodeEncodeError as error:
         if (encoding := sys.getfilesystemencoding()) == "utf-8":
             raise

@@ -1,13 +1,18 @@
 """The consoles, and how results are printed."""
 
-from collections.abc import Callable, Iterable
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from itertools import takewhile
 from typing import Any
 
 from rich.console import Console, ConsoleOptions, Group, RenderableType
 from rich.segment import Segment
 from rich.table import Table
 
-from p2pnode.findings import Finding
+from p2pnode.errors import ConfigError, P2PNodeError
+from p2pnode.findings import Finding, Refusal
 from p2pnode.json_text import dump_json
 from p2pnode.user_text import printable
 
@@ -29,6 +34,9 @@ people = TextConsole(stderr=True)
 answer = TextConsole()
 """Standard output, for results."""
 
+_result_printed = ContextVar("_result_printed", default=False)
+"""Whether standard output has a whole JSON document, which a further line would spoil."""
+
 
 def print_status(what: str, message: object) -> None:
     """Print a labelled line to standard error. The message may contain any characters."""
@@ -45,6 +53,33 @@ def print_result(result: Any, show: Callable[[Any], RenderableType], *, as_json:
     """Print a result as JSON, or what `show` makes of it for people."""
     if as_json:
         print(dump_json(result, indent=2))
+        _result_printed.set(True)
     else:
         shown = show(result)
         answer.print(shown, markup=False, highlight=False, soft_wrap=not isinstance(shown, Table | Group))
+
+
+@contextmanager
+def findings_as_json() -> Iterator[None]:
+    """With `--json`, print why the command ends. The line also fits into a stream of events, as of `run`."""
+    _result_printed.set(False)
+    try:
+        yield
+    except (Exception, SystemExit) as error:
+        wanted = "--json" in takewhile("--".__ne__, sys.argv) and not _result_printed.get()
+        if wanted and (found := _findings_of(error)):
+            event = "failed" if found[0].code == "command.failed" else "refused"
+            with suppress(OSError):  # the reader has left
+                print(dump_json({"event": event, "level": "error", "findings": [one.as_json() for one in found]}))
+        raise
+
+
+def _findings_of(error: BaseException) -> Sequence[Finding]:
+    if isinstance(error, Refusal):
+        return error.findings
+    if isinstance(error, SystemExit):  # typer exits while it handles a usage error, whose class it keeps private
+        describe = getattr(error.__context__, "format_message", None)
+        return [] if describe is None else [Finding("command.usage", "bad", describe(), "see the command's --help")]
+    if isinstance(error, ConfigError | UnicodeEncodeError):
+        return [Finding.of("command.refused", "bad", error)]
+    return [Finding.of("command.failed", "bad", error if isinstance(error, P2PNodeError) else repr(error))]

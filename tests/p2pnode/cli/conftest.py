@@ -1,3 +1,5 @@
+import json
+
 import pytest
 
 
@@ -7,7 +9,8 @@ def rejected(call):
 
     def run(*arguments):
         code, out, err = call(*arguments)
-        assert (code, out) == (2, "")
+        assert code == 2
+        assert json.loads(out)["event"] == "refused" if "--json" in arguments else out == ""
         assert "refused " in err
         assert "Traceback" not in err
         return err

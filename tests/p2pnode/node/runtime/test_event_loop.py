@@ -238,7 +238,7 @@ def test_stalled_network_is_a_warning(tmp_path, monkeypatch):
         one = make(home)
         one._log = Mock()
         running = asyncio.create_task(one.run())
-        stalled = call("no progress", step=0, phase=ANY, waiting_for=["node1"])
+        stalled = call("no progress", reason=ANY, step=0, phase=ANY, waiting_for=["node1"])
         await until(lambda: stalled in one._log.warning.mock_calls)
         one.stop()
         await running
