@@ -109,7 +109,7 @@ def test_private_network_takes_its_statistics_from_the_schema(tables, done, reje
         ("--table=a.csv", "--target is missing"),
         ("--target=sex", "there is no --table"),
         ("--table=a.csv --target=sexx", "did you mean 'sex'"),
-        ("--table=a.csv --target=sex --alpha=1", "--alpha: the tables are the task"),
+        ("--table=a.csv --target=sex --alpha=1", "--alpha 1: the tables are the task"),
         ("--table=a.csv --target=sex --nodes=3", "the tables and --byzantine make 1"),
         ("--standardize", "your own --task"),
     ],
