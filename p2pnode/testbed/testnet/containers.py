@@ -87,7 +87,10 @@ class ContainerProvider(Provider):
         return [MemberSpec(node.name, f"{node.name}:{_PORT}", settings, listen=f"0.0.0.0:{_PORT}") for node in nodes]
 
     def start(self, position: int, order: dict[str, Any]) -> dict[str, Any]:
-        """Order a command that runs the container, prints its output and passes SIGTERM on to the node."""
+        """Order a command that runs the container and prints its output, and others that stop it.
+
+        The first must get no signal. Podman dies of one that comes after the container's end, and loses the exit code.
+        """
         name, data = order["name"], self._data_dir
         identity = ["--name", self._container(name), "--label", self._label]
         network = ["--network", self._network, "--network-alias", name]
@@ -101,10 +104,14 @@ class ContainerProvider(Provider):
         # Without --pull=never, an engine downloads an image of that name if ours was removed meanwhile.
         run = [self._tool, "run", "--rm", "--pull=never", *identity, *network, port, *limits, *mounts, self._image]
         command = [*run, "run", _HOME, *(attack if order["attacks"] else [])]
-        return {"name": name, "home": order["home"], "command": command}
+        stop = [self._signalling(name, number) for number in ("SIGTERM", "SIGCONT")]
+        return {"name": name, "home": order["home"], "command": command, "stop": stop}
 
     def signal(self, node: NodeView, number: signal.Signals) -> None:
-        run_tool([self._tool, "kill", f"--signal={number.name}", self._container(node.name)])
+        run_tool(self._signalling(node.name, number.name))
+
+    def _signalling(self, name: str, number: str) -> list[str]:
+        return [self._tool, "kill", f"--signal={number}", self._container(name)]
 
     def _container(self, name: str) -> str:
         return f"{self._network}-{name}"

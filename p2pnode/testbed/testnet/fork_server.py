@@ -4,7 +4,8 @@ A node in a container is a fork too, of the command that runs the container. Out
 survive a fork. There the server loads nothing, and each node is a new interpreter.
 
 Run as `python -m p2pnode.testbed.testnet.fork_server`. It reads orders from standard input and writes reports to
-standard output, as JSON lines. When standard input ends, it stops and reports every node.
+standard output, as JSON lines. When standard input ends, it stops and reports every node. An order may
+name the commands that `stop` its node; other nodes get SIGTERM.
 """
 
 import ctypes
@@ -14,6 +15,7 @@ import math
 import os
 import select
 import signal
+import subprocess
 import sys
 import sysconfig
 import tempfile
@@ -34,6 +36,9 @@ if TYPE_CHECKING:
 STOP_S = 120.0
 """A node ends its gradient and saves its state after SIGTERM; after this time it gets SIGKILL."""
 
+_STOP_AGAIN_S = 1.0
+"""A container misses a signal that comes before its node handles any. So the commands that stop it are repeated."""
+
 _SIGNALLED = 128
 """A command that a signal ended exits with this and the signal's number."""
 
@@ -44,7 +49,7 @@ _SHARES_MEMORY = sys.platform == "linux"
 
 def main() -> None:
     """Serve orders until standard input ends."""
-    nodes: dict[int, str] = {}
+    nodes: dict[int, dict[str, Any]] = {}
     wake_read, wake_write = os.pipe()
     os.set_blocking(wake_write, False)
     signal.set_wakeup_fd(wake_write)
@@ -65,7 +70,7 @@ def main() -> None:
     _stop(nodes)
 
 
-def _handle_command(order: dict[str, Any], nodes: dict[int, str]) -> None:
+def _handle_command(order: dict[str, Any], nodes: dict[int, dict[str, Any]]) -> None:
     if "load" in order:
         if _SHARES_MEMORY:
             _load(order["load"])
@@ -77,7 +82,7 @@ def _handle_command(order: dict[str, Any], nodes: dict[int, str]) -> None:
     pid = os.fork()
     if pid == 0:
         _become_node(order)
-    nodes[pid] = order["name"]
+    nodes[pid] = order
     _report(name=order["name"], pid=pid)
 
 
@@ -246,25 +251,37 @@ def _become_child() -> None:
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
-def _report_ended(nodes: dict[int, str]) -> None:
+def _report_ended(nodes: dict[int, dict[str, Any]]) -> None:
     while nodes:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if pid == 0:
             return
         code = os.waitstatus_to_exitcode(status)
-        _report(name=nodes.pop(pid), exit=code if code <= _SIGNALLED else _SIGNALLED - code)
+        _report(name=nodes.pop(pid)["name"], exit=code if code <= _SIGNALLED else _SIGNALLED - code)
 
 
-def _stop(nodes: dict[int, str]) -> None:
+def _stop(nodes: dict[int, dict[str, Any]]) -> None:
     """Stop every node, paused ones too."""
-    for number, limit_s in ((signal.SIGTERM, STOP_S), (signal.SIGKILL, math.inf)):
-        for pid in nodes:
-            _signal(pid, number)
+    deadline = time.monotonic() + STOP_S
+    for pid, order in nodes.items():
+        if "stop" not in order:
+            _signal(pid, signal.SIGTERM)
             _signal(pid, signal.SIGCONT)
-        deadline = time.monotonic() + limit_s
-        while nodes and time.monotonic() < deadline:
-            _report_ended(nodes)
-            time.sleep(0.02)
+    while nodes and time.monotonic() < deadline:
+        for command in [command for order in nodes.values() for command in order.get("stop", ())]:
+            with suppress(OSError, subprocess.TimeoutExpired):  # it also fails if the node has just ended
+                subprocess.run(command, capture_output=True, timeout=max(0, deadline - time.monotonic()), check=False)
+        _await_ends(nodes, _STOP_AGAIN_S)
+    for pid in nodes:
+        _signal(pid, signal.SIGKILL)
+    _await_ends(nodes, math.inf)
+
+
+def _await_ends(nodes: dict[int, dict[str, Any]], limit_s: float) -> None:
+    deadline = time.monotonic() + limit_s
+    while nodes and time.monotonic() < deadline:
+        _report_ended(nodes)
+        time.sleep(0.02)
 
 
 def _report(**fields: object) -> None:

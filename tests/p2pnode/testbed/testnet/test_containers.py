@@ -121,6 +121,14 @@ def test_faults_reach_the_container_and_not_the_command_that_runs_it(engine, tmp
     assert commands()[-1] == f"one kill --signal=SIGSTOP {MINE}-node0"
 
 
+def test_container_is_stopped_by_the_engine_even_if_it_is_paused(engine, tmp_path):
+    engine()
+    provider = ContainerProvider()
+    provider.place([NodeView("node0", Home(tmp_path), honest=True)], {"data_dir": None})
+    order = provider.start(0, {"name": "node0", "home": str(tmp_path), "attacks": (), "liars": []})
+    assert order["stop"] == [["one", "kill", f"--signal={name}", f"{MINE}-node0"] for name in ("SIGTERM", "SIGCONT")]
+
+
 def test_all_containers_are_removed_at_the_end(engine, tmp_path):
     commands = engine()
 

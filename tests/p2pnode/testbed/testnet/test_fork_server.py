@@ -24,9 +24,9 @@ def server():
         process.stdin.close()
 
 
-def start(server, home, script):
+def start(server, home, script, **more):
     home.mkdir()
-    order = {"name": "a", "home": str(home), "command": ["sh", "-c", script]}
+    order = {"name": "a", "home": str(home), "command": ["sh", "-c", script], **more}
     server.stdin.write(json.dumps(order) + "\n")
     server.stdin.flush()
     assert json.loads(server.stdout.readline())["name"] == "a"
@@ -47,6 +47,15 @@ def test_command_gets_sigterm_when_the_orders_end(server, tmp_path):
     server.stdin.close()
     assert json.loads(server.stdout.readline()) == {"name": "a", "exit": 0}
     assert output.read_text() == "up\nstopped\n"
+
+
+def test_command_with_a_stop_command_gets_no_signal_and_a_lost_stop_is_repeated(server, tmp_path):
+    """As Podman's client, this one dies of SIGTERM. As a container that starts, it misses the first stop."""
+    first, second = tmp_path / "first", tmp_path / "second"
+    stop = ["sh", "-c", f"if [ -e {first} ]; then touch {second}; else touch {first}; exit 125; fi"]
+    start(server, tmp_path / "a", f"until [ -e {second} ]; do sleep 0.01; done", stop=[stop])
+    server.stdin.close()
+    assert json.loads(server.stdout.readline()) == {"name": "a", "exit": 0}
 
 
 STOPPED_TOO_LATE = """
