@@ -4,8 +4,8 @@ import asyncio
 import random
 import signal
 import time
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, replace
 from itertools import chain, zip_longest
 from typing import Any
@@ -96,12 +96,18 @@ class PerturbedTestnet(Testnet):
                 await asyncio.sleep(began + one.at_s - time.monotonic())
             while any(last_proposed_step(node.home) < (one.at_step or 0) for node in self.honest):
                 await asyncio.sleep(POLL_S)
+            await self._until_started([node for node in self.nodes if node.name in one.nodes and not node.honest])
             if any(node.home.result.exists() for node in self.honest):
                 return
             self._active = True
             self.recovered.append(await self._inject(one))
             self._active = False
             self._report(f"{one}: {_describe(self.recovered[-1], self.perturbations.recover_s)}")
+
+    async def _until_started(self, nodes: Sequence[NodeView]) -> None:
+        """Wait for nodes whose start no new step has proven, so that they handle the next signal."""
+        names = ", ".join(node.name for node in nodes)
+        await self._wait(lambda: not any(node.starting for node in nodes), f"the start of {names}")
 
     async def _inject(self, one: Perturbation) -> Recovery:
         """Perturb, end the perturbation, and wait until the healthy nodes have resumed."""
@@ -113,6 +119,7 @@ class PerturbedTestnet(Testnet):
         stored = await self._restart(nodes, one)
         recovery = await self._until_stepped(self.perturbations.recover_s)
         restarted = [node for node in nodes if node.honest and node.name not in recovery.missing]
+        await self._until_started([node for node in restarted if node.home.result.exists()])
         return replace(recovery, lost=tuple(loss for node in restarted for loss in stored[node.name].losses()))
 
     async def _disturb(self, nodes: Sequence[NodeView], one: Perturbation) -> Split | None:
@@ -123,8 +130,9 @@ class PerturbedTestnet(Testnet):
         with ExitStack() as end:
             for node in nodes:
                 if one.kind == "pause":
-                    provider.signal(node, signal.SIGSTOP)
-                    end.callback(provider.signal, node, signal.SIGCONT)
+                    with _unless_finished(node):
+                        provider.signal(node, signal.SIGSTOP)
+                        end.callback(_unless_finished(node)(provider.signal), node, signal.SIGCONT)
                 else:
                     provider.slow(self.nodes.index(node), one.megabits)
                     end.callback(provider.slow, self.nodes.index(node), None)
@@ -161,17 +169,19 @@ class PerturbedTestnet(Testnet):
     async def _restart(self, nodes: Sequence[NodeView], one: Perturbation) -> dict[str, StoredState]:
         """End nodes and start them again. Returns what each had stored."""
         assert self.genesis is not None
-        self._down = one.nodes
+        self._down, provider = one.nodes, self.plan.provider
         for node in nodes:
             node.honest = node.honest and one.kind != "liar"
-            if one.kind == "full":
-                self.plan.provider.fill_disk(node)
-            else:
-                self.plan.provider.signal(node, signal.SIGKILL if one.kind in ("kill", "power-cut") else signal.SIGTERM)
+            with _unless_finished(node):
+                if one.kind == "full":
+                    provider.fill_disk(node)
+                else:
+                    provider.signal(node, signal.SIGKILL if one.kind in ("kill", "power-cut") else signal.SIGTERM)
         await self._wait(lambda: all(node.exit is not None for node in nodes), f"the end of {', '.join(one.nodes)}")
         for node in nodes:
             stopped = node.script and node.exit == -signal.SIGTERM  # `attach` ends a script with the signal's code
-            if (EXIT_GOOD if stopped else node.exit) != _EXITS[one.kind]:
+            finished = node.exit in (EXIT_GOOD, EXIT_FAILED) and node.home.result.exists()  # before the fault came
+            if not finished and (EXIT_GOOD if stopped else node.exit) != _EXITS[one.kind]:
                 raise TestnetFailed(
                     f"{node.name} ended with exit code {node.exit}, not {_EXITS[one.kind]}: see {node.home.path}"
                 )
@@ -230,6 +240,16 @@ class PerturbedTestnet(Testnet):
             "failures": summary["failures"]
             + verdict(planned, self.recovered, accused, byzantine, summary["disagreement"]),
         }
+
+
+@contextmanager
+def _unless_finished(node: NodeView) -> Iterator[None]:
+    """A node may finish and exit just before a fault reaches it."""
+    try:
+        yield
+    except (ProcessLookupError, TestnetFailed):
+        if not node.home.result.exists():
+            raise
 
 
 def topology(plan: TestnetConfig, engine: str) -> TestnetTopology:

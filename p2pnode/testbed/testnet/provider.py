@@ -38,6 +38,7 @@ class NodeView:
         heard_at: when `status` arrived, by the monotonic clock.
         result: the node's `result.json`, once it finished.
         pid: the process that runs the node, or the command that runs its container.
+        started_at: when the testnet last ordered that process, by the same clock.
         exit: exit code; −9 after SIGKILL.
         status_address: host:port of `/status`, if it differs from the one in the node's home.
         script: whether the process is the user's script, which goes on after its node has finished.
@@ -53,6 +54,7 @@ class NodeView:
     exit: int | None = None
     status_address: str | None = None
     script: bool = False
+    started_at: float | None = None
 
     @property
     def step(self) -> int:
@@ -62,6 +64,11 @@ class NodeView:
     def over(self) -> bool:
         """Whether the node finished or exited."""
         return (self.result is not None and not self.script) or self.exit is not None
+
+    @property
+    def starting(self) -> bool:
+        """Whether its process has neither answered nor ended. Until then, SIGTERM may kill it, or get lost."""
+        return self.exit is None and self.started_at is not None and self.heard_at < self.started_at
 
     def url(self, path: str) -> str:
         """The address of a page of the node's admin server.

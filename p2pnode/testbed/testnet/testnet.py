@@ -275,6 +275,7 @@ class Testnet:
         if self.plan.script:
             assert self.genesis is not None
             order = script_order(self.plan.script, order, self.nodes.index(node), self.genesis)
+        node.started_at = time.monotonic()
         self._order(self.plan.provider.start(self.nodes.index(node), order))
 
     async def _listen(self, reports: asyncio.StreamReader) -> None:

@@ -296,3 +296,54 @@ async def test_expelled_node_is_left_out_of_a_fault(tmp_path):
     net.nodes[2].exit = 0
     await net._inject(of("pause", "node0", "node2"))
     assert signalled == ["node0", "node0"]
+
+
+def finish(node):
+    node.home.path.mkdir(exist_ok=True)
+    node.home.result.write_text("{}")
+    node.exit = 0
+
+
+@pytest.mark.parametrize("kind", ["kill", "restart", "full", "pause"])
+def test_node_that_finishes_just_before_its_fault_is_no_failure(tmp_path, kind):
+    async def work():
+        net = a_testnet(tmp_path)
+        net._start = lambda node: None
+        for node in net.honest:
+            finish(node)
+        assert (await net._inject(of(kind, "node0"))).missing == ()
+
+    asyncio.run(work())
+
+
+@in_loop
+async def test_fault_lasts_until_a_finished_node_has_started_again(tmp_path):
+    net = a_testnet(tmp_path)
+    net._order = lambda order: None
+    for node in net.honest:
+        finish(node)
+    injecting = asyncio.create_task(net._inject(of("restart", "node0")))
+    await asyncio.sleep(0.05)
+    assert not injecting.done(), "the testnet would end, and its SIGTERM would kill the new process"
+    net.nodes[0].heard_at = time.monotonic()
+    await injecting
+
+
+@in_loop
+async def test_byzantine_node_gets_no_signal_before_it_has_started(tmp_path):
+    net, injected = a_testnet(tmp_path, of("restart", "node2")), []
+    net._order = lambda order: None
+
+    async def inject(one):
+        injected.append(one)
+        return Recovery(0.1, 0.2)
+
+    net._inject = inject
+    net._start(net.nodes[2])
+    propose(5, *net.honest)
+    perturbing = asyncio.create_task(net._perturb())
+    await asyncio.sleep(0.05)
+    assert not injected
+    net.nodes[2].heard_at = time.monotonic()
+    await perturbing
+    assert injected
