@@ -56,6 +56,10 @@ class RunFailed(P2PNodeError):
     """A run reached its end, but lost most of its steps, or its model is of no use. Model and result are saved."""
 
 
+class PeersLeft(P2PNodeError):
+    """The peers finished and left before this node could finish. It halts with exit code 1, and can resume."""
+
+
 class UserCodeError(P2PNodeError):
     """User code raised what Python takes for a signal, such as StopIteration or SystemExit. Names the exception and its
     line."""

@@ -26,6 +26,7 @@ from p2pnode.node.events import (
     GraceOver,
     Leave,
     OwnerApproves,
+    PeersGone,
     ResultReady,
     SendTransfer,
     SetTimer,
@@ -33,6 +34,7 @@ from p2pnode.node.events import (
     TimerExpired,
     TransferMessage,
 )
+from p2pnode.node.finished_peers import FinishedPeers
 from p2pnode.protocols.effects import ReportFault
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Digest, PeerId, Slot
@@ -74,6 +76,7 @@ class NodeCore:
         self._grace_s = grace_s
         self._end = None if changes is None else Ends(changes.steps, decided=True)
         self._done_peers: set[PeerId] = set()
+        self._finished_peers = FinishedPeers(engine, grace_s)
         self._actions: list[Action] = []
         self._now = 0.0
 
@@ -103,7 +106,11 @@ class NodeCore:
                 self._change(self.changes.start())
             self._tell_engine(event)
             self._take(event)
+        if self._done_peers and not self.done and (news := self._finished_peers.news(self._done_peers)):
+            self._tell_engine(news)
         self._emit(self.engine.proceed(now))
+        if not self.done:
+            self._actions += self._finished_peers.watch(self._done_peers, self.connected, now)
         return self._actions
 
     def _tell_engine(self, event: Event) -> None:
@@ -138,6 +145,8 @@ class NodeCore:
                 self._leave_if_alone()
             case TimerExpired(GraceOver()):
                 self._actions.append(Leave())
+            case TimerExpired(PeersGone() as timer) if not self.done:
+                self._actions += self._finished_peers.expire(timer, self._done_peers, self.connected)
             case ChangeReceived(sender, message):
                 if self.changes is not None:
                     self._change(self.changes.handle(sender, message))

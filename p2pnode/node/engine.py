@@ -16,9 +16,9 @@ For each batch of events, the core does this:
         actions += its own answer to the event
     actions += engine.proceed(now)
 
-The core reads the engine's actions on their way out: it scores each `ReportFault`. It also gives the engine two events
-of its own making, `Ends` and `ChangeDecided`, as soon as the members' votes on a change imply them. An engine ends with
-`Compute(Finish())`. The properties tell the status where the engine is, and they change nothing.
+The core reads the engine's actions on their way out: it scores each `ReportFault`. It also gives the engine events of
+its own making: `Ends` and `ChangeDecided`, as soon as the members' votes on a change imply them, and `PeersFinished`.
+An engine ends with `Compute(Finish())`. The properties tell the status where the engine is, and they change nothing.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -101,6 +101,9 @@ class Engine(Protocol):
 
     def received_from(self, slot: Slot) -> Collection[PeerId]:
         """The members whose vector of a slot is here and confirmed; empty once the slot is forgotten."""
+
+    def has_finisher(self, done: Collection[PeerId]) -> bool:
+        """Whether more of these peers have reached the end than may be Byzantine. A peer may be done before the end."""
 
     # The next network.
 

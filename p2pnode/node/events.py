@@ -97,10 +97,17 @@ class Ends:
     decided: bool
 
 
+@dataclass(frozen=True, slots=True)
+class SkipToEnd:
+    """Give up all steps before the last pass: the peers have finished, and will leave soon. Also a timer."""
+
+
 ComputeEvent: TypeAlias = UpdateReady | Aggregated | ModelReady | GradientReady
 """A computation has a result."""
 
-StepEvent: TypeAlias = Started | Connected | Received | VectorReceived | VectorInvalid | Stalled | Ends | ComputeEvent
+StepEvent: TypeAlias = (
+    Started | Connected | Received | VectorReceived | VectorInvalid | Stalled | SkipToEnd | Ends | ComputeEvent
+)
 """Events of the protocol."""
 
 
@@ -148,6 +155,13 @@ class ChangeDecided:
     """The members have decided this change. The core derives the event for its engine, as it does `Ends`."""
 
     change: Change
+
+
+@dataclass(frozen=True, slots=True)
+class PeersFinished:
+    """An honest peer has finished, so the node should hurry after `seconds`. The core derives it for its engine."""
+
+    seconds: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,7 +224,24 @@ class GraceOver:
     """Wait no longer for peers that are not done."""
 
 
-Timer: TypeAlias = FlushEchoes | RequestVector | CheckStragglers | PatienceOver | GraceOver | BallotTimer | RoundTimer
+@dataclass(frozen=True, slots=True)
+class PeersGone:
+    """Wait no longer for the finished peers that were away at the time `since`."""
+
+    since: float
+
+
+Timer: TypeAlias = (
+    FlushEchoes
+    | RequestVector
+    | CheckStragglers
+    | PatienceOver
+    | GraceOver
+    | SkipToEnd
+    | PeersGone
+    | BallotTimer
+    | RoundTimer
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,6 +258,7 @@ Event: TypeAlias = (
     | ChangeReceived
     | OwnerApproves
     | ChangeDecided
+    | PeersFinished
     | VectorStored
     | VectorIncomplete
     | ResultReady
@@ -401,6 +433,13 @@ class Leave:
     """No peer needs this node any more: end its run."""
 
 
+@dataclass(frozen=True, slots=True)
+class GiveUp:
+    """These peers have finished and left, and the node cannot finish without them: fail its run."""
+
+    peers: tuple[PeerId, ...]
+
+
 Action: TypeAlias = (
     Send
     | SendAll
@@ -416,6 +455,7 @@ Action: TypeAlias = (
     | Decided
     | Log
     | Leave
+    | GiveUp
     | RoundAction
 )
 """Everything that the runtime performs. `ReportFault` is to be recorded, with its evidence on disk. The memory of

@@ -167,6 +167,12 @@ class RoundEngine:
     def received_from(self, slot: Slot) -> Collection[PeerId]:
         return arrived(self.rounds) if self.rounds.position.step == slot.step else ()
 
+    def has_finisher(self, done: Collection[PeerId]) -> bool:
+        if not done:
+            return False
+        there = self.rounds.vouches.states(self.rounds.plan.final)
+        return sum(peer in there for peer in done) > self.rounds.party.committee.f
+
     @property
     def may_leave(self) -> bool:
         return self.rounds.finished

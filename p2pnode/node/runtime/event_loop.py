@@ -19,7 +19,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.config.keys import NodeKey
 from p2pnode.config.node_config import NodeConfig
-from p2pnode.errors import ConfigError, DiskError, Interrupted, LinkError, WireError
+from p2pnode.errors import ConfigError, DiskError, Interrupted, LinkError, PeersLeft, WireError
 from p2pnode.files import replace_file, write_all
 from p2pnode.json_text import dump_json
 from p2pnode.monitoring.activity import Activity, ProgressLog, reminding
@@ -42,6 +42,7 @@ from p2pnode.node.events import (
     Disconnected,
     Event,
     Finish,
+    GiveUp,
     Leave,
     PauseReading,
     Received,
@@ -199,6 +200,7 @@ class NodeRuntime:
         Raises:
             LinkError: if the node cannot listen.
             DiskError: if the disk refuses what must be written: the node halts, and signs no more.
+            PeersLeft: if the node cannot finish, because its peers have finished and left.
             UserCodeError: if user code raised StopIteration, SystemExit or their like. Its other exceptions are passed
                 on.
         """
@@ -326,6 +328,12 @@ class NodeRuntime:
                 (self._log.warning if warning else self._log.info)(event, **named)
             case Leave():
                 self._stop.set()
+            case GiveUp(peers):
+                raise PeersLeft(
+                    f"{', '.join(self._names[peer] for peer in peers)} finished and left before this node could finish."
+                    " Remedy: start them and this node again, or take a peer's export. A larger shutdown_grace_s in"
+                    " every node.toml gives slow nodes more time"
+                )
             case _:
                 performed = any(driver.perform(action) for driver in self._drivers)
                 assert performed, action

@@ -30,12 +30,14 @@ from p2pnode.node.events import (
     NodeEffect,
     PatienceOver,
     PauseReading,
+    PeersFinished,
     PrefetchGradient,
     PruneVectors,
     Received,
     RequestVector,
     SendTransfer,
     SetTimer,
+    SkipToEnd,
     Stalled,
     Started,
     StepEvent,
@@ -122,6 +124,7 @@ class StepEngine:
         self._patience = Patience(protocol)
         self._doubted_step = -1
         self._change_decided = False
+        self._peers_finished = False
         self._sign_batch = sign_batch
         self._stragglers_every_s = stragglers_every_s
         self._connected: set[PeerId] = set()
@@ -211,6 +214,9 @@ class StepEngine:
     def received_from(self, slot: Slot) -> Collection[PeerId]:
         return self.protocol.received_from(slot)
 
+    def has_finisher(self, done: Collection[PeerId]) -> bool:
+        return self.protocol.has_finisher(done)
+
     @property
     def may_leave(self) -> bool:
         return True
@@ -284,6 +290,10 @@ class StepEngine:
                 self._apply_backpressure((peer,))
             case ChangeDecided():
                 self._change_decided = True
+            case PeersFinished(seconds):
+                self._peers_finished = True
+                if self._before_last_pass:
+                    self._actions.append(SetTimer(SkipToEnd(), seconds))
             case Started():
                 self._run_protocol(event)
                 self._actions.append(SetTimer(CheckStragglers(), self._stragglers_every_s))
@@ -313,6 +323,12 @@ class StepEngine:
                 self._check_stragglers()
             case PatienceOver(slot):
                 self._patience.expire(slot)
+            case SkipToEnd():
+                self._run_protocol(timer)
+
+    @property
+    def _before_last_pass(self) -> bool:
+        return self.protocol.position.step < self._recipe.last_pass(self.protocol.steps)
 
     def _check_stragglers(self) -> None:
         """Report each straggler once, and ask other peers for its missing vector. After a long wait, skip steps.
@@ -329,6 +345,8 @@ class StepEngine:
         if self.stragglers.stalled(self._now):
             if self._change_decided:
                 self._run_protocol(Ends(self.protocol.position.step, decided=True))
+            elif self._peers_finished and self._before_last_pass:
+                self._run_protocol(SkipToEnd())
             else:
                 self._stalled()
         self._actions.append(SetTimer(CheckStragglers(), self._stragglers_every_s))

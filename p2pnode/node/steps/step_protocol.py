@@ -39,6 +39,7 @@ from p2pnode.node.events import (
     NodeEffect,
     PruneVectors,
     Received,
+    SkipToEnd,
     Stalled,
     Started,
     StepEvent,
@@ -183,6 +184,14 @@ class StepProtocol:
         """The latest step that a peer says it has reached; −1 before its first message."""
         return self._latest_steps[peer]
 
+    def has_finisher(self, done: Collection[PeerId]) -> bool:
+        """Whether more of these peers have reached the last step than may be Byzantine there."""
+        there = [peer for peer in done if self._latest_steps[peer] >= self.steps - 1]
+        if not there:
+            return False
+        last = self.exchanging(self.steps - 1)
+        return sum(peer in last.members for peer in there) > last.f
+
     @property
     def members_here(self) -> int:
         """How many of the members that exchange vectors in this step have reached it, without this node."""
@@ -277,6 +286,8 @@ class StepProtocol:
                 )
             case Stalled():
                 return self._skip() if self._resync is None else self._resynchronise(stalled=True)
+            case SkipToEnd():
+                return self._jump(self.recipe.last_pass(self.steps))
             case Started():
                 return [*self._replay_own_proposals(), *self._go_on()]
             case Ends():

@@ -86,6 +86,9 @@ class SimulatedNetwork:
         committed: called with each model that an honest node commits, and the number of steps it has taken.
     """
 
+    grace_s = inf
+    """Seconds for which a finished node stays. The faults of the schedules may outlast any other time."""
+
     def __init__(
         self,
         scenario: Scenario,
@@ -302,9 +305,8 @@ class SimulatedNetwork:
         return Process(member, disk, learner, self._core(member, disk, learner.length))
 
     def _core(self, member: PeerId, disk: Disk, length: int) -> NodeCore:
-        return build_core(
-            self.scenario, self._network, member, disk, length, self._verify, self._ban_s, self._hold_echoes, self.seed
-        )
+        options = self._ban_s, self._hold_echoes, self.seed, self.grace_s
+        return build_core(self.scenario, self._network, member, disk, length, self._verify, *options)
 
     def _assign_endpoints(self) -> dict[tuple[PeerId, PeerId], list[Process]]:
         """(member, peer) → the member's processes connected to this peer: one of two twins, or both."""

@@ -202,12 +202,14 @@ def build_core(
     ban_s: float,
     hold_echoes: bool,
     seed: int,
+    grace_s: float = inf,
 ) -> NodeCore:
     """Build the core of a node that starts, or restarts from its disk.
 
     Args:
         ban_s: seconds that its first ban of a peer lasts.
         hold_echoes: whether it delays echoes to sign them in batches.
+        grace_s: seconds that it stays after its last step.
     """
     recipe, committee = scenario.recipe, scenario.committee
     context = Context(member, committee, network, recipe.dtype, length, disk, verify)
@@ -229,7 +231,7 @@ def build_core(
     partials: PartialTransfers[Any] = PartialTransfers()
     scores = PeerScores(committee.n, bans_max(committee, recipe), ban_s, SCORE_HALF_LIFE_S)
     engine = StepEngine(protocol, vectors, partials, scores.all_banned, _sign_nothing if hold_echoes else None, handler)
-    return NodeCore(context, engine, partials, scores, grace_s=inf)
+    return NodeCore(context, engine, partials, scores, grace_s)
 
 
 def _sign_nothing(requests: list[SigningRequest]) -> None:

@@ -89,6 +89,9 @@ class ClosingEngine:
     def received_from(self, slot: Slot) -> Collection[PeerId]:
         return self.steps.received_from(slot)
 
+    def has_finisher(self, done: Collection[PeerId]) -> bool:
+        return self.steps.has_finisher(done) or self.closing.has_finisher(done)
+
     @property
     def may_leave(self) -> bool:
         return True

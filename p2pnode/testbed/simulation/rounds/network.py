@@ -6,7 +6,6 @@ starts without a state or once computes a wrong one. The protocol then sees the 
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from math import inf
 from typing import Any
 
 import numpy as np
@@ -203,7 +202,7 @@ class RoundNetwork(PacedNetwork):
         if attacks:
             liars, shown = scenario.byzantine_members, None if self.mask_checks is None else self.mask_checks.shown
             engine.handler = round_attacker(rounds, work, recipe, disk.sign_anything, attacks, liars, self.seed, shown)
-        return NodeCore(party, engine, partials, scores, inf, self._changes(engine))
+        return NodeCore(party, engine, partials, scores, self.grace_s, self._changes(engine))
 
     def _changes(self, engine: RoundEngine) -> Reconfiguration | None:
         """A node's part in changing the network. Here nobody proposes a change."""

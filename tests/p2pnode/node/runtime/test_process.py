@@ -17,6 +17,8 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.keys import NodeKey, no_passphrase
 from p2pnode.config.passphrase import passphrase_prompt
 from p2pnode.errors import EXIT_FAILED, EXIT_GOOD, ConfigError, DiskError
+from p2pnode.node.core import NodeCore
+from p2pnode.node.events import GiveUp
 from p2pnode.node.membership.decisions import save_memory
 from p2pnode.node.runtime import process
 from p2pnode.node.runtime.build import build_node
@@ -54,6 +56,14 @@ task = p2pnode.task(model, data, loss, name="digits-of-mine")
 def home(tmp_path):
     _, (home,) = found_network(tmp_path, 1, steps=2, shutdown_grace_s=0.1)
     return home
+
+
+def test_node_that_gives_up_exits_with_cause_and_remedy(home, monkeypatch):
+    monkeypatch.setattr(NodeCore, "handle", lambda self, events, now: [GiveUp((0,))])
+    assert run_node(home) == EXIT_FAILED
+    last = json.loads(home.log.read_text(encoding="utf-8").splitlines()[-1])
+    assert last["event"] == "failed"
+    assert "finished and left before this node could finish. Remedy: start them" in last["reason"]
 
 
 def test_run_goes_on_in_the_networks_that_follow_from_changes(tmp_path):
