@@ -232,3 +232,8 @@ class DataSchema(_Sparse):
     def quantities(self) -> tuple[Column, ...]:
         """The columns that have statistics: the features that are numbers, then the target of a regression."""
         return tuple(one for one in (*self.columns, self.target) if one is not None and not one.classes)
+
+
+def is_of_tables(schema: DataSchema | None) -> bool:
+    """Whether a network with this schema trains on the sites' tables, without code."""
+    return schema is not None and schema.target is not None

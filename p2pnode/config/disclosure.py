@@ -69,9 +69,8 @@ def _of_training(genesis: Genesis) -> Iterator[tuple[str, str]]:
     elif training.average_samples is not None:
         yield "counts", "Roughly the number of training samples, since it scales this site's steps."
     if genesis.ends_certified:
-        schema = training.data
         rest = "the running statistics of any BatchNorm layers, digests of frozen weights and buffers, and "
-        yield "final model", f"At the end, {rest * (schema is None or schema.target is None)}a signature on the model."
+        yield "final model", f"At the end, {rest * (not training.is_of_tables)}a signature on the model."
 
 
 def _of_scores(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[str, str]]:
@@ -102,7 +101,7 @@ def _of_data(genesis: Genesis) -> Iterator[tuple[str, str]]:
         text = "From the site that made the genesis: the model's settings, with any names of its labels"
         words = any(line.partition(" = ")[0].endswith("vocabulary") for line in training.model.meaning)
         yield "settings", text + ", and the size and a hash of its vocabulary" * words + "."
-    if training.model is not None and (schema is None or schema.target is None):
+    if training.model is not None and not training.is_of_tables:
         text = "With your own code, the names of the data's columns"
         if training.privacy is None:
             text += " and classes, the features' order of magnitude, and a digest of data that the task marks as shared"

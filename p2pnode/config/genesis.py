@@ -31,7 +31,7 @@ from p2pnode.config.consensus import (
     UNSTATED_RULE,
     resolve_patience,
 )
-from p2pnode.config.data_schema import DataSchema
+from p2pnode.config.data_schema import DataSchema, is_of_tables
 from p2pnode.config.keys import certificate_der, certified_key
 from p2pnode.config.recipe import Recipe, build_recipe
 from p2pnode.config.recipe_templates import RECIPES
@@ -225,6 +225,10 @@ class Training(TrainingFields):
     def lr_is_step_size(self) -> bool:
         """Whether the first release made the genesis. Its `lr` is γ, which is 1/(1−β) times that of torch's SGD."""
         return self._lr_is_step_size
+
+    @property
+    def is_of_tables(self) -> bool:
+        return is_of_tables(self.data)
 
     @property
     def opens(self) -> bool:

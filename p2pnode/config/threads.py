@@ -40,10 +40,8 @@ def threads_for(genesis: "Genesis | None" = None, nodes: int = 1) -> int:
     Args:
         genesis: None if the model is unknown. Those of tables and digits are so small that more threads only cost time.
     """
-    if genesis is not None:
-        schema = genesis.training.data
-        if genesis.training.task == "digits" or (schema is not None and schema.target is not None):
-            return 1
+    if genesis is not None and (genesis.training.task == "digits" or genesis.training.is_of_tables):
+        return 1
     share = max(1, usable_cores() // nodes)
     return min(share, _of_the_user() or share)
 

@@ -40,8 +40,7 @@ class SiteTask(Task):
 
     @property
     def is_table(self) -> bool:
-        schema = self.site.genesis.training.data
-        return schema is not None and schema.target is not None
+        return self.site.genesis.training.is_of_tables
 
     def comparing(self, wanted: bool | None) -> "SiteTask":
         """The same task, ready to train alone as well if that is wanted; by default on a table.

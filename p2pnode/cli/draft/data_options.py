@@ -10,7 +10,7 @@ import typer
 
 from p2pnode.cli.console import print_status
 from p2pnode.cli.options import names
-from p2pnode.config.data_schema import DataSchema
+from p2pnode.config.data_schema import DataSchema, is_of_tables
 from p2pnode.config.settings import check
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.errors import ConfigError
@@ -88,7 +88,7 @@ class DataPlan:
 
     @property
     def is_of_tables(self) -> bool:
-        return self.schema is not None and self.schema.target is not None
+        return is_of_tables(self.schema)
 
 
 def given_schema(data: Data) -> DataSchema | None:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from p2pnode.cli.console import print_status
 from p2pnode.cli.draft import scripts
 from p2pnode.cli.draft.data_options import Data, DataPlan, given_schema, plan_own_data, plan_tables
+from p2pnode.config.data_schema import is_of_tables
 from p2pnode.config.draft import genesis_values, with_facts
 from p2pnode.config.settings.declaration import Choices, Facts
 from p2pnode.errors import ConfigError
@@ -59,7 +60,7 @@ def draft_network(
         scripts.refuse_with_script({"table": data.table})
         facts = replace(facts, source="script", loop=True)
         spec, found = scripts.script_spec(script, with_facts(chosen, facts), trial)
-    if data.table or (schema is not None and schema.target is not None):
+    if data.table or is_of_tables(schema):
         facts = facts if script else replace(facts, source="table")
         plan = plan_tables(data, with_facts(chosen, facts), schema)
     else:

@@ -94,7 +94,7 @@ def settings_for(draft: Genesis, site: Site, home: Home, script: Sequence[str]) 
     """The changes to `node.toml` for this network: what the options give, and None for what it cannot use."""
     if script:
         scripts.refuse_with_script({"table": site.table, "task": site.task})
-    unused: tuple[str, ...] = () if _is_of_tables(draft) else _OF_TABLES
+    unused: tuple[str, ...] = () if draft.training.is_of_tables else _OF_TABLES
     if script or draft.training.model is None or draft.training.task in registry.known():
         unused += ("task",)
     if draft.vectors == "plain":
@@ -123,7 +123,7 @@ def check_site(applicant: Applicant, draft: Genesis, config: NodeConfig, script:
             check_script(script, offer)
         print_status("[green]fits[/]", "the script's model, and the data that it gives to `attach`")
         return
-    if _is_of_tables(draft):
+    if draft.training.is_of_tables:
         if config.table is None:
             raise ConfigError("--table is missing: the network trains on tables. Remedy: give this site's")
     elif _needs_own_code(draft, config):
@@ -289,10 +289,6 @@ def _unconfirmed(names: Sequence[str]) -> str:
         f"this home has the genesis, but {', '.join(names)} has not fetched it, and must repeat its command. If it "
         "shows the network's name already, press Ctrl-C"
     )
-
-
-def _is_of_tables(genesis: Genesis) -> bool:
-    return genesis.training.data is not None and genesis.training.data.target is not None
 
 
 def _needs_own_code(genesis: Genesis, config: NodeConfig) -> bool:

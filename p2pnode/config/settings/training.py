@@ -7,6 +7,7 @@ from pydantic import Field
 from p2pnode.aggregation import registry as rules
 from p2pnode.config import class_shares as shares
 from p2pnode.config.consensus import COORDINATE_RULES
+from p2pnode.config.data_schema import is_of_tables
 from p2pnode.config.genesis_versions import Growing
 from p2pnode.config.settings import defaults
 from p2pnode.config.settings.declaration import Choices, Need, Panel, Setting, Weakening, never
@@ -34,8 +35,7 @@ def _classes(c: Choices) -> tuple[str, ...]:
 
 
 def _has_classes(c: Choices) -> bool:
-    is_table = c.facts.schema is not None and c.facts.schema.target is not None
-    return not c.facts.new or (c.task != "regression" and (not is_table or bool(_classes(c))))
+    return not c.facts.new or (c.task != "regression" and (not is_of_tables(c.facts.schema) or bool(_classes(c))))
 
 
 def _keeps_shares(old: Choices, new: Choices) -> bool:

@@ -147,7 +147,7 @@ def site_task(
     Raises:
         ConfigError: as in `resolve_task`; or if the data do not fit.
     """
-    if genesis.training.data is not None and genesis.training.data.target is not None:
+    if genesis.training.is_of_tables:
         from p2pnode.sitedata.tables.task import table_task  # Arrow takes memory that other nodes can spare
 
         if given is not None or config.task is not None:

@@ -32,8 +32,8 @@ def _worth_joining(nodes: Sequence[NodeView], stopped: Callable[[], bool]) -> di
     configs = [NodeConfig.load(node.home.config) for node in nodes]
     genesis = load_genesis(nodes[0].home, configs[0])
     torch.set_num_threads(configs[0].threads or 1)
-    schema, everyone = genesis.training.data, None
-    if schema is not None and schema.target is not None:
+    everyone = None
+    if genesis.training.is_of_tables:
         from p2pnode.sitedata.tables.pooled import on_all_rows
 
         trainers = [load_from_home(node.home).trainer for node in nodes]
