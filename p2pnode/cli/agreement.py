@@ -151,7 +151,7 @@ def _terms(genesis: Genesis) -> Iterator[Row]:
     if training.lr_is_step_size:
         rate += f" of the first release, as --lr {training.lr * (1 - training.momentum):g} now"
     yield "lr", f"{rate}{decay}; momentum {training.momentum:g}, batches of {training.local_batch:,}"
-    if training.model is not None:
+    if training.has_coded_model:
         yield "", "A script, or a task with an optimizer of its own, uses its own instead."
     others = {"rule": recipe.exchanges[0].rule}
     for table in (genesis.recipe, training, genesis):

@@ -234,6 +234,32 @@ class DataSchema(_Sparse):
         return tuple(one for one in (*self.columns, self.target) if one is not None and not one.classes)
 
 
+class Scaling(Settings):
+    """The statistics by which a trained model expects its columns of numbers to be scaled.
+
+    Args:
+        centre: for each such column, then for the target of a regression.
+        scale: in the same order.
+    """
+
+    centre: Annotated[
+        tuple[Annotated[float, Field(ge=-MAGNITUDE_MAX, le=MAGNITUDE_MAX)], ...],
+        Field(strict=False),
+        _OF_A_NAMED_COLUMN,
+    ]
+    scale: Annotated[
+        tuple[Annotated[float, Field(ge=1 / MAGNITUDE_MAX, le=4 * MAGNITUDE_MAX)], ...],
+        Field(strict=False),
+        _OF_A_NAMED_COLUMN,
+    ]
+
+    def fits(self, schema: DataSchema | None) -> bool:
+        """Whether it has the numbers that this schema needs. That of your own code need not name its columns."""
+        if schema is None or (schema.statistics is None and schema.target is None):
+            return False
+        return len(self.centre) == len(self.scale) == (len(schema.quantities) if schema.columns else len(self.scale))
+
+
 def is_of_tables(schema: DataSchema | None) -> bool:
     """Whether a network with this schema trains on the sites' tables, without code."""
     return schema is not None and schema.target is not None

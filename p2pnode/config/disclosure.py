@@ -90,6 +90,9 @@ def _of_data(genesis: Genesis) -> Iterator[tuple[str, str]]:
         scales = "; the values of columns with few whole numbers" * any(column.codes for column in schema.columns)
         scales += "; each column's centre and scale" * (schema.statistics == "schema")
         yield "schema", f"From the site that made the genesis: the names of columns, categories and classes{scales}."
+    if training.scaling is not None:
+        text = "From the site that made the genesis: a trained model, with each column's centre and scale."
+        yield "start", text + " This run's noise does not protect the data behind it." * (training.privacy is not None)
     if training.opens:
         text = "Once, the mean and standard deviation of each column of numbers, and which ones are nearly empty here."
         yield "statistics", text

@@ -31,7 +31,7 @@ from p2pnode.config.consensus import (
     UNSTATED_RULE,
     resolve_patience,
 )
-from p2pnode.config.data_schema import DataSchema, is_of_tables
+from p2pnode.config.data_schema import DataSchema, Scaling, is_of_tables
 from p2pnode.config.keys import certificate_der, certified_key
 from p2pnode.config.recipe import Recipe, build_recipe
 from p2pnode.config.recipe_templates import RECIPES
@@ -196,6 +196,8 @@ class ModelFingerprint(Settings):
         layout: digest of the names, shapes and dtypes of all weights, and of which are exchanged.
         start: digest of the initial weights.
         meaning: settings that sites must share beside the weights, such as the labels of a Hugging Face model.
+        scaling: the statistics with which the initial weights were trained. They replace those of the schema, and
+            the sites agree on none. A network of tables has them exactly if it begins with given weights.
     """
 
     parameters: Annotated[int, Field(ge=1)]
@@ -206,6 +208,8 @@ class ModelFingerprint(Settings):
         Field(max_length=MEANINGS_MAX, strict=False, exclude_if=lambda lines: not lines),
         _ONLY_REFUSES,
     ] = ()
+    # A release that would ignore the initial weights of tables refuses this key.
+    scaling: Annotated[Scaling | None, Field(exclude_if=lambda scaling: scaling is None)] = None
 
 
 class Training(TrainingFields):
@@ -231,9 +235,19 @@ class Training(TrainingFields):
         return is_of_tables(self.data)
 
     @property
+    def scaling(self) -> Scaling | None:
+        """The statistics that came with the initial weights."""
+        return None if self.model is None else self.model.scaling
+
+    @property
+    def has_coded_model(self) -> bool:
+        """Whether it states a model that a task's or a script's code makes, and not the schema of tables."""
+        return self.model is not None and not (self.is_of_tables and self.scaling is not None)
+
+    @property
     def opens(self) -> bool:
         """Whether the members agree on statistics of their data in a round before training."""
-        return self.data is not None and self.data.statistics == "agreed"
+        return self.data is not None and self.data.statistics == "agreed" and self.scaling is None
 
     def for_new_network(self, recipe: str, f: int) -> Self:
         """These settings, stating each default that differs from what its absence means in a genesis."""
@@ -436,6 +450,10 @@ class Genesis(NetworkFields):
             raise ConfigError(f"{source}: steps = {steps}: the network has taken {taken}. Remedy: choose more")
         if recipe.circle is not None and genesis.deal is None:
             raise ConfigError(f"{source}: no deal. Remedy: make the genesis with `p2pnode genesis new`, which draws it")
+        if (scaling := genesis.training.scaling) is not None and not scaling.fits(genesis.training.data):
+            raise ConfigError(
+                f"{source}: training.model.scaling does not fit the schema's columns. Remedy: make the genesis again"
+            )
         if genesis.training.opens:
             _require_opening_round(genesis)
         return genesis

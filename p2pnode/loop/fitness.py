@@ -13,7 +13,7 @@ def require_loop_network(genesis: Genesis, home: Home) -> None:
     training = genesis.training
     with remedies_for(flags=()):
         require_compatible(genesis.choices | {"facts": Facts(loop=True)})
-    if training.model is None:
+    if not training.has_coded_model:
         what = f"is of the built-in task {training.task}"
         raise ConfigError(
             f"{home.genesis}: this network {what}. Remedy: create one from the script: p2pnode init … -- python SCRIPT"

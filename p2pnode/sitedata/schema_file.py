@@ -49,11 +49,12 @@ def _entries(table: Mapping[str, Any]) -> str:
     return "".join(f"{k} = {json.dumps(v, ensure_ascii=False, separators=(', ', ' = '))}\n" for k, v in table.items())
 
 
-def disclosure(schema: DataSchema) -> str:
-    """What the peers learn of a site's data, besides its updates."""
+def disclosure(schema: DataSchema, *, kept: bool = False) -> str:
+    """What the peers learn of a site's data, besides its updates. `kept`: the initial weights bring the statistics."""
     statistics = {
         None: "",
         "schema": ", and each column's centre and scale",
         "agreed": ". Each site also sends them the mean and the deviation of each column of numbers",
     }
-    return f"the peers see the schema: the names of columns, categories and classes{statistics[schema.statistics]}"
+    more = statistics["schema" if kept else schema.statistics]
+    return f"the peers see the schema: the names of columns, categories and classes{more}"

@@ -68,6 +68,8 @@ def scaler_of(home: Home, genesis: Genesis) -> Scaler | None:
     schema = genesis.training.data
     if schema is None or (schema.statistics is None and schema.target is None):
         return None
+    if (kept := genesis.training.scaling) is not None:
+        return Scaler(kept.centre, kept.scale)
     if not genesis.training.opens:
         return Scaler.of_schema(schema)
     result = _recorded(home, genesis).statistics

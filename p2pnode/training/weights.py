@@ -9,6 +9,7 @@ only: the reader's own model has that base already. A file has version 2 only if
 import json
 import struct
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -152,6 +153,26 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: Mapping[s
     replace_file(path, write_parts)
 
 
+def in_form_of(
+    start: Mapping[str, Tensor],
+    metadata: Mapping[str, str],
+    trained: Mapping[str, Tensor],
+    about: Mapping[str, str],
+    source: Path,
+) -> bytes:
+    """A file of initial weights with trained values. It keeps its constants, and leaves out what it left out.
+
+    Raises:
+        ConfigError: naming `source`, if a trained weight is missing.
+    """
+    start, trained = plain_names(start), plain_names(trained)
+    if missing := [name for name in start if name not in trained and not name.startswith(_UNSAVED)]:
+        raise ConfigError(f"{source}: missing {missing[0]}. Remedy: restore this file from a backup or a peer")
+    form = {name: metadata[name] for name in (_VERSION, BASE) if name in metadata}
+    tensors = {name: trained.get(name, tensor) for name, tensor in start.items()}
+    return b"".join(_serialized(tensors, {"format": "pt", **about, **form}))
+
+
 def is_whole(metadata: Mapping[str, str]) -> bool:
     """Whether a file with this metadata holds the whole `state_dict`."""
     return _VERSION not in metadata
@@ -220,16 +241,28 @@ def read(path: Path, *, as_stored: bool = False) -> tuple[dict[str, Tensor], dic
     Raises:
         ConfigError: if the file is missing, damaged, or of a newer release.
     """
+    with _opened(path) as (file, metadata):
+        tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
+        if BASE in metadata and not as_stored:
+            tensors[BASE] = torch.tensor(list(bytes.fromhex(metadata[BASE])), dtype=torch.uint8)
+        return tensors, metadata
+
+
+def read_metadata(path: Path) -> dict[str, str]:
+    """As `read`, without the tensors."""
+    with _opened(path) as (_, metadata):
+        return metadata
+
+
+@contextmanager
+def _opened(path: Path) -> Iterator[tuple[safe_open, dict[str, str]]]:
     try:
         with path.open("rb"):
             pass  # safe_open does not report why a file cannot be opened
         with safe_open(path, framework="pt") as file:
             metadata = file.metadata() or {}
             _FORMAT.refuse_newer(int(metadata.get(_VERSION, 1)), path)
-            tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
-            if BASE in metadata and not as_stored:
-                tensors[BASE] = torch.tensor(list(bytes.fromhex(metadata[BASE])), dtype=torch.uint8)
-            return tensors, metadata
+            yield file, metadata
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror or error}. Remedy: name a safetensors file") from error
     except (SafetensorError, ValueError) as error:

@@ -206,17 +206,18 @@ def plan_tables(data: Data, chosen: Choices, schema: DataSchema | None) -> DataP
     _refuse(data, ("classes",), "the target of a table has the classes")
     if schema is not None and schema.target is None:
         raise ConfigError(f"{data.schema}: no [target]. Remedy: write the schema of tables with `p2pnode schema`")
-    if chosen.privacy is not None and (schema is None or (schema.quantities and schema.statistics != "schema")):
+    is_public = data.schema and schema and (schema.statistics == "schema" or not schema.quantities)
+    if chosen.privacy is not None and not is_public:
         raise ConfigError(
             "--privacy: inferred categories and statistics would reveal single rows. Remedy: write a file for --schema "
             'with `p2pnode schema`, and put in statistics = "schema" and public categories, centres and scales'
         )
     schema = (schema or inferred_schema(data.table or [], data)).with_model(data.model)
     reports, sizes, class_counts = _checked_tables(schema, data)
-    if data.schema is not None:
+    if data.schema is not None or chosen.start is not None:
         _note_rare_values(schema, data)
     values = schema.model_dump()
-    if schema.statistics is None and schema.quantities:
+    if schema.statistics is None and schema.quantities and chosen.start is None:
         values["statistics"] = "agreed"
         if reports and not chosen.rounds:
             _fix_statistics(values, schema, reports)

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pnode.cli.console import print_status
-from p2pnode.cli.draft import scripts
+from p2pnode.cli.draft import scripts, start_file
 from p2pnode.cli.draft.data_options import Data, DataPlan, given_schema, plan_own_data, plan_tables
 from p2pnode.config.data_schema import is_of_tables
 from p2pnode.config.draft import genesis_values, with_facts
@@ -41,6 +41,11 @@ class Draft:
     def recipe(self) -> str:
         return str(self.values["recipe"]["name"])
 
+    @property
+    def agrees_on_statistics(self) -> bool:
+        schema = self.plan.schema
+        return schema is not None and schema.statistics == "agreed" and not _keeps_statistics(self.spec)
+
 
 def draft_network(
     chosen: Choices, f: int, data: Data | None = None, script: Sequence[str] = (), trial: scripts.Trial | None = None
@@ -60,14 +65,21 @@ def draft_network(
         scripts.refuse_with_script({"table": data.table})
         facts = replace(facts, source="script", loop=True)
         spec, found = scripts.script_spec(script, with_facts(chosen, facts), trial)
-    if data.table or is_of_tables(schema):
+    if data.table or is_of_tables(schema) or start_file.is_of_tables_only(chosen, schema):
         facts = facts if script else replace(facts, source="table")
-        plan = plan_tables(data, with_facts(chosen, facts), schema)
+        of_tables = with_facts(chosen, facts)
+        if chosen.start is not None:
+            schema, spec = start_file.of_tables(chosen.start, data, schema)
+        plan = plan_tables(data, of_tables, schema)
     else:
         spec = spec or _task_spec(chosen)
         plan = plan_own_data(data, chosen, schema, spec)
+        if spec is not None and chosen.start is not None:
+            spec = start_file.with_statistics(spec, chosen.start, plan.schema)
     if plan.schema is not None and (plan.schema.columns or plan.schema.classes or plan.schema.statistics):
-        print_status("[bold]shared[/]", disclosure(plan.schema))
+        print_status("[bold]shared[/]", disclosure(plan.schema, kept=_keeps_statistics(spec)))
+    if chosen.start is not None and chosen.privacy is not None:
+        print_status("[yellow]note[/]", "this run's noise does not protect the data behind the initial weights")
     facts = replace(facts, schema=plan.schema, rows=plan.rows, class_counts=plan.class_counts)
     return Draft(_values(chosen, facts, spec, plan), spec, plan, found)
 
@@ -81,6 +93,10 @@ def data_folder(task: str, data_dir: Path | None) -> str | None:
     if data_dir is None and not is_code_reference(task) and (found := registry.find(task)).needs_data_dir:
         raise ConfigError(f"--data-dir is missing: task {task} needs data files. Remedy: {found.remedy}")
     return None if data_dir is None else str(data_dir.resolve())
+
+
+def _keeps_statistics(spec: "TaskSpec | None") -> bool:
+    return spec is not None and "scaling" in spec.model
 
 
 def _task_spec(chosen: Choices) -> "TaskSpec | None":

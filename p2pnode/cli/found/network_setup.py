@@ -29,6 +29,7 @@ from p2pnode.node.membership.network_creation import (
     genesis_from_cards,
     listen_for,
 )
+from p2pnode.user_code import is_code_reference
 
 _LOCAL = "127.0.0.1:7000"
 
@@ -215,7 +216,8 @@ def init(
     note_f(genesis)
     note_loopback(genesis)
     homes = [str(out / member.name) for member in genesis.members]
-    start = "p2pnode run HOME" if spec is None or source is not None else "your program with p2pnode.fit(…, home=HOME)"
+    has_code = source is not None or not is_code_reference(chosen.task)
+    start = "p2pnode run HOME" if has_code else "your program with p2pnode.fit(…, home=HOME)"
     start = f"P2PNODE_HOME=HOME {shlex.join(script)}" if script else start
     result = {"network": genesis.network.hex(), "genesis": str(genesis_file), "homes": homes}
     text = f"network {result['network']}\nhomes   {', '.join(homes)}\nnext    {start}, on each machine"

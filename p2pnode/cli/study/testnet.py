@@ -217,7 +217,7 @@ def _plan(
     if plan.is_of_tables and not plan.sites:
         raise ConfigError(f"--schema {data.schema}: it is of tables. Remedy: add --table FILE for each site")
     attacks = names(committee.attack or f"alie,equivocate={values['training']['steps'] // 2}")
-    if committee.attack is None and not script and plan.schema is not None and plan.schema.statistics == "agreed":
+    if committee.attack is None and not script and drafted.agrees_on_statistics:
         attacks += ("false-statistics",)
     check_attacks(attacks)
     if committee.poison_target is not None and not committee.poisoned_share:

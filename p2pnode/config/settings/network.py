@@ -187,9 +187,9 @@ class Files(Settings):
     start: Annotated[
         Path | None,
         Setting(
-            "Initial weights, a safetensors file; default: random.",
+            "Initial weights, a safetensors file; default: random. For tables, a file from `p2pnode export`.",
             Panel.TRAINING,
-            needs=(NO_SCRIPT, NO_TABLES),
+            needs=(NO_SCRIPT,),
             inherit=never,
         ),
     ] = None

@@ -9,6 +9,7 @@ Frozen weights that the code loads by itself are not in the file.
 """
 
 from collections.abc import Callable, Mapping
+from copy import deepcopy
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -152,7 +153,11 @@ def site_task(
 
         if given is not None or config.task is not None:
             raise ConfigError(f"task: {home.genesis} is of tables, without code. Remedy: p2pnode run {home.path}")
-        return with_balance(table_task(home, genesis, config))
+        task = table_task(home, genesis, config)
+        if task.continues:
+            start = load_start(home, genesis, task.model(genesis.seed))
+            task = replace(task, factory=lambda: deepcopy(start))
+        return with_balance(task)
     if config.table is not None:
         raise ConfigError(f"table: {home.genesis} is not of tables. Remedy: create it with --table or --schema")
     me = member_index(home, genesis, config.name) if me is None else me
@@ -253,7 +258,7 @@ def _configured_task(home: Home, genesis: Genesis, config: NodeConfig) -> Task:
 
 def needs_code(genesis: Genesis, config: NodeConfig) -> bool:
     """Whether the task is somebody's own, and only `p2pnode.fit` or an option of the command can provide its code."""
-    return config.task is None and genesis.training.model is not None and genesis.training.task not in known()
+    return config.task is None and genesis.training.has_coded_model and genesis.training.task not in known()
 
 
 def _require_layout(own_model: weights.Fingerprint, model: ModelFingerprint, home: Home) -> None:

@@ -102,7 +102,7 @@ class ComputeWorker(Worker):
         self._local = LocalStep(self.stepper, recipe, f, self._steps, self._report_discarded, aggregate_received)
         self._circle = partial(recipe.circle_of, me, genesis.committee, genesis.network)
         self.proposals = proposals
-        self._check_due = f > 0 and genesis.training.model is not None and trainer.private is None
+        self._check_due = f > 0 and genesis.training.has_coded_model and trainer.private is None
         if harm := weighting_harm(trainer.samples, genesis.training.average_samples, f):
             log.warning("weights slow learning", reason=harm)
 

@@ -30,7 +30,7 @@ def on_all_rows(
         return [task.score(module) for task in tasks]
 
     with scaled_as(tasks, tasks):
-        pooled_at, other_at = pooled_scores(other=False), pooled_scores(other=True)
+        pooled_at, other_at = pooled_scores(other=False), [] if first.continues else pooled_scores(other=True)
     alone = []
     for task in tasks:
         file = task.site.home.alone

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pnode.config.data_schema import TABLE_TASK, DataSchema
+from p2pnode.config.data_schema import TABLE_TASK, DataSchema, Scaling
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.config.node_config import NodeConfig
@@ -25,6 +25,7 @@ from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.sitedata.tables import schedule
 from p2pnode.sitedata.tables.model import TableModel, as_predictions, layer_sizes
 from p2pnode.sitedata.tables.rows import features, inputs_of, labels, load_table, quantities, target_of
+from p2pnode.sitedata.wording import listed
 from p2pnode.training import weights
 from p2pnode.training.samples import Samples
 from p2pnode.training.task import Task
@@ -36,6 +37,9 @@ _COEFFICIENTS_MAX = 20_000
 """In a result. `p2pnode coefficients` prints any number."""
 
 _ROWS_AT_ONCE = 8192
+
+_FAR = 3.0
+"""Scales from the centre."""
 
 
 def table_module(schema: DataSchema) -> nn.Module:
@@ -94,6 +98,11 @@ class TableTask(SiteTask):
         assert scaler is not None
         return scaler
 
+    @property
+    def continues(self) -> bool:
+        """Whether the network begins with a trained model. Its baselines then do, and try no other kind of model."""
+        return self.site.genesis.training.scaling is not None
+
     @torch.no_grad()
     def score(self, module: nn.Module) -> Scores:
         """On the site's test rows; errors are in the unit of the target."""
@@ -119,9 +128,8 @@ class TableTask(SiteTask):
             genesis = schedule.for_other_model(genesis, schema)
         parts = [site.train.take(site.rows) for site in sites]
         train = self.train if len(sites) == 1 else Samples(tuple(map(torch.cat, zip(*parts, strict=True))))
-        task = replace(
-            self, train=train, factory=partial(table_module, schema), penalty=penalty(schema, genesis, len(train))
-        )
+        factory = self.factory if self.continues and not other else partial(table_module, schema)
+        task = replace(self, train=train, factory=factory, penalty=penalty(schema, genesis, len(train)))
         return train_alone(task, torch.arange(len(train)), genesis, config, stopped, len(sites))
 
     def compare(self, joined: nn.Module, config: NodeConfig, stopped: Callable[[], bool]) -> Comparison | None:
@@ -131,7 +139,7 @@ class TableTask(SiteTask):
         with self.site.scaled_as(self.site):
             module = self.trained([self], config, stopped)
             try:
-                other = self.score(self.trained([self], config, stopped, other=True))
+                other = None if self.continues else self.score(self.trained([self], config, stopped, other=True))
             except NonFinite:
                 other = None
             if stopped():
@@ -179,6 +187,25 @@ class TableTask(SiteTask):
         ]
 
 
+def _drift(rows: Numbers, schema: DataSchema, kept: Scaling | None) -> list[str]:
+    """A note if a site's numbers are unlike those of the initial model. No agreed statistics would show that."""
+    if kept is None:
+        return []
+    far = [
+        column.name
+        for column, cells, centre, unit in zip(
+            schema.quantities, quantities(rows, schema), kept.centre, kept.scale, strict=True
+        )
+        if (np.abs(cells - centre) > _FAR * unit).sum() > np.isfinite(cells).sum() / 2
+    ]
+    if not far:
+        return []
+    return [
+        f"most values of {listed(far)} lie far from those that the initial model was trained on. Remedy: check their "
+        "unit; if they are right, let the next run begin without this model"
+    ]
+
+
 def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
     """Read and check the table of a home.
 
@@ -204,7 +231,8 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
 
     opening = scale(home, genesis, [one.name for one in schema.quantities], quantities(table.train, schema), use)
     digest = blake3.blake3(np.ascontiguousarray(table.train).view(np.uint8).data).hexdigest(16)
-    site = Site(home, genesis, Counts(table.samples, len(table.train), len(table.test)), digest, table.notes, opening)
+    notes = (*table.notes, *_drift(table.train, schema, genesis.training.scaling))
+    site = Site(home, genesis, Counts(table.samples, len(table.train), len(table.test)), digest, notes, opening)
     task = Task(
         TABLE_TASK,
         partial(table_module, schema),

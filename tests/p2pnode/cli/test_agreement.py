@@ -18,6 +18,7 @@ TRAINING = {"steps": 50, "local_batch": 4, "momentum": 0.0, "lr": 0.1}
 COLUMNS = [{"name": "age"}, {"name": "sex", "categories": ["f", "m"]}]
 TABLE = {"target": {"name": "ill"}, "columns": COLUMNS, "model": "mlp", "statistics": "agreed"}
 MODEL = {"parameters": 10, "layout": "a" * 64, "start": "b" * 64}
+SCALING = {"centre": [50.0, 0.0], "scale": [10.0, 1.0]}
 EARLIER = PreviousEpoch(network="c" * 64, steps=3, first="c" * 64)
 
 OTHER_VALUES = ("monna", "circles", 1, 5, 0.5, True, ("x", "y"), {"x": "y"})
@@ -33,6 +34,7 @@ def network(recipe, **training):
 NETWORKS = (
     network({"name": "consensus", "secure_aggregation": True}, task="table", data=TABLE),
     network({"name": "consensus", "rule": "mean"}, task="own", model=MODEL, privacy=3.0),
+    network({"name": "consensus"}, task="table", data=TABLE, model=MODEL | {"scaling": SCALING}),
     *(network({"name": name}) for name in ("trimmed", "resam", "circles")),
 )
 
@@ -72,7 +74,8 @@ def is_shown(genesis, path):
     return False
 
 
-FIELDS = {path for genesis in NETWORKS for path in leaves(genesis)} - {("training", "data"), ("training", "model")}
+TABLES = {("training", "data"), ("training", "model"), ("training", "model", "scaling")}
+FIELDS = {path for genesis in NETWORKS for path in leaves(genesis)} - TABLES
 
 
 @pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
