@@ -11,6 +11,7 @@ import typer
 from p2pnode.aggregation import registry as rules
 from p2pnode.cli.agreement import Row, print_offer
 from p2pnode.cli.console import people, print_findings, print_status
+from p2pnode.cli.draft.continuation import start_notes
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.config.node_config import NodeConfig
@@ -64,7 +65,7 @@ class Consent:
         draft = terms.draft
         with _leaving(kept):
             self.require_named(terms.digest)
-            notes = admit(home, config, draft)
+            notes = admit(home, config, draft) + start_notes(home, terms)
         if plugin := rules.plugin_in(draft.recipe.rule):
             print_status("[yellow]note[/]", f"the offer's rule is the installed plug-in {plugin!r}")
             self._require("Run its code, to check the offer?", kept)

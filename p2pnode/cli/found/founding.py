@@ -15,7 +15,7 @@ from p2pnode.aggregation.registry import find, own_rule_file
 from p2pnode.cli import options
 from p2pnode.cli.agreement import print_joined
 from p2pnode.cli.console import people, print_status
-from p2pnode.cli.draft import scripts
+from p2pnode.cli.draft import continuation, scripts
 from p2pnode.cli.draft.data_options import DataPlan, Decimal, Encoding
 from p2pnode.cli.draft.drafting import data_folder
 from p2pnode.config.genesis import Genesis, Member
@@ -95,7 +95,7 @@ def settings_for(draft: Genesis, site: Site, home: Home, script: Sequence[str]) 
     if script:
         scripts.refuse_with_script({"table": site.table, "task": site.task})
     unused: tuple[str, ...] = () if draft.training.is_of_tables else _OF_TABLES
-    if script or draft.training.model is None or draft.training.task in registry.known():
+    if script or not draft.training.has_coded_model or draft.training.task in registry.known():
         unused += ("task",)
     if draft.vectors == "plain":
         unused += ("relay", "relay_certificate", "relay_key")
@@ -173,7 +173,8 @@ def stage_terms(applicant: Applicant, draft: Genesis, spec: "TaskSpec | None", c
             f"the initial weights take {len(spec.start):,} bytes, and at most {START_BYTES_MAX:,} travel. Remedy: "
             "freeze a base that each site loads itself, or use `p2pnode genesis new` and copy them"
         )
-    if offer.start.exists() and any(one.accepted == memory.terms for one in memory.seats):
+    is_accepted = offer.start.exists() and any(one.accepted == memory.terms for one in memory.seats)
+    if is_accepted and not continuation.is_continued(offer.start):
         earlier = _staged(offer, Genesis.load(offer.genesis))
         if earlier.digest == memory.terms and changes(earlier.draft, draft) and repeats(earlier.draft, draft, chosen):
             print_status("[yellow]note[/]", "the initial weights stay those that sites have accepted")
@@ -293,7 +294,7 @@ def _unconfirmed(names: Sequence[str]) -> str:
 
 def _needs_own_code(genesis: Genesis, config: NodeConfig) -> bool:
     """As `task_setup.needs_code`, without loading torch."""
-    return config.task is None and genesis.training.model is not None and genesis.training.task not in registry.known()
+    return config.task is None and genesis.training.has_coded_model and genesis.training.task not in registry.known()
 
 
 def _from_home(file: Path, home: Home) -> str:

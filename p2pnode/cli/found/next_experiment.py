@@ -14,7 +14,7 @@ from p2pnode.cli import options
 from p2pnode.cli.agreement import labelled, note_f, print_offer
 from p2pnode.cli.command import flatten_options
 from p2pnode.cli.console import print_findings, print_status
-from p2pnode.cli.draft import inheritance, scripts
+from p2pnode.cli.draft import continuation, inheritance, scripts
 from p2pnode.cli.draft.data_options import Data
 from p2pnode.cli.draft.drafting import draft_network
 from p2pnode.cli.found import founding
@@ -46,6 +46,7 @@ def propose(
     context: typer.Context,
     home: options.HomeFolder,
     fresh: Annotated[bool, typer.Option("--fresh", help="Give options that you leave out their defaults.")] = False,
+    continued: continuation.Continue = False,
     f: NewF = None,
     chosen: Choices,
     data: Data,
@@ -60,6 +61,8 @@ def propose(
 
     Examples:
 
+      p2pnode next propose a --continue
+
       p2pnode next propose a --model mlp
 
       p2pnode next propose a --no-overlap --no-keep-best
@@ -70,13 +73,17 @@ def propose(
     script = scripts.script_of(context)
     given, dropped = inheritance.given_of(context), inheritance.dropped_of(context)
     same_task = not (fresh or script or given & {"task", "target", "schema"})
+    chosen |= {"given": given}
     if not fresh:
-        chosen |= inherited(present.choices, chosen | {"given": given}, dropped)
+        chosen |= inherited(present.choices, chosen, dropped)
     with applicant.held(), TemporaryDirectory(dir=applicant.home.founding) as folder:
         if same_task:
             chosen, data = _present_task(applicant.home, present, config, chosen, data, Path(folder), dropped)
         chosen, data = _with_own_data(applicant.home, config, script, chosen, data)
-        drafted = draft_network(chosen, present.f if f is None else f, data, script)
+        make = partial(draft_network, f=present.f if f is None else f, data=data, script=script)
+        chosen, drafted = continuation.draft_next(
+            applicant.home, present, chosen, script, Path(folder), make, continued=continued, same_task=same_task
+        )
         spec, plan, values = drafted.spec, drafted.plan, drafted.values
         if same_task and drafted.recipe == present.recipe.name and "model" not in given:
             values["training"] |= {key: one for key, one in _schedule(present).items() if key not in given | dropped}
@@ -181,7 +188,7 @@ def _present_task(
         if "standardize" in dropped and schema.statistics == "agreed":
             schema = schema.model_copy(update={"statistics": None})
         (folder / "schema.toml").write_text(schema_text(schema), encoding="utf-8")
-    if training.data is not None and training.data.target is not None:
+    if training.is_of_tables:
         return chosen, data
     if config.task is None and training.task not in registry.known():
         raise ConfigError(
@@ -189,8 +196,6 @@ def _present_task(
             "--task FILE.py:NAME"
         )
     chosen |= {"task": config.task or training.task}
-    if chosen.start is None and config.task is None and training.model is not None:
-        chosen |= {"start": home.start}
     return chosen, data
 
 

@@ -1,0 +1,222 @@
+"""Where the next experiment begins: `next propose --continue`, and how an owner recognises such an offer.
+
+The file of initial weights follows from a run's certified model and its own initial weights, without any code. So each
+site can make the same bytes, and compare their digest with an offer before it downloads or imports anything.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Annotated
+
+import blake3
+import typer
+
+from p2pnode.cli.console import print_status
+from p2pnode.cli.draft.drafting import Draft
+from p2pnode.cli.draft.start_file import ANEW, misfits, trained_on
+from p2pnode.config.data_schema import DataSchema
+from p2pnode.config.genesis import Genesis, Training
+from p2pnode.config.home import Home
+from p2pnode.config.settings import check
+from p2pnode.config.settings.declaration import Choices
+from p2pnode.errors import ConfigError, P2PNodeError, disk_errors
+from p2pnode.findings import Finding
+from p2pnode.node.membership.founding.terms import Terms
+from p2pnode.sitedata.statistics import Scaler
+from p2pnode.storage.runs import Runs
+from p2pnode.training import registry
+
+Continue = Annotated[
+    bool, typer.Option("--continue", help="Begin with this home's last certified model, such as after new rows.")
+]
+
+_CONTINUES = "continues"
+"""In the metadata of initial weights: the network whose model they are."""
+
+_WITHOUT = "leave out --continue"
+
+
+@dataclass(frozen=True)
+class Certified:
+    """A model that a run has ended with. `files` has it, and its certificate."""
+
+    number: int
+    files: Home
+    genesis: Genesis
+
+    def start(self, *, marked: bool = True, with_data: bool = False) -> bytes:
+        """The initial weights of a run that continues it.
+
+        They have the form of this run's own, whose constants outside the `state_dict` stay.
+
+        Args:
+            marked: False gives the bytes that `--start` makes of an export.
+            with_data: also state the schema and the statistics, as an export does.
+
+        Raises:
+            P2PNodeError: if the certificate does not prove all its weights.
+        """
+        from p2pnode.node.rounds.certified.certificate import NotCertified, verify_model
+        from p2pnode.training import weights
+
+        try:
+            own = verify_model(self.files.model, self.genesis, self.files.model_certificate).uncovered
+        except NotCertified as error:
+            raise ConfigError(
+                f"--continue: {str(error).partition('. Remedy')[0]}. Remedy: let another member propose"
+            ) from error
+        if own:
+            raise ConfigError(
+                f"--continue: in run {self.number}, each site has its own {own[0]}, which would leave this site and "
+                f"replace the others'. Remedy: {_WITHOUT}"
+            )
+        tensors, metadata = weights.read(self.files.model, as_stored=True)
+        about = {"task": self.genesis.training.task}
+        about |= {_CONTINUES: self.genesis.network.hex()} if marked else {}
+        about |= {"data": metadata["data"]} if with_data and "data" in metadata else {}
+        has_start = self.genesis.training.model is not None and self.files.start.exists()
+        form = weights.read(self.files.start, as_stored=True) if has_start else (tensors, metadata)
+        return weights.in_form_of(*form, tensors, about, self.files.model)
+
+    def difference(self, training: Training) -> str | None:
+        """Why these weights would be another function in a network that trains so, with a remedy."""
+        from p2pnode.training.user_task import same_task
+
+        before, (schema, scaler) = self.genesis.training, trained_on(self.files.model)
+        if not same_task(before.task, training.task):
+            return f"it is of {before.task}, not of {training.task}. Remedy: keep that task"
+        if before.model and training.model and before.model.meaning != training.model.meaning:
+            return "its settings, such as the names of its labels, have changed. Remedy: keep them"
+        if misfit := next(misfits(schema, training.data or DataSchema()), None):
+            return misfit
+        if _stated_scaler(training) != scaler:
+            return "the network would scale its columns in another way. Remedy: keep the statistics as they were"
+        return None
+
+
+def certified_models(home: Home) -> Iterator[Certified]:
+    """Those of a home, the latest first. A run that has got more steps keeps the one that it had."""
+    for run in sorted(Runs(home).all, key=lambda run: (run.present, run.number), reverse=True):
+        for files in () if run.entry.deleted else (run.files, *reversed(run.earlier_ends().values())):
+            genesis = run.genesis if files is run.files else Genesis.load(files.genesis)
+            if genesis is not None and files.model.exists() and files.model_certificate.exists():
+                yield Certified(run.number, files, genesis)
+
+
+def draft_next(
+    home: Home,
+    present: Genesis,
+    chosen: Choices,
+    script: Sequence[str],
+    folder: Path,
+    draft: Callable[[Choices], Draft],
+    *,
+    continued: bool,
+    same_task: bool,
+) -> tuple[Choices, Draft]:
+    """The choices with the next experiment's initial weights, and its draft.
+
+    Args:
+        folder: for scratch files.
+        same_task: whether the options leave the task as it is.
+
+    Raises:
+        ConfigError: as `draft`; or if the home has no model that this experiment can continue.
+    """
+    if not continued:
+        if chosen.start is None and same_task:
+            chosen |= {"start": _inherited_start(home, present, chosen.task)}
+        return chosen, draft(chosen)
+    model, file = _to_continue(home, chosen, script), folder / "certified.safetensors"
+    with disk_errors(file):
+        file.write_bytes(model.start(with_data=True))
+    chosen, named = chosen | {"start": file}, f"--continue: the model of run {model.number}"
+    try:
+        drafted = draft(chosen)
+    except ConfigError as error:
+        if str(file) not in str(error):
+            raise
+        text = str(error).replace(str(file), named).replace("give this model's weights", f"keep it, or {_WITHOUT}")
+        raise ConfigError(text.replace(ANEW, _WITHOUT)) from error
+    if difference := model.difference(check(Training, drafted.values["training"], "settings")):
+        raise ConfigError(f"{named}: {difference}, or {_WITHOUT}")
+    assert drafted.spec is not None
+    print_status("[bold]continues[/]", f"the certified model of run {model.number}")
+    return chosen, replace(drafted, spec=replace(drafted.spec, start=model.start()))
+
+
+def is_continued(start: Path) -> bool:
+    """Whether `--continue` made these initial weights."""
+    from p2pnode.training import weights
+
+    return start.exists() and _CONTINUES in weights.read_metadata(start)
+
+
+def start_notes(home: Home, terms: Terms) -> list[Finding]:
+    """What a site's owner should know of an offer's initial weights."""
+    draft = terms.draft
+    if draft.training.model is None:
+        return []
+    models = list(certified_models(home)) if home.key.exists() else []
+    if (own := next((model for model in models if _is_offered(model, terms)), None)) is not None:
+        later = f", though run {models[0].number} has a later one" * (own is not models[0])
+        return [Finding("start.certified", "good", f"this continues the certified model of run {own.number}{later}")]
+    if not draft.recipe.secure_aggregation:
+        return []
+    return [
+        Finding(
+            "start.chosen",
+            "note",
+            "the proposer chose the initial weights, and they are no certified model of this home. Crafted weights can "
+            "defeat the masks, by making a sum show one site's samples",
+            "agree only if you trust where they come from",
+        )
+    ]
+
+
+def _is_offered(model: Certified, terms: Terms) -> bool:
+    try:
+        return model.difference(terms.draft.training) is None and any(
+            blake3.blake3(model.start(marked=marked)).hexdigest() == terms.start_digest for marked in (True, False)
+        )
+    except P2PNodeError:  # a damaged or personal model vouches for nothing
+        return False
+
+
+def _to_continue(home: Home, chosen: Choices, script: Sequence[str]) -> Certified:
+    if chosen.start is not None:
+        raise ConfigError("--continue: --start names other initial weights. Remedy: leave out one of the two")
+    if script:
+        raise ConfigError(
+            "--continue: a script makes its own initial weights, and may copy them before it attaches. Remedy: run "
+            f"`p2pnode export {home.path} FILE`, let the script load FILE into its model, and {_WITHOUT}"
+        )
+    if (model := next(certified_models(home), None)) is None:
+        raise ConfigError(
+            f"--continue: {home.path} has no certified model. Remedy: finish a run of consensus or with --certify; or "
+            "let a member that has the model propose; or give --start a file from `p2pnode export`"
+        )
+    return model
+
+
+def _inherited_start(home: Home, present: Genesis, task: str) -> Path | None:
+    """A built-in task keeps a file that `--start` gave. Nothing keeps a model that the present run only continued."""
+    training = present.training
+    if training.model is None:
+        return None
+    if training.scaling is not None or is_continued(home.start):
+        print_status("[yellow]note[/]", "this run begins untrained. To begin with the last model, add --continue")
+    elif task in registry.known():
+        print_status("[yellow]note[/]", "this run begins with the same initial weights as the present one")
+        return home.start
+    return None
+
+
+def _stated_scaler(training: Training) -> Scaler | None:
+    """Empty if the data are used as they are; None if the sites have yet to agree."""
+    if training.scaling is not None:
+        return Scaler(training.scaling.centre, training.scaling.scale)
+    if training.opens or training.is_of_tables:  # without a scaling, tables ignore initial weights
+        return None
+    return Scaler.of_schema(training.data) if training.data and training.data.statistics else Scaler((), ())
