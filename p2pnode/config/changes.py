@@ -215,23 +215,30 @@ def can_change(genesis: Genesis) -> bool:
     return True
 
 
+def _next_run(genesis: Genesis) -> str:
+    """How the members can train on from this network's model."""
+    if genesis.certify or genesis.recipe.name == "consensus":
+        return "let the run finish, and begin the next one by `p2pnode next propose --continue`"
+    return "export the model, and begin the next run by `p2pnode next propose --start FILE`"
+
+
 def _require_changeable(genesis: Genesis) -> None:
     """Check that the members of this network can decide changes."""
     if not RECONFIGURATION.covers(genesis.committee):
         raise ConfigError(
             f"f = {genesis.f}: {len(genesis.members)} members cannot agree on a change, which needs "
-            f"{RECONFIGURATION}. Remedy: make a new network with `p2pnode genesis new --start`"
+            f"{RECONFIGURATION}. Remedy: {_next_run(genesis)}"
         )
     recipe, f = genesis.resolved_recipe, genesis.f
     if any(exchange.quorum(genesis.committee) <= 2 * f for exchange in recipe.exchanges):
         raise ConfigError(
             f"{recipe.name}: a step may wait for {2 * f} members only, so some could take it after the change. Remedy: "
-            "make a new network with `p2pnode genesis new --start`"
+            + _next_run(genesis)
         )
     if genesis.deal is not None:
         raise ConfigError(
             "circle: a hash of the genesis deals the neighbours. Whoever proposes a change could try many, and choose "
-            "the neighbours of a victim. Remedy: make a new network with `p2pnode genesis new --start`"
+            f"the neighbours of a victim. Remedy: {_next_run(genesis)}"
         )
 
 
@@ -242,7 +249,7 @@ def _require_noise(genesis: Genesis, changed: Genesis) -> None:
         if genesis.training.privacy is not None and new > now:
             raise ConfigError(
                 f"{name} = {new}: the noise that hides the members' samples was chosen for {now}. Remedy: choose {now} "
-                "or less; or make a new network with `p2pnode genesis new --start`, and new data"
+                f"or less; or {_next_run(genesis)}, with a larger --privacy"
             )
 
 

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 import blake3
 import numpy as np
@@ -255,7 +256,7 @@ def read_metadata(path: Path) -> dict[str, str]:
 
 
 @contextmanager
-def _opened(path: Path) -> Iterator[tuple[safe_open, dict[str, str]]]:
+def _opened(path: Path) -> Iterator[tuple[Any, dict[str, str]]]:
     try:
         with path.open("rb"):
             pass  # safe_open does not report why a file cannot be opened

@@ -41,8 +41,8 @@ NOT_CHECKED = Verdict(
 
 INITIAL = Verdict(
     "no better",
-    "keep-best: no scored round beat the initial model, so that one is exported. The learning rate is probably too "
-    "high, or the sites scored too seldom. Remedy: check both",
+    "keep-best: no scored round beat the initial model, so that one is exported. Unless it was trained already, "
+    "the learning rate is probably too high, or the sites scored too seldom. Remedy: check both",
 )
 
 
