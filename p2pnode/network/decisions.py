@@ -1,4 +1,4 @@
-"""Asks members how a network went on, by `GET /v1/changes/NETWORK`."""
+"""Asks members how a network went on, by `GET /v1/changes/NETWORK`, and which changes they approve."""
 
 import asyncio
 import ssl
@@ -19,6 +19,14 @@ async def fetch_decision(route: Route, tls: ssl.SSLContext, network: bytes) -> b
     """
     try:
         return (await get(route, tls, f"/v1/changes/{network.hex()}", _TIMEOUT_S)).body
+    except Unreachable:
+        return None
+
+
+async def fetch_approved(route: Route, tls: ssl.SSLContext, prefix: str) -> bytes | None:
+    """The encoded change that the member's owner approves, and whose hash begins so. The caller must check both."""
+    try:
+        return (await get(route, tls, f"/v1/approved/{prefix}", _TIMEOUT_S)).body
     except Unreachable:
         return None
 

@@ -254,6 +254,7 @@ class LinkCallbacks:
         in_other_network: learns of members that missed a change of the network, or know one that this node missed.
         decision_after: the encoded decision that ended a network, if this node knows it.
         last_vouch: the encoded vouch with which this node left a network.
+        approved_change: the encoded change that the owner approves, by the first digits of its hash.
         link_to: the link to a member, if it is up.
         connectivity: what this node knows of the links of all members.
     """
@@ -267,6 +268,7 @@ class LinkCallbacks:
     in_other_network: Callable[[PeerId], None]
     decision_after: Callable[[bytes], bytes | None]
     last_vouch: Callable[[bytes], bytes | None]
+    approved_change: Callable[[str], bytes | None]
     link_to: Callable[[PeerId], Link | None]
     connectivity: Callable[[], Connectivity]
 

@@ -60,6 +60,7 @@ once; and how many such connections stay open."""
 
 _REQUEST = re.compile(rf"GET /v1/link/({'|'.join(CHANNELS)})\?pair=([0-9a-f]{{1,{PAIR_DIGITS}}}) HTTP/1.1\r\n".encode())
 _DECISION = re.compile(rb"GET /v1/changes/([0-9a-f]{64})(/vouch)? HTTP/1.1\r\n")
+_APPROVED = re.compile(rb"GET /v1/approved/([0-9a-f]{8,64}) HTTP/1.1\r\n")
 _LINKS = b"GET /v1/links HTTP/1.1\r\n"
 _RELAY = b"GET /v1/relay HTTP/1.1\r\n"
 _REQUEST_END = b"\r\n\r\n"
@@ -331,6 +332,8 @@ class Listener:
         if (asked := _DECISION.match(request)) is not None:
             kept = self._mesh.last_vouch if asked[2] else self._mesh.decision_after
             return kept(bytes.fromhex(asked[1].decode())) or HTTPStatus.NOT_FOUND
+        if (asked := _APPROVED.match(request)) is not None:
+            return self._mesh.approved_change(asked[1].decode()) or HTTPStatus.NOT_FOUND
         if request.startswith(_LINKS):
             return self._mesh.connectivity().model_dump_json().encode()
         if request.startswith(_RELAY):

@@ -35,6 +35,7 @@ from p2pnode.network.tls import client_context, server_context
 from p2pnode.network.versions import WIRE_VERSIONS
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.storage.partial_transfers import PartialTransfers
+from p2pnode.storage.proposals import approved_document
 from p2pnode.vectors import WireVector
 
 TRAFFIC = tuple(f"{channel}_{direction}" for channel in CHANNELS for direction in ("sent", "received"))
@@ -94,6 +95,7 @@ class Mesh:
             delegate.in_other_network,
             delegate.decision_after,
             delegate.last_vouch,
+            lambda prefix: approved_document(home, prefix),
             self.link,
             self._connectivity,
         )

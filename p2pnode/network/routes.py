@@ -73,7 +73,7 @@ class Routes:
     def to(self, peer: PeerId) -> Route:
         route = Route.to(self._genesis, peer, self.identity, self.room)
         offered = (relay for member, relay in sorted(self._offered.items()) if member != peer)
-        return replace(route, relays=tuple(map(self._localized, dict.fromkeys((*route.relays, *offered)))))
+        return replace(route, relays=tuple(map(self.localized, dict.fromkeys((*route.relays, *offered)))))
 
     def ways(self, peer: PeerId) -> list[Way]:
         """The ways for the next attempt. Plain vectors take neither a proxy nor a relay."""
@@ -93,7 +93,8 @@ class Routes:
         """Note that no way led to the peer: the relay that was avoided longest gets another chance."""
         del self._avoided.get(peer, [])[:1]
 
-    def _localized(self, relay: RelayUrl) -> RelayUrl:
+    def localized(self, relay: RelayUrl) -> RelayUrl:
+        """The relay, as this node reaches it."""
         if relay.token != self._own_token:
             return relay
         host, port = split_address(self._config.listen)

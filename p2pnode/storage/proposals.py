@@ -89,6 +89,14 @@ def approved(home: Home, unusable: Unusable) -> dict[bytes, ChangeDocument]:
     return changes
 
 
+def approved_document(home: Home, prefix: str) -> bytes | None:
+    """An encoded change that the owner approves, and whose hash begins with these hexadecimal digits."""
+    try:
+        return next((path.read_bytes() for path in home.approved.glob(f"{prefix}*{_SUFFIX}")), None)
+    except OSError:
+        return None
+
+
 def forget(home: Home, networks: Collection[bytes]) -> None:
     """Remove the owner's approvals of changes of these networks, which have ended.
 
