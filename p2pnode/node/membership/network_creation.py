@@ -167,20 +167,21 @@ def create_network(
     """
     genesis, identities = build_genesis(places, values)
     rule = {"rule": own_rule_file(genesis.recipe.rule)}
-    configs = [_config(replace(place, settings={**rule, **place.settings})) for place in places]
+    entries = [_settings(replace(place, settings={**rule, **place.settings})) for place in places]
+    configs = [check(NodeConfig, own, f"settings of {own['name']}") for own in entries]
     genesis_file = NetworkFolder(folder).genesis
     taken = [path for path in (genesis_file, *(folder / place.name for place in places)) if path.exists()]
     if taken:
         raise ConfigError(f"{taken[0]}: exists; choose another folder, a home is never overwritten")
-    for place in places:
-        admit(Home(folder / place.name), check(NodeConfig, _settings(place), "settings"), genesis)
+    for config in configs:
+        admit(Home(folder / config.name), config, genesis)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         genesis.save(genesis_file)
-        for place, member, identity, config in zip(places, genesis.members, identities, configs, strict=True):
+        for place, member, identity, own in zip(places, genesis.members, identities, entries, strict=True):
             home = Home(folder / member.name)
             home.path.mkdir(mode=0o700)
-            _write_home(home, identity, member, config)
+            _write_home(home, identity, member, toml_entries(own))
             genesis.save(home.genesis)
             for key, copy in _copies(place).items():
                 (home.path / key).mkdir()
