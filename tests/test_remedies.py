@@ -101,7 +101,7 @@ def test_every_flag_in_a_message_exists_in_its_command():
 @pytest.mark.parametrize(
     ("source", "module", "unknown"),
     [
-        ('f"{x}. Remedy: run `p2pnode members leave {home} --steps +1`"', "api.py", ["members leave --steps"]),
+        ('f"{x}. Remedy: run `p2pnode members leave {home} --lr 1`"', "api.py", ["members leave --lr"]),
         (
             '"Remedy: use `genesis new --relay-port`, " "or --nothing"',
             "api.py",

@@ -78,17 +78,23 @@ def facts(genesis: Genesis, file: Path, config: NodeConfig | None) -> dict[str, 
     }
 
 
-def note_f(genesis: Genesis) -> None:
-    """Warn of f = 0, and name the members that this recipe needs for f = 1. Warn of masks that f members can lift."""
+def note_f(genesis: Genesis, *, of_offer: bool = False) -> None:
+    """Warn of f = 0, and name the members that this recipe needs for f = 1. Warn of masks that f members can lift.
+
+    Args:
+        of_offer: whether another site has chosen the settings, so that this owner can only ask for others.
+    """
     n = len(genesis.members)
     if note := collusion_note(genesis.f, genesis.resolved_recipe.collusion):
-        print_status("[yellow]note[/]", note)
+        print_status("[yellow]note[/]", note.replace("Remedy: choose", "Remedy: ask for") if of_offer else note)
     if genesis.f or n == 1:
         return
     enough = next((count for count in range(n, n + _MEMBERS_TRIED) if _tolerates_one(genesis, count)), None)
     remedy = f"{'These ' * (enough == n)}{enough} nodes tolerate one by --f 1"
     if enough is None:
         remedy = "With another --recipe or --rule, --f 1 tolerates one"
+    if of_offer:
+        remedy = "Agree only if you trust every member"
     print_status("[yellow]note[/]", f"f = 0: a step needs every node, and one that lies can ruin the model. {remedy}")
 
 

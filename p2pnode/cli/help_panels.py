@@ -21,9 +21,9 @@ COMMANDS = {
 }
 
 OPTIONS = {
-    Panel.USUAL: "site relay address out nodes byzantine f attack table target seeds train link yes",
+    Panel.USUAL: "site add remove relay address out nodes byzantine f attack table target seeds train link yes",
     Panel.SITES: "name listen expires renew seal passphrase-file",
-    Panel.CONSENT: "terms policy",
+    Panel.CONSENT: "terms policy large-start",
     Panel.TABLES: "model test-table schema columns ignore categories group decimal encoding compare",
     Panel.DATA: "classes standardize",
     Panel.LINKS: "link-mbit link-delay engine image device",

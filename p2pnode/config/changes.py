@@ -16,7 +16,7 @@ from typing import Any, ClassVar, Self
 from pydantic import Field, model_validator
 
 from p2pnode.config.genesis import Digest, Genesis, Member, Name, PreviousEpoch
-from p2pnode.config.relay_url import RelayUrl
+from p2pnode.config.relay_url import HIDDEN, RelayUrl
 from p2pnode.config.settings import Settings, check
 from p2pnode.config.settings.table import SCHEDULE
 from p2pnode.errors import ConfigError
@@ -271,12 +271,22 @@ def _members(genesis: Genesis, change: ChangeDocument) -> list[dict[str, Any]]:
     for card in change.add:
         if card.name in present:
             raise ConfigError(f"{card.name}: is a member. Remedy: replace it, or give the new one another name")
-    known = _known_relays(genesis)
-    cards = present | {
-        card.name: card.with_relays(lambda relay: known.get(relay.text, relay).text)
-        for card in (*change.replace, *change.add)
-    }
+    cards = present | {card.name: _with_tokens(genesis, card) for card in (*change.replace, *change.add)}
     return [card.model_dump() for name, card in cards.items() if name not in change.remove]
+
+
+def _with_tokens(genesis: Genesis, card: Member) -> Member:
+    """The card of a change, with the tokens that it hides.
+
+    A hidden relay that no member has any more has moved since the proposal. The first other one takes its place.
+    """
+    known = _known_relays(genesis)
+    others = (relay for hidden, relay in known.items() if hidden not in card.relays)
+
+    def whole(relay: RelayUrl) -> str:
+        return (known.get(relay.text) or (next(others, relay) if relay.token == HIDDEN else relay)).text
+
+    return card.with_relays(whole)
 
 
 def _known_relays(genesis: Genesis) -> dict[str, RelayUrl]:
@@ -317,11 +327,11 @@ def require_new_addresses(genesis: Genesis, change: ChangeDocument) -> None:
 def describe(genesis: Genesis, change: ChangeDocument) -> list[str]:
     """What a change would do to this network, in plain words."""
     present = {member.name: member for member in genesis.members}
-    told = [f"{card.name} joins at {card.where}" for card in change.add]
+    told = [f"{card.name} joins at {_with_tokens(genesis, card).where}" for card in change.add]
     told += [f"{name} leaves" for name in change.remove]
     for card in change.replace:
         new_key = card.public_key != present[card.name].public_key
-        told.append(f"{card.name} " + "gets a new key, " * new_key + f"is at {card.where}")
+        told.append(f"{card.name} " + "gets a new key, " * new_key + f"is at {_with_tokens(genesis, card).where}")
     now = {"f": genesis.f, **{name: getattr(genesis.training, name) for name in SCHEDULE}}
     chosen = {name: getattr(change, name) for name in now}
     if genesis.training.lr_is_step_size:

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import typer
 
 from p2pnode.aggregation import registry as rules
-from p2pnode.cli.agreement import Row, print_offer
+from p2pnode.cli.agreement import Row, note_f, print_offer
 from p2pnode.cli.console import people, print_findings, print_status
 from p2pnode.cli.draft.continuation import start_notes
 from p2pnode.config.genesis import Genesis
@@ -41,6 +41,9 @@ class Consent:
             help="Demand this network's masks, ε and columns of all later ones, in node.toml; default: `join` asks.",
         ),
     ] = None
+    large_start: Annotated[
+        bool, typer.Option("--large-start", help="Take initial weights far larger than the trained parameters.")
+    ] = False
 
     def review(
         self,
@@ -78,6 +81,7 @@ class Consent:
         download = [("download", f"{terms.start_bytes:,} bytes of initial weights")] * (terms.start_bytes > 0)
         print_offer(draft, config, [*rows, ("terms", terms.short_digest), *download])
         print_findings(notes)
+        note_f(draft, of_offer=True)
         self._require("Do you agree?", kept)
         if agree_first:
             with _leaving(kept):

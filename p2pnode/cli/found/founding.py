@@ -2,7 +2,6 @@
 
 import asyncio
 import shlex
-import ssl
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -18,6 +17,8 @@ from p2pnode.cli.console import people, print_status
 from p2pnode.cli.draft import continuation, scripts
 from p2pnode.cli.draft.data_options import DataPlan, Decimal, Encoding
 from p2pnode.cli.draft.drafting import data_folder
+from p2pnode.cli.found import hosting
+from p2pnode.cli.found.hosting import Venue, warn
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.home import Home
 from p2pnode.config.node_config import NodeConfig
@@ -28,9 +29,8 @@ from p2pnode.findings import Finding
 from p2pnode.loop import environment
 from p2pnode.loop.description import check_script
 from p2pnode.monitoring.activity import reminding
-from p2pnode.network.tls import server_context
 from p2pnode.node.membership.founding.homes import Applicant
-from p2pnode.node.membership.founding.roll import Memory, Roll
+from p2pnode.node.membership.founding.roll import Memory
 from p2pnode.node.membership.founding.terms import START_BYTES_MAX, Terms, changes, file_digest
 from p2pnode.node.membership.network_creation import toml_entries
 from p2pnode.training import registry
@@ -43,9 +43,6 @@ if TYPE_CHECKING:
 Patience = Annotated[float, typer.Option(min=0, help="Seconds to wait for the first answer.")]
 
 _OF_TABLES = ("table", "test_table", "decimal", "encoding")
-
-_LATE_S = 5.0
-"""After so long, the founder names the sites that have not fetched the genesis."""
 
 
 @dataclass(frozen=True)
@@ -162,12 +159,12 @@ def repeats(earlier: Genesis, draft: Genesis, chosen: Choices) -> bool:
     return all(one.startswith("training.model.start:") and chosen.start is None for one in changes(earlier, draft))
 
 
-def stage_terms(applicant: Applicant, draft: Genesis, spec: "TaskSpec | None", chosen: Choices) -> Terms:
-    """Put the founder's offer into its home.
+def stage_terms(applicant: Applicant, terms: Terms, spec: "TaskSpec | None", chosen: Choices) -> Terms:
+    """Put the founder's offer into its home. Returns its terms with the initial weights.
 
     A script may draw other initial weights in each run. If nothing else differs, those that a site has accepted stay.
     """
-    offer, memory = applicant.offer, applicant.memory()
+    offer, memory, draft = applicant.offer, applicant.memory(), terms.draft
     if spec is not None and len(spec.start) > START_BYTES_MAX:
         raise ConfigError(
             f"the initial weights take {len(spec.start):,} bytes, and at most {START_BYTES_MAX:,} travel. Remedy: "
@@ -175,7 +172,7 @@ def stage_terms(applicant: Applicant, draft: Genesis, spec: "TaskSpec | None", c
         )
     is_accepted = offer.start.exists() and any(one.accepted == memory.terms for one in memory.seats)
     if is_accepted and not continuation.is_continued(offer.start):
-        earlier = _staged(offer, Genesis.load(offer.genesis))
+        earlier = _staged(offer, replace(terms, draft=Genesis.load(offer.genesis)))
         if earlier.digest == memory.terms and changes(earlier.draft, draft) and repeats(earlier.draft, draft, chosen):
             print_status("[yellow]note[/]", "the initial weights stay those that sites have accepted")
             return replace(earlier, draft=draft.model_copy(update={"training": earlier.draft.training}))
@@ -183,7 +180,7 @@ def stage_terms(applicant: Applicant, draft: Genesis, spec: "TaskSpec | None", c
     if spec is not None:
         with disk_errors(offer.start):
             offer.start.write_bytes(spec.start)
-    return _staged(offer, draft)
+    return _staged(offer, terms)
 
 
 def serve_terms(
@@ -192,49 +189,33 @@ def serve_terms(
     memory: Memory,
     card: Member,
     settings: Callable[[Genesis], Mapping[str, Any]],
-    ready: Callable[[], None],
+    *,
+    as_json: bool,
+    former_relays: Sequence[RelayUrl] = (),
 ) -> Genesis:
-    """As the founder: answer the sites until all have the genesis. The own home gets it first.
+    """As the founder: print the invitations, and answer the sites until all have the genesis. This home gets it first.
 
     Args:
         settings: gives the changes to `node.toml` for the final genesis.
-        ready: is called once sites can connect.
+        former_relays: where the founder listens, too.
     """
-    from p2pnode.node.membership.founding.host import Host
-
-    told: set[str] = set()
-
-    def tell(name: str, what: str) -> None:
-        if what == "reads" and name not in told:
-            told.add(name)
-            print_status("[bold]offered[/]", f"to {name}")
-        elif what == "accepted":
-            print_status("[green]accepted[/]", f"by {name}{_waiting(roll.undecided)}")
-
-    applicant.remember(memory)
-    roll = Roll(terms, applicant.key.public_key, memory, applicant.remember, tell)
-    tls = server_context(applicant.home, terms.draft, applicant.key)
-    tls.verify_mode = ssl.CERT_NONE  # each request proves its key
-    host = Host(roll, applicant.key, tls, applicant.offer.start)
     listen = None if card.address is None else applicant.config(settings(terms.draft)).listen
-    peers = {seat.card.address: seat.name for seat in memory.seats if seat.card is not None}
+    venue = Venue(card.address, listen, tuple(map(RelayUrl.parse, card.relays)))
 
-    async def serve() -> Genesis:
-        async with host.listening(listen, [RelayUrl.parse(url) for url in card.relays], warn, peers):
-            ready()
-            if roll.undecided:
-                print_status("[bold]waiting[/]", f"for {', '.join(roll.undecided)}. After Ctrl-C, repeat the command")
-            await host.until(lambda: roll.memory.final is not None)
-            genesis = roll.final
-            assert genesis is not None
-            terms.require_kept(genesis, card)
-            applicant.install(genesis, settings(genesis))
-            late = asyncio.get_running_loop().call_later(_LATE_S, lambda: warn(_unconfirmed(roll.unconfirmed)))
-            await host.until(lambda: not roll.unconfirmed)
-            late.cancel()
-            return genesis
+    def ready() -> None:
+        if not all(seat.is_of_member for seat in memory.seats):
+            hosting.print_invitations(memory, applicant.key.public_key, venue, as_json=as_json)
+        if any(seat.is_of_member for seat in memory.seats):
+            way = " --relay URL" * bool(terms.relays and not former_relays and card.address is None)
+            print_status("[bold]proposed[/]", f"each other member now runs `p2pnode next approve HOME{way}`")
 
-    return asyncio.run(serve())
+    def install(genesis: Genesis) -> None:
+        applicant.install(genesis, settings(genesis))
+
+    if terms.has_large_start:
+        warn(f"the initial weights take {terms.start_bytes:,} bytes, so each site must add --large-start")
+    everywhere = replace(venue, relays=(*venue.relays, *former_relays))
+    return hosting.serve(applicant, terms, memory, everywhere, ready, install, card)
 
 
 def fetch_and_check(
@@ -251,13 +232,13 @@ def fetch_and_check(
     check_site(applicant, terms.draft, config, script)
 
 
-def accept(guest: "Guest", terms: Terms, card: Member | None) -> Genesis:
-    """As a guest: accept, and wait for the other sites."""
+def accept(applicant: Applicant, guest: "Guest", terms: Terms, card: Member | None, *known: Member) -> Genesis:
+    """As a guest: accept, and wait for the other sites. The genesis has the terms, and these cards."""
 
     def waiting(names: Sequence[str]) -> None:
         print_status("[bold]waiting[/]", f"for {', '.join(names)}")
 
-    return asyncio.run(guest.accept(terms, card, waiting))
+    return asyncio.run(guest.accept(terms, card, waiting, applicant, *known))
 
 
 def report(
@@ -271,25 +252,10 @@ def report(
     print_joined(genesis, home.genesis, config, run, notes, as_json=as_json)
 
 
-def warn(text: str) -> None:
-    print_status("[yellow]note[/]", text)
-
-
-def _staged(offer: Home, draft: Genesis) -> Terms:
+def _staged(offer: Home, terms: Terms) -> Terms:
     if not offer.start.exists():
-        return Terms(draft)
-    return Terms(draft, offer.start.stat().st_size, file_digest(offer.start))
-
-
-def _waiting(names: Sequence[str]) -> str:
-    return f"; waiting for {', '.join(names)}" if names else ""
-
-
-def _unconfirmed(names: Sequence[str]) -> str:
-    return (
-        f"this home has the genesis, but {', '.join(names)} has not fetched it, and must repeat its command. If it "
-        "shows the network's name already, press Ctrl-C"
-    )
+        return terms
+    return replace(terms, start_bytes=offer.start.stat().st_size, start_digest=file_digest(offer.start))
 
 
 def _needs_own_code(genesis: Genesis, config: NodeConfig) -> bool:

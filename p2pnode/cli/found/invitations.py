@@ -1,11 +1,9 @@
 """The commands `invite` and `join`: they make a network of sites that mail each other one string."""
 
 import asyncio
-import re
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
-from datetime import UTC, datetime
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -15,27 +13,27 @@ import typer
 from p2pnode.cli import options
 from p2pnode.cli.agreement import Row, note_f, print_offer
 from p2pnode.cli.command import flatten_options
-from p2pnode.cli.console import answer, print_findings, print_status
+from p2pnode.cli.console import print_findings, print_status
 from p2pnode.cli.draft import scripts
 from p2pnode.cli.draft.data_options import Data
 from p2pnode.cli.draft.drafting import draft_network
-from p2pnode.cli.found import founding
+from p2pnode.cli.found import founding, hosting
+from p2pnode.cli.found.admissions import await_admission
 from p2pnode.cli.found.consent import Consent
 from p2pnode.cli.found.founding import Site
+from p2pnode.cli.found.hosting import Validity
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.home import Home, load_genesis
-from p2pnode.config.keys import NodeKey
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.passphrase import passphrase_prompt
-from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings import check
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.errors import ConfigError, P2PNodeError
-from p2pnode.json_text import dump_json
+from p2pnode.findings import Finding
 from p2pnode.node.admission import admit
 from p2pnode.node.membership.founding.homes import Applicant
-from p2pnode.node.membership.founding.invitation import NAME, Invitation
-from p2pnode.node.membership.founding.roll import Memory
+from p2pnode.node.membership.founding.invitation import Invitation
+from p2pnode.node.membership.founding.regrouping import placeholder, require_names
 from p2pnode.node.membership.founding.terms import Terms
 from p2pnode.node.membership.network_creation import genesis_of, listen_for
 from p2pnode.storage.run_files import genesis_in
@@ -85,8 +83,7 @@ def invite(
     site: Annotated[list[str], typer.Option(help="Name of a site to invite; repeat for each, or give a list.")],
     name: Annotated[str | None, typer.Option(help="The founder's name; default: that of its home.")] = None,
     node: Node,
-    expires: Annotated[float, typer.Option(min=0, max=24 * 366, help="Hours for which an invitation is valid.")] = 168,
-    renew: Annotated[list[str] | None, typer.Option(help="Revoke this site's invitation, and make a new one.")] = None,
+    validity: Validity,
     f: options.F = 0,
     chosen: Choices,
     data: Data,
@@ -115,15 +112,14 @@ def invite(
     place, script = Home(home), scripts.script_of(context)
     known = NodeConfig.load(place.config).name if place.key.exists() else home.resolve().name
     applicant = node.applicant(place, name or known)
-    sites, renewed = ([one for text in given or () for one in options.names(text)] for given in (site, renew))
-    if unknown := set(renewed) - set(sites):
-        raise ConfigError(f"--renew {min(unknown)}: no such --site. Remedy: choose one of {', '.join(sites)}")
+    require_names("--site", sites := hosting.names_in(site))
+    renewed = validity.renewed(sites, "--site")
     card = applicant.card(node.address, options.relay_urls(node.relay))
     drafted = draft_network(chosen, f, data, script)
     spec, plan, values = drafted.spec, drafted.plan, drafted.values
-    own_relay = _own_relay(card, applicant)
+    own_relay = hosting.own_relay_url(card, applicant)
     relays = () if chosen.vectors == "plain" else card.relays or (own_relay,)
-    members = [card.model_dump(), *(_placeholder(one, relays) for one in sites)]
+    members = [card.model_dump(), *(placeholder(one, relays).model_dump() for one in sites)]
     draft = genesis_of(values, sorted(members, key=lambda member: member["name"]))
     settings = founding.settings_for(draft, Site.of_founder(draft, chosen, spec, plan), place, script) | node.settings
     config = applicant.config(settings)
@@ -133,7 +129,8 @@ def invite(
 
     with applicant.held():
         notes = admit(place, config, _founded(applicant, draft, chosen, renewed) or draft)
-        terms = founding.stage_terms(applicant, draft, spec, chosen)
+        notes = [_with_other_ways(note) for note in notes]
+        terms = founding.stage_terms(applicant, Terms(draft), spec, chosen)
         founding.check_own(applicant, terms.draft, config, script, plan)
         node.enrol(applicant, card, settings)
         print_offer(terms.draft, config, [("terms", terms.short_digest)])
@@ -141,12 +138,8 @@ def invite(
         note_f(draft)
         if own_relay in relays:
             print_status("[bold]relay[/]", f"this node will relay at {card.address} for sites without an --address")
-        memory = applicant.memory().inviting(terms, sites, renewed, time.time(), 3600 * expires)
-
-        def ready() -> None:
-            _print_invitations(memory, card, as_json=as_json)
-
-        genesis = founding.serve_terms(applicant, terms, memory, card, final_settings, ready)
+        memory = applicant.memory().inviting(terms, sites, renewed, time.time(), validity.seconds)
+        genesis = founding.serve_terms(applicant, terms, memory, card, final_settings, as_json=as_json)
     founding.report(applicant, genesis, script, notes, as_json=as_json)
 
 
@@ -155,7 +148,7 @@ def invite(
 def join(
     *,
     context: typer.Context,
-    invitation: Annotated[str, typer.Argument(help="What `p2pnode invite` printed for this site.")],
+    invitation: Annotated[str, typer.Argument(help="What `invite`, `next propose` or `members invite` printed.")],
     home: Annotated[Path | None, typer.Option(help="The node's home folder; default: the site's name.")] = None,
     site: Site,
     node: Node,
@@ -166,7 +159,7 @@ def join(
     """Join a network by an invitation: check this site's data, agree, and wait until all sites have joined.
 
     It shows the network and all that will leave this site, and asks. Only your agreement uses up the invitation.
-    Repeat the command to go on after Ctrl-C.
+    In a run that has begun, it waits until the members have approved. Repeat the command to go on after Ctrl-C.
 
     Examples:
 
@@ -179,7 +172,8 @@ def join(
     ticket, script = Invitation.parse(invitation), scripts.script_of(context)
     applicant = node.applicant(_default_home(ticket.site) if home is None else Home(home), ticket.site)
     founding.load_rule(applicant, site)
-    guest = Guest(applicant.key, ticket.secret, ticket.founder, ticket.address, ticket.relays, founding.warn)
+    way = ticket.secret, ticket.founder, ticket.address, ticket.relays
+    guest = Guest(applicant.key, *way, hosting.warn, large_start=consent.large_start)
     if (receipt := applicant.receipt(ticket)) is not None:
         genesis = load_genesis(applicant.home, config := NodeConfig.load(applicant.home.config))
         if genesis.first_network.hex() != receipt.network:
@@ -195,6 +189,13 @@ def join(
         asyncio.run(guest.confirm(receipt.terms))
         founding.report(applicant, genesis, script, as_json=as_json)
         return
+    if (application := applicant.application(ticket)) is not None:
+        consent.require_named(application.terms)
+        with applicant.held():
+            asyncio.run(guest.confirm(application.terms))
+            genesis = await_admission(applicant, ticket, application)
+        founding.report(applicant, genesis, script, as_json=as_json)
+        return
     replaced = _replaced(applicant.home, ticket, named=home is not None)
     terms = _offer(guest, ticket, patience)
     founder, place = _founder_and_place(terms.draft, ticket)
@@ -206,19 +207,26 @@ def join(
         settings = founding.settings_for(terms.draft, site, applicant.home, script) | node.settings
         config = applicant.config(settings)
         rows = [("founder", f"{founder.name}, {founder.where}"), ("you", f"{card.name}, {card.where}"), *replaced]
+        rows += _rows_of_return(terms, ticket.site, applicant.home)
+        if terms.running is not None:
+            applicant.trusted(terms.running)
         check_site = partial(founding.fetch_and_check, applicant, guest, terms, config, script, patience)
         kept = (
-            f"{_STILL_VALID}. If the network must change, tell {founder.name}, who repeats `p2pnode invite` with other "
-            "options or an edited --schema"
+            f"{_STILL_VALID}. If the network must change, tell {founder.name}, who repeats its command with other "
+            "options" + " or an edited --schema" * (terms.running is None)
         )
         notes = consent.review(applicant.home, config, terms, rows, check_site, kept)
         settings |= consent.lasting_policy(terms.draft, config, ask=True)
         node.enrol(applicant, card, settings)
-        genesis = founding.accept(guest, terms, card)
-        terms.require_kept(genesis, card, founder)
-        applicant.install(genesis, settings)
-        applicant.conclude(ticket, terms.digest, genesis)
-        asyncio.run(guest.confirm(terms.digest))
+        genesis = founding.accept(applicant, guest, terms, card, founder)
+        if terms.running is None:
+            applicant.install(genesis, settings)
+            applicant.conclude(ticket, terms.digest, genesis)
+            asyncio.run(guest.confirm(terms.digest))
+        else:
+            application = applicant.apply(ticket, terms.digest, terms.running, settings)
+            asyncio.run(guest.confirm(terms.digest))
+            genesis = await_admission(applicant, ticket, application)
     founding.report(applicant, genesis, script, notes, as_json=as_json)
 
 
@@ -230,43 +238,26 @@ def _founded(applicant: Applicant, draft: Genesis, chosen: Choices, renewed: Seq
     return final if founding.repeats(final, draft, chosen) else None
 
 
-def _own_relay(card: Member, applicant: Applicant) -> str:
-    """The URL of the relay that a founder with an open port can serve; empty without one."""
-    from p2pnode.network.relay.server import member_token
-
-    secure = applicant.stored.get("relay_certificate") is not None
-    return "" if card.address is None else RelayUrl(card.address, member_token(applicant.key), secure).text
-
-
-def _placeholder(name: str, relays: Sequence[str]) -> dict[str, Any]:
-    """A site's entry in the draft. It names the relays that the site may use."""
-    if not re.fullmatch(NAME, name):
-        raise ConfigError(f"--site {name}: not a name. Remedy: use lower-case letters, digits and hyphens, at most 63")
-    key = NodeKey.generate()
-    return {
-        "name": name,
-        "public_key": key.public_key.hex(),
-        "certificate": key.certificate(name),
-        "address": None if relays else f"{key.public_key.hex()[:16]}.invalid:1",
-        "relays": tuple(relays),
-    }
+def _with_other_ways(note: Finding) -> Finding:
+    if note.code != "weaker.members-gone":
+        return note
+    return replace(
+        note,
+        remedy="to keep them, press Ctrl-C. `p2pnode next propose HOME --add NAME` invites a site into the next "
+        "experiment, and `p2pnode members invite HOME --site NAME` into the present run",
+    )
 
 
-def _print_invitations(memory: Memory, founder: Member, *, as_json: bool) -> None:
-    key, relays = bytes.fromhex(founder.public_key), tuple(map(RelayUrl.parse, founder.relays))
-    unused = [seat for seat in memory.seats if seat.card is None]
-    texts = {
-        seat.name: Invitation(seat.name, key, bytes.fromhex(seat.secret), seat.expires, founder.address, relays).text
-        for seat in unused
-    }
-    if as_json:
-        expires = {seat.name: seat.expires for seat in unused}
-        print(dump_json({"invitations": texts, "expires": expires, "terms": memory.terms}), flush=True)
-    elif unused:
-        until = _date(min(seat.expires for seat in unused))
-        head = f"Send each site its line, and keep it from others. Each works once, until {until}."
-        lines = [f"  p2pnode join {text}" for text in texts.values()]
-        answer.print("\n\n".join([head, *lines]) + "\n", highlight=False, soft_wrap=True)
+def _rows_of_return(terms: Terms, site: str, home: Home) -> list[Row]:
+    """Tells a site that it enters a run that has begun, or takes the place of a member."""
+    running, rows = terms.running, list[Row]()
+    if running is not None:
+        rows.append(("run", "has begun. This site takes part once the members have approved that"))
+    if site in terms.renewed or (running is not None and any(one.name == site for one in running.members)):
+        rows.append(("key", f"replaces that of the member {site}"))
+        if terms.draft.training.privacy is not None and not home.privacy.exists():
+            rows.append(("privacy", "a new home does not know what the earlier one has spent. Its budget comes on top"))
+    return rows
 
 
 def _default_home(name: str) -> Home:
@@ -304,13 +295,13 @@ def _offer(guest: "Guest", ticket: Invitation, patience_s: float) -> Terms:
     except NoAnswer as error:
         if time.time() >= ticket.expires:
             raise ConfigError(
-                f"this invitation has expired, at {_date(ticket.expires)}. Remedy: ask the founder for a new one"
+                f"this invitation has expired, at {hosting.date(ticket.expires)}. Remedy: ask the founder for a new one"
             ) from error
         if error.remedy is not None:
             raise P2PNodeError(f"the founder cannot be reached: {error}. Remedy: {error.remedy}") from error
         raise ConfigError(
-            f"the founder takes no invitations now: this one has been used and the network is complete, or `p2pnode "
-            f"invite` was stopped ({error}). Remedy: ask the founder"
+            f"the founder takes no invitations now: this one has been used and the network is complete, or its "
+            f"command was stopped ({error}). Remedy: ask the founder"
         ) from error
 
 
@@ -321,7 +312,3 @@ def _founder_and_place(draft: Genesis, ticket: Invitation) -> tuple[Member, Memb
         raise ConfigError("the offer lacks the founder or this site. Remedy: ask the founder for a new invitation")
     assert place is not None
     return founder, place
-
-
-def _date(seconds: int) -> str:
-    return datetime.fromtimestamp(min(seconds, 2**37), UTC).strftime("%Y-%m-%d %H:%M UTC")

@@ -1,12 +1,14 @@
 """The commands `members`: they let a home's node propose and approve changes of the network while it learns.
 
-They neither sign nor connect. They write what the owner wants to the home, and read what its node wrote there.
+They sign nothing. They write what the owner wants to the home, and read what its node wrote there.
 """
 
 import asyncio
 import re
-from collections.abc import Iterable
-from dataclasses import dataclass
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import replace as with_fields
+from functools import cache
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -14,96 +16,25 @@ import typer
 
 from p2pnode.cli import options
 from p2pnode.cli.console import print_result, print_status
+from p2pnode.cli.found import admissions
+from p2pnode.cli.found.network_view import NetworkView, NewF, Steps, still_missing
 from p2pnode.cli.tables import ID_DIGITS
-from p2pnode.config.changes import (
-    ChangeDocument,
-    describe,
-    extends,
-    handover_risk,
-    next_genesis,
-    require_new_addresses,
-    without_known_tokens,
-)
-from p2pnode.config.genesis import Genesis, Member, Training
-from p2pnode.config.home import Home, load_genesis
+from p2pnode.config.changes import describe
+from p2pnode.config.genesis import Member, Training
+from p2pnode.config.home import Home, load_member
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.passphrase import passphrase_prompt
-from p2pnode.config.settings import check
+from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings.table import OPTIONS
 from p2pnode.errors import ConfigError
-from p2pnode.node.admission import admit
+from p2pnode.node.membership.relay_move import genesis_to_move, move_relay, relay_to_replace
 from p2pnode.storage import proposals as files
-from p2pnode.storage.checkpoint import load_checkpoint
-from p2pnode.storage.runs import Runs
 
 commands = typer.Typer(help="Change the members, f or the schedule while the network learns.", no_args_is_help=True)
 
-NewF = Annotated[
-    int | None, typer.Option("--f", min=0, help="Nodes that may be Byzantine or offline; default: as now.")
-]
+_LOOK_EVERY_S = 0.2
 
-
-@dataclass(frozen=True)
-class _Network:
-    """A home's network, as its node last knew it.
-
-    Args:
-        name: the home's member.
-        run: the home with the files of this network's run; None if it has not begun.
-        state: what the node wrote; None if it never did.
-        wanted: the changes that the owner approves, by hash.
-    """
-
-    home: Home
-    name: str
-    genesis: Genesis
-    run: Home | None
-    state: files.Proposals | None
-    wanted: dict[bytes, ChangeDocument]
-
-    @property
-    def proposals(self) -> dict[str, files.Proposal]:
-        """The open proposals by hash, also those that the node has not taken up yet."""
-        unseen = [files.Proposal(change=change) for change in self.wanted.values()]
-        known = () if self.state is None else self.state.proposals
-        found = {one.change.digest.hex(): one for one in (*unseen, *known)}
-        network = self.genesis.network.hex()
-        return {digest: one for digest, one in sorted(found.items()) if one.change.network == network}
-
-    def missing_approvals(self, approved: Iterable[str]) -> int:
-        """The number of members that must approve a change, besides these."""
-        return max(0, self.genesis.committee.echo_quorum - len(set(approved)))
-
-    def approve(self, change: ChangeDocument) -> None:
-        """Let the node approve a change that is possible.
-
-        Raises:
-            ConfigError: if it is not, the home may not enter the next network, or a finished run gets no more steps.
-                Nothing is written then.
-        """
-        if self.run is not None and self.run.result.exists() and not extends(self.genesis, change):
-            last = load_checkpoint(self.run.checkpoint, self.genesis.first_network)
-            if last is not None and last.step >= self.genesis.training.steps:
-                raise ConfigError(
-                    f"home {self.home.path}: the run has finished, so this would have no effect. Remedy: propose "
-                    "it with more steps, as `--steps +100`"
-                )
-        following = next_genesis(self.genesis, change, self.genesis.first_step)
-        if self.name not in change.remove:
-            admit(self.home, NodeConfig.load(self.home.config), following)
-        if risk := handover_risk(self.genesis, following):
-            print_status("[yellow]note[/]", risk)
-        files.approve(self.home, change)
-
-
-def _open(folder: Path) -> _Network:
-    home = Home(folder)
-    config = NodeConfig.load(home.config)
-    genesis = load_genesis(home, config)
-    wanted = files.approved(home, lambda path, why: print_status("[yellow]note[/]", f"left out: {why}"))
-    run = Runs(home).of(genesis)
-    kept = None if run is None else run.files
-    return _Network(home, config.name, genesis, kept, None if kept is None else files.load_proposals(kept), wanted)
+_MORE_STEPS = "propose it with more steps, as `p2pnode members propose HOME … --steps +100`"
 
 
 @commands.command()
@@ -115,7 +46,7 @@ def propose(
         list[Path] | None, typer.Option(help="New card of a member, with another key, address or relays.")
     ] = None,
     f: NewF = None,
-    steps: Annotated[str | None, typer.Option(help="Steps of the whole run; or +N for N more.")] = None,
+    steps: Steps = None,
     local_batch: Annotated[int | None, typer.Option(help="Samples per step and node.")] = None,
     momentum: Annotated[float | None, typer.Option(help="β in m ← βm + (1−β)g.")] = None,
     lr: Annotated[float | None, typer.Option(help="Learning rate, before its decay.")] = None,
@@ -133,45 +64,100 @@ def propose(
 
       p2pnode members propose a --remove d --steps +1000
     """
-    network = _open(home)
+    network = NetworkView.open(home)
     values = {
         "add": _cards(add),
         "remove": sorted(remove or ()),
         "replace": _cards(replace),
         "f": f,
-        "steps": None if steps is None else _total(steps, network),
+        "steps": network.total_steps(steps),
         "local_batch": local_batch,
         "momentum": momentum,
         "lr": _lr(network.genesis.training, lr, momentum),
         "lr_decay_every": lr_decay_every,
     }
-    _propose(network, values, as_json=as_json)
+    change = network.change(values)
+    network.approve(change, "propose it with more steps, as `--steps +100`")
+    network.print_approved("proposed", change, as_json=as_json)
 
 
 @commands.command()
-def leave(home: options.HomeFolder, f: NewF = None, as_json: options.AsJson = False) -> None:
-    """Propose that this node leaves the network. Let it run until the others have approved that."""
-    network = _open(home)
-    _propose(network, {"remove": [network.name], "f": f}, as_json=as_json)
+def leave(home: options.HomeFolder, f: NewF = None, steps: Steps = None, as_json: options.AsJson = False) -> None:
+    """Propose that this node leaves the network. Let it run until the others have approved that.
+
+    After the last step, give the further --steps that the others take. To leave before the next experiment, do nothing:
+    another member runs `p2pnode next propose HOME --remove NAME`.
+    """
+    network = NetworkView.open(home)
+    change = network.change({"remove": [network.name], "f": f, "steps": network.total_steps(steps)})
+    network.approve(
+        change,
+        "add --steps +100, if the others train on; else let one of them begin the next experiment by `p2pnode next "
+        f"propose HOME --remove {network.name}`, which needs nothing of this site",
+    )
+    network.print_approved("proposed", change, as_json=as_json)
 
 
 @commands.command()
 def approve(
     home: options.HomeFolder,
     proposal: Annotated[str, typer.Argument(help="First digits of the proposal, as `members show` prints it.")],
+    patience: Annotated[float, typer.Option(min=0, help="Seconds to wait for a proposal that is not known.")] = 30.0,
+    passphrase_file: options.PassphraseFile = None,
     as_json: options.AsJson = False,
 ) -> None:
-    """Approve another member's proposal. Read with `members show` what it would change."""
-    network = _open(home)
+    """Approve another member's proposal. Read with `members show` what it would change.
+
+    If this node has finished and is stopped, the command fetches the proposal from a member whose node runs.
+    """
+    network, prefix = NetworkView.open(home), proposal.lower()
+    if re.fullmatch(f"[0-9a-f]{{{ID_DIGITS},64}}", prefix):
+        network = _knowing(network, prefix, patience, passphrase_file)
     change = find_proposal(network.proposals, proposal).change
-    network.approve(change)
-    _print_approved("approved", network, change, as_json=as_json)
+    network.approve(change, _MORE_STEPS)
+    network.print_approved("approved", change, as_json=as_json)
+
+
+commands.add_typer(admissions.commands)
+
+
+@commands.command("relay")
+def move(
+    home: options.HomeFolder,
+    url: Annotated[str, typer.Argument(metavar="NEW_URL", help="The whole URL that `p2pnode relay` prints now.")],
+    old: Annotated[
+        str | None, typer.Option("--from", metavar="OLD_URL", help="The relay that moved, if there are several.")
+    ] = None,
+    as_json: options.AsJson = False,
+) -> None:
+    """Point this home to a relay's new URL, while its node is stopped. Each site does so; nobody needs to approve.
+
+    Example:
+
+      p2pnode members relay a ws://192.0.2.10:7100/TOKEN
+    """
+    place = Home(home)
+    NodeConfig.load(place.config)
+    try:
+        new = RelayUrl.parse(url.strip())
+    except ValueError as error:
+        raise ConfigError(f"NEW_URL: {error}. Remedy: copy the whole URL that `p2pnode relay` prints") from None
+    if (pid := place.lock_owner_pid()) is not None:
+        raise ConfigError(
+            f"home {home}: process {pid} uses it, with the old relay. Remedy: stop it, repeat this command, and start "
+            "it again. A node goes on where it stopped"
+        )
+    with place.lock():
+        former = relay_to_replace(genesis_to_move(place), new, old)
+        changed = [str(file) for file in move_relay(place, former, new)]
+    text = f"moved  from {former} to {new}" if changed else f"this home uses {new} already"
+    print_result({"from": str(former), "to": str(new), "files": changed}, lambda _: text, as_json=as_json)
 
 
 @commands.command()
 def show(home: options.HomeFolder, as_json: options.AsJson = False) -> None:
     """Show the members, and the open proposals: what each would change, and who has approved it."""
-    network = _open(home)
+    network = NetworkView.open(home)
     if network.home.lock_owner_pid() is None:
         print_status("[yellow]note[/]", "the node is stopped. This is what it knew last")
     print_result(_summary(network), _text, as_json=as_json)
@@ -236,44 +222,48 @@ def _lr(training: Training, lr: float | None, momentum: float | None) -> float |
     return float(f"{(training.lr * (1 - training.momentum) if lr is None else lr) / (1 - following):.12g}")
 
 
-def _total(steps: str, network: _Network) -> int:
-    """The steps of the whole run. A proposal names them, so that it means the same whenever it is decided."""
-    if not re.fullmatch(r"\+?[0-9]{1,10}", steps):
-        raise ConfigError(f"--steps {steps}: not a number of steps. Remedy: write 2000, or +1000 for 1000 more")
-    total = int(steps) + (network.genesis.training.steps if steps.startswith("+") else 0)
-    taken = max(network.genesis.first_step, 0 if network.state is None else network.state.step)
-    if total <= taken:
-        raise ConfigError(f"--steps {steps}: the network has taken {taken}. Remedy: choose more, or +N for N more")
-    return total
+def _knowing(network: NetworkView, prefix: str, patience_s: float, passphrase_file: Path | None) -> NetworkView:
+    """The network once it has this proposal, if that arrives in time. A finished node does not stay to hear of it."""
+    home, genesis, deadline = network.home, network.genesis, time.monotonic() + patience_s
+
+    @cache
+    def waiting() -> None:
+        print_status("[bold]waiting[/]", f"for the proposal {prefix}; its proposer's node must run")
+
+    while not any(digest.startswith(prefix) for digest in network.proposals):
+        if network.genesis.network != genesis.network:
+            break
+        if home.lock_owner_pid() is None:
+            if network.has_finished:
+                return _fetching(network, prefix, max(0, deadline - time.monotonic()), passphrase_file, waiting)
+            break
+        if time.monotonic() >= deadline:
+            break
+        waiting()
+        time.sleep(_LOOK_EVERY_S)
+        network = NetworkView.open(home.path)
+    return network
 
 
-def _propose(network: _Network, values: dict[str, Any], *, as_json: bool) -> None:
-    change = check(ChangeDocument, {"network": network.genesis.network.hex(), **values}, "the change")
-    require_new_addresses(network.genesis, change)
-    change = without_known_tokens(network.genesis, change)
-    network.approve(change)
-    _print_approved("proposed", network, change, as_json=as_json)
+def _fetching(
+    network: NetworkView, prefix: str, patience_s: float, passphrase_file: Path | None, waiting: Callable[[], None]
+) -> NetworkView:
+    from p2pnode.node.membership.approvals import fetch_changes
+    from p2pnode.node.membership.founding.proposals import relaying
 
-
-def _print_approved(what: str, network: _Network, change: ChangeDocument, *, as_json: bool) -> None:
-    if network.home.lock_owner_pid() is None:
-        print_status(
-            "[yellow]note[/]", "the node is stopped. It sends the approval, and counts its peers', once it runs"
+    home, genesis, config = network.home, network.genesis, network.config
+    key = load_member(home, genesis, config.name, passphrase_prompt(passphrase_file))[1]
+    with relaying(home, genesis, config, key):
+        found = asyncio.run(fetch_changes(home, genesis, config, key, prefix, patience_s, waiting))
+    if not found:
+        raise ConfigError(
+            f"{prefix}: no running member has this proposal. Remedy: let its proposer start `p2pnode run`, and repeat "
+            "this command. If the others have approved it without you, just run this node"
         )
-    digest, told = change.digest.hex(), describe(network.genesis, change)
-    known = network.proposals.get(digest)
-    missing = network.missing_approvals([network.name, *(known.approved if known else ())])
-    text = f"{what}  {digest[:ID_DIGITS]}: {'; '.join(told)}\n{_still_missing(missing)}"
-    print_result({"proposal": digest, "changes": told}, lambda _: text, as_json=as_json)
+    return with_fields(network, wanted=network.wanted | {change.digest: change for change in found})
 
 
-def _still_missing(approvals: int) -> str:
-    return (
-        f"{approvals} more must approve" if approvals else "enough members approve; it takes effect within some steps"
-    )
-
-
-def _summary(network: _Network) -> dict[str, Any]:
+def _summary(network: NetworkView) -> dict[str, Any]:
     genesis = network.genesis
     return {
         "network": genesis.network.hex(),
@@ -305,7 +295,7 @@ def _text(found: dict[str, Any]) -> str:
     for one in found["proposals"]:
         lines.append(f"\nproposal {one['proposal'][:ID_DIGITS]}")
         lines += [f"  {change}" for change in one["changes"]]
-        lines.append(f"  approved by {', '.join(one['approved']) or 'nobody yet'}; {_still_missing(one['missing'])}")
+        lines.append(f"  approved by {', '.join(one['approved']) or 'nobody yet'}; {still_missing(one['missing'])}")
         if one["waits_for_node"]:
             lines.append("  this node has not sent its approval yet")
     return "\n".join(lines)

@@ -1,7 +1,6 @@
-"""The commands `next`: another experiment among the same members, by one proposal and one approval at each site."""
+"""The commands `next`: another experiment, by one proposal and one approval at each site."""
 
 import asyncio
-from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -17,26 +16,29 @@ from p2pnode.cli.console import print_findings, print_status
 from p2pnode.cli.draft import continuation, inheritance, scripts
 from p2pnode.cli.draft.data_options import Data
 from p2pnode.cli.draft.drafting import draft_network
-from p2pnode.cli.found import founding
+from p2pnode.cli.found import founding, hosting
 from p2pnode.cli.found.consent import Consent
 from p2pnode.cli.found.founding import Site
-from p2pnode.cli.found.members import NewF
-from p2pnode.config.genesis import Genesis, Member
+from p2pnode.cli.found.hosting import Validity
+from p2pnode.cli.found.network_view import NewF
+from p2pnode.cli.found.regrouping import Members, Seating, member_rows
+from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home, load_genesis, load_member
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.passphrase import passphrase_prompt
+from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.config.settings.table import OPTIONS, SCHEDULE, inherited
 from p2pnode.errors import ConfigError
 from p2pnode.node.admission import admit
 from p2pnode.node.membership.founding.homes import Applicant
+from p2pnode.node.membership.founding.regrouping import with_known_cards
 from p2pnode.node.membership.founding.terms import changes
-from p2pnode.node.membership.network_creation import genesis_of
 from p2pnode.sitedata.schema_file import schema_text
 from p2pnode.storage.runs import Runs
 from p2pnode.training import registry
 
-commands = typer.Typer(help="Begin the next experiment among the same members.", no_args_is_help=True)
+commands = typer.Typer(help="Begin the next experiment, with the same members or others.", no_args_is_help=True)
 
 
 @commands.command(cls=inheritance.DropsOptions)
@@ -47,6 +49,8 @@ def propose(
     home: options.HomeFolder,
     fresh: Annotated[bool, typer.Option("--fresh", help="Give options that you leave out their defaults.")] = False,
     continued: continuation.Continue = False,
+    members: Members,
+    validity: Validity,
     f: NewF = None,
     chosen: Choices,
     data: Data,
@@ -59,6 +63,8 @@ def propose(
     --no-secure-aggregation or --no-clip. With a script, or another task, model or recipe, the steps, batch and rates
     take their defaults again. Each home keeps its earlier runs.
 
+    --add prints an invitation for `p2pnode join`, also for a member that has lost its home.
+
     Examples:
 
       p2pnode next propose a --continue
@@ -67,10 +73,12 @@ def propose(
 
       p2pnode next propose a --no-overlap --no-keep-best
 
+      p2pnode next propose a --add e --remove d
+
       p2pnode next propose a --steps 100 -- python train.py
     """
     applicant, present, config = _open(Home(home), passphrase_file)
-    script = scripts.script_of(context)
+    script, regrouping = scripts.script_of(context), members.regrouping()
     given, dropped = inheritance.given_of(context), inheritance.dropped_of(context)
     same_task = not (fresh or script or given & {"task", "target", "schema"})
     chosen |= {"given": given}
@@ -87,27 +95,34 @@ def propose(
         spec, plan, values = drafted.spec, drafted.plan, drafted.values
         if same_task and drafted.recipe == present.recipe.name and "model" not in given:
             values["training"] |= {key: one for key, one in _schedule(present).items() if key not in given | dropped}
-        draft = genesis_of(values, [member.model_dump() for member in present.members])
+        repeats = partial(founding.repeats, present, chosen=chosen)
+        seating = Seating(applicant, present, regrouping, validity, values, repeats)
+        draft, card = seating.draft, seating.card
         inheritance.require_dropped(present, draft, dropped)
         site = Site.of_founder(draft, chosen, spec, plan)
         settings = founding.settings_for(draft, site, applicant.home, script)
         notes = admit(applicant.home, applicant.config(settings), draft)
         inheritance.note_shares(present, draft, given, script=bool(script))
-        terms = founding.stage_terms(applicant, draft, spec, chosen)
-        card = next(member for member in present.members if member.name == config.name)
-        memory = applicant.memory().proposing(terms, [member for member in present.members if member != card])
-        if memory.final is None:
-            _require_new(applicant.home, present, terms.draft)
+        terms = founding.stage_terms(applicant, seating.terms, spec, chosen)
+        if (memory := seating.memory(terms)).final is None:
+            _require_new(applicant.home, present, terms.draft, moves=bool(regrouping.relays))
         founding.check_own(applicant, terms.draft, applicant.config(settings), script, plan)
         rows = [*labelled("changes", changes(present, terms.draft)), ("terms", terms.short_digest)]
-        print_offer(terms.draft, applicant.config(settings), rows)
+        print_offer(terms.draft, applicant.config(settings), [*member_rows(seating.before, terms), *rows])
         print_findings(notes)
         note_f(draft)
+        if seating.is_repeated and regrouping.add:
+            hosting.warn(f"this home has that network already. For a new invitation, add --renew {regrouping.add[0]}")
+        own_relay = hosting.own_relay_url(card, applicant)
 
-        def ready() -> None:
-            print_status("[bold]proposed[/]", "each other site now runs `p2pnode next approve HOME`")
+        def final_settings(genesis: Genesis) -> dict[str, Any]:
+            return settings | ({"relay": True} if any(own_relay in one.relays for one in genesis.members) else {})
 
-        genesis = founding.serve_terms(applicant, terms, memory, card, lambda _: settings, ready)
+        if final_settings(draft).get("relay") and not config.relay:
+            print_status("[bold]relay[/]", f"this node will relay at {card.address} for sites without an open port")
+        genesis = founding.serve_terms(
+            applicant, terms, memory, card, final_settings, as_json=as_json, former_relays=seating.former_relays
+        )
     founding.report(applicant, genesis, script, notes, as_json=as_json)
 
 
@@ -119,6 +134,9 @@ def approve(
     home: options.HomeFolder,
     proposer: Annotated[
         str | None, typer.Option("--from", help="The member whose proposal you mean; default: the one that has one.")
+    ] = None,
+    relay: Annotated[
+        list[str] | None, typer.Option(metavar="URL", help="Look for the proposer at this relay, too.")
     ] = None,
     site: Site,
     consent: Consent,
@@ -143,21 +161,20 @@ def approve(
     if not (asked := [member for member in others if proposer in (None, member.name)]):
         names = ", ".join(member.name for member in others) or "none"
         raise ConfigError(f"--from {proposer}: no such other member. Remedy: choose one of {names}")
+    relays = [RelayUrl.parse(url) for url in options.relay_urls(relay)]
     with applicant.held(), relaying(applicant.home, present, config, applicant.key):
-        member, guest, terms = asyncio.run(
-            find_proposal(present, config, applicant.key, asked, patience, founding.warn)
-        )
-        _require_same_keys(present.members, terms.draft)
+        search = partial(find_proposal, present, config, applicant.key, asked, patience, hosting.warn, relays)
+        member, guest, terms = asyncio.run(search(large_start=consent.large_start))
+        as_known = partial(with_known_cards, present.members, terms, needed=(config.name, member.name))
+        as_known(terms.draft)
         settings = founding.settings_for(terms.draft, site, applicant.home, script)
         changed = applicant.config(settings)
-        rows = [("from", member.name), *labelled("changes", changes(present, terms.draft) or ["none"])]
+        rows = [("from", member.name), *member_rows(present.members, terms)]
+        rows += labelled("changes", changes(present, terms.draft) or ["none"] * (len(rows) == 1))
         check_site = partial(founding.fetch_and_check, applicant, guest, terms, changed, script, patience)
         notes = consent.review(applicant.home, changed, terms, rows, check_site, "The home stays as it is")
         settings |= consent.lasting_policy(terms.draft, changed, ask=False)
-        genesis = founding.accept(guest, terms, None)
-        terms.require_kept(genesis)
-        _require_same_keys(present.members, genesis)
-        genesis = genesis.model_copy(update={"members": present.members})  # with the addresses that this site knows
+        genesis = as_known(founding.accept(applicant, guest, terms, None))
         applicant.install(genesis, settings)
         applicant.conclude(None, terms.digest, genesis)
         asyncio.run(guest.confirm(terms.digest, for_all=config.relay))
@@ -215,14 +232,7 @@ def _with_own_data(
     return chosen, data
 
 
-def _require_new(home: Home, present: Genesis, draft: Genesis) -> None:
+def _require_new(home: Home, present: Genesis, draft: Genesis, *, moves: bool) -> None:
     if draft.network == present.first_network or Runs(home).of(draft) is not None:
-        raise ConfigError(f"{home.path} has had this very experiment. Remedy: change an option, such as --seed")
-
-
-def _require_same_keys(members: Sequence[Member], proposed: Genesis) -> None:
-    if [(one.name, one.certificate) for one in members] != [(one.name, one.certificate) for one in proposed.members]:
-        raise ConfigError(
-            "the proposal has other members or keys than this home's network. Remedy: compare `p2pnode genesis show` "
-            "with the proposer; other members need `p2pnode invite`"
-        )
+        alone = "; or only move the relay, by `p2pnode members relay HOME URL` at each site" * moves
+        raise ConfigError(f"{home.path} has had this very experiment. Remedy: change an option, such as --seed{alone}")

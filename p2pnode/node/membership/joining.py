@@ -41,7 +41,7 @@ async def join(home: Home, ask: PassphrasePrompt, waiting: Callable[[], None]) -
     admit(home, config, genesis)  # the settings that a policy names stay in every change
     key = NodeKey.load(home.key, ask)
     while True:
-        decision = await _next_decision(genesis, client_context(home, genesis, key), key)
+        decision = await _next_decision(genesis, client_context(home, genesis, key), key, genesis)
         if decision is not None:
             genesis = enter(home, genesis, decision)
         elif key.public_key.hex() in {member.public_key for member in genesis.members}:
@@ -51,10 +51,38 @@ async def join(home: Home, ask: PassphrasePrompt, waiting: Callable[[], None]) -
             await asyncio.sleep(ASK_EVERY_S)
 
 
-async def _next_decision(genesis: Genesis, tls: ssl.SSLContext, key: NodeKey) -> Decision | None:
-    """The decision that ended this network, if a member knows one that its members made."""
+async def admission(
+    home: Home, key: NodeKey, trusted: Genesis, running: Genesis, waiting: Callable[[], None]
+) -> tuple[list[Decision], Genesis]:
+    """Wait until the members admit a key. It changes nothing.
+
+    Args:
+        home: has the key's certificate.
+        trusted: where the decisions begin: `running`, or an earlier network in which the home took part.
+        running: the network into which the site was invited.
+        waiting: as for `join`.
+
+    Returns:
+        The decisions that lead from `trusted` through `running` to the present network, and its genesis.
+    """
+    genesis, decisions, passed = trusted, list[Decision](), False
+    while True:
+        passed = passed or genesis.network == running.network
+        asked = genesis if passed else running
+        if (decision := await _next_decision(genesis, client_context(home, asked, key), key, asked)) is not None:
+            genesis = successor(genesis, decision)
+            decisions.append(decision)
+        elif passed and key.public_key.hex() in {member.public_key for member in genesis.members}:
+            return decisions, genesis
+        else:
+            waiting()
+            await asyncio.sleep(ASK_EVERY_S)
+
+
+async def _next_decision(genesis: Genesis, tls: ssl.SSLContext, key: NodeKey, asked: Genesis) -> Decision | None:
+    """The decision that ended a network, if a member of `asked` knows one that holds."""
     for answer in asyncio.as_completed(
-        [fetch_decision(Route.to(genesis, peer, key), tls, genesis.network) for peer in genesis.committee.members]
+        [fetch_decision(Route.to(asked, peer, key), tls, genesis.network) for peer in asked.committee.members]
     ):
         if (data := await answer) is None:
             continue

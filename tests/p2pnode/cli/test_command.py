@@ -48,7 +48,7 @@ def test_remedy_names_only_what_this_command_offers(call, rejected, tmp_path):
     assert "or leave --secure-aggregation out" in founded
     assert call("init", tmp_path / "net", *PLACES, "--f=1", "--secure-aggregation", "--keep-best")[0] == 0
     removal = rejected("members", "propose", tmp_path / "net/a", "--remove=e").partition("Remedy: ")[2]
-    assert "choose f = 0" in removal
+    assert "give --f 0" in removal
     assert "--secure-aggregation" not in removal
     assert "or add --no-keep-best" in rejected("next", "propose", tmp_path / "net/a", "--privacy=3")
     assert "or leave --keep-best out" in rejected("next", "propose", tmp_path / "net/a", "--privacy=3", "--keep-best")

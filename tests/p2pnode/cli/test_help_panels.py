@@ -13,7 +13,8 @@ def test_every_command_has_a_panel():
 
 
 def test_every_named_option_exists():
-    flags = {one.opts[0].removeprefix("--") for command in TOP.commands.values() for one in command.params}
+    commands = [one for top in TOP.commands.values() for one in (top, *getattr(top, "commands", {}).values())]
+    flags = {one.opts[0].removeprefix("--") for command in commands for one in command.params}
     assert set(" ".join(OPTIONS.values()).split()) <= flags
 
 

@@ -6,8 +6,9 @@ import ssl
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, Protocol, TypeVar
 
 import blake3
 
@@ -21,6 +22,7 @@ from p2pnode.errors import ConfigError, Malformed, P2PNodeError, disk_errors
 from p2pnode.files import write_all
 from p2pnode.network.relay.connect import Route, StreamEnd, connect, streams_of
 from p2pnode.network.relay.failures import Blocked, Cause, Failure, Unreachable
+from p2pnode.node.membership.founding.draw import UNDRAWN, Ticket, pledge_of
 from p2pnode.node.membership.founding.messages import (
     ROOM,
     Kind,
@@ -44,15 +46,28 @@ _CHUNK_BYTES = 2**18
 _REFUSALS: dict[Refusal, str] = {
     "unknown": "the founder does not know this invitation, or has replaced it. Remedy: ask for the present one",
     "used": "this invitation has been used. Remedy: if this site used it, repeat the command with that --home. Else "
-    "tell the founder at once, who replaces it by `p2pnode invite … --renew NAME`",
+    "tell the founder at once, who repeats its command with --renew NAME",
     "expired": "this invitation has expired. Remedy: ask the founder for a new one",
     "changed": "the offer has changed since this site read it. Remedy: repeat the command, to see the new one",
     "card": "the founder cannot use this site's card: another site has its address or key, or the network cannot be "
     "relayed. Remedy: give another --address",
     "version": "the other side runs another release of p2pnode. Remedy: install the same one on both",
+    "left-out": "its proposal goes on without this home's key. Remedy: if that is wrong, tell the other members before "
+    "they approve it",
+    "redrawn": "the draw of the circles began anew after this site had revealed its share. Remedy: ask the founder "
+    "why, since it may try for circles that it likes; then repeat the command",
 }
 
 Outcome = TypeVar("Outcome")
+
+
+class Tickets(Protocol):
+    """Keeps a site's part in the draw of circles over a restart."""
+
+    def ticket(self, terms: str) -> Ticket:
+        """The kept one for the terms of this digest; else a new one, which is kept from now on."""
+
+    def keep_ticket(self, ticket: Ticket) -> None: ...
 
 
 class Refused(ConfigError):
@@ -85,6 +100,7 @@ class Guest:
     Args:
         founder, address, relays: the founder's public key, and where it listens.
         warn: is told when the founder stops answering.
+        large_start: whether the owner takes initial weights that the trained parameters do not explain.
     """
 
     def __init__(
@@ -95,7 +111,10 @@ class Guest:
         address: str | None,
         relays: Sequence[RelayUrl],
         warn: Callable[[str], None] = lambda _: None,
+        *,
+        large_start: bool = False,
     ) -> None:
+        self._large_start = large_start
         self._key, self._secret, self._founder, self._warn = key, secret, founder, warn
         self._route = Route(NodeKey.generate(), founder, address, tuple(relays), ROOM)
         self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -106,21 +125,27 @@ class Guest:
         """The founder's terms. If they name a plug-in, it is not imported, so their recipe is still to be checked.
 
         Raises:
-            ConfigError: if the founder refuses, or offers no valid new network.
+            ConfigError: if the founder refuses, or offers no valid network.
             NoAnswer: after `patience_s`.
         """
         reply = await self._patiently(lambda: self._ask("offer"), patience_s)
-        GENESIS.refuse_newer((values := reply.genesis or {}).get("version"), "the offer")
-        if not plugin_in((draft := check(Genesis, values, "the offer")).recipe.rule):
-            Genesis.checked(values, "the offer")
+        draft, running = _offered(reply.genesis or {}), None if reply.running is None else _offered(reply.running)
+        terms = Terms(draft, reply.start_bytes, reply.start_digest, reply.renewed, reply.relays, running)
         # A network that continues another one would start from this home's model of it.
-        if draft.previous is not None or draft.version == 1:
+        if not terms.is_coherent:
             raise ConfigError("the offer is not of a new network. Remedy: ask for one that p2pnode made")
+        if draft.deal is not None and reply.version == 1:  # such a founder draws the circles alone
+            raise Refused("version")
         if (reply.start_bytes > 0) != (reply.start_digest is not None) or (
             reply.start_bytes and draft.training.model is None
         ):
             raise ConfigError("the offer's initial weights fit no model. Remedy: ask for an offer that p2pnode made")
-        return Terms(draft, reply.start_bytes, reply.start_digest)
+        if terms.has_large_start and not self._large_start:
+            raise ConfigError(
+                f"the offer's initial weights take {terms.start_bytes:,} bytes, far more than its trained parameters "
+                "need. Remedy: if the model has a frozen or personal part of that size, add --large-start"
+            )
+        return terms
 
     async def fetch_start(self, terms: Terms, file: Path, patience_s: float, progress: Callable[[int], None]) -> None:
         """Write the initial weights to a file. Raises as `offer`, also if they do not fit or are not as offered."""
@@ -148,14 +173,43 @@ class Guest:
         if await self._patiently(fetch, patience_s) != terms.start_digest:
             raise ConfigError("the initial weights are not the offered ones. Remedy: repeat the command")
 
-    async def accept(self, terms: Terms, card: Member | None, waiting: Callable[[Sequence[str]], None]) -> Genesis:
-        """Accept, and wait until all have. The caller must check the genesis. Raises as `offer`, after `ABSENCE_S`."""
+    async def accept(
+        self,
+        terms: Terms,
+        card: Member | None,
+        waiting: Callable[[Sequence[str]], None],
+        tickets: Tickets,
+        *known: Member,
+    ) -> Genesis:
+        """Accept, and wait until all have. The genesis has these terms, this card and the known ones.
+
+        Raises as `offer`, after `ABSENCE_S`.
+        """
+        ticket = None if terms.draft.deal is None else tickets.ticket(terms.digest)
+        if ticket is None:
+            reply = await self._granted(partial(self._ask, "accept", terms, card), waiting)
+        else:
+            if ticket.lot is None:
+                accept = partial(self._ask, "accept", terms, card, pledge=pledge_of(ticket.share))
+                lot = (await self._granted(accept, waiting)).lot or UNDRAWN
+                tickets.keep_ticket(ticket := ticket.model_copy(update={"lot": lot}))
+            try:
+                reveal = partial(self._ask, "reveal", terms, share=ticket.share, lot=ticket.lot)
+                reply = await self._granted(reveal, waiting)
+            except Refused:
+                tickets.keep_ticket(Ticket.new(terms.digest))
+                raise
+        genesis = Genesis.checked(reply.genesis or {}, "the founder's genesis")
+        terms.require_kept(genesis, *filter(None, [card]), *known, ticket=ticket, shares=reply.shares)
+        return genesis
+
+    async def _granted(self, ask: Callable[[], Awaitable[Reply]], waiting: Callable[[Sequence[str]], None]) -> Reply:
         known: Sequence[str] = ()
-        while (reply := await self._patiently(lambda: self._ask("accept", terms, card), ABSENCE_S)).genesis is None:
+        while (reply := await self._patiently(ask, ABSENCE_S)).genesis is None and reply.lot is None:
             if reply.waiting != known:
                 waiting(known := reply.waiting)
             await asyncio.sleep(_HOLD_MIN_S)
-        return Genesis.checked(reply.genesis, "the founder's genesis")
+        return reply
 
     async def confirm(self, terms: str, *, for_all: bool = False) -> None:
         """Tell the founder that this site has the genesis, if it still listens.
@@ -182,16 +236,18 @@ class Guest:
                     self._warn(f"no answer; trying again for {seconds / 60:g} minutes: {error}")
             await asyncio.sleep(min(_RETRY_S, seconds))
 
-    async def _ask(self, kind: Kind, terms: Terms | str | None = None, card: Member | None = None) -> Reply:
-        async with self._asking(kind, terms, card) as (reply, _):
+    async def _ask(
+        self, kind: Kind, terms: Terms | str | None = None, card: Member | None = None, **of_draw: str | None
+    ) -> Reply:
+        async with self._asking(kind, terms, card, **of_draw) as (reply, _):
             return reply
 
     @asynccontextmanager
     async def _asking(
-        self, kind: Kind, terms: Terms | str | None, card: Member | None = None
+        self, kind: Kind, terms: Terms | str | None, card: Member | None = None, **of_draw: str | None
     ) -> AsyncIterator[tuple[Reply, asyncio.StreamReader]]:
         digest = terms.digest if isinstance(terms, Terms) else terms
-        request = Request.signed(kind, self._key, self._founder, self._secret, digest, card)
+        request = Request.signed(kind, self._key, self._founder, self._secret, digest, card).model_copy(update=of_draw)
         try:
             reader, writer = streams_of(await connect(self._route, StreamEnd, self._tls, self._require_founder))
         except Unreachable as error:
@@ -216,3 +272,13 @@ class Guest:
         certificate = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
         if presented_key(certificate or b"") != self._founder:
             raise Blocked(Cause.FOREIGN_CERTIFICATE, "it shows the certificate of another key, so nothing was sent")
+
+
+def _offered(values: dict[str, Any]) -> Genesis:
+    """The genesis of an offer, checked as far as that imports no plug-in."""
+    GENESIS.refuse_newer(values.get("version"), "the offer")
+    recipe = values.get("recipe")
+    rule = recipe.get("rule") if isinstance(recipe, dict) else None
+    if isinstance(rule, str) and plugin_in(rule):
+        return check(Genesis, values, "the offer")
+    return Genesis.checked(values, "the offer")

@@ -1,9 +1,11 @@
 """What the founder and the sites write to their homes. Each step can be repeated after a crash."""
 
+import fcntl
 import json
+import os
 import re
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -19,14 +21,19 @@ from p2pnode.config.settings import Settings, check
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.files import make_folder, replace_file, write_all
 from p2pnode.formats import Format
+from p2pnode.node.membership.decisions import enter
+from p2pnode.node.membership.founding.draw import Ticket
 from p2pnode.node.membership.founding.invitation import Invitation
 from p2pnode.node.membership.founding.roll import Memory
 from p2pnode.node.membership.network_creation import toml_entries
+from p2pnode.protocols.change import Decision
 from p2pnode.storage.run_changes import replace_genesis
+from p2pnode.storage.runs import Runs
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.user_files import SETTINGS_BYTES_MAX, read_text
 
-FOUNDING = Format("founding")
+FOUNDING = Format("founding", 2)
+"""Version 2 has draws, proposals of other members, and applications. A record without them states version 1."""
 
 
 class Receipt(Settings):
@@ -35,6 +42,22 @@ class Receipt(Settings):
     invitation: str
     terms: str
     network: str
+
+
+class Application(Settings):
+    """Of a site that has accepted an invitation into a running network, and waits for the members' approval.
+
+    Args:
+        invitation, terms: their digests.
+        trusted, running: as for `joining.admission`.
+        settings: the changes to `node.toml`.
+    """
+
+    invitation: str
+    terms: str
+    trusted: dict[str, Any]
+    running: dict[str, Any]
+    settings: dict[str, Any]
 
 
 class Applicant:
@@ -54,6 +77,7 @@ class Applicant:
         self.home, self.name = home, name
         self.offer = Home(home.founding / "offer")
         self._roll, self._receipt = home.founding / "roll.json", home.founding / "receipt.json"
+        self._ticket, self._application = home.founding / "draw.json", home.founding / "application.json"
         home.require_active()
         if home.key.exists():
             self.stored: dict[str, Any] = NodeConfig.load(home.config).model_dump(exclude_unset=True)
@@ -86,9 +110,9 @@ class Applicant:
             home.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         with home.lock():
             try:
-                make_folder(home.founding)
-                make_folder(self.offer.path)
-                yield
+                with self.negotiating():
+                    make_folder(self.offer.path)
+                    yield
             finally:
                 if unused := not (home.key.exists() or home.config.exists()):
                     shutil.rmtree(home.founding, ignore_errors=True)
@@ -97,9 +121,34 @@ class Applicant:
                         home.pid.unlink()
                         home.path.rmdir()
 
+    @contextmanager
+    def negotiating(self) -> Iterator[None]:
+        """Lock the folder of invitations, which a running node does not use.
+
+        Raises:
+            ConfigError: if another command holds it.
+        """
+        folder = self.home.founding
+        with disk_errors(folder):
+            folder.mkdir(exist_ok=True)
+            fd = os.open(folder, os.O_RDONLY)
+        try:
+            try:
+                fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError as error:
+                raise ConfigError(
+                    f"home {self.home.path}: another command invites or joins from it. Remedy: let that one end, or "
+                    "stop it"
+                ) from error
+            make_folder(folder)
+            yield
+        finally:
+            os.close(fd)
+
     def stage(self, draft: Genesis) -> None:
         """Put a draft into `offer`, without initial weights."""
         with disk_errors(self.offer.start):
+            self._application.unlink(missing_ok=True)  # it needs the earlier offer
             self.offer.start.unlink(missing_ok=True)
         _write(self.offer.genesis, draft.text)
 
@@ -121,7 +170,57 @@ class Applicant:
         home = self.home
         if not self.has(genesis):
             replace_genesis(home, genesis, self.offer.start if self.offer.start.exists() else None)
-            _write(home.member_card, next(one for one in genesis.members if one.name == self.name).card_text)
+        self._keep_card(Genesis.load(home.genesis))
+        self.configure(settings)
+
+    def _keep_card(self, genesis: Genesis) -> None:
+        if (card := next((one for one in genesis.members if one.name == self.name), None)) is not None:
+            _write(self.home.member_card, card.card_text)
+
+    def trusted(self, running: Genesis) -> Genesis:
+        """The genesis from which this home follows a running network: its own, if it has been in that run.
+
+        Any inviter can claim to continue one of the home's runs. Only decisions of that run's members prove it.
+
+        Raises:
+            ConfigError: if the home has lost that genesis.
+        """
+        if (run := Runs(self.home).of(running)) is None:
+            return running
+        if run.genesis is None or run.entry.deleted:
+            raise ConfigError(
+                f"{self.home.path} has been in this run, and its files are gone. Remedy: name a new home by "
+                "--home FOLDER"
+            )
+        places = {member.certificate: member for member in running.members}
+        members = tuple(places.get(member.certificate, member) for member in run.genesis.members)
+        return run.genesis.model_copy(update={"members": members})
+
+    def apply(self, invitation: Invitation, terms: str, running: Genesis, settings: Mapping[str, Any]) -> Application:
+        """Keep all that the home needs to wait for its admission. The offer stays staged."""
+        application = Application(
+            invitation=_digest(invitation),
+            terms=terms,
+            trusted=self.trusted(running).model_dump(mode="json"),
+            running=running.model_dump(mode="json"),
+            settings=dict(settings),
+        )
+        _write_record(self._application, application)
+        return application
+
+    def application(self, invitation: Invitation) -> Application | None:
+        """None unless this home waits for its admission by that invitation."""
+        if not self._application.exists():
+            return None
+        application = check(Application, self._read(self._application), self._application)
+        return application if application.invitation == _digest(invitation) else None
+
+    def follow(self, trusted: Genesis, decisions: Sequence[Decision], settings: Mapping[str, Any]) -> None:
+        """As `install`, for the network to which these decisions lead. The home keeps them."""
+        replace_genesis(self.home, trusted, self.offer.start if self.offer.start.exists() else None)
+        for decision in decisions:
+            trusted = enter(self.home, trusted, decision)
+        self._keep_card(trusted)
         self.configure(settings)
 
     def configure(self, settings: Mapping[str, Any]) -> None:
@@ -135,12 +234,27 @@ class Applicant:
         except ConfigError:
             return False
 
-    def memory(self) -> Memory:
-        """Of this home as a founder."""
-        return check(Memory, self._read(self._roll), self._roll) if self._roll.exists() else Memory()
+    def memory(self, invited: str | None = None) -> Memory:
+        """Of this home as a founder; or as the member that has invited this site into its running network."""
+        path = self._roll_of(invited)
+        return check(Memory, self._read(path), path) if path.exists() else Memory()
 
-    def remember(self, memory: Memory) -> None:
-        _write_record(self._roll, memory)
+    def remember(self, memory: Memory, invited: str | None = None) -> None:
+        is_plain = not (memory.ticket or memory.regrouping or any(seat.pledge for seat in memory.seats))
+        _write_record(self._roll_of(invited), memory, 1 if is_plain else FOUNDING.version)
+
+    def _roll_of(self, invited: str | None) -> Path:
+        return self._roll if invited is None else self._roll.with_stem(f"roll-{invited}")
+
+    def ticket(self, terms: str) -> Ticket:
+        """This site's part in the draw of circles, for the terms of this digest. A new one is kept from now on."""
+        kept = check(Ticket, self._read(self._ticket), self._ticket) if self._ticket.exists() else None
+        if kept is None or kept.terms != terms:
+            self.keep_ticket(kept := Ticket.new(terms))
+        return kept
+
+    def keep_ticket(self, ticket: Ticket) -> None:
+        _write_record(self._ticket, ticket)
 
     def receipt(self, invitation: Invitation) -> Receipt | None:
         """None unless this home has joined by that invitation."""
@@ -150,10 +264,11 @@ class Applicant:
     def conclude(self, invitation: Invitation | None, terms: str, genesis: Genesis) -> None:
         """As a guest that has installed the genesis: keep a receipt, and drop the offer and any own open proposal."""
         if invitation is not None:
-            receipt = Receipt(invitation=_digest(invitation), terms=terms, network=genesis.network.hex())
-            _write_record(self._receipt, receipt)
+            receipt = Receipt(invitation=_digest(invitation), terms=terms, network=genesis.first_network.hex())
+            _write_record(self._receipt, receipt, 1)
         with disk_errors(self.home.founding):
-            self._roll.unlink(missing_ok=True)
+            for record in (self._roll, self._ticket, self._application):
+                record.unlink(missing_ok=True)
             shutil.rmtree(self.offer.path)
 
     @staticmethod
@@ -172,8 +287,8 @@ def _edited(text: str, settings: Mapping[str, Any]) -> str:
     return kept + toml_entries(settings)
 
 
-def _write_record(path: Path, record: Settings) -> None:
-    _write(path, json.dumps({"version": FOUNDING.version, **record.model_dump(mode="json")}, indent=2) + "\n")
+def _write_record(path: Path, record: Settings, version: int = FOUNDING.version) -> None:
+    _write(path, json.dumps({"version": version, **record.model_dump(mode="json")}, indent=2) + "\n")
 
 
 def _write(path: Path, text: str) -> None:

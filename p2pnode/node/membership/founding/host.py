@@ -124,7 +124,8 @@ class Host:
 
         def welcome(caller: bytes) -> bool:
             """Guests call by a key of their own. A member's key is that of a node, which looks for this one's."""
-            cards = (seat.card for seat in self._roll.memory.seats)
+            memory = self._roll.memory
+            cards = (*(seat.card for seat in memory.seats), *memory.before, *self._roll.terms.draft.members)
             return all(card is None or card.public_key != caller.hex() for card in cards)
 
         self._spawn(listen_at(url, self._key, lambda sock, _: self._take(sock), ROOM, welcome, report))
@@ -173,7 +174,7 @@ class Host:
         if self._roll.memory is not before:
             self._changed.set()
             self._changed = asyncio.Event()
-        elif reply.waiting and request.kind in ("accept", "confirm"):
+        elif reply.waiting and request.kind in ("accept", "reveal", "confirm"):
             await self._next_change(HOLD_S)
             reply = self._roll.progress(request.kind)
         writer.write(encode(reply))

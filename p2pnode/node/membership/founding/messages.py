@@ -2,6 +2,8 @@
 
 They travel inside TLS to the founder's key. They hold no code and no paths. A refusal is a word from a fixed list, so
 the founder cannot put instructions on a site's screen.
+
+A message states version 2 only if it needs that, so that sites with version 1 take part wherever they can.
 """
 
 import asyncio
@@ -12,6 +14,7 @@ from pydantic import Field
 
 from p2pnode.config.genesis import Digest, Member, Name
 from p2pnode.config.keys import NodeKey, SignatureVerifier
+from p2pnode.config.relay_url import RELAYS_MAX, RelayText
 from p2pnode.config.settings import Settings, check
 from p2pnode.errors import ConfigError, Malformed
 from p2pnode.node.membership.founding.invitation import SECRET_BYTES
@@ -20,7 +23,9 @@ from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.protocols.header import PeerId
 from p2pnode.user_files import RECORD_FILE_BYTES_MAX
 
-VERSION = 1
+VERSION = 2
+
+_OF_VERSION_2 = ("pledge", "share", "lot", "shares", "renewed", "relays", "running")
 
 REQUEST_BYTES_MAX = 2**15
 REPLY_BYTES_MAX = RECORD_FILE_BYTES_MAX
@@ -33,8 +38,10 @@ ROOM = b"founding"
 
 _LENGTH_BYTES = 4
 
-Kind = Literal["offer", "start", "accept", "confirm"]
-Refusal = Literal["unknown", "used", "expired", "changed", "card", "version"]
+Kind = Literal["offer", "start", "accept", "reveal", "confirm"]
+Refusal = Literal["unknown", "used", "expired", "changed", "card", "version", "left-out", "redrawn"]
+
+_Names = Annotated[tuple[Name, ...], Field(max_length=MEMBERS_MAX, strict=False, fail_fast=True)]
 
 
 class Request(Settings):
@@ -45,15 +52,20 @@ class Request(Settings):
         key, proof: the site's public key, and its signature on `statement`.
         terms: the digest of the offer that the site means, in all but the request for it.
         card: with which it accepts.
+        pledge: with which it accepts a network with circles; see `draw`.
+        share, lot: what it reveals, and for which lot.
     """
 
-    version: int = VERSION
+    version: int = 1
     kind: Kind
     secret: Annotated[str, Field(pattern=r"^[0-9a-f]{32}$", repr=False)]
     key: Digest
     proof: Annotated[str, Field(pattern=r"^[0-9a-f]{128}$")]
     terms: Digest | None = None
     card: Member | None = None
+    pledge: Digest | None = None
+    share: Digest | None = None
+    lot: Digest | None = None
 
     @classmethod
     def signed(
@@ -75,14 +87,22 @@ class Reply(Settings):
         genesis: the draft of an offer; after an acceptance the final one, once all have accepted.
         start_bytes, start_digest: of the offer's initial weights.
         waiting: the sites that have not accepted; after a confirmation, those that have not confirmed.
+        renewed, relays, running: of an offer; see `Terms`.
+        lot: once all have accepted a network with circles; see `draw`.
+        shares: from which the final genesis has its deal.
     """
 
-    version: int = VERSION
+    version: int = 1
     refusal: Refusal | None = None
     genesis: dict[str, Any] | None = None
     start_bytes: Annotated[int, Field(ge=0, le=START_BYTES_MAX)] = 0
     start_digest: Digest | None = None
-    waiting: Annotated[tuple[Name, ...], Field(max_length=MEMBERS_MAX, strict=False, fail_fast=True)] = ()
+    waiting: _Names = ()
+    renewed: _Names = ()
+    relays: Annotated[tuple[RelayText, ...], Field(max_length=RELAYS_MAX, strict=False, fail_fast=True)] = ()
+    running: dict[str, Any] | None = None
+    lot: Digest | None = None
+    shares: Annotated[tuple[Digest, ...], Field(max_length=MEMBERS_MAX, strict=False, fail_fast=True)] = ()
 
 
 Message = TypeVar("Message", Request, Reply)
@@ -93,7 +113,10 @@ class OtherVersion(Malformed):
 
 
 def encode(message: Request | Reply) -> bytes:
-    data = message.model_dump_json().encode()
+    unused = {key for key in _OF_VERSION_2 if not getattr(message, key, None)}
+    if len(unused) < len(_OF_VERSION_2):
+        message = message.model_copy(update={"version": VERSION})
+    data = message.model_dump_json(exclude=unused).encode()
     return len(data).to_bytes(_LENGTH_BYTES) + data
 
 
@@ -107,7 +130,7 @@ def decode(kind: type[Message], data: bytes) -> Message:
         values = json.loads(data)
         if not isinstance(values, dict):
             raise Malformed("a message is a JSON object")
-        if values.get("version") != VERSION:
+        if values.get("version") not in range(1, VERSION + 1):
             raise OtherVersion("a message of another release")
         return check(kind, values, "a message")
     except (ValueError, RecursionError, ConfigError) as error:

@@ -10,6 +10,7 @@ from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.home import Home
 from p2pnode.config.keys import NodeKey
 from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.relay_url import RelayUrl
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.network.mesh import own_relay
 from p2pnode.network.routes import Routes
@@ -32,8 +33,15 @@ async def find_proposal(
     members: Sequence[Member],
     patience_s: float,
     warn: Callable[[str], None],
+    relays: Sequence[RelayUrl] = (),
+    *,
+    large_start: bool = False,
 ) -> tuple[Member, Guest, Terms]:
     """The one of these members that has a proposal.
+
+    Args:
+        relays: where to look, besides the places on the members' cards.
+        large_start: as for `Guest`.
 
     Raises:
         ConfigError: if several have one, or the only one is invalid.
@@ -42,7 +50,10 @@ async def find_proposal(
     names = [member.name for member in genesis.members]
     routes = Routes(PeerId(names.index(config.name)), genesis, config, key)
     ways = (routes.to(PeerId(names.index(member.name))) for member in members)
-    guests = [Guest(key, MEMBERS_SECRET, route.key, route.address, route.relays, warn) for route in ways]
+    guests = [
+        Guest(key, MEMBERS_SECRET, way.key, way.address, (*relays, *way.relays), warn, large_start=large_start)
+        for way in ways
+    ]
     deadline, warned = time.monotonic() + patience_s, False
     while True:
         outcomes = list(zip(members, guests, await _ask_all(guests), strict=True))
@@ -61,8 +72,8 @@ async def find_proposal(
                 if isinstance(one, NoAnswer) and one.remedy is not None
             ]
             raise P2PNodeError(
-                "no member proposes an experiment. Remedy: let one run `p2pnode next propose`, and repeat this command"
-                + "".join(obstacles)
+                "no member proposes an experiment. Remedy: let one run `p2pnode next propose`, and repeat this "
+                "command. If it proposes with --relay URL, add that here" + "".join(obstacles)
             )
         if not warned:
             warned = True

@@ -2,7 +2,7 @@
 
 import base64
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -10,10 +10,15 @@ from typing import Any
 import blake3
 
 from p2pnode.config.genesis import Genesis, Member
+from p2pnode.config.settings.table import SCHEDULE
 from p2pnode.errors import ConfigError
+from p2pnode.node.membership.founding.draw import Ticket
 
 START_BYTES_MAX = 2**33
 """The initial weights that travel to a site: 8 GiB. They go from disk to disk."""
+
+_SPARE_BYTES, _BYTES_PER_PARAMETER = 2**30, 2**10
+"""Initial weights also hold frozen and personal parts, whose size no genesis states. Usual ones fit in these."""
 
 SHORT_DIGITS = 32
 """Of the terms' digest, for people to pass on: 128 bits."""
@@ -28,24 +33,51 @@ class Terms:
     Args:
         draft: the genesis, in which sites that have not joined have placeholder keys.
         start_bytes, start_digest: of the file of initial weights; 0 and None without one.
+        renewed: in a proposal, the present members that get a new key.
+        relays: in a proposal, the new relays of all members.
+        running: the present network, if the draft continues it. Its members must still approve.
     """
 
     draft: Genesis
     start_bytes: int = 0
     start_digest: str | None = None
+    renewed: tuple[str, ...] = ()
+    relays: tuple[str, ...] = ()
+    running: Genesis | None = None
 
     @property
     def digest(self) -> str:
         """Names these terms when a site accepts them."""
-        agreed = json.dumps([_without_cards(self.draft), self.start_digest], sort_keys=True)
+        regrouped = [self.renewed, self.relays] if self.renewed or self.relays else []
+        agreed = json.dumps([_without_cards(self.draft), self.start_digest, *regrouped], sort_keys=True)
         return blake3.blake3(agreed.encode(), derive_key_context="p2pnode 2026 terms of a network").hexdigest()
 
     @property
     def short_digest(self) -> str:
         return self.digest[:SHORT_DIGITS]
 
-    def require_kept(self, genesis: Genesis, *known: Member) -> None:
-        """Check that the final genesis has these terms and these cards.
+    @property
+    def has_large_start(self) -> bool:
+        """Whether the initial weights are far more than the trained parameters explain."""
+        model = self.draft.training.model
+        return model is not None and self.start_bytes > _SPARE_BYTES + _BYTES_PER_PARAMETER * model.parameters
+
+    @property
+    def is_coherent(self) -> bool:
+        """Whether the draft is a new network, or one into which the members can change the running one."""
+        draft, running = self.draft, self.running
+        if running is None or draft.previous is None:
+            return running is None and draft.previous is None and draft.version > 1
+        follows = (draft.previous.network, draft.first_network) == (running.network.hex(), running.first_network)
+        return follows and draft.deal is None and _unchangeable(draft) == _unchangeable(running)
+
+    def require_kept(
+        self, genesis: Genesis, *known: Member, ticket: Ticket | None = None, shares: Sequence[str] = ()
+    ) -> None:
+        """Check that the final genesis has these terms and these cards, and that nobody chose its circles.
+
+        Args:
+            ticket, shares: this site's part in the draw of the deal, and all members' shares.
 
         Raises:
             ConfigError: if it differs.
@@ -56,6 +88,11 @@ class Terms:
             raise ConfigError(
                 f"the genesis differs from what this site agreed to: {'; '.join(changed)[:500]}. It was not stored. "
                 "Remedy: repeat the command with the options of its first run; else ask the founder why"
+            )
+        if genesis.deal is not None and not (ticket is not None and ticket.proves(genesis, shares)):
+            raise ConfigError(
+                "the circles of the genesis were not drawn by all sites, so the founder may have chosen this site's "
+                "neighbours. It was not stored. Remedy: ask the founder why"
             )
 
 
@@ -81,6 +118,13 @@ def file_digest(path: Path) -> str:
 def _without_cards(genesis: Genesis) -> dict[str, Any]:
     values = genesis.model_dump(mode="json", exclude={"deal"})
     return values | {"members": [member.name for member in genesis.members]}
+
+
+def _unchangeable(genesis: Genesis) -> dict[str, Any]:
+    values = genesis.model_dump(mode="json", exclude={"members", "f", "previous"})
+    recipe = genesis.recipe.model_copy(update={"collusion": genesis.outline.collusion or None})
+    training = {key: value for key, value in values["training"].items() if key not in SCHEDULE}
+    return values | {"recipe": recipe.model_dump(), "training": training}
 
 
 def _flat(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:

@@ -55,7 +55,7 @@ def tables(trained, tmp_path):
 def propose(call, monkeypatch):
     """The terms that a home would offer."""
 
-    def stop(_, terms, *__):
+    def stop(_, terms, *__, **___):
         raise Proposed(terms)
 
     def run(home, *options):

@@ -33,8 +33,8 @@ def init(call, tmp_path, monkeypatch):
 
 @pytest.fixture
 def propose(call, monkeypatch):
-    def stop(_, draft, *__):
-        raise Drafted(draft)
+    def stop(_, terms, *__):
+        raise Drafted(terms.draft)
 
     def run(*options):
         with pytest.raises(Drafted) as ended:

@@ -119,7 +119,8 @@ def test_founder_cannot_choose_the_home_of_another_network(start, port, tmp_path
 def test_founder_stops_when_an_invitation_expires(start, port):
     founder = start("invite", "a", "--site=b", port, "--task=regression", "--expires=0", "--json").ends(1)
     assert "the invitation of b has expired" in founder.err
-    assert "has expired" in start("join", json.loads(founder.out)["invitations"]["b"], "--patience=0").ends(2).err
+    invitation = json.loads(founder.out.splitlines()[0])["invitations"]["b"]
+    assert "has expired" in start("join", invitation, "--patience=0").ends(2).err
 
 
 def test_own_task_gets_the_founders_weights_and_the_next_experiment_keeps_unnamed_options(start, port, tmp_path):

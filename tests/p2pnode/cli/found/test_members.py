@@ -107,6 +107,9 @@ def test_finished_run_changes_only_with_more_steps(call, rejected, network):
         assert wanted(home) == []
         assert call("members", "propose", home.path, "--lr", "0.3", "--steps", "+10")[0] == 0
         assert len(wanted(home)) == 1
+        assert "next propose HOME --remove a" in rejected("members", "leave", home.path, "--f", 0)
+        assert call("members", "leave", home.path, "--f", 0, "--steps", "+10")[0] == 0
+        assert {(one.remove, one.steps) for one in wanted(home)} == {((), 310), (("a",), 310)}
     finally:
         home.result.unlink()
 

@@ -1,0 +1,170 @@
+"""What the commands `members` know of a home's network, and how they let its node approve a change."""
+
+import re
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Any, Self
+
+import typer
+
+from p2pnode.cli.console import print_result, print_status
+from p2pnode.cli.tables import ID_DIGITS
+from p2pnode.config.changes import (
+    ChangeDocument,
+    describe,
+    extends,
+    handover_risk,
+    next_genesis,
+    require_new_addresses,
+    without_known_tokens,
+)
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home, load_genesis
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.settings import check
+from p2pnode.errors import ConfigError
+from p2pnode.node.admission import admit
+from p2pnode.storage import proposals as files
+from p2pnode.storage.checkpoint import load_checkpoint
+from p2pnode.storage.runs import Runs
+
+KEY_DIGITS = 16
+"""Of a new member's public key, for people to compare."""
+
+NewF = Annotated[
+    int | None, typer.Option("--f", min=0, help="Nodes that may be Byzantine or offline; default: as now.")
+]
+Steps = Annotated[str | None, typer.Option(help="Steps of the whole run; or +N for N more.")]
+
+
+@dataclass(frozen=True)
+class NetworkView:
+    """A home's network, as its node last knew it.
+
+    Args:
+        run: the home with the files of this network's run; None if it has not begun.
+        state: what the node wrote; None if it never did.
+        wanted: the changes that the owner approves, by hash.
+    """
+
+    home: Home
+    config: NodeConfig
+    genesis: Genesis
+    run: Home | None
+    state: files.Proposals | None
+    wanted: dict[bytes, ChangeDocument]
+
+    @classmethod
+    def open(cls, folder: Path) -> Self:
+        home = Home(folder)
+        config = NodeConfig.load(home.config)
+        genesis = load_genesis(home, config)
+        wanted = files.approved(home, lambda path, why: print_status("[yellow]note[/]", f"left out: {why}"))
+        run = Runs(home).of(genesis)
+        kept = None if run is None else run.files
+        return cls(home, config, genesis, kept, None if kept is None else files.load_proposals(kept), wanted)
+
+    @property
+    def name(self) -> str:
+        return self.config.name
+
+    @property
+    def proposals(self) -> dict[str, files.Proposal]:
+        """The open proposals by hash, also those that the node has not taken up yet."""
+        unseen = [files.Proposal(change=change) for change in self.wanted.values()]
+        known = () if self.state is None else self.state.proposals
+        found = {one.change.digest.hex(): one for one in (*unseen, *known)}
+        network = self.genesis.network.hex()
+        return {digest: one for digest, one in sorted(found.items()) if one.change.network == network}
+
+    @property
+    def has_finished(self) -> bool:
+        if self.run is None or not self.run.result.exists():
+            return False
+        last = load_checkpoint(self.run.checkpoint, self.genesis.first_network)
+        return last is not None and last.step >= self.genesis.training.steps
+
+    def missing_approvals(self, approved: Iterable[str]) -> int:
+        """The number of members that must approve a change, besides these."""
+        return max(0, self.genesis.committee.echo_quorum - len(set(approved)))
+
+    def total_steps(self, steps: str | None) -> int | None:
+        """The steps of the whole run. A proposal names them, so that it means the same whenever it is decided."""
+        if steps is None:
+            return None
+        if not re.fullmatch(r"\+?[0-9]{1,10}", steps):
+            raise ConfigError(f"--steps {steps}: not a number of steps. Remedy: write 2000, or +1000 for 1000 more")
+        total = int(steps) + (self.genesis.training.steps if steps.startswith("+") else 0)
+        taken = max(self.genesis.first_step, 0 if self.state is None else self.state.step)
+        if total <= taken:
+            raise ConfigError(f"--steps {steps}: the network has taken {taken}. Remedy: choose more, or +N for N more")
+        return total
+
+    def change(self, values: Mapping[str, Any]) -> ChangeDocument:
+        """A new proposal for this network. Raises `ConfigError` if a value or an address is wrong."""
+        change = check(ChangeDocument, {"network": self.genesis.network.hex(), **values}, "the change")
+        require_new_addresses(self.genesis, change)
+        return without_known_tokens(self.genesis, change)
+
+    def following(self, change: ChangeDocument, if_finished: str) -> Genesis:
+        """The network after a change.
+
+        Args:
+            if_finished: the remedy for a finished run that gets no more steps.
+
+        Raises:
+            ConfigError: for such a run, if the change is not possible, or the home may not enter the next network.
+        """
+        if not extends(self.genesis, change) and self.has_finished:
+            raise ConfigError(
+                f"home {self.home.path}: the run has finished, so this would have no effect. Remedy: {if_finished}"
+            )
+        try:
+            following = next_genesis(self.genesis, change, self.genesis.first_step)
+        except ConfigError as error:
+            if not str(error).startswith("--secure-aggregation"):
+                raise
+            raise ConfigError(f"{str(error).partition('. Remedy: ')[0]}. Remedy: {self._with_masks(change)}") from error
+        if self.name not in change.remove:
+            admit(self.home, self.config, following)
+        return following
+
+    def approve(self, change: ChangeDocument, if_finished: str) -> None:
+        """Let the node approve a change. Raises as `following`; nothing is written then."""
+        if risk := handover_risk(self.genesis, self.following(change, if_finished)):
+            print_status("[yellow]note[/]", risk)
+        files.approve(self.home, change)
+
+    def print_approved(self, what: str, change: ChangeDocument, *, as_json: bool) -> None:
+        if self.home.lock_owner_pid() is None:
+            print_status(
+                "[yellow]note[/]", "the node is stopped. It sends the approval, and counts its peers', once it runs"
+            )
+        keys = {member.public_key for member in self.genesis.members}
+        for card in (*change.add, *change.replace):
+            if card.public_key not in keys:
+                print_status(
+                    "[bold]key[/]", f"{card.public_key[:KEY_DIGITS]} of {card.name}; compare it with that site"
+                )
+        digest, told = change.digest.hex(), describe(self.genesis, change)
+        known = self.proposals.get(digest)
+        missing = self.missing_approvals([self.name, *(known.approved if known else ())])
+        text = f"{what}  {digest[:ID_DIGITS]}: {'; '.join(told)}\n{still_missing(missing)}"
+        print_result({"proposal": digest, "changes": told}, lambda _: text, as_json=as_json)
+
+    def _with_masks(self, change: ChangeDocument) -> str:
+        """The remedy if too few members remain for the masks, which no change can drop."""
+        later = "change the members between two runs, by `p2pnode next propose`"
+        for f in reversed(range(self.genesis.f if change.f is None else change.f)):
+            with suppress(ConfigError):
+                next_genesis(self.genesis, change.model_copy(update={"f": f}), self.genesis.first_step)
+                return f"give --f {f}; or {later}"
+        return later
+
+
+def still_missing(approvals: int) -> str:
+    return (
+        f"{approvals} more must approve" if approvals else "enough members approve; it takes effect within some steps"
+    )

@@ -1,0 +1,103 @@
+"""Nine sites and their founder draw the circles; the founder may cheat."""
+
+import asyncio
+
+import pytest
+
+from p2pnode.config.home import Home
+from p2pnode.config.keys import NodeKey
+from p2pnode.errors import ConfigError
+from p2pnode.node.membership.founding.draw import deal_of
+from p2pnode.node.membership.founding.guest import Guest, Refused
+from p2pnode.node.membership.founding.homes import Applicant
+from p2pnode.node.membership.founding.messages import MEMBERS_SECRET, Reply, Request, decode, encode
+from p2pnode.node.membership.founding.roll import Memory, Roll
+from p2pnode.node.membership.founding.terms import Terms
+from p2pnode.node.membership.network_creation import genesis_of
+from tests.p2pnode.node.membership.founding.test_roll import TERMS, founder
+
+KEYS = {name: NodeKey.of_seed(name.encode() * 32) for name in "abcdefghij"}
+FOUNDER = KEYS["a"].public_key
+
+
+def card(name, key):
+    return {
+        "name": name,
+        "public_key": key.public_key.hex(),
+        "certificate": key.certificate(name),
+        "address": f"{name}:1",
+    }
+
+
+VALUES = {"f": 0, "recipe": {"name": "circles", "circle": 8}, "training": TERMS.draft.training.model_dump()}
+CIRCLES = Terms(genesis_of(VALUES, [card(*one) for one in KEYS.items()]))
+
+
+def roll_of(memory=None):
+    memory = (memory or Memory()).proposing(CIRCLES, CIRCLES.draft.members[1:])
+    return Roll(CIRCLES, FOUNDER, memory, lambda _: None, lambda *_: None)
+
+
+def acceptance(name, kind="accept"):
+    return Request.signed(kind, KEYS[name], FOUNDER, MEMBERS_SECRET, CIRCLES.digest)
+
+
+def drawn(folder, roll, forge=lambda reply: reply):
+    """The networks that the sites accept."""
+
+    def accept(name):
+        async def ask(kind, *_, **of_draw):
+            reply = roll.answer(acceptance(name, kind).model_copy(update=of_draw), 0)
+            if reply.refusal is not None:
+                raise Refused(reply.refusal)
+            return reply if reply.genesis is None else forge(reply)
+
+        guest, home = Guest(KEYS[name], MEMBERS_SECRET, FOUNDER, "127.0.0.1:1", ()), Home(folder / name)
+        guest._ask = ask
+        home.founding.mkdir(parents=True, exist_ok=True)
+        return guest.accept(CIRCLES, None, lambda _: None, Applicant(home, name, pytest.fail))
+
+    async def all_sites():
+        return await asyncio.gather(*map(accept, list(KEYS)[1:]))
+
+    return {genesis.network for genesis in asyncio.run(all_sites())}
+
+
+def test_sites_draw_one_deal_and_get_it_again_after_a_restart(tmp_path):
+    roll = roll_of()
+    assert drawn(tmp_path, roll) == {roll.final.network}
+    assert roll.final.deal != CIRCLES.draft.deal
+    assert drawn(tmp_path, roll_of(roll.memory)) == {roll.final.network}
+
+
+def test_sites_report_a_founder_that_draws_again(tmp_path):
+    drawn(tmp_path, roll_of())
+    with pytest.raises(ConfigError, match="began anew"):
+        drawn(tmp_path, roll_of())
+
+
+def another_deal(reply):
+    return reply.model_copy(update={"genesis": reply.genesis | {"deal": "1" * 64}})
+
+
+def another_own_share(reply):
+    shares = ("1" * 64, *reply.shares[1:])
+    return reply.model_copy(update={"genesis": reply.genesis | {"deal": deal_of(shares)}, "shares": shares})
+
+
+def another_own_key(reply):
+    members = [card("a", NodeKey.generate()), *reply.genesis["members"][1:]]
+    return reply.model_copy(update={"genesis": reply.genesis | {"members": members}})
+
+
+@pytest.mark.parametrize("forge", [another_deal, another_own_share, another_own_key])
+def test_founder_can_change_nothing_once_it_knows_the_shares(tmp_path, forge):
+    with pytest.raises(ConfigError, match="not drawn by all sites"):
+        drawn(tmp_path, roll_of(), forge)
+
+
+def test_only_a_network_with_circles_needs_the_second_version():
+    offer = encode(founder().ask("offer", "b"))
+    assert decode(Reply, offer[4:]).version == 1
+    assert b"shares" not in offer
+    assert roll_of().answer(acceptance("b"), 0).refusal == "version"

@@ -1,0 +1,68 @@
+"""What a member checks of a proposer that changes the members."""
+
+from dataclasses import replace
+
+import pytest
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.errors import ConfigError
+from p2pnode.node.membership.founding.regrouping import Regrouping, with_known_cards
+from p2pnode.node.membership.founding.terms import Terms
+from tests.p2pnode.node.membership.founding.test_roll import CARDS, card, founder, terms_of
+
+PRESENT = (*CARDS.values(), card("x"), card("y"))
+RELAY = f"ws://127.0.0.1:1/{'a' * 32}"
+
+
+def as_b_sees(terms):
+    return with_known_cards(PRESENT, terms, terms.draft, needed=("b", "a")).members
+
+
+def test_new_key_of_a_member_must_be_named_in_the_terms():
+    terms = terms_of((*PRESENT[:4], card("y", "z")))
+    with pytest.raises(ConfigError, match="another key for y"):
+        as_b_sees(terms)
+    named = replace(terms, renewed=("y",))
+    assert as_b_sees(named) == terms.draft.members
+    assert named.digest != terms.digest
+
+
+@pytest.mark.parametrize(
+    ("members", "renewed", "cause"),
+    [
+        (PRESENT[:2], (), "only 2 of the 5"),
+        (PRESENT, ("c", "x", "y"), "only 2 of the 5"),
+        (PRESENT, ("b",), "key of b"),
+    ],
+)
+def test_proposer_can_lead_no_minority_away_and_cannot_take_this_sites_place(members, renewed, cause):
+    with pytest.raises(ConfigError, match=cause):
+        as_b_sees(replace(terms_of(members), renewed=renewed))
+
+
+def test_member_that_has_stored_the_genesis_can_repeat_its_approval():
+    one = founder()
+    one.ask("accept", "b"), one.ask("accept", "c")
+    again = Terms(Genesis.checked(one.ask("offer", "b").genesis, "the offer"))
+    assert again.digest == one.roll.terms.digest
+    assert with_known_cards(one.roll.final.members, again, again.draft, needed=("b", "a")) == one.roll.final
+
+
+def test_only_relays_that_the_terms_name_redirect_a_member():
+    terms = terms_of((*PRESENT[:4], PRESENT[4].model_copy(update={"address": "elsewhere:1"})))
+    assert as_b_sees(terms) == PRESENT
+    assert {member.relays for member in as_b_sees(replace(terms, relays=(RELAY,)))} == {(RELAY,)}
+
+
+@pytest.mark.parametrize(
+    ("asked", "cause"),
+    [
+        ({"remove": ("q",)}, "no such member"),
+        ({"remove": ("a",)}, "your own site"),
+        ({"add": ("a",)}, "your own site"),
+        ({"add": ("b",), "remove": ("b",)}, "--add names it, too"),
+    ],
+)
+def test_impossible_proposal_is_refused(asked, cause):
+    with pytest.raises(ConfigError, match=cause):
+        Regrouping(**asked).members(PRESENT, "a", ())
