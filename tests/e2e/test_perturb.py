@@ -18,6 +18,9 @@ NAMES = tuple(f"node{i}" for i in range(5))
 CHECKPOINT = 50
 """The step of the first checkpoint."""
 
+STEPS = 500
+"""Four nodes go on while the fifth is down. They must not finish before the last fault, nor take most steps alone."""
+
 RECOVER_S = 60.0
 """For a machine that does other work, too."""
 
@@ -43,8 +46,7 @@ def test_nodes_recover_from_every_fault_in_the_file(tmp_path, warm):
     file, out = tmp_path / "p.toml", tmp_path / "net"
     file.write_text(planned.toml())
     words = ["--out", out, "--perturb", file, "--engine", "netns" if links else "processes", "--json"]
-    words += ["--nodes", "5", "--byzantine", "0", "--f", "1", "--attack", "equivocate", "--steps", "120"]
-    words += ["--patience", "0.3"]  # else four nodes may finish within seconds, while the fifth still recovers
+    words += ["--nodes", "5", "--byzantine", "0", "--f", "1", "--attack", "equivocate", "--steps", str(STEPS)]
     done = subprocess.run(
         [sys.executable, "-m", "p2pnode", "testnet", *map(str, words)], capture_output=True, text=True, check=False
     )

@@ -73,12 +73,14 @@ def wait_until(condition, event):
 
 
 def test_containers_learn_recover_and_prove_the_attack(engine, tmp_path):
-    faults = [Perturbation(kind=kind, nodes=("node0",), at_step=3, for_s=0.5) for kind in ("kill", "restart", "pause")]
+    """Each fault leaves no quorum, so the network cannot finish while containers start, however long they take."""
+    hit = ("node0", "node1")
+    faults = [Perturbation(kind=kind, nodes=hit, at_step=3, for_s=0.5) for kind in ("kill", "restart", "pause")]
     (tmp_path / "p.toml").write_text(Perturbations(recover_s=PATIENCE_S, perturbation=tuple(faults)).toml())
     with running_testnet(
-        tmp_path / "net", "--nodes", "5", "--steps", "60", "--perturb", str(tmp_path / "p.toml")
+        tmp_path / "net", "--nodes", "5", "--steps", "300", "--perturb", str(tmp_path / "p.toml")
     ) as process:
-        text, err = process.communicate(timeout=PATIENCE_S)
+        text, err = process.communicate(timeout=3 * PATIENCE_S)
     assert process.returncode == 0, err
     summary = json.loads(text)
     assert [(node["name"], node["exit"]) for node in summary["honest"]] == [(f"node{i}", 0) for i in range(4)]
