@@ -12,6 +12,7 @@ from torch import Tensor
 
 from p2pnode.config.class_shares import EQUAL
 from p2pnode.config.genesis import Training
+from p2pnode.config.settings.table import choose, require_compatible
 from p2pnode.errors import ConfigError
 from p2pnode.training.balance import Balance, Shares, counts_of, require_classes
 from p2pnode.training.batches import Batch, channels_last, moved
@@ -66,6 +67,7 @@ class MiniBatches:
         self._balance, self.loss = None, task.loss
         """The loss in training."""
         if schedule.balance and task.may_balance:
+            require_compatible(choose(recipe="consensus", balance=True, privacy=schedule.privacy))
             classes = require_classes(task.train)[indices]
             self._balance = Balance(classes, _shares(task, schedule), weights, schedule.balance_floor)
             weights, self.loss = self._balance.weights, self._balance.adjusted(task.loss)

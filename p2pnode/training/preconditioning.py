@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from p2pnode.config.recipe import Recipe, require_preconditioner
+from p2pnode.config.settings.table import choose, require_compatible
 from p2pnode.errors import ConfigError
 from p2pnode.training.flat_model import require_finite
 from p2pnode.training.trainer import Trainer
@@ -41,6 +42,7 @@ class PreconditionedTrainer(Trainer):
         super().__init__(*arguments, **options)  # type: ignore[arg-type]
         d = len(self._model.vector)
         require_preconditioner(d, self._task.personal)
+        require_compatible(choose(recipe="ipg", clip_samples=self._schedule.clip_samples))
         if self._copies:
             raise ConfigError("device: ipg computes Hessians on one device. Remedy: name a single one")
         self._adopted = self._preconditioner = self._model.vector.new_zeros(d * d + 1)  # K and s

@@ -201,6 +201,8 @@ def require_private(task: Task, model: FlatModel, recipe: Recipe) -> None:
     Raises:
         ConfigError: naming what does.
     """
+    if recipe.batch_grows:
+        raise ConfigError(f"privacy: the batches of {recipe.name} grow, beyond their noise. Remedy: choose trimmed")
     trained, tested = task.train.identities(), task.test.identities()
     embeddings = [each for each in model.module.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag)]
     for found, remedy in (

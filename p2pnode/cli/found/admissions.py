@@ -10,8 +10,8 @@ import typer
 
 from p2pnode.cli import options
 from p2pnode.cli.agreement import labelled, print_offer
-from p2pnode.cli.command import flatten_options
 from p2pnode.cli.console import print_status
+from p2pnode.cli.flags import flatten_options
 from p2pnode.cli.found import hosting
 from p2pnode.cli.found.hosting import Validity, Venue, warn
 from p2pnode.cli.found.network_view import KEY_DIGITS, NetworkView, NewF, Steps

@@ -12,11 +12,11 @@ import typer
 
 from p2pnode.cli import options
 from p2pnode.cli.agreement import Row, note_f, print_offer
-from p2pnode.cli.command import flatten_options
 from p2pnode.cli.console import print_findings, print_status
 from p2pnode.cli.draft import scripts
 from p2pnode.cli.draft.data_options import Data
 from p2pnode.cli.draft.drafting import draft_network
+from p2pnode.cli.flags import flatten_options
 from p2pnode.cli.found import founding, hosting
 from p2pnode.cli.found.admissions import await_admission
 from p2pnode.cli.found.consent import Consent

@@ -9,11 +9,11 @@ import typer
 
 from p2pnode.cli import options
 from p2pnode.cli.agreement import note_f, note_loopback, print_genesis
-from p2pnode.cli.command import flatten_options
 from p2pnode.cli.console import answer, print_result, print_status
 from p2pnode.cli.draft import scripts
 from p2pnode.cli.draft.data_options import Compare, Data, Decimal, Encoding
 from p2pnode.cli.draft.drafting import data_folder, draft_network
+from p2pnode.cli.flags import flatten_options
 from p2pnode.cli.found.founding import Site
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import START, Home, NetworkFolder, load_genesis

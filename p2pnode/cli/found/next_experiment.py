@@ -11,11 +11,11 @@ import typer
 
 from p2pnode.cli import options
 from p2pnode.cli.agreement import labelled, note_f, print_offer
-from p2pnode.cli.command import flatten_options
 from p2pnode.cli.console import print_findings, print_status
 from p2pnode.cli.draft import continuation, inheritance, scripts
 from p2pnode.cli.draft.data_options import Data
 from p2pnode.cli.draft.drafting import draft_network
+from p2pnode.cli.flags import flatten_options
 from p2pnode.cli.found import founding, hosting
 from p2pnode.cli.found.consent import Consent
 from p2pnode.cli.found.founding import Site

@@ -7,9 +7,9 @@ from typing import Annotated
 
 import typer
 
-from p2pnode.cli.command import flatten_options
 from p2pnode.cli.console import print_result, print_status
 from p2pnode.cli.draft.data_options import Data, Decimal, Encoding, Layout, check_tables, inferred_schema
+from p2pnode.cli.flags import flatten_options
 from p2pnode.cli.inspect.comparison import coefficient_table
 from p2pnode.cli.inspect.comparison import joining as joining
 from p2pnode.cli.options import AsJson, names

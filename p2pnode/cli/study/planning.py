@@ -7,10 +7,10 @@ import typer
 
 from p2pnode import compat
 from p2pnode.cli import options, tables
-from p2pnode.cli.command import Only, flatten_options
 from p2pnode.cli.console import print_result, print_status
 from p2pnode.cli.draft import scripts
 from p2pnode.cli.draft.drafting import data_folder, draft_network
+from p2pnode.cli.flags import Only, flatten_options
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.errors import ConfigError

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from p2pnode.cli import options, tables
-from p2pnode.cli.command import Only, flatten_options
 from p2pnode.cli.console import answer, people, print_result
 from p2pnode.cli.draft.drafting import data_folder
+from p2pnode.cli.flags import Only, flatten_options
 from p2pnode.cli.options import names
 from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.config.secure_aggregation import resolve_collusion

@@ -11,11 +11,11 @@ import typer
 
 from p2pnode.aggregation.registry import own_rule_file
 from p2pnode.cli import scores, tables
-from p2pnode.cli.command import flatten_options
 from p2pnode.cli.console import answer, people, print_status
 from p2pnode.cli.draft import scripts
 from p2pnode.cli.draft.data_options import Compare, Data
 from p2pnode.cli.draft.drafting import data_folder, draft_network
+from p2pnode.cli.flags import flatten_options
 from p2pnode.cli.inspect import site_data
 from p2pnode.cli.options import AsJson, TensorboardDir, names, one_of
 from p2pnode.config.home import NetworkFolder

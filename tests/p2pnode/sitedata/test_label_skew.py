@@ -101,12 +101,12 @@ def test_owner_is_told_of_all_counts_that_leave(init, options, tables, shares, t
 @pytest.mark.parametrize(
     ("options", "error"),
     [
-        (["--balance", "--privacy=3"], "the noise of privacy does not cover"),
+        (["--balance", "--privacy=3"], "the noise of --privacy does not cover"),
         (["--class-shares=1,2"], "add --balance"),
         (["--balance", "--class-shares=1,x"], "not a list of numbers"),
         (["--balance", "--class-shares=1,0"], "a number above 0 for each class"),
         (["--balance", "--class-shares=1,nan"], "a number above 0 for each class"),
-        (["--balance", "--class-shares=1,2,3", "--classes=no,yes"], "3 numbers for 2 classes"),
+        (["--balance", "--class-shares=1,2,3", "--classes=no,yes"], "another number of classes"),
         (["--balance", "--class-shares=agreed", "--recipe=dsgd"], "cannot agree"),
     ],
 )

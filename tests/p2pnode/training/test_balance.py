@@ -123,7 +123,7 @@ def test_other_labels_are_no_classes(labels):
         ((two, (ONES, LABELS), nn.CrossEntropyLoss(torch.ones(2))), {}, "weights for the classes"),
         ((*FORMS["one logit"][:2], nn.BCEWithLogitsLoss(pos_weight=torch.ones(1))), {}, "weights for the classes"),
         (FORMS["logits"], {"class_shares": (1, 1, 1)}, "3 numbers, but the model has outputs for 2"),
-        (FORMS["logits"], {"privacy": 3.0}, "the noise of privacy does not cover"),
+        (FORMS["logits"], {"privacy": 3.0}, "the noise of --privacy does not cover"),
     ],
 )
 def test_what_cannot_be_balanced_is_refused(parts, settings, error):

@@ -75,8 +75,8 @@ def test_plan_takes_an_own_task(call, tmp_path):
     ("options", "words"),
     [
         (("--privacy", 8), "cannot see the gradients"),
-        (("--lr", 0.1), "--lr: a script has its own"),
-        (("--task", "mnist"), "--task: a script has its own"),
+        (("--lr", 0.1), "--lr 0.1: a script has its own"),
+        (("--task", "mnist"), "--task mnist: a script has its own"),
         (("--attack", "label-flip"), "only the script sees"),
         (("--engine", "containers"), "not in the image"),
     ],

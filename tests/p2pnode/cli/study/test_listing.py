@@ -81,7 +81,7 @@ def test_listing_imports_neither_torch_nor_plugins(tmp_path):
     (info / "METADATA").write_text("Metadata-Version: 2.1\nName: broken\nVersion: 1\n")
     (info / "entry_points.txt").write_text("[p2pnode.rules]\nbad = broken:x\n[p2pnode.tasks]\nworse = broken:y\n")
     script = (
-        "import sys; from p2pnode.cli import listing\n"
+        "import sys; from p2pnode.cli.study import listing\n"
         "print([entry['name'] for what in ('rules', 'tasks') for entry in listing.rows(what) if entry['origin']])\n"
         "for what in ('rules', 'attacks', 'recipes', 'tasks'): listing.table(what, listing.rows(what))\n"
         "print([name for name in ('torch', 'broken') if name in sys.modules])\n"

@@ -176,7 +176,7 @@ def test_attack_that_defeats_the_mean_does_not_defeat_the_trimmed_mean(call):
             ["--recipe", "reliabel"],
             ["recipe = 'reliabel'", "did you mean 'reliable'?", "ipg, circles, plain"],
         ),
-        (["--recipe", "reliable", "--rule", "median"], ["leave out --rule"]),
+        (["--recipe", "reliable", "--rule", "median"], ["--rule: a single broadcast"]),
         (["--sub-rounds", 0], ["choose from 1 to 64"]),
         (["--train", "--task", "imagenet"], ["task = 'imagenet'", "digits, mnist, mnist-mlp, fashion-mnist"]),
         (["--train", "--task", "mnist"], ["data-dir is missing", "train-images-idx3-ubyte.gz"]),

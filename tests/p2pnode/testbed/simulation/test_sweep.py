@@ -192,9 +192,10 @@ def test_diagram_of_a_correct_run_says_so():
         ({"recipe": "trimmed"}, ["n ≥ 4f+1", "use n ≥ 5 nodes", "choose f=0"]),
         ({"recipe": "trimmed", "nodes": 5, "sub_rounds": 0}, ["sub-rounds = 0", "from 1 to 64"]),
         ({"recipe": "trimmed", "nodes": 5, "sub_rounds": 65}, ["sub-rounds = 65", "from 1 to 64"]),
-        ({"rule": "median"}, ["recipe = 'reliable'", "leave out --rule", "or choose a recipe"]),
-        ({"broadcast": "plain"}, ["recipe = 'reliable'", "--broadcast"]),
-        ({"sub_rounds": 2}, ["recipe = 'reliable'", "--sub-rounds"]),
+        ({"rule": "median"}, ["--rule: a single broadcast", "leave it out, or choose a recipe"]),
+        ({"broadcast": "plain"}, ["--broadcast: a single broadcast"]),
+        ({"sub_rounds": 2}, ["--sub-rounds: a single broadcast"]),
+        ({"options": (("wire", "int8"),)}, ["--wire: a single broadcast"]),
     ],
 )
 def test_invalid_choice_is_rejected_with_cause_and_remedy(wrong, wanted):

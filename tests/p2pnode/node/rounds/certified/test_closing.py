@@ -133,5 +133,5 @@ def test_first_genesis_verifies_the_model_of_a_changed_network(tmp_path, recipe)
 
 def test_too_many_members_are_refused(tmp_path):
     _, homes = found_network(tmp_path, 129, 1)
-    with pytest.raises(ConfigError, match=r"certify: .* 3f\+1 = 4 to 128"):
+    with pytest.raises(ConfigError, match=r"certify: .* 3f\+1 to 128"):
         certifying(homes)
