@@ -16,7 +16,7 @@ from typing import Any, ClassVar, Self
 from pydantic import Field, model_validator
 
 from p2pnode.config.genesis import Digest, Genesis, Member, Name, PreviousEpoch
-from p2pnode.config.relay_url import HIDDEN, RelayUrl
+from p2pnode.config.relay_url import HIDDEN, RELAYS_MAX, RelayUrl
 from p2pnode.config.settings import Settings, check
 from p2pnode.config.settings.table import SCHEDULE
 from p2pnode.errors import ConfigError
@@ -278,15 +278,15 @@ def _members(genesis: Genesis, change: ChangeDocument) -> list[dict[str, Any]]:
 def _with_tokens(genesis: Genesis, card: Member) -> Member:
     """The card of a change, with the tokens that it hides.
 
-    A hidden relay that no member has any more has moved since the proposal. The first other one takes its place.
+    A hidden relay that no member has any more has moved since the proposal. The genesis does not say to which of its
+    relays, so the card gets them all.
     """
     known = _known_relays(genesis)
-    others = (relay for hidden, relay in known.items() if hidden not in card.relays)
-
-    def whole(relay: RelayUrl) -> str:
-        return (known.get(relay.text) or (next(others, relay) if relay.token == HIDDEN else relay)).text
-
-    return card.with_relays(whole)
+    relays = [known.get(relay.text, relay) for relay in map(RelayUrl.parse, card.relays)]
+    if known and any(relay.token == HIDDEN for relay in relays):
+        kept = (relay for relay in relays if relay.token != HIDDEN)
+        relays = list(dict.fromkeys((*kept, *known.values())))[:RELAYS_MAX]
+    return card.model_copy(update={"relays": tuple(relay.text for relay in relays)})
 
 
 def _known_relays(genesis: Genesis) -> dict[str, RelayUrl]:

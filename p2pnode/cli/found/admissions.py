@@ -15,7 +15,6 @@ from p2pnode.cli.flags import flatten_options
 from p2pnode.cli.found import hosting
 from p2pnode.cli.found.hosting import Validity, Venue, warn
 from p2pnode.cli.found.network_view import KEY_DIGITS, NetworkView, NewF, Steps
-from p2pnode.cli.tables import ID_DIGITS
 from p2pnode.config.changes import ChangeDocument, describe
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.home import load_member
@@ -105,7 +104,6 @@ def invite(
         applicant.remember(applicant.memory(site).model_copy(update={"final": following.model_dump(mode="json")}), site)
         now.approve(change, if_finished)
     now.print_approved("proposed", change, as_json=as_json)
-    print_status("[bold]next[/]", f"the others run `p2pnode members approve HOME {change.digest.hex()[:ID_DIGITS]}`")
 
 
 def await_admission(applicant: Applicant, ticket: Invitation, application: Application) -> Genesis:

@@ -238,6 +238,8 @@ def accept(applicant: Applicant, guest: "Guest", terms: Terms, card: Member | No
     def waiting(names: Sequence[str]) -> None:
         print_status("[bold]waiting[/]", f"for {', '.join(names)}")
 
+    if terms.draft.deal is not None and applicant.has(terms.draft):  # its draw is over, and the share is deleted
+        return terms.draft
     return asyncio.run(guest.accept(terms, card, waiting, applicant, *known))
 
 

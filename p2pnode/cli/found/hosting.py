@@ -102,7 +102,7 @@ def serve(
 
     is_running = terms.running is not None
     remember = partial(applicant.remember, invited=memory.seats[0].name if is_running else None)
-    roll = Roll(terms, applicant.key.public_key, memory, remember, tell)
+    roll = Roll(terms, applicant.key.public_key, memory, remember, tell, applicant.has_had)
     tls = server_context(applicant.home, terms.draft, applicant.key)
     tls.verify_mode = ssl.CERT_NONE  # each request proves its key
     host = Host(roll, applicant.key, tls, (applicant.home if is_running else applicant.offer).start)

@@ -27,6 +27,7 @@ from p2pnode.config.passphrase import passphrase_prompt
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings.table import OPTIONS
 from p2pnode.errors import ConfigError
+from p2pnode.node.membership.founding.terms import SHORT_DIGITS
 from p2pnode.node.membership.relay_move import genesis_to_move, move_relay, relay_to_replace
 from p2pnode.storage import proposals as files
 
@@ -205,7 +206,7 @@ def find_proposal(proposals: dict[str, files.Proposal], prefix: str) -> files.Pr
             f"{prefix}: no proposal is open. Remedy: see in `p2pnode members show` whether it has taken effect"
         )
     what = f"{len(found)} open proposals begin" if found else "no open proposal begins"
-    known = ", ".join(digest[:ID_DIGITS] for digest in found or proposals)
+    known = ", ".join(digest[: SHORT_DIGITS if found else ID_DIGITS] for digest in found or proposals)
     raise ConfigError(f"{prefix}: {what} with it. Remedy: choose one of {known}")
 
 

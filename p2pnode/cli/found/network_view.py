@@ -26,6 +26,7 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
 from p2pnode.node.admission import admit
+from p2pnode.node.membership.founding.terms import SHORT_DIGITS
 from p2pnode.storage import proposals as files
 from p2pnode.storage.checkpoint import load_checkpoint
 from p2pnode.storage.runs import Runs
@@ -153,6 +154,8 @@ class NetworkView:
         missing = self.missing_approvals([self.name, *(known.approved if known else ())])
         text = f"{what}  {digest[:ID_DIGITS]}: {'; '.join(told)}\n{still_missing(missing)}"
         print_result({"proposal": digest, "changes": told}, lambda _: text, as_json=as_json)
+        if what == "proposed" and missing:  # a Byzantine member can search for another change with the same ID_DIGITS
+            print_status("[bold]next[/]", f"the others run `p2pnode members approve HOME {digest[:SHORT_DIGITS]}`")
 
     def _with_masks(self, change: ChangeDocument) -> str:
         """The remedy if too few members remain for the masks, which no change can drop."""

@@ -35,7 +35,6 @@ from p2pnode.node.membership.founding.homes import Applicant
 from p2pnode.node.membership.founding.regrouping import with_known_cards
 from p2pnode.node.membership.founding.terms import changes
 from p2pnode.sitedata.schema_file import schema_text
-from p2pnode.storage.runs import Runs
 from p2pnode.training import registry
 
 commands = typer.Typer(help="Begin the next experiment, with the same members or others.", no_args_is_help=True)
@@ -105,7 +104,7 @@ def propose(
         inheritance.note_shares(present, draft, given, script=bool(script))
         terms = founding.stage_terms(applicant, seating.terms, spec, chosen)
         if (memory := seating.memory(terms)).final is None:
-            _require_new(applicant.home, present, terms.draft, moves=bool(regrouping.relays))
+            _require_new(applicant, terms.draft, moves=bool(regrouping.relays))
         founding.check_own(applicant, terms.draft, applicant.config(settings), script, plan)
         rows = [*labelled("changes", changes(present, terms.draft)), ("terms", terms.short_digest)]
         print_offer(terms.draft, applicant.config(settings), [*member_rows(seating.before, terms), *rows])
@@ -232,7 +231,8 @@ def _with_own_data(
     return chosen, data
 
 
-def _require_new(home: Home, present: Genesis, draft: Genesis, *, moves: bool) -> None:
-    if draft.network == present.first_network or Runs(home).of(draft) is not None:
+def _require_new(applicant: Applicant, draft: Genesis, *, moves: bool) -> None:
+    if applicant.has_had(draft):
+        home = applicant.home
         alone = "; or only move the relay, by `p2pnode members relay HOME URL` at each site" * moves
         raise ConfigError(f"{home.path} has had this very experiment. Remedy: change an option, such as --seed{alone}")

@@ -56,6 +56,8 @@ _REFUSALS: dict[Refusal, str] = {
     "they approve it",
     "redrawn": "the draw of the circles began anew after this site had revealed its share. Remedy: ask the founder "
     "why, since it may try for circles that it likes; then repeat the command",
+    "repeated": "with this home's key, the proposal is an experiment that the members have had. Remedy: ask the "
+    "proposer to change an option, such as --seed; or name a new home by --home FOLDER",
 }
 
 Outcome = TypeVar("Outcome")

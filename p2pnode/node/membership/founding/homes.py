@@ -28,6 +28,7 @@ from p2pnode.node.membership.founding.roll import Memory
 from p2pnode.node.membership.network_creation import toml_entries
 from p2pnode.protocols.change import Decision
 from p2pnode.storage.run_changes import replace_genesis
+from p2pnode.storage.run_files import genesis_in
 from p2pnode.storage.runs import Runs
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.user_files import SETTINGS_BYTES_MAX, read_text
@@ -178,23 +179,30 @@ class Applicant:
             _write(self.home.member_card, card.card_text)
 
     def trusted(self, running: Genesis) -> Genesis:
-        """The genesis from which this home follows a running network: its own, if it has been in that run.
+        """The genesis from which this home follows a running network: its own, if it has one of that run.
 
         Any inviter can claim to continue one of the home's runs. Only decisions of that run's members prove it.
 
         Raises:
-            ConfigError: if the home has lost that genesis.
+            ConfigError: if the home has lost that genesis; or if its key is a member, so that no decision is needed.
         """
+        if any(member.public_key == self.key.public_key.hex() for member in running.members):
+            raise ConfigError(
+                "the running network has this home's key already. Remedy: to get a new key, name a new home by "
+                "--home FOLDER"
+            )
         if (run := Runs(self.home).of(running)) is None:
-            return running
-        if run.genesis is None or run.entry.deleted:
+            own = genesis_in(self.home.genesis)
+            if own is None or own.first_network != running.first_network:
+                return running
+        elif (own := run.genesis) is None or run.entry.deleted:
             raise ConfigError(
                 f"{self.home.path} has been in this run, and its files are gone. Remedy: name a new home by "
                 "--home FOLDER"
             )
         places = {member.certificate: member for member in running.members}
-        members = tuple(places.get(member.certificate, member) for member in run.genesis.members)
-        return run.genesis.model_copy(update={"members": members})
+        members = tuple(places.get(member.certificate, member) for member in own.members)
+        return own.model_copy(update={"members": members})
 
     def apply(self, invitation: Invitation, terms: str, running: Genesis, settings: Mapping[str, Any]) -> Application:
         """Keep all that the home needs to wait for its admission. The offer stays staged."""
@@ -233,6 +241,10 @@ class Applicant:
             return Genesis.load(self.home.genesis).first_network == genesis.network
         except ConfigError:
             return False
+
+    def has_had(self, genesis: Genesis) -> bool:
+        """Whether this is the home's present experiment, or an earlier one."""
+        return self.has(genesis) or Runs(self.home).of(genesis) is not None
 
     def memory(self, invited: str | None = None) -> Memory:
         """Of this home as a founder; or as the member that has invited this site into its running network."""

@@ -39,7 +39,7 @@ ROOM = b"founding"
 _LENGTH_BYTES = 4
 
 Kind = Literal["offer", "start", "accept", "reveal", "confirm"]
-Refusal = Literal["unknown", "used", "expired", "changed", "card", "version", "left-out", "redrawn"]
+Refusal = Literal["unknown", "used", "expired", "changed", "card", "version", "left-out", "redrawn", "repeated"]
 
 _Names = Annotated[tuple[Name, ...], Field(max_length=MEMBERS_MAX, strict=False, fail_fast=True)]
 

@@ -10,7 +10,7 @@ from pydantic import Field
 from p2pnode.config.genesis import Genesis, Member, Name
 from p2pnode.config.keys import NodeKey
 from p2pnode.config.relay_url import RELAYS_MAX, RelayText, RelayUrl
-from p2pnode.config.settings import Settings
+from p2pnode.config.settings import Settings, check
 from p2pnode.errors import ConfigError
 from p2pnode.node.membership.founding.invitation import NAME
 from p2pnode.node.membership.founding.terms import Terms
@@ -113,7 +113,8 @@ def with_known_cards(present: Sequence[Member], terms: Terms, genesis: Genesis, 
         needed: this site and the proposer.
 
     Raises:
-        ConfigError: if it changes a key that the terms do not name, or drops a needed member or most members.
+        ConfigError: if it changes a key that the terms do not name, drops a needed member or most members, or
+            is invalid with these cards.
     """
     if terms.running is not None:
         raise ConfigError("the proposal is not of a new network. Remedy: ask for one that p2pnode made")
@@ -128,7 +129,11 @@ def with_known_cards(present: Sequence[Member], terms: Terms, genesis: Genesis, 
         )
     _require_half(present, staying, "Remedy: ask the others whether they have left; then ask for an invitation")
     members = tuple(_at(known[one.name], terms.relays) if one.name in known else one for one in genesis.members)
-    return genesis.model_copy(update={"members": members})
+    if genesis.vectors == "plain" and any(member.relays for member in members):
+        raise ConfigError("the proposal has plain vectors, which take no relay. Remedy: ask for one with --vectors tls")
+    genesis = genesis.model_copy(update={"members": members})
+    check(Genesis, genesis.model_dump(), "the proposal, with the addresses that this home knows")
+    return genesis
 
 
 def _at(member: Member, relays: Sequence[str]) -> Member:

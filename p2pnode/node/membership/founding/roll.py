@@ -114,6 +114,7 @@ class Roll:
         founder: its public key.
         save: stores the memory durably. It is called before any reply that depends on it.
         tell: receives a site's name and what it did: "reads", "accepted" or "confirmed".
+        has_had: whether the founder has had this experiment. Sites that return with their keys can make a proposal one.
     """
 
     def __init__(
@@ -123,8 +124,9 @@ class Roll:
         memory: Memory,
         save: Callable[[Memory], None],
         tell: Callable[[str, str], None],
+        has_had: Callable[[Genesis], bool] = lambda _: False,
     ) -> None:
-        self.terms, self.memory = terms, memory
+        self.terms, self.memory, self._has_had = terms, memory, has_had
         self._digest, self._founder, self._save, self._tell = terms.digest, founder, save, tell
 
     @property
@@ -222,6 +224,8 @@ class Roll:
                 genesis = self._genesis(memory)
             except ConfigError:
                 return Reply(refusal="card")
+            if memory.regrouping is not None and self._has_had(genesis):
+                return Reply(version=VERSION, refusal="repeated")
             if all(one.accepted == self._digest for one in memory.seats):
                 memory = self._closed(memory, genesis)
             self._update(memory)

@@ -4,8 +4,10 @@ import json
 
 import pytest
 
+from p2pnode.cli.found.members import find_proposal
 from p2pnode.config.changes import next_genesis
 from p2pnode.config.home import Home
+from p2pnode.errors import ConfigError
 from p2pnode.node.membership.network_creation import MemberSpec, create_home, create_network
 from p2pnode.storage import proposals as files
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
@@ -53,6 +55,7 @@ def test_proposal_waits_for_the_node(call, network):
     assert f"proposed  {one.digest.hex()[:8]}: new joins at 10.0.0.1:8000; d leaves; steps = 1300 (now 300)" in out
     assert "3 more must approve" in out
     assert "the node is stopped" in err
+    assert one.digest.hex()[:32] in err  # a member can find another change with the same 8 digits
     found = json.loads(call("members", "show", home.path, "--json")[1])
     assert found["network"] == genesis.network.hex()
     [shown] = found["proposals"]
@@ -96,6 +99,12 @@ def test_owner_sees_and_approves_what_others_propose(call, rejected, network):
     files.forget(home, [genesis.network])
     knows(home)
     assert "no proposal is open. Remedy: see in" in rejected("members", "approve", home.path, name)
+
+
+def test_proposals_with_the_same_first_digits_can_be_told_apart():
+    digests = ["a" * 8 + digit * 56 for digit in "01"]
+    with pytest.raises(ConfigError, match=f"{digests[0][:32]}, {digests[1][:32]}"):
+        find_proposal(dict.fromkeys(digests), "a" * 8)
 
 
 def test_finished_run_changes_only_with_more_steps(call, rejected, network):

@@ -64,3 +64,17 @@ def test_members_go_on_without_the_founder_whose_node_was_their_relay(sites):
     sites.start("next", "propose", "b", "--remove=c").ends()
     sites.start("next", "propose", "b", "--steps=3").ends()
     assert (list(sites.keys("b")), sites.genesis("b").training.steps) == (["b"], 3)
+
+
+def test_site_that_returns_with_its_key_does_not_make_an_experiment_that_the_members_have_had(sites):
+    _, url = sites.open_relay()
+    sites.found("ab", f"--relay={url}")
+    first = sites.genesis("a")
+    proposer = sites.start("next", "propose", "a", "--add=b")
+    text = invitations(proposer)["b"]
+    assert "have had" in sites.join("b", text).ends(2).err
+    proposer.kill(signal.SIGINT)
+    proposer = sites.start("next", "propose", "a", "--add=b", "--seed=7")
+    assert invitations(proposer) == {"b": text}
+    assert len(short_names(proposer, sites.join("b", text))) == 1
+    assert sites.keys("b") == {member.name: member.public_key for member in first.members}

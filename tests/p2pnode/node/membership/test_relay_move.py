@@ -52,3 +52,12 @@ def test_change_that_was_proposed_before_the_move_admits_its_site_at_the_new_rel
     change = without_known_tokens(genesis, change)
     call("members", "relay", home.path, NEW)
     assert next_genesis(Genesis.load(home.genesis), change, 1).members[-1].relays == (NEW,)
+
+
+def test_members_that_move_before_and_after_a_change_share_a_relay_with_its_site(call, tmp_path):
+    genesis, home = relayed(tmp_path, OTHER, OLD)
+    change = ChangeDocument(network=genesis.network.hex(), add=(placeholder("new", [OLD]),))
+    change = without_known_tokens(genesis, change)
+    assert next_genesis(genesis, change, 1).members[-1].relays == (OLD,)
+    call("members", "relay", home.path, NEW, f"--from={OLD}")
+    assert NEW in next_genesis(Genesis.load(home.genesis), change, 1).members[-1].relays

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from p2pnode.cli.found import founding
 from p2pnode.config.home import Home
 from p2pnode.config.keys import NodeKey
 from p2pnode.errors import ConfigError
@@ -74,6 +75,17 @@ def test_sites_report_a_founder_that_draws_again(tmp_path):
     drawn(tmp_path, roll_of())
     with pytest.raises(ConfigError, match="began anew"):
         drawn(tmp_path, roll_of())
+
+
+def test_site_that_has_stored_the_genesis_but_not_confirmed_it_does_not_draw_again(tmp_path):
+    drawn(tmp_path, roll := roll_of())
+    applicant = Applicant(Home(tmp_path / "b"), "b", pytest.fail)
+    applicant.offer.path.mkdir()
+    roll.final.save(applicant.home.genesis)
+    applicant.conclude(None, CIRCLES.digest, roll.final)
+    guest = Guest(KEYS["b"], MEMBERS_SECRET, FOUNDER, "127.0.0.1:1", ())
+    guest._ask = lambda *_, **__: pytest.fail("it draws again")
+    assert founding.accept(applicant, guest, Terms(roll.final), None) == roll.final
 
 
 def another_deal(reply):

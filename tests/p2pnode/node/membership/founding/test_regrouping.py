@@ -54,6 +54,16 @@ def test_only_relays_that_the_terms_name_redirect_a_member():
     assert {member.relays for member in as_b_sees(replace(terms, relays=(RELAY,)))} == {(RELAY,)}
 
 
+def test_proposer_cannot_leave_a_member_with_a_genesis_that_does_not_load():
+    moved = PRESENT[1].model_copy(update={"address": "elsewhere:1"})
+    hiding = terms_of((PRESENT[0], moved, *PRESENT[2:], card("z", address="b:1")))
+    with pytest.raises(ConfigError, match="share the address b:1"):
+        as_b_sees(hiding)
+    plain = Terms(terms_of(PRESENT).draft.model_copy(update={"vectors": "plain"}), relays=(RELAY,))
+    with pytest.raises(ConfigError, match="plain vectors"):
+        as_b_sees(plain)
+
+
 @pytest.mark.parametrize(
     ("asked", "cause"),
     [
