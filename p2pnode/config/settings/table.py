@@ -3,6 +3,7 @@
 To add a setting, add one field to `network`, `recipe` or `training`, with a default that means "as before".
 """
 
+import shlex
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -17,6 +18,7 @@ from p2pnode.config.settings.network import Files, NetworkFields
 from p2pnode.config.settings.recipe import RecipeFields
 from p2pnode.config.settings.training import TrainingFields
 from p2pnode.findings import Finding, unless_bad
+from p2pnode.user_text import one_line
 
 _SECTIONS: dict[str, type[Settings]] = {
     "": NetworkFields,
@@ -63,11 +65,12 @@ class Entry:
         return [self.flag] if value is True else [self.flag, str(value).removesuffix(".0" * isinstance(value, float))]
 
     def refusal(self, need: Need, chosen: Choices) -> Finding:
+        """The finding of an unmet need. A peer may have written the value."""
         remedies = [*(one.format(c=chosen) for one in need.remedies), f"leave {self.flag} out"]
         return Finding(
             f"conflict.{self.flag.removeprefix('--')}.{need.code}",
             need.verdict,
-            f"{' '.join(self.words(chosen[self.name]))}: {need.cause.format(c=chosen)}",
+            one_line(f"{shlex.join(self.words(chosen[self.name]))}: {need.cause.format(c=chosen)}"),
             ", or ".join(remedies),
         )
 

@@ -36,3 +36,10 @@ def test_only_the_default_clipping_goes_with_privacy(clip, kept):
     old = choose(recipe="consensus", steps=10, privacy=3.0, delta=1e-6, clip_samples=clip)
     values = inherited(old, choose(), {"privacy"})
     assert (values.get("privacy"), values.get("delta"), values.get("clip_samples")) == (None, None, kept)
+
+
+@pytest.mark.parametrize("name", ["codec", "broadcast"])
+def test_text_of_a_peer_is_quoted_on_one_line(name):
+    recipe = "trimmed" if name == "codec" else "consensus"
+    (found,) = conflicts(choose(recipe=recipe, **{name: "x\nnext {c.facts}"}))
+    assert found.text.startswith(f"--{name} 'x\\nnext {{c.facts}}': ")
