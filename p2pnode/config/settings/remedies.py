@@ -4,6 +4,7 @@ import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
+from pathlib import Path
 
 from p2pnode.findings import Finding, Refusal
 
@@ -25,13 +26,17 @@ def remedies_for(flags: Collection[str], drops: Mapping[str, str] | None = None)
         raise Refusal(*(_fitted(one, flags, drops or {}) for one in refusal.findings)) from None
 
 
-def with_keys(refusal: Refusal) -> str:
+def with_keys(refusal: Refusal, file: Path) -> Refusal:
     """The conflicts for a file that has keys in place of flags."""
 
     def key(flag: re.Match[str]) -> str:
         return flag[0] if flag[1] is None else flag[1].replace("-", "_")
 
-    return re.sub(r"`[^`]*`|--([a-z-]+)", key, str(refusal))
+    def keys(text: str) -> str:
+        return re.sub(r"`[^`]*`|--([a-z-]+)", key, text)
+
+    found = (replace(one, text=f"{file}: {keys(one.text)}", remedy=keys(one.remedy)) for one in refusal.findings)
+    return Refusal(*found)
 
 
 def _fitted(finding: Finding, flags: Collection[str], drops: Mapping[str, str]) -> Finding:
@@ -40,7 +45,7 @@ def _fitted(finding: Finding, flags: Collection[str], drops: Mapping[str, str]) 
     ways = []
     for way in finding.remedy.split(_OR):
         named = re.findall(r"--[a-z-]+", re.sub(r"`[^`]*`", "", way))
-        leaves_out = way.startswith("leave ")
+        leaves_out = way.startswith("leave --")
         if all(flag in flags for flag in named):
             ways.append(f"add {drops[named[0]]}" if leaves_out and named[0] in drops else way)
         elif leaves_out:

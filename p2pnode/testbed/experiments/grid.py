@@ -345,8 +345,10 @@ def read(file: Path, overrides: Mapping[str, Any] | None = None) -> Experiment:
     tables = load(ExperimentFile, file, "name an experiment file")
     try:
         return _Reader(file, tables, dict(overrides or {})).experiment()
+    except Refusal as refusal:
+        raise with_keys(refusal, file) from refusal
     except ConfigError as error:
-        text = with_keys(error) if isinstance(error, Refusal) else str(error)
+        text = str(error)
         raise ConfigError(text if text.startswith(str(file)) else f"{file}: {text}") from error
 
 

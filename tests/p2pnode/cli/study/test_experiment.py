@@ -64,3 +64,13 @@ def test_invalid_experiment_is_rejected(rejected, monkeypatch, tmp_path, argumen
     for part in [*wanted, "Remedy: "]:
         assert part in err
     assert not (tmp_path / "runs").exists()
+
+
+def test_conflict_in_the_file_keeps_its_code(call, tmp_path):
+    file = tmp_path / "conflict.toml"
+    file.write_text('name = "x"\n[base]\ndelta = 1e-6\n', encoding="utf-8")
+    code, out, _ = call("experiment", file, "--out", tmp_path / "out", "--json")
+    (found,) = json.loads(out)["findings"]
+    assert (code, found["code"]) == (2, "conflict.delta.privacy")
+    assert found["text"] == f"{file}: delta 1e-06: there is no privacy"
+    assert found["remedy"] == "add privacy EPSILON, or leave delta out"
