@@ -82,6 +82,8 @@ def plan(
         print_status(
             "[bold]genesis[/]", f"{nodes} nodes, f = {byzantine}, {recipe}; the training is that of the options"
         )
+    if chosen.keep_best and chosen.privacy and chosen.recipe in (None, "consensus"):
+        chosen |= {"score_every": 1}  # such a network must state an interval, and the forecast depends on none
     rate = None if link is None else bits_per_second(link)
     folder = data_folder(chosen.task, chosen.data_dir)
     trial = scripts.Trial(nodes, _TIMED_STEPS, colocated=link is None)

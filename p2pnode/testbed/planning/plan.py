@@ -68,6 +68,7 @@ def plan(
     recipe = check(RecipeSettings, values["recipe"], "settings").for_new_network().recipe(committee)
     keep_best, closes = bool(values.get("keep_best")), values.get("certify") and recipe.consensus is None
     choices = {"privacy": training.privacy, "keep_best": keep_best, "certify": closes}
+    choices["score_every"] = values.get("score_every")
     require_compatible(choose(recipe=recipe.name, facts=Facts(new=True, members=nodes, f=f), **choices))
     if isinstance(own, Description):
         subject = of_script(own, recipe)

@@ -77,3 +77,15 @@ def test_plan_with_overlap_says_whether_the_rounds_hide_the_exchange(call, monke
     assert "--overlap would save less" in told("--link", "1Gbit", "--recipe", "consensus", "--steps", 1)
     assert "on; it saves time only between machines" in told("--overlap")
     assert "plan it with --recipe consensus" in told("--link", "1Mbit", "--byzantine", 0)
+
+
+def test_private_network_that_keeps_its_best_round_can_be_planned(call, monkeypatch):
+    class Measures(Exception):
+        pass
+
+    def stop(*_):
+        raise Measures
+
+    monkeypatch.setattr("p2pnode.testbed.planning.plan.of_task", stop)
+    with pytest.raises(Measures):
+        pytest.fail(call("plan", "--privacy", 16, "--keep-best")[2])
