@@ -45,13 +45,13 @@ _FILES_MAX = 253
 
 
 @contextmanager
-def serving():
-    """Gives the path of the socket of a new server."""
+def serving(*modules):
+    """Gives the path of the socket of a new server, which also imports these modules."""
     with tempfile.TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX) as listener:
         listener.bind(path := f"{folder}/warm")
         listener.listen()
         with subprocess.Popen(
-            [sys.executable, "-m", __name__, str(listener.fileno())],
+            [sys.executable, "-m", __name__, str(listener.fileno()), *modules],
             cwd=Path(__file__).parents[2],
             env={name: value for name, value in os.environ.items() if name != WANTED},
             stdin=subprocess.PIPE,
@@ -66,7 +66,7 @@ def serving():
 @cache
 def _preload():
     gc.disable()
-    for module in PRELOADED:
+    for module in (*PRELOADED, *sys.argv[2:]):
         import_module(module)
     gc.freeze()
     gc.enable()

@@ -1,0 +1,10 @@
+"""The warm server of the stories imports this, so that no fork repeats it."""
+
+from functools import cache
+
+import typer.main
+
+from p2pnode.cli import app
+
+typer.main.get_command = cache(typer.main.get_command)
+typer.main.get_command(app)
