@@ -85,7 +85,7 @@ def new_rows(world):
     for site in world.chance.sample(world.members, 2):
         world.tell(f"{site.name} has new rows")
         site.add_rows(world.chance, 20)
-    world.rows_changed = True
+    world.rows_changed |= world.run == "paused"
     if world.run == "finished" and world.chance.random() < 0.7:
         _agree(world, _changed(world), *CONTINUE, runs=True)
 
@@ -207,8 +207,16 @@ def _changed(world, **changes):
 
 
 def _change_members(world, names):
-    terms = _changed(world, members=tuple(sorted(names)))
-    _agree(world, terms, anew=True)
+    """In the present run, in the next experiment, or by inviting all anew."""
+    way, sites = world.chance.random(), [world.sites[name] for name in names]
+    coming = [site for site in sites if not site.state.files]
+    same_run = replace(world.terms, members=tuple(sorted(names)))
+    absent = [site for site in world.members if not _is_up_to_date(world, site)]
+    can_decide = world.run == "finished" and absent in ([], coming * world.terms.f) and same_run.possible
+    if way < 0.5 and can_decide and len(coming) == 1 and not any(site.state.policy for site in sites):
+        _invite_into_run(world, same_run, *coming)
+    else:
+        _agree(world, _changed(world, members=same_run.members), anew=way > 0.85)
 
 
 def _is_up_to_date(world, site):
@@ -225,17 +233,23 @@ def _agree(world, terms, *extra, anew=False, runs=None):
     chance, present = world.chance, world.terms
     sites = [world.sites[name] for name in terms.members]
     runs = chance.random() < 0.5 if runs is None else runs
-    # A site whose backup has other members, or none, is no member to `next approve`.
-    anew = anew or any(not site.state.files or _keys(site.genesis) != _keys(world.genesis) for site in sites)
-    leader = chance.choice([site for site in sites if _is_up_to_date(world, site)] or sites if present else sites)
+    current = [site for site in sites if present and site.name in present.members and _is_up_to_date(world, site)]
+    invited = [site for site in sites if not site.state.files or site.name not in present.members]
+    # `next` needs half of the members, and each must know the others' keys, which a backup may not.
+    staying = [site for site in sites if site not in invited]
+    anew = anew or not current or 2 * len(staying) < len(present.members)
+    anew = anew or any(_keys(site.genesis) != _keys(world.genesis) for site in staying)
+    leader = chance.choice(current or sites)
     others = [site for site in sites if site is not leader]
     words = [f"--seed={len(world.told)}", *_options(world, terms, None if anew else present)]
-    if anew or not _is_up_to_date(world, leader):
+    if anew:
         place = f"--site={','.join(site.name for site in others)}", f"--relay={world.url}", f"--table={leader.table}"
-        words, invited = ["invite", leader.home.path, *place, *words], others
+        words, invited, extra = ["invite", leader.home.path, *place, *words], others, ()
     else:
-        words, invited = ["next", "propose", leader.home.path, *words, *extra], []
-    world.tell(f"{leader.name}: {words[0]} {terms} {' '.join(extra)}")
+        gone = [name for name in present.members if name not in terms.members]
+        extra = *extra, *(f"--add={site.name}" for site in invited), *(f"--remove={name}" for name in gone)
+        words = ["next", "propose", leader.home.path, *words, *extra]
+    world.tell(" ".join([f"{leader.name}: {words[0]}", *extra, f"({terms})"]))
     jobs = [lead := world.start(leader, *words)]
     if world.wait_for(lead, "waiting for"):
         for site in others:
@@ -314,8 +328,34 @@ def _lift_policy(world, site):
 
 
 def _follow_relay(world, site):
-    text = site.home.genesis.read_text(encoding="utf-8")
-    site.home.genesis.write_text(re.sub(r'ws://[^"]+', world.url, text), encoding="utf-8")
+    job = world.do(site, "members", "relay", site.home.path, world.url)
+    require(job.code == 0, CAUSE, f"{site.name} has none", job)
+
+
+def _invite_into_run(world, terms, new):
+    """The finished run gets more steps, and a further site or a new key."""
+    leader, *others = world.chance.sample(old := [site for site in world.members if site is not new], len(old))
+    world.tell(f"{leader.name}: members invite --site={new.name} --steps=+2")
+    jobs = [lead := world.start(leader, "members", "invite", leader.home.path, f"--site={new.name}", "--steps=+2")]
+    if not world.wait_for(lead, "waiting for"):
+        return _refused(world, terms, jobs, jobs, expected=terms.epsilon is not None)
+    jobs.append(joining := world.start(new, *_joining(new, lead), "--yes", "--patience=100"))
+    world.until(lambda: lead.code is not None or joining.code is not None, *jobs)
+    if joining.code or lead.code:
+        return _refused(world, terms, world.finish(jobs), jobs)
+    world.until(lambda: lead.code is not None, *jobs)
+    proposal = re.search(r"members approve HOME (\w+)", lead.text)[1]
+    nodes = [world.start(leader, "run", leader.home.path)]
+    for site in others:
+        jobs.append(job := world.do(site, "members", "approve", site.home.path, proposal))
+        require(job.code == 0, CAUSE, f"{site.name} has none", *jobs, *nodes)
+        require(new.name in job.text, CONSENT, f"{site.name} was not told of {new.name}", job)
+        nodes.append(world.start(site, "run", site.home.path))
+    world.until(lambda: any(job.code for job in nodes) or joining.code is not None, *jobs, *nodes)
+    require(joining.code == 0, RUNS, f"{new.name} was not admitted", *jobs, *nodes)
+    new.configure(**_QUICK)
+    world.terms = terms
+    return _await_nodes(world, [*nodes, world.start(new, "run", new.home.path)], world.genesis.training.steps + 2)
 
 
 def _reconfigure(world, terms):
@@ -328,9 +368,7 @@ def _reconfigure(world, terms):
             world.run = "abandoned"  # some may have approved
             return _refused(world, terms, [job], jobs, expected=terms.epsilon is not None)
     invariants.check(world)
-    steps = world.genesis.training.steps + 2
-    _train(world, steps=steps)
-    return None
+    return _train(world, steps=world.genesis.training.steps + 2)
 
 
 def _train(world, *, pause=False, steps=None):
@@ -349,9 +387,14 @@ def _train(world, *, pause=False, steps=None):
     jobs = [world.start(site, "run", site.home.path) for site in sites]
     for job in jobs:
         job.repeats = not pause
-    failed = world.finish(jobs)
-    if pause and failed and all(job.struck for job in failed):
-        world.run, world.rows_changed = "paused", False
+    _await_nodes(world, jobs, steps)
+
+
+def _await_nodes(world, jobs, steps):
+    """They end with one certified model after so many steps, unless they pause or the docs give a cause."""
+    sites, terms, failed = world.members, world.terms, world.finish(jobs)
+    if failed and all(job.struck and not job.repeats for job in failed):
+        world.run = "paused"
     elif failed:
         for job in failed:
             # A private run needs the rows with which it began, and the records of all before it.
@@ -362,6 +405,7 @@ def _train(world, *, pause=False, steps=None):
     else:
         world.run, world.genesis = "finished", sites[0].genesis
         require(steps in (None, world.genesis.training.steps), RUNS, "the change has not taken effect", *jobs)
+        require(Terms.of(world.genesis) == terms, CONSENT, f"they have run {Terms.of(world.genesis)}", *jobs)
         world.counts["runs"] += 1
         invariants.finished(world, sites)
     invariants.check(world)
