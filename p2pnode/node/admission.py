@@ -4,7 +4,7 @@ Commands call it before they ask the owner, fetch weights, import a plug-in or r
 needs no key, and imports no code that the genesis names.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from p2pnode.config import policy
 from p2pnode.config.disclosure import repetition_note
@@ -65,6 +65,7 @@ def _of_history(home: Home, config: NodeConfig, genesis: Genesis) -> Iterator[Fi
 
         yield from conflicts(home, genesis, key, used_steps)
     last = genesis_in(home.genesis), None if runs.present is None else runs.present.genesis
+    yield from _of_new_keys(runs, last[0], genesis, used_steps)
     before = next((one for one in last if one is not None and one.first_network != genesis.first_network), None)
     if before is None:
         return
@@ -73,3 +74,23 @@ def _of_history(home: Home, config: NodeConfig, genesis: Genesis) -> Iterator[Fi
     sent = (one for one in begun if used_steps.keys() & {one.network, one.first_network})
     if note := next(filter(None, (repetition_note(one, genesis) for one in sent)), None):
         yield Finding.of("masks.same-seed", "note", note)
+
+
+def _of_new_keys(
+    runs: Runs, present: Genesis | None, genesis: Genesis, used_steps: Mapping[bytes, int]
+) -> Iterator[Finding]:
+    """A site with a new home has no record of what its data have spent. Only its earlier peers know of those runs."""
+    known = set() if present is None else {member.public_key for member in present.members}
+    new = {member.name: member.public_key for member in genesis.members if member.public_key not in known}
+    sent = [one for run in runs.all if (one := run.genesis) and used_steps.keys() & {one.network, one.first_network}]
+    names = {
+        member.name
+        for one in sent
+        if one.training.privacy is not None or genesis.training.privacy is not None
+        for member in one.members
+        if new.get(member.name, member.public_key) != member.public_key
+    }
+    if names:
+        text = f"a new home of {', '.join(sorted(names))} would not count what earlier runs have revealed of its data"
+        remedy = "tell a site that has lost its home to bring only data that no other run has seen"
+        yield Finding("privacy.new-key", "note", text, remedy)

@@ -129,6 +129,20 @@ def test_masked_run_warns_of_the_seed_of_any_run_that_sent_updates(tmp_path):
     assert found == [["masks.same-seed"], [], ["masks.same-seed"], []]
 
 
+@pytest.mark.parametrize(("steps", "privacy", "noted"), [(1, 3.0, True), (0, 3.0, False), (1, None, False)])
+def test_peer_notes_that_a_new_key_forgets_the_budget(tmp_path, steps, privacy, noted):
+    plain, (home, _) = found_network(tmp_path / "old", 2)
+    replace_genesis(home, first := following(plain, 1, privacy=privacy), None)
+    take_steps(home, first, steps)
+    members = first.members[0], found_network(tmp_path / "new", 2)[0].members[1]
+    renewed = following(first.model_copy(update={"members": members}), 2, privacy=privacy and 6.0)
+    notes = [one for one in findings(home, NodeConfig.load(home.config), renewed) if one.code == "privacy.new-key"]
+    assert [(one.verdict, "of node1 " in one.text) for one in notes] == [("note", True)] * noted
+    assert "privacy.new-key" not in codes(home, following(first, 2, privacy=privacy and 6.0))
+    replace_genesis(home, renewed, None)
+    assert "privacy.new-key" not in codes(home, renewed)
+
+
 @pytest.mark.parametrize("seed", range(6))
 def test_gate_reads_from_the_home_the_budget_that_the_node_finds(tmp_path, seed):
     """Over a home's life: new networks with and without noise, stopped early or not, and returns to earlier ones."""
