@@ -90,8 +90,8 @@ def _command(world, job):
         changed = sorted(name for name in changed if not _SCRATCH.match(name))
         require(not changed, UNCHANGED, f"at {job.site.name}: {', '.join(changed)}", job)
     for site in world.sites.values():
-        named = site is job.site or re.search(rf"\b{site.name}\b.*\[privacy\.", job.text)
-        site.warned |= bool(named and job.code == 0 and "[privacy." in job.text)
+        for code in site.forgot:
+            site.forgot[code] |= bool(re.search(rf"^note .*\b{site.name}\b.*\[{code}\]", job.text, re.MULTILINE))
 
 
 def _protection(site, before, jobs):
@@ -141,7 +141,7 @@ def _budget(world, site):
         if (network, key) not in site.sent or network == site.genesis.network:
             site.sent[network, key] = _spending(records.get(network.hex()), until) or site.sent.get((network, key))
     site.state = replace(site.state, remembered=frozenset((network, key) for network in signed))
-    if site.sent == sent or site.warned:
+    if site.sent == sent or any(site.forgot.values()):
         return
     witnessed = {network for member in world.members for network, _ in member.state.remembered}
     known = [spent for (network, _), spent in site.sent.items() if network in witnessed]

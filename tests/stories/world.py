@@ -88,7 +88,7 @@ class Site:
         state: as the last check found it.
         backups: its earlier states, the latest last.
         sent: what it has really spent in each network, by (network, key); None without noise.
-        warned: whether anyone was told, since the home last forgot a run, that its budget is in doubt.
+        forgot: for each way in which its home has lost records, the code of the note, and whether an owner has seen it.
         old_records: whether its `privacy.json` is from a backup.
     """
 
@@ -97,7 +97,7 @@ class Site:
     state: State = field(default_factory=State)
     backups: list[State] = field(default_factory=list)
     sent: dict = field(default_factory=dict)
-    warned: bool = False
+    forgot: dict[str, bool] = field(default_factory=dict)
     old_records: bool = False
 
     @property
@@ -122,9 +122,9 @@ class Site:
             path.touch(0o600)
             path.write_bytes(content)
 
-    def lose(self):
+    def lose(self, code):
         shutil.rmtree(self.home.path)
-        self.state, self.warned, self.old_records = State(), False, False
+        self.state, self.old_records, self.forgot[code] = State(), False, False
 
     def configure(self, **settings):
         """Edit `node.toml`; None removes an entry."""
