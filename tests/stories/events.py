@@ -87,7 +87,7 @@ def new_rows(world):
         site.add_rows(world.chance, 20)
     world.rows_changed |= world.run == "paused"
     if world.run == "finished" and world.chance.random() < 0.7:
-        _agree(world, _changed(world), *CONTINUE, runs=True)
+        _agree(world, _changed(world), "--continue", runs=True)
 
 
 def add(world):
@@ -154,8 +154,6 @@ def policy(world):
     site.state = replace(site.state, policy=site.state.policy | {key: value})
     challenge(world)
 
-
-CONTINUE = ()
 
 EVENTS = {
     found: 1,
@@ -297,6 +295,7 @@ def _options(world, terms, present):
 def _agreed(world, terms, jobs):
     sites = [world.sites[name] for name in terms.members]
     world.terms, world.genesis = terms, sites[0].genesis
+    world.weights = {name: one for name, one in sites[0].read().items() if name == sites[0].home.start.name}
     world.counts["agreements"] += 1
     for site in sites:
         require(site.genesis.network == world.genesis.network, RUNS, f"{site.name} is in another network", *jobs)
@@ -415,5 +414,5 @@ def _copy_genesis(world, site):
     """As docs/how-to/runs.md says, after a backup has brought back an earlier one."""
     world.tell(f"{site.name} copies the genesis")
     text = re.sub(r'ws://[^"]+', world.url, world.genesis.text)
-    site.home.genesis.write_text(text, encoding="utf-8")
+    site.write({"genesis.json": text.encode(), **world.weights})
     site.state = replace(site.state, files=site.state.files | {"genesis.json": text.encode()})

@@ -186,6 +186,7 @@ class World:
     Attributes:
         terms: the last that all members have approved.
         run: the state of their run: "approved", "paused", "finished", or "abandoned" for a reason that the docs give.
+        weights: the file of their initial weights by its name, if they have any.
         fault: the site and the fault that its next command meets.
         jobs: those since the last check.
     """
@@ -195,7 +196,7 @@ class World:
         self.sites, self.terms, self.run, self.genesis = {}, None, None, None
         self.fault, self.jobs, self.told, self.counts = None, [], [], Counter()
         self.relay = self.url = None
-        self.rows_changed = False
+        self.weights, self.rows_changed = {}, False
 
     @property
     def members(self):
