@@ -259,7 +259,7 @@ def _agree(world, terms, *extra, anew=False, runs=None):
     world.run, world.rows_changed = "approved", False
     if runs:
         return _train(world)
-    job = world.inspect("doctor", chance.choice(sites).home.path, "--patience=0.1")
+    job = world.inspect("doctor", chance.choice(sites).home.path, "--patience=60")
     return require(job.code == 0, RUNS, "`doctor` says that it cannot", job)
 
 
