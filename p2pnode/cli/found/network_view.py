@@ -9,7 +9,7 @@ from typing import Annotated, Any, Self
 
 import typer
 
-from p2pnode.cli.console import print_result, print_status
+from p2pnode.cli.console import print_findings, print_result, print_status
 from p2pnode.cli.tables import ID_DIGITS
 from p2pnode.config.changes import (
     ChangeDocument,
@@ -134,7 +134,10 @@ class NetworkView:
 
     def approve(self, change: ChangeDocument, if_finished: str) -> None:
         """Let the node approve a change. Raises as `following`; nothing is written then."""
-        if risk := handover_risk(self.genesis, self.following(change, if_finished)):
+        following = self.following(change, if_finished)
+        if self.name not in change.remove:
+            print_findings(admit(self.home, self.config, following))
+        if risk := handover_risk(self.genesis, following):
             print_status("[yellow]note[/]", risk)
         files.approve(self.home, change)
 
