@@ -104,7 +104,8 @@ class Dialer:
         pause = self._config.reconnect_s
         while ways := [way for way in self._routes.ways(link.peer) if way.relay is None]:
             with suppress(TimeoutError):
-                await asyncio.wait_for(link.down.wait(), pause * _JITTER.uniform(0.5, 1.5))
+                async with asyncio.timeout(pause * _JITTER.uniform(0.5, 1.5)):
+                    await link.down.wait()
             if not link.up:
                 return
             with suppress(OSError, LinkError):

@@ -164,7 +164,8 @@ class Guest:
                     out = file.open("wb", buffering=0)
                 with out:
                     while left:
-                        chunk = await asyncio.wait_for(reader.readexactly(min(left, _CHUNK_BYTES)), _ANSWER_S)
+                        async with asyncio.timeout(_ANSWER_S):
+                            chunk = await reader.readexactly(min(left, _CHUNK_BYTES))
                         with disk_errors(file):
                             write_all(out.fileno(), chunk)
                         digest.update(chunk)
@@ -256,7 +257,8 @@ class Guest:
             raise NoAnswer(*error.failures) from error
         try:
             writer.write(encode(request))
-            reply = await asyncio.wait_for(receive(Reply, reader), _ANSWER_S)
+            async with asyncio.timeout(_ANSWER_S):
+                reply = await receive(Reply, reader)
             if reply.refusal is not None:
                 raise Refused(reply.refusal)
             yield reply, reader

@@ -107,7 +107,8 @@ class Host:
 
     async def _next_change(self, seconds: float) -> None:
         with suppress(TimeoutError):
-            await asyncio.wait_for(self._changed.wait(), seconds)
+            async with asyncio.timeout(seconds):
+                await self._changed.wait()
 
     async def _register(self, url: RelayUrl, warn: Callable[[str], None]) -> Failure | None:
         """The outcome of the first attempt. The founder stays registered, and warns when it loses the relay."""
@@ -157,13 +158,15 @@ class Host:
             writer = asyncio.StreamWriter(transport, protocol, reader, loop)
             try:
                 await self._answer(reader, writer)
-                await asyncio.wait_for(reader.read(1), _STALL_S)  # the site hangs up when it has all
+                async with asyncio.timeout(_STALL_S):
+                    await reader.read(1)  # the site hangs up when it has all
             finally:
                 transport.abort()
 
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
-            request = await asyncio.wait_for(receive(Request, reader), _REQUEST_S)
+            async with asyncio.timeout(_REQUEST_S):
+                request = await receive(Request, reader)
         except OtherVersion:
             writer.write(encode(Reply(refusal="version")))
             return
@@ -182,7 +185,8 @@ class Host:
             with self._start.open("rb") as file:
                 while chunk := file.read(_CHUNK_BYTES):
                     writer.write(chunk)
-                    await asyncio.wait_for(writer.drain(), _STALL_S)
+                    async with asyncio.timeout(_STALL_S):
+                        await writer.drain()
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> _Task:
         task = asyncio.create_task(work)

@@ -165,3 +165,20 @@ def test_plug_in_that_an_offer_names_waits_for_the_consent(tmp_path, monkeypatch
         with pytest.raises(ConfigError, match=reason):
             consent.review(home, config, terms, [], pytest.fail, "")
         assert loaded == imports
+
+
+def test_ctrl_c_ends_the_founder_also_at_the_moment_when_a_site_accepts(founder):
+    """`asyncio.wait_for` of Python 3.11 drops a cancellation that comes together with its result."""
+
+    async def interrupted():
+        serving = host.Host(founder.roll, founder.key, None, founder.home.start)
+        changed = serving._changed
+        waiting = asyncio.create_task(serving.until(changed.is_set))
+        for _ in range(3):
+            await asyncio.sleep(0)
+        changed.set()
+        waiting.cancel()
+        await asyncio.wait([waiting])
+        return waiting.cancelled()
+
+    assert asyncio.run(interrupted())
