@@ -48,10 +48,10 @@ class Consortium:
         relay = self.start("relay", f"relay-{port}", f"--listen=127.0.0.1:{port}")
         return relay, relay.wait_for(r"(ws://\S+/\S+)\s")[1]
 
-    def found(self, names, *options):
+    def found(self, names, *options, target="ill"):
         founder, others = names[0], ",".join(names[1:])
-        table = self._table(founder)
-        inviting = self.start("invite", founder, f"--site={others}", table, "--target=ill", "--steps=2", *options)
+        data = self._table(founder), *([f"--target={target}"] if target else [])
+        inviting = self.start("invite", founder, f"--site={others}", *data, "--steps=2", *options)
         short_names(inviting, *[self.join(name, text) for name, text in invitations(inviting).items()])
 
     def join(self, name, invitation, *options):

@@ -53,6 +53,7 @@ class Consent:
         rows: Sequence[Row],
         check_site: Callable[[], None],
         kept: str,
+        told: Sequence[Finding] = (),
     ) -> list[Finding]:
         """Return the gate's notes, once the home may enter, the site fits, and the owner has agreed.
 
@@ -60,6 +61,7 @@ class Consent:
             rows: are shown above the terms.
             check_site: fetches the initial weights, builds the task, and checks this site's data.
             kept: tells the owner what a refusal leaves as it is.
+            told: notes that rest on what the founder says.
 
         Raises:
             ConfigError: if the offer is refused, or there is no terminal to ask.
@@ -68,7 +70,7 @@ class Consent:
         draft = terms.draft
         with _leaving(kept):
             self.require_named(terms.digest)
-            notes = admit(home, config, draft) + start_notes(home, terms)
+            notes = [*admit(home, config, draft), *told, *start_notes(home, terms)]
         if plugin := rules.plugin_in(draft.recipe.rule):
             print_status("[yellow]note[/]", f"the offer's rule is the installed plug-in {plugin!r}")
             self._require("Run its code, to check the offer?", kept)

@@ -30,6 +30,7 @@ from p2pnode.loop import environment
 from p2pnode.loop.description import check_script
 from p2pnode.monitoring.activity import reminding
 from p2pnode.node.membership.founding.homes import Applicant
+from p2pnode.node.membership.founding.past import common_past, forgotten
 from p2pnode.node.membership.founding.roll import Memory
 from p2pnode.node.membership.founding.terms import START_BYTES_MAX, Terms, changes, file_digest
 from p2pnode.node.membership.network_creation import toml_entries
@@ -216,6 +217,16 @@ def serve_terms(
         warn(f"the initial weights take {terms.start_bytes:,} bytes, so each site must add --large-start")
     everywhere = replace(venue, relays=(*venue.relays, *former_relays))
     return hosting.serve(applicant, terms, memory, everywhere, ready, install, card)
+
+
+def compare_past(
+    applicant: Applicant, guest: "Guest", terms: Terms, founder: Member, patience_s: float
+) -> list[Finding]:
+    """As a guest: a note if the founder knows of steps that this home has forgotten. The founder checks the reverse."""
+    if not applicant.home.key.exists():
+        return []
+    past = asyncio.run(guest.past(terms, common_past(applicant.home, founder.public_key, terms.draft), patience_s))
+    return forgotten(applicant.home, applicant.name, founder.name, past)
 
 
 def fetch_and_check(

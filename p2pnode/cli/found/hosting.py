@@ -12,7 +12,7 @@ from typing import Annotated
 import typer
 
 from p2pnode.cli import options
-from p2pnode.cli.console import answer, print_status
+from p2pnode.cli.console import answer, print_findings, print_status
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.errors import ConfigError
@@ -20,6 +20,8 @@ from p2pnode.json_text import dump_json
 from p2pnode.network.tls import server_context
 from p2pnode.node.membership.founding.homes import Applicant
 from p2pnode.node.membership.founding.invitation import Invitation
+from p2pnode.node.membership.founding.messages import Request
+from p2pnode.node.membership.founding.past import common_past, forgotten
 from p2pnode.node.membership.founding.roll import Memory, Roll
 from p2pnode.node.membership.founding.terms import Terms
 
@@ -100,9 +102,13 @@ def serve(
         elif what == "accepted":
             print_status("[green]accepted[/]", f"by {name}{_waiting(roll.undecided)}")
 
+    def compare(name: str, request: Request) -> dict[str, int]:
+        print_findings(forgotten(applicant.home, applicant.name, name, request.past))
+        return common_past(applicant.home, request.key, terms.draft)
+
     is_running = terms.running is not None
     remember = partial(applicant.remember, invited=memory.seats[0].name if is_running else None)
-    roll = Roll(terms, applicant.key.public_key, memory, remember, tell, applicant.has_had)
+    roll = Roll(terms, applicant.key.public_key, memory, remember, tell, applicant.has_had, compare)
     tls = server_context(applicant.home, terms.draft, applicant.key)
     tls.verify_mode = ssl.CERT_NONE  # each request proves its key
     host = Host(roll, applicant.key, tls, (applicant.home if is_running else applicant.offer).start)

@@ -215,7 +215,8 @@ def join(
             f"{_STILL_VALID}. If the network must change, tell {founder.name}, who repeats its command with other "
             "options" + " or an edited --schema" * (terms.running is None)
         )
-        notes = consent.review(applicant.home, config, terms, rows, check_site, kept)
+        told = founding.compare_past(applicant, guest, terms, founder, patience)
+        notes = consent.review(applicant.home, config, terms, rows, check_site, kept, told)
         settings |= consent.lasting_policy(terms.draft, config, ask=True)
         node.enrol(applicant, card, settings)
         genesis = founding.accept(applicant, guest, terms, card, founder)

@@ -171,7 +171,8 @@ def approve(
         rows = [("from", member.name), *member_rows(present.members, terms)]
         rows += labelled("changes", changes(present, terms.draft) or ["none"] * (len(rows) == 1))
         check_site = partial(founding.fetch_and_check, applicant, guest, terms, changed, script, patience)
-        notes = consent.review(applicant.home, changed, terms, rows, check_site, "The home stays as it is")
+        told = founding.compare_past(applicant, guest, terms, member, patience)
+        notes = consent.review(applicant.home, changed, terms, rows, check_site, "The home stays as it is", told)
         settings |= consent.lasting_policy(terms.draft, changed, ask=False)
         genesis = as_known(founding.accept(applicant, guest, terms, None))
         applicant.install(genesis, settings)

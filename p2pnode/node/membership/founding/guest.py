@@ -149,6 +149,15 @@ class Guest:
             )
         return terms
 
+    async def past(self, terms: Terms, own: dict[str, int], patience_s: float) -> dict[str, int]:
+        """Exchange the steps of common networks. A founder of an earlier release tells none. Raises as `offer`."""
+        try:
+            return (await self._patiently(lambda: self._ask("past", terms, past=own), patience_s)).past
+        except Refused as error:
+            if error.refusal != "version":
+                raise
+            return {}
+
     async def fetch_start(self, terms: Terms, file: Path, patience_s: float, progress: Callable[[int], None]) -> None:
         """Write the initial weights to a file. Raises as `offer`, also if they do not fit or are not as offered."""
         if (free := shutil.disk_usage(file.parent).free) < terms.start_bytes:
@@ -240,17 +249,17 @@ class Guest:
             await asyncio.sleep(min(_RETRY_S, seconds))
 
     async def _ask(
-        self, kind: Kind, terms: Terms | str | None = None, card: Member | None = None, **of_draw: str | None
+        self, kind: Kind, terms: Terms | str | None = None, card: Member | None = None, **fields: object
     ) -> Reply:
-        async with self._asking(kind, terms, card, **of_draw) as (reply, _):
+        async with self._asking(kind, terms, card, **fields) as (reply, _):
             return reply
 
     @asynccontextmanager
     async def _asking(
-        self, kind: Kind, terms: Terms | str | None, card: Member | None = None, **of_draw: str | None
+        self, kind: Kind, terms: Terms | str | None, card: Member | None = None, **fields: object
     ) -> AsyncIterator[tuple[Reply, asyncio.StreamReader]]:
         digest = terms.digest if isinstance(terms, Terms) else terms
-        request = Request.signed(kind, self._key, self._founder, self._secret, digest, card).model_copy(update=of_draw)
+        request = Request.signed(kind, self._key, self._founder, self._secret, digest, card).model_copy(update=fields)
         try:
             reader, writer = streams_of(await connect(self._route, StreamEnd, self._tls, self._require_founder))
         except Unreachable as error:

@@ -25,10 +25,13 @@ from p2pnode.user_files import RECORD_FILE_BYTES_MAX
 
 VERSION = 2
 
-_OF_VERSION_2 = ("pledge", "share", "lot", "shares", "renewed", "relays", "running")
+_OF_VERSION_2 = ("pledge", "share", "lot", "shares", "renewed", "relays", "running", "past")
 
 REQUEST_BYTES_MAX = 2**15
 REPLY_BYTES_MAX = RECORD_FILE_BYTES_MAX
+
+PAST_MAX = 256
+"""Networks that two sites compare."""
 
 MEMBERS_SECRET = bytes(SECRET_BYTES)
 """Stands for the secret among members, whose keys admit them."""
@@ -38,10 +41,11 @@ ROOM = b"founding"
 
 _LENGTH_BYTES = 4
 
-Kind = Literal["offer", "start", "accept", "reveal", "confirm"]
+Kind = Literal["offer", "past", "start", "accept", "reveal", "confirm"]
 Refusal = Literal["unknown", "used", "expired", "changed", "card", "version", "left-out", "redrawn", "repeated"]
 
 _Names = Annotated[tuple[Name, ...], Field(max_length=MEMBERS_MAX, strict=False, fail_fast=True)]
+_Past = Annotated[dict[Digest, Annotated[int, Field(ge=0)]], Field(max_length=PAST_MAX)]
 
 
 class Request(Settings):
@@ -54,6 +58,7 @@ class Request(Settings):
         card: with which it accepts.
         pledge: with which it accepts a network with circles; see `draw`.
         share, lot: what it reveals, and for which lot.
+        past: its steps in the networks that it had with the founder; see `past`.
     """
 
     version: int = 1
@@ -66,6 +71,7 @@ class Request(Settings):
     pledge: Digest | None = None
     share: Digest | None = None
     lot: Digest | None = None
+    past: _Past = Field(default_factory=dict)
 
     @classmethod
     def signed(
@@ -90,6 +96,7 @@ class Reply(Settings):
         renewed, relays, running: of an offer; see `Terms`.
         lot: once all have accepted a network with circles; see `draw`.
         shares: from which the final genesis has its deal.
+        past: the founder's steps in the networks that it had with the site.
     """
 
     version: int = 1
@@ -103,6 +110,7 @@ class Reply(Settings):
     running: dict[str, Any] | None = None
     lot: Digest | None = None
     shares: Annotated[tuple[Digest, ...], Field(max_length=MEMBERS_MAX, strict=False, fail_fast=True)] = ()
+    past: _Past = Field(default_factory=dict)
 
 
 Message = TypeVar("Message", Request, Reply)
@@ -114,7 +122,7 @@ class OtherVersion(Malformed):
 
 def encode(message: Request | Reply) -> bytes:
     unused = {key for key in _OF_VERSION_2 if not getattr(message, key, None)}
-    if len(unused) < len(_OF_VERSION_2):
+    if len(unused) < len(_OF_VERSION_2) or getattr(message, "kind", None) == "past":
         message = message.model_copy(update={"version": VERSION})
     data = message.model_dump_json(exclude=unused).encode()
     return len(data).to_bytes(_LENGTH_BYTES) + data

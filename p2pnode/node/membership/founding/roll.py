@@ -115,6 +115,7 @@ class Roll:
         save: stores the memory durably. It is called before any reply that depends on it.
         tell: receives a site's name and what it did: "reads", "accepted" or "confirmed".
         has_had: whether the founder has had this experiment. Sites that return with their keys can make a proposal one.
+        compare: receives a site's name and its request about their past, and gives the founder's.
     """
 
     def __init__(
@@ -125,8 +126,9 @@ class Roll:
         save: Callable[[Memory], None],
         tell: Callable[[str, str], None],
         has_had: Callable[[Genesis], bool] = lambda _: False,
+        compare: Callable[[str, Request], dict[str, int]] = lambda *_: {},
     ) -> None:
-        self.terms, self.memory, self._has_had = terms, memory, has_had
+        self.terms, self.memory, self._has_had, self._compare = terms, memory, has_had, compare
         self._digest, self._founder, self._save, self._tell = terms.digest, founder, save, tell
 
     @property
@@ -174,6 +176,8 @@ class Roll:
             return self._offer()
         if request.terms != self._digest:
             return Reply(refusal="changed")
+        if request.kind == "past":
+            return Reply(past=self._compare(seat.name, request))
         if request.kind == "accept":
             return self._accept(seat, request)
         if request.kind == "reveal":

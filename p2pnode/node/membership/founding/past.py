@@ -1,0 +1,37 @@
+"""Lets two sites compare their common runs. A home from a backup cannot know by itself what it has spent since."""
+
+from collections.abc import Mapping
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home
+from p2pnode.findings import Finding
+from p2pnode.node.membership.founding.messages import PAST_MAX
+from p2pnode.storage.runs import Runs
+from p2pnode.storage.signer import signed_steps
+
+
+def common_past(home: Home, peer: str, draft: Genesis) -> dict[str, int]:
+    """This home's steps in its latest networks with the member of this key, as far as a budget depends on them."""
+    if not home.key.exists():
+        return {}
+    used = signed_steps(home.journal)[1]
+    past = [
+        (one.network.hex(), min(used[one.network], one.training.steps))
+        for run in Runs(home).all
+        if (one := run.genesis) is not None
+        and one.network in used
+        and (one.training.privacy is not None or draft.training.privacy is not None)
+        and any(member.public_key == peer for member in one.members)
+    ]
+    return dict(past[-PAST_MAX:])
+
+
+def forgotten(home: Home, name: str, peer: str, past: Mapping[str, int]) -> list[Finding]:
+    """A note if the peer's `common_past` has steps that this home lacks. The site may just have been absent."""
+    used = signed_steps(home.journal)[1] if past and home.key.exists() else {}
+    lacking = [network for network, steps in past.items() if used.get(bytes.fromhex(network), 0) < steps]
+    if not lacking:
+        return []
+    text = f"{peer} has taken steps in network {lacking[-1][:8]} that the privacy budget of {name} does not count"
+    remedy = "if this site was absent then, none. If its home is from a backup, bring only data that no run has seen"
+    return [Finding("privacy.forgotten", "note", text, remedy)]
