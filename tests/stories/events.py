@@ -64,7 +64,8 @@ def restore(world):
     backup = world.chance.choice(site.backups[-2:])
     world.tell(f"{site.name} restores {'its whole home' if whole else 'the files that it may'}")
     if whole:
-        site.lose("privacy.forgotten")
+        forgets = backup.files["signed.journal"] != site.state.files["signed.journal"]
+        site.lose("privacy.forgotten" if forgets else None)
         site.write(backup.files)
         site.state = backup
     elif backup.files["key.pem"] == site.state.files["key.pem"]:
@@ -110,6 +111,7 @@ def lose_home(world):
         return run(world)
     site = world.chance.choice(sites)
     world.tell(f"{site.name} loses its home")
+    site.forgot.clear()
     site.lose("privacy.new-key")
     site.backups.clear()
     if world.run != "finished":

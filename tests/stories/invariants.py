@@ -17,8 +17,8 @@ CONSENT = "no protection fell without consent"
 BUDGET = "no budget is spent twice unnoticed"
 CAUSE = "a refusal has a cause"
 
-_SCRATCH = re.compile(r"log\.jsonl|founding/offer/")
-"""A refused command may log why, and leave the offer that it has checked."""
+_SCRATCH = re.compile(r"log\.jsonl|founding/offer/|pid$")
+"""A refused command may log why, leave the offer that it has checked, and free the lock of a crashed one."""
 
 _ACCOUNTANTS_ERROR = 1.02
 
@@ -141,7 +141,7 @@ def _budget(world, site):
         if (network, key) not in site.sent or network == site.genesis.network:
             site.sent[network, key] = _spending(records.get(network.hex()), until) or site.sent.get((network, key))
     site.state = replace(site.state, remembered=frozenset((network, key) for network in signed))
-    if site.sent == sent or any(site.forgot.values()):
+    if site.sent == sent or (site.forgot and all(site.forgot.values())):
         return
     witnessed = {network for member in world.members for network, _ in member.state.remembered}
     known = [spent for (network, _), spent in site.sent.items() if network in witnessed]

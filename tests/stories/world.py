@@ -124,7 +124,9 @@ class Site:
 
     def lose(self, code):
         shutil.rmtree(self.home.path)
-        self.state, self.old_records, self.forgot[code] = State(), False, False
+        self.state, self.old_records = State(), False
+        if self.sent and code:
+            self.forgot[code] = False
 
     def configure(self, **settings):
         """Edit `node.toml`; None removes an entry."""
