@@ -150,7 +150,7 @@ class Creation:
             yield "the refusal names no option that was given"
             return
         cause = refusal.partition(". Remedy: ")[0]
-        if absent := [name for name in _flags(cause) if name not in given and f"no {flag(name)}" not in cause]:
+        if absent := [name for name in _flags(cause) if name not in given and not _is_lacking(name, cause)]:
             yield f"the refusal blames {flag(absent[0])}, which was not given"
         ways = list(remedies(refusal, row))
         if not ways:
@@ -158,6 +158,11 @@ class Creation:
         for way, new in ways:
             if identity(refusal) in map(identity, self(new).refusals):
                 yield f"the remedy {way!r} does not help"
+
+
+def _is_lacking(name, cause):
+    """Whether the cause is that this option was not given."""
+    return re.search(rf"(there is no|it is for [a-z ]+) {flag(name)}", cause)
 
 
 def _only_adds(row, new):

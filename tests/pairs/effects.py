@@ -1,7 +1,7 @@
 """Runs a network with and without one factor. Either the runs differ, or the user was told that they would not."""
 
 from tests.pairs.creation import Violation
-from tests.pairs.factors import flag, row_of, without
+from tests.pairs.factors import flag, row_of, steps_of, without
 
 NODES = 3
 """Unless a factor needs more. With f = 0 each waits for all, so a run repeats bit by bit."""
@@ -47,7 +47,7 @@ class Effects:
         return self._compare(row, name)
 
     def _compare(self, row, name):
-        base = without(row, name)
+        base = without(row, name) | ({"steps": steps_of(row)} if name == "perturb" else {})
         runs = [self._run(row), self._run(base)]
         if failure := next((run.failure for run in runs if run.failure), None):
             self.violations.append(Violation(f"a run for {flag(name)} fails", row if runs[0].failure else base, failure))

@@ -62,8 +62,8 @@ COMPANY = {"circle": {"nodes": 10, "broadcast": "shown"}}
 
 NODES, NODES_MAX, STEPS = 5, 12, 4
 
-PERTURBED_STEPS = 40
-"""Times as many as otherwise, over four: a run must last until the testnet has noticed its first step."""
+PERTURBED_STEPS = 16
+"""Further steps with `--perturb`: the run must last until the testnet has noticed its first one."""
 
 _FAULTS = 'recover_s = 100.0\n[[perturbation]]\nkind = "kill"\nnodes = ["node1"]\nat_step = 1\nfor_s = 0.0\n'
 
@@ -91,11 +91,13 @@ def factors_of(row):
     return [one for one in FACTORS if row.get(one[0]) == one[1]]
 
 
+def steps_of(row):
+    return row.get("steps", STEPS) + PERTURBED_STEPS * ("perturb" in row)
+
+
 def words(row, out="net"):
     """The arguments of `p2pnode`, in a folder of `write_inputs`."""
-    options = {"nodes": NODES, "byzantine": 0, "steps": STEPS} | without(row, "kind")
-    if "perturb" in row:
-        options["steps"] = options["steps"] * PERTURBED_STEPS // STEPS
+    options = {"nodes": NODES, "byzantine": 0} | without(row, "kind") | {"steps": steps_of(row)}
     if "start" in row:
         options["start"] = f"start-{_model_of(row)}.safetensors"
     line = ["testnet", "--out", out]

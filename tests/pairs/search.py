@@ -32,16 +32,28 @@ class Search:
                 pairs = sum(len(chosen) == 2 for chosen in self.creation.pairs(kind, recipe, self.factors))
                 self.tell(f"{kind}, {recipe or 'default recipe'}: {pairs} pairs are accepted")
         if "runs" in parts:
-            for kind, recipe in product(kinds, recipes):
-                self.cover(kind, recipe, chance)
+            for kind in kinds:
+                covered = []
+                for recipe in recipes:
+                    self.cover(kind, recipe, covered, chance)
         if "effects" in parts:
-            for kind, recipe, factor in product(kinds, recipes, self.factors):
-                if effect := self.effects.check(kind, recipe, factor):
-                    self.tell(f"{kind}, {recipe}, {flag(factor[0])} {factor[1]}: {effect}")
+            for kind, factor in product(kinds, self.factors):
+                turn = kind == "table"  # so both engines show each effect
+                for recipe in (*recipes[turn:], *recipes[:turn]):
+                    if effect := self.effects.check(kind, recipe, factor):
+                        self.tell(f"{kind}, {recipe}, {flag(factor[0])} {factor[1]}: {effect}")
+                        break
 
-    def cover(self, kind, recipe, chance):
-        """Run all accepted pairs. After a failure, the other pairs of its row get new rows without the culprits."""
-        left = self.creation.pairs(kind, recipe, self.factors)
+    def cover(self, kind, recipe, covered, chance):
+        """Run each factor that the recipe accepts, and each pair that no row in `covered` has. Add these rows to it.
+
+        After a failure, the other pairs of the row get new rows without the culprits.
+        """
+        left = {
+            chosen: row
+            for chosen, row in self.creation.pairs(kind, recipe, self.factors).items()
+            if len(chosen) == 1 or not any(set(chosen) <= other.items() for other in covered)
+        }
         culprits = []
         while left:
             row = pack(self.creation, left, culprits, chance)
@@ -54,4 +66,5 @@ class Search:
                 culprits.append(set(kept))
                 left = {chosen: one for chosen, one in left.items() if not culprits[-1] <= one.items()}
             else:
+                covered.append(row)
                 left = {chosen: one for chosen, one in left.items() if not set(chosen) <= row.items()}

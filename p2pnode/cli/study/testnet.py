@@ -21,6 +21,7 @@ from p2pnode.cli.options import AsJson, TensorboardDir, names, one_of
 from p2pnode.config.home import NetworkFolder
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.errors import EXIT_FAILED, EXIT_INTERRUPTED, ConfigError, P2PNodeError
+from p2pnode.findings import Finding
 from p2pnode.json_text import dump_json
 from p2pnode.testbed.attacks.registry import PoisonTarget, check_attacks, require_masks, require_rounds
 from p2pnode.training.registry import TASKS
@@ -226,6 +227,9 @@ def _plan(
         )
     require_rounds(attacks, drafted.recipe)
     require_masks(attacks, masked=chosen.secure_aggregation)
+    if committee.attack is not None and not byzantine:
+        text = f"--attack {committee.attack}: it has no effect, as no node starts Byzantine"
+        print_status("[yellow]note[/]", Finding("conflict.attack.byzantine", "note", text, "add --byzantine 1"))
     if byzantine > f:
         print_status("[yellow]note[/]", f"{byzantine} Byzantine, but the recipe tolerates {f}: learning may fail")
     folder = data_folder(chosen.task, chosen.data_dir)

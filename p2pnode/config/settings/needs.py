@@ -1,19 +1,31 @@
 """The conditions that several settings share."""
 
+from collections.abc import Callable
+
 from p2pnode.config.recipe_templates import MODEL_RECIPES
-from p2pnode.config.settings.declaration import Need
+from p2pnode.config.settings.declaration import Choices, Need
 
 ROUNDS_CODE = "rounds"
+
+ALL_AWAITED = "every node waits for all members at f = 0"
 
 CONSENSUS = "choose --recipe consensus"
 
 
-def rounds(cause: str, *remedies: str) -> Need:
-    return Need(ROUNDS_CODE, lambda c: c.rounds, cause, (CONSENSUS, *remedies))
+def rounds(cause: str, *others: str) -> Need:
+    """`others` choose options that take the setting's place."""
+    return Need(ROUNDS_CODE, lambda c: c.rounds, cause, (CONSENSUS, *(f"{one} instead" for one in others)))
 
 
-def no_rounds(reason: str, *remedies: str) -> Need:
+def no_rounds(reason: str, *others: str) -> Need:
+    """`others` choose options that take the setting's place."""
+    remedies = tuple(f"{one} instead" for one in others)
     return Need("asynchronous", lambda c: not c.rounds, f"consensus has no such option, as {reason}", remedies)
+
+
+def effect(code: str, holds: Callable[[Choices], object], reason: str, *remedies: str) -> Need:
+    """A condition without which the setting changes nothing. It follows the needs that refuse."""
+    return Need(code, holds, f"it has no effect, as {reason}", remedies, "note")
 
 
 def gradients(duty: str) -> Need:
@@ -21,7 +33,7 @@ def gradients(duty: str) -> Need:
         "loop",
         lambda c: not c.facts.loop,
         f"the node must {duty}, but it cannot see the gradients of your own loop",
-        ("train by p2pnode.fit", "give a --task"),
+        ("train by p2pnode.fit", "give a --task in place of the script"),
     )
 
 

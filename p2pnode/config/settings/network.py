@@ -9,9 +9,12 @@ from p2pnode.config import scoring
 from p2pnode.config.genesis_versions import Growing
 from p2pnode.config.settings import Harmless, Settings
 from p2pnode.config.settings.declaration import Choices, Need, Panel, Setting, Weakening, never, with_recipe
-from p2pnode.config.settings.needs import NO_SCRIPT, NO_TABLES, SCORED_MODEL
+from p2pnode.config.settings.needs import NO_SCRIPT, NO_TABLES, SCORED_MODEL, effect
 from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.protocols.rounds.plan import ROUND_MEMBERS_MAX
+
+
+TASKS_WITHOUT_FILES = ("digits", "regression")
 
 
 def _keeps_interval(old: Choices, new: Choices) -> bool:
@@ -93,7 +96,18 @@ class NetworkFields(Growing):
     expel: Annotated[
         bool,
         Setting(
-            "Remove a node as soon as it is proven to equivocate. Its owner is not asked.", Panel.DEFENCE, example=True
+            "Remove a node as soon as it is proven to equivocate. Its owner is not asked.",
+            Panel.DEFENCE,
+            example=True,
+            needs=(
+                effect(
+                    "proofs",
+                    lambda c: (c.broadcast or c.template.broadcast) != "plain",
+                    "a plain broadcast proves no equivocation",
+                    "choose --broadcast signed-echo",
+                ),
+                effect("f", lambda c: c.facts.f, "a change needs the vote of every member at f = 0"),
+            ),
         ),
     ] = False
 
@@ -111,6 +125,7 @@ class NetworkFields(Growing):
                     "{c.facts.members} with f = {c.facts.f}",
                     ("change f or the members",),
                 ),
+                effect("consensus", lambda c: not c.rounds, "consensus always ends with one signed model"),
             ),
             planned=True,
         ),
@@ -177,7 +192,11 @@ class Files(Settings):
         Setting(
             "Folder with the task's data files.",
             Panel.DATA,
-            needs=(NO_SCRIPT, NO_TABLES),
+            needs=(
+                NO_SCRIPT,
+                NO_TABLES,
+                effect("files", lambda c: c.task not in TASKS_WITHOUT_FILES, "{c.task} reads no files"),
+            ),
             inherit=never,
             simulated=True,
             planned=True,

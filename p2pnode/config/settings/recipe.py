@@ -22,10 +22,11 @@ from p2pnode.config.recipe_templates import (
 from p2pnode.config.secure_aggregation import MASKED_RULE
 from p2pnode.config.settings import defaults
 from p2pnode.config.settings.declaration import Choices, Need, Panel, Setting, Weakening, with_recipe
-from p2pnode.config.settings.needs import COMMON_MODEL, CONSENSUS, gradients, no_rounds, rounds
+from p2pnode.config.settings.needs import ALL_AWAITED, COMMON_MODEL, CONSENSUS, effect, gradients, no_rounds, rounds
 from p2pnode.protocols.committee import MEMBERS_MAX
 
 _ONE_MODEL = "choose a --recipe of one gradient and one exchange of models a step, as trimmed or monna"
+_CONSISTENT = [name for name, broadcast in BROADCASTS.items() if broadcast.consistent]
 _ALL_MEMBERS = "it waits for all members until its patience is over"
 
 
@@ -35,6 +36,16 @@ def _with_masks(old: Choices, new: Choices) -> bool:
 
 def _exchanges_one_model(c: Choices) -> bool:
     return c.exchanged == ["model"] and not c.template.preconditioned
+
+
+def _has_circles(c: Choices) -> bool:
+    return c.facts.members is not None and bool(c.circle < c.facts.members - 1)
+
+
+def _has_momentum(c: Choices) -> bool:
+    """Tables have none by default."""
+    usual = c.facts.source != "table" and c.template.momentum != 0
+    return usual if c.momentum is None else bool(c.momentum)
 
 
 class RecipeFields(Growing):
@@ -117,7 +128,10 @@ class RecipeFields(Growing):
             "Vectors to wait for: quorum (n−f) or all.",
             Panel.ASYNCHRONOUS,
             example="all",
-            needs=(no_rounds(_ALL_MEMBERS, "choose a longer --patience"),),
+            needs=(
+                no_rounds(_ALL_MEMBERS, "choose a longer --patience"),
+                effect("quorum", lambda c: c.facts.f or (c.sub_rounds and len(c.exchanged) > 1), ALL_AWAITED),
+            ),
             inherit=with_recipe,
             simulated=True,
         ),
@@ -178,6 +192,7 @@ class RecipeFields(Growing):
                     "{c.recipe} agrees on no direction for momentum",
                     ("choose a --recipe that exchanges gradients, as distributed-momentum",),
                 ),
+                effect("momentum", _has_momentum, "the momentum is 0", "add --momentum 0.9"),
             ),
             inherit=with_recipe,
             simulated=True,
@@ -249,7 +264,7 @@ class RecipeFields(Growing):
             example=2,
             idle=1,
             needs=(
-                no_rounds("every round updates the whole model", "choose more --local-steps to send less"),
+                no_rounds("every round updates the whole model", "choose more --local-steps"),
                 Need(
                     "models",
                     _exchanges_one_model,
@@ -270,7 +285,31 @@ class RecipeFields(Growing):
             "recipe's, or all others.",
             Panel.ASYNCHRONOUS,
             example=CIRCLE_MIN,
-            needs=(no_rounds("all members agree on all updates", "choose --recipe circles"),),
+            needs=(
+                Need(
+                    "asynchronous",
+                    lambda c: not c.rounds,
+                    "consensus has no such option, as all members agree on all updates",
+                    ("choose --recipe circles",),
+                ),
+                Need(
+                    "broadcast",
+                    lambda c: not (c.facts.new and _has_circles(c) and c.broadcast in _CONSISTENT),
+                    "its bound is for a plain or shown broadcast, not for --broadcast {c.broadcast}",
+                    ("choose --broadcast shown",),
+                ),
+                Need(
+                    "gather",
+                    lambda c: not (c.facts.new and _has_circles(c) and c.gather == "all"),
+                    "a circle may have a Byzantine member at any f, for which --gather all would wait forever",
+                    ("leave --gather out",),
+                ),
+                effect(
+                    "members",
+                    lambda c: c.facts.members is None or _has_circles(c),
+                    "one circle holds all {c.facts.members} members",
+                ),
+            ),
             inherit=with_recipe,
             simulated=True,
             planned=True,
@@ -285,6 +324,7 @@ class RecipeFields(Growing):
             f"{consensus.GROWN_PATIENCE_S:g}.",
             Panel.DEFENCE,
             example=20.0,
+            needs=(effect("quorum", lambda c: c.facts.f or c.redundancy or c.circle or c.template.circle, ALL_AWAITED),),
             inherit=with_recipe,
             simulated=True,
         ),

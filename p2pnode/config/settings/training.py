@@ -24,6 +24,8 @@ from p2pnode.config.settings.needs import (
 WITH_PRIVACY = {"delta": 1e-5, "clip_samples": 1.0}
 """Defaults of a run with privacy."""
 
+REGRESSION_SAMPLES = 6
+
 _OTHER_CLASSES = {"task", "target", "schema", "classes"}
 """Options that may change the classes."""
 
@@ -36,6 +38,11 @@ def _classes(c: Choices) -> tuple[str, ...]:
 
 def _has_classes(c: Choices) -> bool:
     return not c.facts.new or (c.task != "regression" and (not is_of_tables(c.facts.schema) or bool(_classes(c))))
+
+
+def _regression_has(c: Choices, samples: int) -> bool:
+    """Whether each member gets so many samples, if a new network has the task `regression`."""
+    return not (c.facts.new and c.task == "regression") or samples * (c.facts.members or 1) <= REGRESSION_SAMPLES
 
 
 def _keeps_shares(old: Choices, new: Choices) -> bool:
@@ -60,7 +67,15 @@ class TrainingFields(Growing):
             "Task to learn; see `p2pnode list tasks`. Or your code as FILE.py:NAME or MODULE:NAME, of which a genesis "
             "has only the name.",
             Panel.USUAL,
-            needs=(NO_SCRIPT, NO_TABLES),
+            needs=(
+                NO_SCRIPT,
+                NO_TABLES,
+                Need(
+                    "samples",
+                    lambda c: _regression_has(c, 1),
+                    f"it has {REGRESSION_SAMPLES} samples, too few for {{c.facts.members}} members",
+                ),
+            ),
             inherit=never,
             simulated=True,
             planned=True,
@@ -79,6 +94,7 @@ class TrainingFields(Growing):
                     NO_SCRIPT.code, lambda c: NO_SCRIPT.holds(c) or c.facts.shards, NO_SCRIPT.cause, NO_SCRIPT.remedies
                 ),
                 NO_TABLES,
+                Need("labels", lambda c: not (c.facts.new and c.task == "regression"), "{c.task} has no labels"),
             ),
             simulated=True,
         ),
@@ -104,7 +120,14 @@ class TrainingFields(Growing):
             "Samples in each gradient step of a node; default: the task's.",
             Panel.TRAINING,
             example=8,
-            needs=(NO_SCRIPT,),
+            needs=(
+                NO_SCRIPT,
+                Need(
+                    "samples",
+                    lambda c: c.local_batch == 1 or _regression_has(c, c.local_batch),
+                    f"the members of {{c.task}} share {REGRESSION_SAMPLES} samples, so none has as many",
+                ),
+            ),
             scheduled=True,
             simulated=True,
             planned=True,
