@@ -50,14 +50,18 @@ class Effects:
         base = without(row, name) | ({"steps": steps_of(row)} if name == "perturb" else {})
         runs = [self._run(row), self._run(base)]
         if failure := next((run.failure for run in runs if run.failure), None):
-            self.violations.append(Violation(f"a run for {flag(name)} fails", row if runs[0].failure else base, failure))
+            self.violations.append(
+                Violation(f"a run for {flag(name)} fails", row if runs[0].failure else base, failure)
+            )
             return "its run fails"
         changes = _changes(*runs, name)
         if "model" in changes and not self._repeats(base):
             changes.remove("model")
         if self.creation(row).says_idle(name):
             if changes:
-                self.violations.append(Violation(f"{flag(name)} is said to have no effect", row, f"it changes {changes}"))
+                self.violations.append(
+                    Violation(f"{flag(name)} is said to have no effect", row, f"it changes {changes}")
+                )
             return "said to have none"
         if not changes:
             self.violations.append(Violation(f"{flag(name)} has no effect, and the user is not told", row))
@@ -74,8 +78,8 @@ class Effects:
         return not by_chance and self._run(row).seen["model"] == self._run(row, again=True).seen.get("model")
 
 
-_ALWAYS_STAGED = ("average_samples", "class_shares")
-"""In the calm network their example equals the default: all parts are equally large, and so are the shares."""
+_ALWAYS_STAGED = ("average_samples", "class_shares", "expel")
+"""Their effect depends on what no creator knows: the sizes of the data, their classes, and who will equivocate."""
 
 
 def _changes(run, base, name):

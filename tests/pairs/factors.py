@@ -46,7 +46,15 @@ OF_THE_TESTNET = {
 
 NOT_VARIED = {
     "every row has them": ("out", "nodes", "stall", "table", "target", "schema"),
-    "they only say how to read files": ("columns", "categories", "classes", "decimal", "encoding", "group", "test-table"),
+    "they only say how to read files": (
+        "columns",
+        "categories",
+        "classes",
+        "decimal",
+        "encoding",
+        "group",
+        "test-table",
+    ),
     "they need root or an image": ("engine", "link-mbit", "link-delay", "image"),
     "they only show the run": ("json", "page", "tensorboard", "help-all"),
     "random faults have limits in seconds; `scripts/soak` draws them": ("perturb-seed",),

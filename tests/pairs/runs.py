@@ -101,7 +101,11 @@ def pack(creation, left, culprits, chance):
     row, refused = first, []
     for more in others:
         added = more.items() - row.items()
-        if not added or any(name in row and name != "nodes" for name, _ in added) or any(map(added.issuperset, refused)):
+        if (
+            not added
+            or any(name in row and name != "nodes" for name, _ in added)
+            or any(map(added.issuperset, refused))
+        ):
             continue
         nodes = {"nodes": max(row["nodes"], more["nodes"])} if "nodes" in row.keys() & more else {}
         wider = creation.completed(row | more | nodes)

@@ -28,6 +28,12 @@ def effect(code: str, holds: Callable[[Choices], object], reason: str, *remedies
     return Need(code, holds, f"it has no effect, as {reason}", remedies, "note")
 
 
+def has_circles(c: Choices) -> bool:
+    """Whether the members are known to be too many for one circle."""
+    size = c.circle or c.template.circle
+    return size is not None and c.facts.members is not None and size < c.facts.members - 1
+
+
 def gradients(duty: str) -> Need:
     return Need(
         "loop",

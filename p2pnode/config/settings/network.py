@@ -9,10 +9,9 @@ from p2pnode.config import scoring
 from p2pnode.config.genesis_versions import Growing
 from p2pnode.config.settings import Harmless, Settings
 from p2pnode.config.settings.declaration import Choices, Need, Panel, Setting, Weakening, never, with_recipe
-from p2pnode.config.settings.needs import NO_SCRIPT, NO_TABLES, SCORED_MODEL, effect
+from p2pnode.config.settings.needs import NO_SCRIPT, NO_TABLES, SCORED_MODEL, effect, has_circles
 from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.protocols.rounds.plan import ROUND_MEMBERS_MAX
-
 
 TASKS_WITHOUT_FILES = ("digits", "regression")
 
@@ -106,7 +105,7 @@ class NetworkFields(Growing):
                     "a plain broadcast proves no equivocation",
                     "choose --broadcast signed-echo",
                 ),
-                effect("f", lambda c: c.facts.f, "a change needs the vote of every member at f = 0"),
+                effect("circles", lambda c: not has_circles(c), "a network with circles cannot change its members"),
             ),
         ),
     ] = False

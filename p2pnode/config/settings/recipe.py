@@ -22,7 +22,16 @@ from p2pnode.config.recipe_templates import (
 from p2pnode.config.secure_aggregation import MASKED_RULE
 from p2pnode.config.settings import defaults
 from p2pnode.config.settings.declaration import Choices, Need, Panel, Setting, Weakening, with_recipe
-from p2pnode.config.settings.needs import ALL_AWAITED, COMMON_MODEL, CONSENSUS, effect, gradients, no_rounds, rounds
+from p2pnode.config.settings.needs import (
+    ALL_AWAITED,
+    COMMON_MODEL,
+    CONSENSUS,
+    effect,
+    gradients,
+    has_circles,
+    no_rounds,
+    rounds,
+)
 from p2pnode.protocols.committee import MEMBERS_MAX
 
 _ONE_MODEL = "choose a --recipe of one gradient and one exchange of models a step, as trimmed or monna"
@@ -36,10 +45,6 @@ def _with_masks(old: Choices, new: Choices) -> bool:
 
 def _exchanges_one_model(c: Choices) -> bool:
     return c.exchanged == ["model"] and not c.template.preconditioned
-
-
-def _has_circles(c: Choices) -> bool:
-    return c.facts.members is not None and bool(c.circle < c.facts.members - 1)
 
 
 def _has_momentum(c: Choices) -> bool:
@@ -294,19 +299,19 @@ class RecipeFields(Growing):
                 ),
                 Need(
                     "broadcast",
-                    lambda c: not (c.facts.new and _has_circles(c) and c.broadcast in _CONSISTENT),
+                    lambda c: not (c.facts.new and has_circles(c) and c.broadcast in _CONSISTENT),
                     "its bound is for a plain or shown broadcast, not for --broadcast {c.broadcast}",
                     ("choose --broadcast shown",),
                 ),
                 Need(
                     "gather",
-                    lambda c: not (c.facts.new and _has_circles(c) and c.gather == "all"),
+                    lambda c: not (c.facts.new and has_circles(c) and c.gather == "all"),
                     "a circle may have a Byzantine member at any f, for which --gather all would wait forever",
                     ("leave --gather out",),
                 ),
                 effect(
                     "members",
-                    lambda c: c.facts.members is None or _has_circles(c),
+                    lambda c: c.facts.members is None or has_circles(c),
                     "one circle holds all {c.facts.members} members",
                 ),
             ),
@@ -324,7 +329,9 @@ class RecipeFields(Growing):
             f"{consensus.GROWN_PATIENCE_S:g}.",
             Panel.DEFENCE,
             example=20.0,
-            needs=(effect("quorum", lambda c: c.facts.f or c.redundancy or c.circle or c.template.circle, ALL_AWAITED),),
+            needs=(
+                effect("quorum", lambda c: c.facts.f or c.redundancy or c.circle or c.template.circle, ALL_AWAITED),
+            ),
             inherit=with_recipe,
             simulated=True,
         ),

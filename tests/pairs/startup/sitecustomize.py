@@ -9,14 +9,14 @@ from pathlib import Path
 
 runpy.run_path(str(Path(__file__).parents[2] / "startup" / "sitecustomize.py"))
 
-import ssl  # a process that a warm fork replaces does not come so far
+import ssl  # noqa: E402  a process that a warm fork replaces does not come so far
 
 _write = ssl.SSLObject.write
 
 
 def write(self, data):
-    line = bytes(data[:80]).partition(b"\r")[0]
-    if line.startswith(b"GET ") and b"vectors" in line and "PAIRS_ENCRYPTED" in os.environ:
+    opens = bytes(data[:20]).startswith(b"GET /v1/link/bulk")
+    if opens and "PAIRS_ENCRYPTED" in os.environ:
         Path(os.environ["PAIRS_ENCRYPTED"]).touch()
     return _write(self, data)
 
