@@ -6,6 +6,8 @@ from tests.pairs.factors import flag, row_of, steps_of, without
 NODES = 3
 """Unless a factor needs more. With f = 0 each waits for all, so a run repeats bit by bit."""
 
+IDLE = "said to have none"
+
 _MORE_BYTES = 1.25
 """Equal runs differ by a few messages."""
 
@@ -24,7 +26,6 @@ def scene(kind, name):
         "data_dir": {"task": "own_code.py:split"},
         "standardize": {"task": "own_code.py:split"},
         "placement": {"momentum": 0.5},
-        "average_samples": {"nodes": 4},  # their parts of the data then differ in size
         "class_shares": {"class_shares": (0.5 + 0.5 / classes, *[0.5 / classes] * (classes - 1))},
     }.get(name, {})
 
@@ -62,7 +63,7 @@ class Effects:
                 self.violations.append(
                     Violation(f"{flag(name)} is said to have no effect", row, f"it changes {changes}")
                 )
-            return "said to have none"
+            return IDLE
         if not changes:
             self.violations.append(Violation(f"{flag(name)} has no effect, and the user is not told", row))
         return ", ".join(changes) or "nothing"
@@ -78,8 +79,8 @@ class Effects:
         return not by_chance and self._run(row).seen["model"] == self._run(row, again=True).seen.get("model")
 
 
-_ALWAYS_STAGED = ("average_samples", "class_shares", "expel")
-"""Their effect depends on what no creator knows: the sizes of the data, their classes, and who will equivocate."""
+_ALWAYS_STAGED = ("class_shares", "expel")
+"""Their effect depends on what no creator knows: the classes in the data, and whether a node will equivocate."""
 
 
 def _changes(run, base, name):

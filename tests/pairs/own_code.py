@@ -1,5 +1,6 @@
 """The user's code in the search of pairs: two tasks, and, when it runs, a script with its own loop."""
 
+import os
 import sys
 
 import torch
@@ -30,7 +31,7 @@ unsplit = p2pnode.task(model, data, nn.functional.cross_entropy, test=samples(60
 def train(balanced):
     torch.manual_seed(0)
     (features, labels), (held_out, truth) = data(None), samples(60, 1)
-    own = torch.as_tensor(p2pnode.shard(labels))
+    own = torch.as_tensor(p2pnode.shard(labels))[3 * int(os.environ["P2PNODE_INDEX"]) :]  # sites differ in size
     features, labels, module = features[own], labels[own], model()
     loss = p2pnode.balance(labels)[1] if balanced else nn.functional.cross_entropy
     optimizer = torch.optim.SGD(module.parameters(), lr=0.3)

@@ -3,7 +3,7 @@
 from itertools import product
 
 from tests.pairs.creation import Creation
-from tests.pairs.effects import Effects
+from tests.pairs.effects import IDLE, Effects
 from tests.pairs.factors import factors_of, flag, write_inputs
 from tests.pairs.runs import Testnets, pack, shrunk
 
@@ -42,7 +42,8 @@ class Search:
                 for recipe in (*recipes[turn:], *recipes[:turn]):
                     if effect := self.effects.check(kind, recipe, factor):
                         self.tell(f"{kind}, {recipe}, {flag(factor[0])} {factor[1]}: {effect}")
-                        break
+                        if effect != IDLE:
+                            break
 
     def cover(self, kind, recipe, covered, chance):
         """Run each factor that the recipe accepts, and each pair that no row in `covered` has. Add these rows to it.

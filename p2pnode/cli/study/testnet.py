@@ -23,7 +23,7 @@ from p2pnode.config.settings.declaration import Choices
 from p2pnode.errors import EXIT_FAILED, EXIT_INTERRUPTED, ConfigError, P2PNodeError
 from p2pnode.findings import Finding
 from p2pnode.json_text import dump_json
-from p2pnode.testbed.attacks.registry import PoisonTarget, check_attacks, require_masks, require_rounds
+from p2pnode.testbed.attacks.registry import POISONS, PoisonTarget, check_attacks, parse, require_masks, require_rounds
 from p2pnode.training.registry import TASKS
 from p2pnode.user_code import is_code_reference
 
@@ -225,6 +225,9 @@ def _plan(
         raise ConfigError(
             f"--poison-target {committee.poison_target}: no honest node has poisons. Remedy: add --poisoned-share 0.03"
         )
+    target = None if plan.schema is None else plan.schema.target
+    if chosen.task == "regression" or (target is not None and not target.classes):
+        _refuse_poisons(committee.poisoned_share, attacks if byzantine else ())
     require_rounds(attacks, drafted.recipe)
     require_masks(attacks, masked=chosen.secure_aggregation)
     if committee.attack is not None and not byzantine:
@@ -253,6 +256,16 @@ def _plan(
         script=script,
         poll_s=_SCRIPT_POLL_S if script else POLL_S,
     )
+
+
+def _refuse_poisons(share: float, attacks: tuple[str, ...]) -> None:
+    """For a network that predicts a number."""
+    cause = "poisons need classes, but the target is a number"
+    if share:
+        raise ConfigError(f"--poisoned-share {share:g}: {cause}. Remedy: leave it out")
+    for attack in attacks:
+        if parse(attack).name in POISONS:
+            raise ConfigError(f"--attack {attack}: {cause}. Remedy: choose another attack")
 
 
 def _check_containers(plan: "TestnetConfig", task: str) -> None:
