@@ -95,6 +95,7 @@ class Creation:
                 patch.object(sys, "argv", ["p2pnode", *words(row)]),
                 patch("typer.main.get_command", _built_once),
                 patch("p2pnode.cli.prepare_streams", lambda: None),
+                patch("p2pnode.cli.study.testnet.stop_signals", list),
                 *(patch(name, quick) for name, quick in self._quick.items()),
                 patch("p2pnode.testbed.testnet.testnet.create_network", side_effect=_Created),
             ):
