@@ -41,8 +41,8 @@ def test_every_option_of_the_testnet_is_varied_or_has_a_reason():
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_each_factor_and_some_pairs_are_accepted_or_truly_refused(creation, kind):
-    alone = [creation.completed(row_of(kind, recipe, one)) for recipe in RECIPES for one in FACTORS]
+def test_each_setting_and_some_pairs_are_accepted_or_truly_refused(creation, kind):
+    alone = [creation.completed(row_of(kind, recipe, one)) for recipe in RECIPES for one in named(*OPTIONS)]
     pairs = creation.pairs(kind, None, random.Random(kind).sample(FACTORS, 14))
     assert list(map(str, creation.violations)) == []
     assert any(alone)
