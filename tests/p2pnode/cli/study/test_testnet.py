@@ -28,6 +28,8 @@ from p2pnode.cli.study import testnet
         (["--perturb", "none.toml"], ["perturb = 'none.toml'", "No such file", "name a file, or random"]),
         (["--perturb", "random=0"], ["--perturb random=0: no number of faults", "random=20"]),
         (["--perturb", "random", "--recipe", "consensus", "--stop-after", 3], ["--stop-after may end the network"]),
+        (["--task", "regression", "--nodes", 6, "--poisoned-share", 0.1], ["--poisoned-share 0.1: poisons need"]),
+        (["--task", "regression", "--nodes", 6, "--attack", "poison"], ["--attack poison: poisons need classes"]),
         (["--perturb-seed", 3], ["--perturb-seed 3: no random faults", "add --perturb random"]),
     ],
 )
@@ -44,6 +46,13 @@ def test_more_byzantine_nodes_than_tolerated_are_allowed_with_a_note(call, no_so
     code, out, err = call("testnet", "--recipe", "dsgd", "--attack", "sign-flip", "--json")
     assert (code, json.loads(out)) == (0, {"f": 0, "n": 7})
     assert "1 Byzantine, but the recipe tolerates 0" in err
+
+
+@pytest.mark.parametrize("byzantine", [0, 1])
+def test_attack_without_an_attacker_gets_a_note(call, no_sockets, monkeypatch, byzantine):
+    monkeypatch.setattr(testnet, "_run", lambda *_, quiet, page: {})
+    code, _, err = call("testnet", "--byzantine", byzantine, "--attack", "sign-flip", "--json")
+    assert (code, "[conflict.attack.byzantine]" in err) == (0, not byzantine)
 
 
 def test_number_of_evaluations_can_be_chosen(call, no_sockets, monkeypatch):
