@@ -77,7 +77,9 @@ def _observe(out, summary):
     result = _read(home / "result.json")
     log = [json.loads(line) for line in (home / "log.jsonl").read_text(encoding="utf-8").splitlines()]
     events, scores = [one["event"] for one in log], result["scores"] or {}
-    tensors = sorted(load_file(home / "model.safetensors").items())
+    certified = home / "model.safetensors"
+    last = {"model": load_file(home / "checkpoint.safetensors")["model"]}
+    tensors = sorted((load_file(certified) if certified.exists() else last).items())
     return {
         "model": hashlib.sha256(b"".join(tensor.tobytes() for _, tensor in tensors)).hexdigest(),
         "steps": result["steps"],
