@@ -128,4 +128,4 @@ def shrunk(creation, testnets, row, failure):
             smaller = creation.completed(row_of(row["kind"], row["recipe"], *fewer))
             if smaller and len(smaller) < len(row) and (run := testnets(smaller)).failure:
                 kept, row, failure = fewer, smaller, run.failure
-    return Violation(f"the run fails with {', '.join(name for name, _ in kept) or 'no option'}", row, failure), kept
+    return Violation(f"the run of a {row['kind']} fails with {dict(kept)}", row, failure), kept
