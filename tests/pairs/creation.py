@@ -219,4 +219,6 @@ def _followed(way, refusal, row):
     name = named[0]
     if number := re.search(rf"{flag(name)} (\d[\d.]*)", way):
         return row | {name: float(number[1]) if "." in number[1] else int(number[1])}
+    if word := re.fullmatch(rf"choose {flag(name)} ([a-z][a-z0-9-]*)", way):
+        return row | {name: word[1]}
     return row | {name: 2 * row[name] if name in row and f"more {flag(name)}" in way else _VALUES[name]}

@@ -7,12 +7,20 @@ import random
 import shlex
 import shutil
 import sys
+import tomllib
+from itertools import product
 from pathlib import Path
 
 import torch
 from safetensors.torch import save_file
+from torch import nn
 
+from p2pnode.config.data_schema import DataSchema
+from p2pnode.config.settings import check
 from p2pnode.config.settings.table import OPTIONS
+from p2pnode.sitedata.site import data_metadata
+from p2pnode.sitedata.statistics import Scaler
+from p2pnode.sitedata.tables.task import table_module
 from p2pnode.training.task import digits_network
 from tests.pairs import own_code
 
@@ -142,10 +150,11 @@ def write_inputs(folder):
     for name, text in texts.items():
         (folder / name).write_text(text, encoding="utf-8")
     torch.manual_seed(5)
-    nn = torch.nn
     models = {"digits": digits_network(), "own_code": own_code.model(), "regression": nn.Linear(2, 1, bias=False)}
-    for inputs in (1, 2):
-        models[f"linear{inputs}"] = nn.Sequential(nn.Linear(inputs, 2))
-        models[f"mlp{inputs}"] = nn.Sequential(nn.Linear(inputs, 64), nn.ReLU(), nn.Linear(64, 2))
     for name, model in models.items():
         save_file(model.state_dict(), folder / f"start-{name}.safetensors")
+    for kind, inputs in product(("linear", "mlp"), (1, 2)):  # as `p2pnode export` writes them
+        values = tomllib.loads(_SCHEMA)
+        schema = check(DataSchema, values | {"columns": values["columns"][:inputs], "model": kind}, "schema")
+        metadata = data_metadata(schema, Scaler.of_schema(schema))
+        save_file(table_module(schema).state_dict(), folder / f"start-{kind}{inputs}.safetensors", metadata)
