@@ -304,6 +304,20 @@ class RecipeFields(Growing):
                     ("choose --broadcast shown",),
                 ),
                 Need(
+                    "sub-rounds",
+                    lambda c: not (c.facts.new and has_circles(c)) or c.sub_rounds in (None, 1),
+                    "its bound is for one exchange, not for --sub-rounds {c.sub_rounds}",
+                    ("leave --sub-rounds out",),
+                ),
+                Need(
+                    "rule",
+                    lambda c: (
+                        not (c.facts.new and has_circles(c) and c.rule) or rules.find(c.rule).name == "trimmed-mean"
+                    ),
+                    "its bound is for trimmed-mean, not for --rule {c.rule}",
+                    ("leave --rule out",),
+                ),
+                Need(
                     "gather",
                     lambda c: not (c.facts.new and has_circles(c) and c.gather == "all"),
                     "a circle may have a Byzantine member at any f, for which --gather all would wait forever",

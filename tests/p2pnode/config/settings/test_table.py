@@ -79,6 +79,8 @@ def test_setting_without_an_effect_gets_a_note(code, values, cure):
         ("local-batch.samples", 6, {"task": "regression", "local_batch": 2}),
         ("task.samples", 7, {"task": "regression"}),
         ("circle.broadcast", 10, {"circle": 8, "broadcast": "reliable"}),
+        ("circle.sub-rounds", 10, {"circle": 8, "sub_rounds": 2}),
+        ("circle.rule", 10, {"circle": 8, "rule": "median"}),
         ("circle.gather", 10, {"circle": 8, "gather": "all"}),
     ],
 )
