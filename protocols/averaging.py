@@ -99,7 +99,7 @@ class AveragingAgreement(Protocol[Digest, Message]):
         return [Deliver(value)]
 
     def retransmit(self, peer: PeerId) -> list[Effect]:
-        return [e for gather in self._gathers for e in gather.retransmit(peer)]
+        return self._collect([e for gather in self._gathers for e in gather.retransmit(peer)])
 
     def finalize(self) -> list[Effect]:
         return [e for gather in self._gathers for e in gather.finalize()]

@@ -127,7 +127,8 @@ class Gather(Protocol[Digest, Message]):
         return [e for broadcast in self._awaiting(digest) for e in broadcast.payload_invalid(digest)]
 
     def retransmit(self, peer: PeerId) -> list[Effect]:
-        again: list[Effect] = [e for broadcast in self._broadcasts.values() for e in broadcast.retransmit(peer)]
+        # With f = 0, a READY that is restored after a crash suffices to deliver.
+        again = self._collect([e for broadcast in self._broadcasts.values() for e in broadcast.retransmit(peer)])
         if self._reported:
             again.append(Send(peer, WitnessReport(self.slot, self._reports[self.party.me])))
         return again

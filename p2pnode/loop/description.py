@@ -40,6 +40,7 @@ class Description:
         opponents: whether separate optimizers train parts of the model.
         wishes: the fields of its `Wishes`.
         thawed: frozen numbers that are exchanged, since it may unfreeze them.
+        has_data: whether it gave `attach` its data.
     """
 
     model: dict[str, Any]
@@ -52,6 +53,7 @@ class Description:
     opponents: bool = False
     wishes: dict[str, Any] = field(default_factory=dict)
     thawed: int = 0
+    has_data: bool = True
 
 
 def describe(command: Sequence[str], variables: Mapping[str, str], steps: int = 0) -> tuple[Description, bytes]:

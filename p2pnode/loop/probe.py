@@ -41,7 +41,12 @@ class Probe:
         self._home, self._module, self._timed = home, model.module, timed
         fingerprint = asdict(weights.fingerprint(model.module, model.personal))
         self._description = Description(
-            fingerprint, model.personal, planned, shards.used_labels, balanced=balancing.active() is not None
+            fingerprint,
+            model.personal,
+            planned,
+            shards.used_labels,
+            balanced=balancing.active() is not None,
+            has_data=data is not None,
         )
         self._times: list[float] = []
 

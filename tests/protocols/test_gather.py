@@ -276,3 +276,13 @@ def test_replaying_member_is_a_witness_for_others_and_outputs_nothing():
     assert receive_reliably(gather, 0, 3) == []
     assert gather.done
     assert gather.retransmit(3)[-1] == Send(3, report(0, 1, 2))
+
+
+def test_ready_restored_by_a_retransmission_delivers_into_the_gather():
+    before = new(ReliableBroadcast, f=0)
+    before.start(D[0])
+    before.handle(1, ready(S[0]))
+    after = Gather(before.party, Slot(0), ReliableBroadcast, None)
+    after.replay(D[0])
+    assert not [effect for effect in after.retransmit(1) if isinstance(effect, Deliver)]
+    assert after.missing == (1, 2, 3)

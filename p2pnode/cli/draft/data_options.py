@@ -11,6 +11,7 @@ import typer
 from p2pnode.cli.console import print_status
 from p2pnode.cli.options import names
 from p2pnode.config.data_schema import DataSchema, is_of_tables
+from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.config.settings import check
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.errors import ConfigError
@@ -113,8 +114,17 @@ def plan_own_data(data: Data, chosen: Choices, schema: DataSchema | None, spec: 
     of_tables = "target", "ignore", "categories", "model", "decimal", "encoding", "group", "test_table"
     _refuse(data, of_tables, "there is no --table")
     if spec is None:
-        _refuse(data, ("schema", "columns", "classes", "standardize"), "it is for tables and your own --task")
-    return DataPlan(_own_schema(data, schema or (spec.schema if spec and chosen.privacy is None else None)))
+        _refuse(data, ("schema", "columns", "classes", "standardize"), "it is for tables and your own code")
+    own = _own_schema(data, schema or (spec.schema if spec and chosen.privacy is None else None))
+    if data.standardize and own is not None and own.statistics == "agreed":
+        stated = 'state each centre and scale in a --schema with statistics = "schema"'
+        if chosen.privacy is not None:
+            cause = "the sites would reveal their exact means, which --privacy does not cover"
+            raise ConfigError(f"--standardize: {cause}. Remedy: leave it out, or {stated}")
+        if chosen.recipe in RECIPES and not chosen.rounds:
+            cause = f"nodes of {chosen.recipe} cannot agree on statistics"
+            raise ConfigError(f"--standardize: {cause}. Remedy: choose --recipe consensus, or {stated}")
+    return DataPlan(own)
 
 
 def _refuse(options: Data, unwanted: Sequence[str], reason: str) -> None:
@@ -204,6 +214,8 @@ def plan_tables(data: Data, chosen: Choices, schema: DataSchema | None) -> DataP
         ConfigError: if options contradict each other, or a table does not fit.
     """
     _refuse(data, ("classes",), "the target of a table has the classes")
+    if data.standardize:
+        print_status("[yellow]note[/]", "--standardize: it has no effect, as the schema scales tables")
     if schema is not None and schema.target is None:
         raise ConfigError(f"{data.schema}: no [target]. Remedy: write the schema of tables with `p2pnode schema`")
     is_public = data.schema and schema and (schema.statistics == "schema" or not schema.quantities)

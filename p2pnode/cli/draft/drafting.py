@@ -60,7 +60,9 @@ def draft_network(
     """
     data, spec, found = data or Data(), None, None
     schema = given_schema(data)
-    facts = Facts(new=True, f=f, source="task", shards=trial is not None)
+    facts = Facts(
+        new=True, members=None if trial is None else trial.nodes, f=f, source="task", shards=trial is not None
+    )
     if script:
         scripts.refuse_with_script({"table": data.table})
         facts = replace(facts, source="script", loop=True)
@@ -74,6 +76,13 @@ def draft_network(
     else:
         spec = spec or _task_spec(chosen)
         plan = plan_own_data(data, chosen, schema, spec)
+        if found is not None and not found.has_data and trial is not None:
+            for name in ("standardize", "columns", "classes"):
+                if getattr(data, name):
+                    raise ConfigError(
+                        f"--{name}: the script shows the node no data. Remedy: write attach(…, data=features), or "
+                        "leave it out"
+                    )
         if spec is not None and chosen.start is not None:
             spec = start_file.with_statistics(spec, chosen.start, plan.schema)
     if plan.schema is not None and (plan.schema.columns or plan.schema.classes or plan.schema.statistics):
@@ -137,5 +146,5 @@ def _values(chosen: Choices, facts: Facts, spec: "TaskSpec | None", plan: DataPl
 def _of_spec(facts: Facts, spec: "TaskSpec | None") -> Facts:
     if spec is None:
         return facts
-    known = {name: getattr(spec, name) for name in ("own_optimiser", "personal", "opponents", "balanced")}
+    known = {name: getattr(spec, name) for name in ("own_optimiser", "personal", "opponents", "balanced", "splits")}
     return replace(facts, parameters=spec.model["parameters"], wishes=spec.scoring, **known)

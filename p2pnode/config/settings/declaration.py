@@ -47,7 +47,7 @@ class Facts:
         rows: the training rows of each table at hand.
         class_counts: the training rows of each class in these tables.
         parameters: of the model.
-        own_optimiser, personal, opponents, balanced: as in `p2pnode.node.runtime.task_setup.TaskSpec`.
+        own_optimiser, personal, opponents, balanced, splits: as in `p2pnode.node.runtime.task_setup.TaskSpec`.
         wishes: the values that the task, the script or the tables give to open settings.
     """
 
@@ -66,6 +66,7 @@ class Facts:
     personal: str | None = None
     opponents: bool = False
     balanced: bool | None = None
+    splits: bool = True
     wishes: Mapping[str, Any] = field(default_factory=dict)
 
 

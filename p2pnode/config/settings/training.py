@@ -18,6 +18,7 @@ from p2pnode.config.settings.needs import (
     NO_SCRIPT,
     NO_TABLES,
     OWN_STEPS,
+    effect,
     gradients,
 )
 
@@ -95,6 +96,7 @@ class TrainingFields(Growing):
                 ),
                 NO_TABLES,
                 Need("labels", lambda c: not (c.facts.new and c.task == "regression"), "{c.task} has no labels"),
+                Need("split", lambda c: c.facts.splits, "{c.task} gives each node its own samples, and splits none"),
             ),
             simulated=True,
         ),
@@ -264,6 +266,11 @@ class TrainingFields(Growing):
                     ),
                     "{c.rule} counts all updates alike",
                     ("leave --rule out",),
+                ),
+                effect(
+                    "parts",
+                    lambda c: not (c.rounds and c.facts.shards and c.facts.source == "task" and c.facts.splits),
+                    "the nodes of this testnet get equal parts of the data",
                 ),
             ),
             default=defaults.average_samples,

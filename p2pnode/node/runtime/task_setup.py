@@ -53,6 +53,7 @@ class TaskSpec:
         planned: whether its default steps follow from those that a script plans.
         opponents: whether separate optimizers train parts of the model.
         scoring: defaults for `score_every`, `keep_best` and `stop_after`.
+        splits: whether the nodes split one data set. Else each has its own.
     """
 
     defaults: TaskDefaults
@@ -66,6 +67,7 @@ class TaskSpec:
     planned: bool = False
     opponents: bool = False
     scoring: Mapping[str, int] = field(default_factory=dict)
+    splits: bool = True
 
 
 @user_code_errors()
@@ -102,6 +104,7 @@ def describe_task(text: str, data_dir: Path | None, seed: int, start: Path | Non
         own_optimiser=chosen.optimiser is not None,
         personal=chosen.personal,
         schema=None if data is None or callable(data) or chosen.personal else schema_of(data),
+        splits=chosen.shared,
     )
 
 
