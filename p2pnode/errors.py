@@ -85,8 +85,10 @@ class DiskError(P2PNodeError):
     """A write failed. Names the path, cause and remedy. The node halts with exit code 1, and can resume."""
 
 
+_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+
 _REMEDIES = {
-    **dict.fromkeys((errno.ENOSPC, errno.EDQUOT, errno.EFBIG), "make room for this user on its disk"),
+    **dict.fromkeys(_FULL, "make room for this user on its disk"),
     **dict.fromkeys((errno.EROFS, errno.EACCES, errno.EPERM), "let this user write there"),
     **dict.fromkeys((errno.ENOENT, errno.ENOTDIR, errno.EISDIR), "name a file in a folder that exists"),
 }
@@ -100,3 +102,15 @@ def disk_errors(path: Path) -> Iterator[None]:
     except OSError as error:
         remedy = _REMEDIES.get(error.errno or 0, "check the disk and this user's limits")
         raise DiskError(f"{path}: {error.strerror or error}. Remedy: {remedy}, then start again") from error
+
+
+@contextmanager
+def full_disk_errors() -> Iterator[None]:
+    """Raise DiskError if any write in the block meets a full disk, also one of a library or to a scratch file."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in _FULL:
+            raise
+        with disk_errors(Path(str(error.filename or "a file"))):
+            raise

@@ -1,5 +1,7 @@
 """Every command takes its settings from the table, and honours or refuses each."""
 
+import errno
+
 import pytest
 import typer
 
@@ -52,3 +54,16 @@ def test_remedy_names_only_what_this_command_offers(call, rejected, tmp_path):
     assert "--secure-aggregation" not in removal
     assert "or add --no-keep-best" in rejected("next", "propose", tmp_path / "net/a", "--privacy=3")
     assert "or leave --keep-best out" in rejected("next", "propose", tmp_path / "net/a", "--privacy=3", "--keep-best")
+
+
+def test_full_disk_is_a_failure_with_a_remedy_wherever_it_strikes(call, tmp_path, monkeypatch):
+    def full(*_, **__):
+        raise OSError(errno.ENOSPC, "No space left on device", "scratch")
+
+    assert call("init", tmp_path / "net", *PLACES)[0] == 0
+    monkeypatch.setattr("tempfile.mkdtemp", full)
+    code, _, err = call("next", "propose", tmp_path / "net/a", "--seed=1")
+    assert (code, err.partition(" for this user")[0]) == (
+        1,
+        "failed scratch: No space left on device. Remedy: make room",
+    )
