@@ -23,6 +23,7 @@ def scene(kind, name):
         "expel": {"byzantine": 1, "attack": "equivocate", "steps": 40},
         "patience": {"byzantine": 1, "attack": "silent", "steps": 1},
         "stop_after": {"keep_best": True, "score_every": 1, "steps": 60, "outer_lr": 3.0},
+        "broadcast": {"task": "own_code.py:split"},
         "data_dir": {"task": "own_code.py:split"},
         "standardize": {"task": "own_code.py:split"},
         "placement": {"momentum": 0.5},
@@ -79,8 +80,9 @@ class Effects:
         return not by_chance and self._run(row).seen["model"] == self._run(row, again=True).seen.get("model")
 
 
-_ALWAYS_STAGED = ("class_shares", "expel")
-"""Their effect depends on what no creator knows: the classes in the data, and whether a node will equivocate."""
+_ALWAYS_STAGED = ("class_shares", "expel", "broadcast")
+"""Their effect depends on what no creator knows: the classes in the data, and whether a node will equivocate.
+The messages of a broadcast show only beside small vectors."""
 
 
 def _changes(run, base, name):
