@@ -33,6 +33,7 @@ nav:
       - tutorials/own-model.md
       - tutorials/hospitals.md
       - tutorials/consortium.md
+      - tutorials/second-year.md
       - tutorials/five-machines.md
   - How to:
       - how-to/install.md

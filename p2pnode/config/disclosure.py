@@ -33,7 +33,7 @@ def repetition_note(earlier: Genesis, genesis: Genesis) -> str | None:
         return None
     return (
         "with the same seed, sites may repeat the first updates of an earlier run. If a site is missing from one of "
-        "the two sums, their difference shows its update. Remedy: let the network have another seed"
+        "the two sums, their difference shows its update. Remedy: let the proposer choose another seed with --seed"
     )
 
 
@@ -75,10 +75,11 @@ def _of_training(genesis: Genesis) -> Iterator[tuple[str, str]]:
 
 def _of_scores(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[str, str]]:
     if genesis.score_every and (config is None or config.share_scores):
+        rounds = "round" if genesis.score_every == 1 else f"{genesis.score_every} rounds"
         uncovered = " The privacy budget does not cover them." * (genesis.training.privacy is not None)
         yield (
             "scores",
-            f"Every {genesis.score_every} rounds, when a script hands them in, and at the end: the common model's loss "
+            f"Every {rounds}, when a script hands them in, and at the end: the common model's loss "
             f"and metrics on this site's test data, and their number, readable by all members.{uncovered} "
             "`share_scores = false` in node.toml keeps them at the site.",
         )

@@ -1,6 +1,6 @@
 """The commands of the README and the tutorials run as written, and print the lines that the pages show.
 
-`test_machines` runs the tutorial for five machines, and `test_consortium` the one for a consortium.
+`test_machines` runs the tutorial for five machines; `test_consortium` and `test_second_year` those for a consortium.
 """
 
 import os

@@ -206,7 +206,7 @@ def join(
     with applicant.held():
         settings = founding.settings_for(terms.draft, site, applicant.home, script) | node.settings
         config = applicant.config(settings)
-        rows = [("founder", f"{founder.name}, {founder.where}"), ("you", f"{card.name}, {card.where}"), *replaced]
+        rows = [("from", f"{founder.name}, {founder.where}"), ("you", f"{card.name}, {card.where}"), *replaced]
         rows += _rows_of_return(terms, ticket.site, applicant.home)
         if terms.running is not None:
             applicant.trusted(terms.running)

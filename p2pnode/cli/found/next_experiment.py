@@ -106,7 +106,7 @@ def propose(
         if (memory := seating.memory(terms)).final is None:
             _require_new(applicant, terms.draft, moves=bool(regrouping.relays))
         founding.check_own(applicant, terms.draft, applicant.config(settings), script, plan)
-        rows = [*labelled("changes", changes(present, terms.draft)), ("terms", terms.short_digest)]
+        rows = [*labelled("changes", _changes(present, terms.draft)), ("terms", terms.short_digest)]
         print_offer(terms.draft, applicant.config(settings), [*member_rows(seating.before, terms), *rows])
         print_findings(notes)
         note_f(draft)
@@ -169,7 +169,7 @@ def approve(
         settings = founding.settings_for(terms.draft, site, applicant.home, script)
         changed = applicant.config(settings)
         rows = [("from", member.name), *member_rows(present.members, terms)]
-        rows += labelled("changes", changes(present, terms.draft) or ["none"] * (len(rows) == 1))
+        rows += labelled("changes", _changes(present, terms.draft) or ["none"] * (len(rows) == 1))
         check_site = partial(founding.fetch_and_check, applicant, guest, terms, changed, script, patience)
         told = founding.compare_past(applicant, guest, terms, member, patience)
         notes = consent.review(applicant.home, changed, terms, rows, check_site, "The home stays as it is", told)
@@ -230,6 +230,11 @@ def _with_own_data(
     elif not (of_tables or script) and chosen.data_dir is None and config.data_dir is not None:
         chosen |= {"data_dir": Path(config.data_dir)}
     return chosen, data
+
+
+def _changes(present: Genesis, draft: Genesis) -> list[str]:
+    """A new run continues no network, so the present one's link to its predecessor is not a term that changes."""
+    return changes(present.model_copy(update={"previous": None}), draft)
 
 
 def _require_new(applicant: Applicant, draft: Genesis, *, moves: bool) -> None:
