@@ -155,6 +155,6 @@ def write_inputs(folder):
         save_file(model.state_dict(), folder / f"start-{name}.safetensors")
     for kind, inputs in product(("linear", "mlp"), (1, 2)):  # as `p2pnode export` writes them
         values = tomllib.loads(_SCHEMA)
-        schema = check(DataSchema, values | {"columns": values["columns"][:inputs], "model": kind}, "schema")
+        schema = check(DataSchema, values | {"columns": values["columns"][:inputs]}, "schema").with_model(kind)
         metadata = data_metadata(schema, Scaler.of_schema(schema))
         save_file(table_module(schema).state_dict(), folder / f"start-{kind}{inputs}.safetensors", metadata)
