@@ -220,7 +220,7 @@ def _change_members(world, names):
 
 
 def _is_up_to_date(world, site):
-    return site.state.files and site.genesis.network == world.genesis.network
+    return site.genesis is not None and site.genesis.network == world.genesis.network
 
 
 def _can_go_on(world):
