@@ -69,7 +69,7 @@ def invite(
     from p2pnode.node.membership.founding.proposals import relaying
 
     require_names("--site", [site])
-    network, renewed = NetworkView.open(home), validity.renewed([site], "--site")
+    network, renewed = NetworkView.of(home), validity.renewed([site], "--site")
     if site == network.name:
         raise ConfigError(f"--site {site}: this is your own site. Remedy: let another member invite it")
     ask = passphrase_prompt(passphrase_file)
@@ -98,7 +98,7 @@ def invite(
             memory = memory.inviting(terms, [site], renewed, time.time(), validity.seconds)
             ready = partial(hosting.print_invitations, memory, applicant.key.public_key, venue, as_json=as_json)
             final = hosting.serve(applicant, terms, memory, venue, ready, lambda _: None)
-        now = NetworkView.open(home)  # the members may have decided another change meanwhile
+        now = NetworkView.of(home)  # the members may have decided another change meanwhile
         change = _change(now, next(member for member in final.members if member.name == site), settings)
         following = now.following(change, if_finished := "repeat the command with --steps +100")
         applicant.remember(applicant.memory(site).model_copy(update={"final": following.model_dump(mode="json")}), site)

@@ -65,7 +65,7 @@ def propose(
 
       p2pnode members propose a --remove d --steps +1000
     """
-    network = NetworkView.open(home)
+    network = NetworkView.of(home)
     values = {
         "add": _cards(add),
         "remove": sorted(remove or ()),
@@ -89,7 +89,7 @@ def leave(home: options.HomeFolder, f: NewF = None, steps: Steps = None, as_json
     After the last step, give the further --steps that the others take. To leave before the next experiment, do nothing:
     another member runs `p2pnode next propose HOME --remove NAME`.
     """
-    network = NetworkView.open(home)
+    network = NetworkView.of(home)
     change = network.change({"remove": [network.name], "f": f, "steps": network.total_steps(steps)})
     network.approve(
         change,
@@ -111,7 +111,7 @@ def approve(
 
     If this node has finished and is stopped, the command fetches the proposal from a member whose node runs.
     """
-    network, prefix = NetworkView.open(home), proposal.lower()
+    network, prefix = NetworkView.of(home), proposal.lower()
     if re.fullmatch(f"[0-9a-f]{{{ID_DIGITS},64}}", prefix):
         network = _knowing(network, prefix, patience, passphrase_file)
     change = find_proposal(network.proposals, proposal).change
@@ -158,7 +158,7 @@ def move(
 @commands.command()
 def show(home: options.HomeFolder, as_json: options.AsJson = False) -> None:
     """Show the members, and the open proposals: what each would change, and who has approved it."""
-    network = NetworkView.open(home)
+    network = NetworkView.of(home)
     if network.home.lock_owner_pid() is None:
         print_status("[yellow]note[/]", "the node is stopped. This is what it knew last")
     print_result(_summary(network), _text, as_json=as_json)
@@ -242,7 +242,7 @@ def _knowing(network: NetworkView, prefix: str, patience_s: float, passphrase_fi
             break
         waiting()
         time.sleep(_LOOK_EVERY_S)
-        network = NetworkView.open(home.path)
+        network = NetworkView.of(home.path)
     return network
 
 

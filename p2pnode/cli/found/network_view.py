@@ -58,7 +58,7 @@ class NetworkView:
     wanted: dict[bytes, ChangeDocument]
 
     @classmethod
-    def open(cls, folder: Path) -> Self:
+    def of(cls, folder: Path) -> Self:
         home = Home(folder)
         config = NodeConfig.load(home.config)
         genesis = load_genesis(home, config)

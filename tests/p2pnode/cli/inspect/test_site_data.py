@@ -111,7 +111,7 @@ def test_private_network_takes_its_statistics_from_the_schema(tables, done, reje
         ("--table=a.csv --target=sexx", "did you mean 'sex'"),
         ("--table=a.csv --target=sex --alpha=1", "--alpha 1: the tables are the task"),
         ("--table=a.csv --target=sex --nodes=3", "the tables and --byzantine make 1"),
-        ("--standardize", "your own --task"),
+        ("--standardize", "your own code"),
     ],
 )
 def test_options_that_would_be_ignored_are_refused(tables, rejected, options, message):
