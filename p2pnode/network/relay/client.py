@@ -32,7 +32,7 @@ from p2pnode.network.relay.greeting import (
     Wish,
     place_of,
 )
-from p2pnode.network.relay.outbound import OPENED, open_socket, proxy_for, trusted_roots
+from p2pnode.network.relay.outbound import OPENED, hand_over, open_socket, proxy_for, trusted_roots
 
 _WebSocket: TypeAlias = "aiohttp.ClientWebSocketResponse[Any]"
 
@@ -149,9 +149,7 @@ class _Connector(aiohttp.BaseConnector):
             raise Blocked(Cause.NOT_A_RELAY, "what answers there redirects or hangs up, and is no relay")
         self._used = True
         try:
-            self._transport, protocol = await self._loop.create_connection(
-                self._factory, sock=self._connection, **self._options
-            )
+            self._transport, protocol = await hand_over(self._connection, self._factory, self._options)
         except ssl.SSLCertVerificationError as error:
             if error.verify_code in _UNKNOWN_ISSUER:
                 raise Blocked(Cause.UNKNOWN_ROOT, "its certificate is from an unknown root") from error

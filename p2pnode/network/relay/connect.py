@@ -20,7 +20,7 @@ from p2pnode.errors import LinkError
 from p2pnode.network.addresses import try_addresses
 from p2pnode.network.relay import client
 from p2pnode.network.relay.failures import Blocked, Failure, Unreachable, Way, failure_of
-from p2pnode.network.relay.outbound import open_direct, open_socket, proxy_for
+from p2pnode.network.relay.outbound import hand_over, open_direct, open_socket, proxy_for
 
 Speaker = TypeVar("Speaker", bound=asyncio.BaseProtocol)
 
@@ -99,7 +99,7 @@ async def connect(
             host = split_address(way.address)[0] if way.relay is None else ""
             options = {"ssl": tls, "server_hostname": host}
         async with asyncio.timeout(seconds):
-            transport, made = await asyncio.get_running_loop().create_connection(protocol, sock=connection, **options)
+            transport, made = await hand_over(connection, protocol, options)
         try:
             if check is not None:
                 check(transport)

@@ -9,11 +9,12 @@ import os
 import re
 import socket
 import ssl
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from ipaddress import ip_address, ip_network
-from typing import Self
+from typing import Any, Self, TypeVar
 from urllib.parse import unquote_to_bytes, urlsplit
 from weakref import WeakSet
 
@@ -23,6 +24,8 @@ from p2pnode.network.relay.failures import Blocked, Cause, Way, failure_of
 
 ALPN = "http/1.1"
 """Offered to a `wss://` relay. Links offer none, so one port can tell them apart."""
+
+_Speaker = TypeVar("_Speaker", bound=asyncio.BaseProtocol)
 
 OPENED: WeakSet[socket.socket] = WeakSet()
 """The sockets that this package has opened. A forked child must drop them, or closed links would stay open."""
@@ -109,6 +112,20 @@ async def open_direct(ip: str, port: int) -> socket.socket:
         connection.close()
         raise
     return connection
+
+
+async def hand_over(
+    connection: socket.socket, protocol: Callable[[], _Speaker], options: Mapping[str, Any]
+) -> tuple[asyncio.Transport, _Speaker]:
+    """As the loop's `create_connection`, which takes the socket over, also if it is cancelled."""
+    loop = asyncio.get_running_loop()
+    try:
+        return await loop.create_connection(protocol, sock=connection, **options)
+    except asyncio.CancelledError:
+        # uvloop closes the descriptor behind the socket's back, which would later close another file of that number.
+        if not isinstance(loop, asyncio.BaseEventLoop):
+            connection.detach()
+        raise
 
 
 async def open_socket(address: str, proxy: Proxy | None, seconds: float) -> socket.socket:

@@ -1,0 +1,31 @@
+import asyncio
+import socket
+import ssl
+
+import pytest
+import uvloop
+
+from p2pnode.network.relay.outbound import hand_over
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+@pytest.mark.parametrize("turns", [1, 2, 3])
+@pytest.mark.parametrize("tls", [False, True])
+def test_cancelled_connection_closes_its_descriptor_exactly_once(run, turns, tls):
+    async def work():
+        near, far = socket.socketpair()
+        options = {"ssl": ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), "server_hostname": "a"} if tls else {}
+        connecting = asyncio.create_task(hand_over(near, asyncio.Protocol, options))
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        if not connecting.cancel():
+            connecting.result()[0].abort()
+        await asyncio.wait([connecting])
+        with far:
+            far.setblocking(False)
+            async with asyncio.timeout(60):
+                while await asyncio.get_running_loop().sock_recv(far, 4096):
+                    pass
+        return near.fileno()
+
+    assert run(work()) == -1
