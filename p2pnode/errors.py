@@ -114,3 +114,17 @@ def full_disk_errors() -> Iterator[None]:
             raise
         with disk_errors(Path(str(error.filename or "a file"))):
             raise
+
+
+@contextmanager
+def plain_interrupts() -> Iterator[None]:
+    """Raise KeyboardInterrupt for an error that a library made of one. pydantic keeps only its name, in the message."""
+    try:
+        yield
+    except Exception as error:
+        link: BaseException | None = error
+        while link is not None:
+            if isinstance(link, KeyboardInterrupt) or "`: KeyboardInterrupt" in str(link):
+                raise KeyboardInterrupt from None
+            link = link.__cause__
+        raise

@@ -12,7 +12,7 @@ from p2pnode.cli.help_panels import PanelledGroup, use_own_class
 from p2pnode.cli.inspect import evidence, model, runs, site_data
 from p2pnode.cli.operate import node, relay
 from p2pnode.cli.study import experiment, planning, simulation, taggants, testnet
-from p2pnode.errors import EXIT_FAILED, EXIT_SETTINGS, ConfigError, P2PNodeError, full_disk_errors
+from p2pnode.errors import EXIT_FAILED, EXIT_SETTINGS, ConfigError, P2PNodeError, full_disk_errors, plain_interrupts
 from p2pnode.user_text import prepare_streams
 
 __all__ = ["app", "run"]
@@ -67,7 +67,7 @@ def run(began: float) -> None:
     """
     prepare_streams()
     try:
-        with findings_as_json(), full_disk_errors():
+        with findings_as_json(), full_disk_errors(), plain_interrupts():
             app(obj=began)
     except UnicodeEncodeError as error:
         if (encoding := sys.getfilesystemencoding()) == "utf-8":

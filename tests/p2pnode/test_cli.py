@@ -2,6 +2,7 @@ import re
 import subprocess
 import sys
 
+import pydantic
 import pytest
 from typer.testing import CliRunner
 
@@ -21,6 +22,23 @@ def test_exit_codes(call, monkeypatch):
     assert call("testnet", "--nodes", "many")[0] == 2
     assert call("frobnicate")[0] == 2
     assert call("--help")[0] == 0
+
+
+class Interrupting(pydantic.BaseModel):
+    @pydantic.model_serializer
+    def write(self):
+        raise KeyboardInterrupt
+
+
+def wrapped_interrupt():
+    raise ImportError from KeyboardInterrupt()
+
+
+@pytest.mark.parametrize("work", [Interrupting().model_dump, Interrupting().model_dump_json, wrapped_interrupt])
+def test_ctrl_c_inside_a_library_is_no_traceback(call, monkeypatch, work):
+    monkeypatch.setattr(testnet, "_run", lambda *_, **__: work())
+    with pytest.raises(KeyboardInterrupt):
+        call("testnet")
 
 
 def test_package_runs_as_a_module(tmp_path):
