@@ -17,8 +17,8 @@ from concurrent.futures import CancelledError
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
-from traceback import extract_tb, format_exception_only
-from types import ModuleType
+from traceback import extract_tb, format_exception_only, walk_stack
+from types import FrameType, ModuleType
 from typing import Any
 
 from p2pnode.errors import ConfigError, UserCodeError
@@ -78,8 +78,23 @@ def describe_error(error: BaseException) -> str:
 def place_of(error: BaseException) -> str:
     """Where an exception was raised, as the end of a sentence; see `describe_error`."""
     frames = extract_tb(error.__traceback__)
-    own = [frame for frame in frames if not frame.filename.startswith(_LIBRARIES)]
+    own = [frame for frame in frames if is_own_file(frame.filename)]
     return "".join(f", raised in {frame.filename}, line {frame.lineno}" for frame in (own or frames)[-1:])
+
+
+def is_own_file(name: str) -> bool:
+    """Whether code with this file name is the user's, not that of p2pnode or a library."""
+    return not name.startswith(_LIBRARIES) and "-packages" not in name
+
+
+def own_frames() -> list[FrameType]:
+    """The running calls of the user's code, the innermost first."""
+    return [frame for frame, _ in walk_stack(sys._getframe()) if is_own_file(frame.f_code.co_filename)]
+
+
+def script_line() -> str:
+    """`train.py:12`: the innermost line of the user's code that is running."""
+    return next((f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}" for frame in own_frames()), "the script")
 
 
 def _is_interruptible() -> bool:

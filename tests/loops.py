@@ -88,3 +88,7 @@ def results(futures):
 
 def warnings_of(home):
     return [line["reason"] for line in map(json.loads, read_log(home.log)) if line["event"] == "not as set up"]
+
+
+def notes_of(home):
+    return [line["note"] for line in map(json.loads, read_log(home.log)) if line["event"] == "guessed"]

@@ -154,15 +154,9 @@ def share(ranks: Ranks) -> None:
     if not ranks.several:
         return
     correction = getattr(_last, "attached", None) or active()
-    own = [] if correction is None else [correction.floor, *(correction.present_shares() or ())]
-    [length] = ranks.numbers(len(own))
-    if not length:
-        return
-    shared = torch.tensor(own if ranks.leads else [0] * length, dtype=torch.float64, device="cpu")
-    ranks.tensors([shared])
-    if correction is not None and not ranks.leads:
-        correction.floor, common = float(shared[0]), tuple(shared[1:].tolist())
-        correction.shares = (lambda: common) if common else None
+    shared = ranks.floats(() if correction is None else [correction.floor, *(correction.present_shares() or ())])
+    if shared and correction is not None and not ranks.leads:
+        correction.floor, correction.shares = shared[0], (lambda: shared[1:]) if shared[1:] else None
 
 
 def unused() -> list[str]:

@@ -1,4 +1,4 @@
-"""Lets copies of a fresh model, such as a moving average or a target network, begin with the network's weights.
+"""Lets copies of a model, such as a moving average or a target network, begin with the network's weights.
 
 A script copies its model right after making it. Entering the block then replaces the model's random weights, and the
 copies would keep a draw that nobody trains.
@@ -6,55 +6,94 @@ copies would keep a draw that nobody trains.
 
 import gc
 from collections import defaultdict
-from pathlib import Path
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import TypeAlias
 
 import torch
 from torch import Tensor, nn
 
+from p2pnode.config.home import Home
+from p2pnode.errors import ConfigError
+from p2pnode.loop.site import Site
 from p2pnode.training import weights
 from p2pnode.training.custom.notices import seem_trained
 
+Copies: TypeAlias = Sequence[nn.Module | Iterable[Tensor]] | None
+
 _PLAIN = (Tensor, nn.Parameter)
 
+FOLLOWED = (
+    "the script has a copy of its fresh model, and that took the network's weights too. Remedy: none for a moving "
+    "average. Give attach copies=[…] to choose which do, or copies=[] for none"
+)
+
 STALE = (
-    "the script has a copy of its model, which keeps its weights while the model takes the network's. Remedy: none for "
-    "a teacher; make a moving average inside the with block"
+    "the script has a second model with the weights of the attached one. It keeps them, while that one takes the "
+    "network's. Remedy: give attach copies=[it] if it is a moving average, and else copies=[]"
 )
 
 
-class Copies:
-    """The tensors of this process that equal a parameter which the initial weights in `start` will replace.
+@contextmanager
+def following(module: nn.Module, named: Copies, home: Home, site: Site) -> Iterator[None]:
+    """Surrounds the node's start. Afterwards the `named` copies have the model's weights; for None, the sure ones.
 
-    Attributes:
-        trained: whether the parameters seem trained or loaded. A copy may then be meant to keep them.
+    In a run that resumes, a named copy keeps the weights that the script has given it.
+
+    Raises:
+        ConfigError: if a named one has other shapes than the model.
     """
+    first_run = not home.checkpoint.exists()
+    pairs, stale = _found(module, home) if named is None else (list(_paired(module, named)), False)
+    pairs = [pair for pair in pairs if first_run or _equal(*pair)]
+    yield
+    with torch.inference_mode():
+        for tensor, parameter in pairs:
+            tensor.copy_(parameter)
+    if pairs and named is None:
+        site.note(FOLLOWED)
+    if stale and first_run:
+        site.warn(STALE)
 
-    def __init__(self, module: nn.Module, start: Path) -> None:
-        given = weights.plain_names(weights.read(start)[0]) if start.exists() else {}
-        replaced: dict[torch.Size, list[Tensor]] = defaultdict(list)
-        for name, parameter in weights.plain_names(dict(module.named_parameters())).items():
-            if name in given and given[name].shape == parameter.shape and not _equal(given[name], parameter):
-                replaced[parameter.shape].append(parameter)
-        own = {_memory(each) for each in module.parameters()}
-        self._pairs = [
-            (tensor, parameter)
-            for tensor in (gc.get_objects() if replaced else ())
-            if type(tensor) in _PLAIN and _is_dense(tensor) and tensor.shape in replaced and _memory(tensor) not in own
-            for parameter in replaced[tensor.shape]
-            if _is_copy(tensor, parameter)
-        ]
-        self.trained = bool(self._pairs) and seem_trained(module, given)
 
-    @property
-    def stale(self) -> bool:
-        """Whether another module keeps weights that the model gives up."""
-        return self.trained and any(isinstance(tensor, nn.Parameter) for tensor, _ in self._pairs)
+def _paired(module: nn.Module, named: Copies) -> Iterator[tuple[Tensor, Tensor]]:
+    own = list(module.parameters())
+    for copy in [named] if isinstance(named, nn.Module) else named or ():
+        parts = copy.parameters() if isinstance(copy, nn.Module) else copy if isinstance(copy, Iterable) else ()
+        tensors = [each for each in parts if isinstance(each, Tensor)]
+        sources = own if len(tensors) == len(own) else [each for each in own if each.requires_grad]
+        if [each.shape for each in tensors] != [each.shape for each in sources]:
+            raise ConfigError(
+                f"copies: a {type(copy).__name__} has other shapes than the model's parameters. Remedy: give a list of "
+                "copies, each a module like the model, or a list of tensors in the order of model.parameters()"
+            )
+        yield from zip(tensors, sources, strict=True)
 
-    def follow(self) -> None:
-        """Give the copies of fresh parameters the values that these have now."""
-        with torch.inference_mode():
-            for tensor, parameter in () if self.trained else self._pairs:
-                tensor.copy_(parameter)
+
+def _found(module: nn.Module, home: Home) -> tuple[list[tuple[Tensor, Tensor]], bool]:
+    """The tensors of this process that were copied from a fresh parameter; and whether another module stays behind.
+
+    A copy of trained weights may be a teacher. A parameter that was written as often as the model's, and at least once,
+    is of a second model from the same seed: copying writes it never, or once more.
+    """
+    given = weights.plain_names(weights.read(home.start)[0]) if home.start.exists() else {}
+    replaced: dict[torch.Size, list[Tensor]] = defaultdict(list)
+    for name, parameter in weights.plain_names(dict(module.named_parameters())).items():
+        if name in given and given[name].shape == parameter.shape and not _equal(given[name], parameter):
+            replaced[parameter.shape].append(parameter)
+    own = {_memory(each) for each in module.parameters()}
+    pairs = [
+        (tensor, parameter)
+        for tensor in (gc.get_objects() if replaced else ())
+        if type(tensor) in _PLAIN and _is_dense(tensor) and tensor.shape in replaced and _memory(tensor) not in own
+        for parameter in replaced[tensor.shape]
+        if _is_copy(tensor, parameter)
+    ]
+    if pairs and seem_trained(module, given):
+        return [], any(isinstance(tensor, nn.Parameter) for tensor, _ in pairs)
+    alike = {one for one, other in pairs if isinstance(one, nn.Parameter) and one._version == other._version}
+    twins = alike if any(each._version for each in alike) else set()
+    return [pair for pair in pairs if pair[0] not in twins], bool(twins)
 
 
 def _is_dense(tensor: Tensor) -> bool:

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
-from p2pnode.loop.live_model import LiveModel
+from p2pnode.loop.live_model import LiveModel, Snapshot, marks_of
 from p2pnode.loop.ranks import Ranks
 from p2pnode.loop.site import Position, State
 from p2pnode.node.rounds.scores.claims import Score
@@ -103,25 +103,25 @@ class Evaluator:
         latest: the score of the latest call.
     """
 
-    def __init__(self, evaluate: Evaluate, model: LiveModel, ranks: Ranks, warn: Callable[[str], None]) -> None:
+    def __init__(self, evaluate: Evaluate | None, model: LiveModel, ranks: Ranks, warn: Callable[[str], None]) -> None:
         self._evaluate, self._model, self._ranks, self._warn = evaluate, model, ranks, warn
         self.running: Position | None = None
         self.latest: Score | None = None
         self.entered = False
-        self._postponed: tuple[Position, list[Tensor]] | None = None
+        self._may_write = True
+        self._postponed: tuple[Position, Snapshot] | None = None
 
     def lead(self, step: int, common: bool) -> Score | None:
         """At rank 0, while the others wait for a position."""
         return self.follow(Position(*self._ranks.numbers(*Position(State.SCORES, step, common=common))))
 
     def follow(self, position: Position) -> Score | None:
-        module = self._model.module
-        self._ranks.tensors(self._model.changing if self.entered else [*module.parameters(), *module.buffers()])
+        self._ranks.tensors(self._model.changing if self.entered else self._model.everything)
         score, error = self._call(position)
         if error is not None and self.entered:
             self._warn(f"{error}. The training goes on without this score")
         elif error is not None and position.common:
-            self._postponed = position, _copied(self._model.changing)
+            self._postponed = position, Snapshot(self._model.changing)
         return score
 
     def catch_up(self) -> tuple[int, Score] | None:
@@ -132,13 +132,13 @@ class Evaluator:
         """
         if self._postponed is None:
             return None
-        (position, values), self._postponed = self._postponed, None
-        present = _copied(self._model.changing)
-        self._write(values)
+        (position, earlier), self._postponed = self._postponed, None
+        present = Snapshot(self._model.changing)
+        earlier.restore()
         try:
             score, error = self._call(position)
         finally:
-            self._write(present)
+            present.restore()
         if error is not None and not position.round:
             raise error
         if error is not None:
@@ -147,13 +147,18 @@ class Evaluator:
 
     def _call(self, position: Position) -> tuple[Score | None, ConfigError | None]:
         """All ranks have an error if rank 0 has one."""
-        self.running, score, error = position, None, None
+        if self._evaluate is None:
+            raise ConfigError("evaluate: only rank 0 has this function. Remedy: give it to attach at every rank")
+        self.running, score, error, exchanged = position, None, None, self._model.exchanged
+        before, marks = Snapshot(exchanged if self._may_write else []), marks_of(exchanged)
         try:
             score = measure(self._evaluate, self._model.module)
         except ConfigError as failure:
             error = failure
         finally:
             self.running, self.latest = None, score
+            self._may_write = error is not None or marks != marks_of(exchanged)  # as a constraint in `forward` does
+            before.restore()
         if score is not None and position.common and not position.round and not math.isfinite(score.loss):
             self._warn(
                 f"evaluate: the loss of the initial model is {score.loss}, and such a final one fails the run. Remedy: "
@@ -161,15 +166,6 @@ class Evaluator:
             )
         [failed] = self._ranks.numbers(error is not None)
         return score, (error or ConfigError("evaluate: it fails. Remedy: see the error of rank 0")) if failed else None
-
-    def _write(self, values: list[Tensor]) -> None:
-        for tensor, source in zip(self._model.changing, values, strict=True):
-            tensor.copy_(source)
-        torch.clear_autocast_cache()
-
-
-def _copied(tensors: list[Tensor]) -> list[Tensor]:
-    return [tensor.to("cpu", copy=True) for tensor in tensors]
 
 
 class LoopExaminer:

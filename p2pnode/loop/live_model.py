@@ -3,7 +3,8 @@
 Unlike `FlatModel` it moves nothing, so optimizers, DDP's buckets and compiled graphs keep their tensors.
 """
 
-from collections.abc import Iterator, Sequence
+import zlib
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
 import torch
@@ -16,13 +17,16 @@ from p2pnode.training.personal import Personal, is_personal, personal_part
 from p2pnode.training.transfers import Transfers, chunks
 from p2pnode.training.weights import content, plain_names
 
+_SAMPLED = 2**12
+"""Numbers of a weight that a check looks at. So it takes milliseconds, also of a large model."""
+
 
 class LiveModel:
     """A module, seen as a (d,) float32 vector on the CPU with the layout of `FlatModel.exchanged`.
 
     Attributes:
         module: without the wrappers of DDP and torch.compile.
-        wrappers: those of torch.compile, which the script calls.
+        wrappers: those of torch.compile and DataParallel, which the script calls.
         length: d.
         common: the exchanged parameters as `write` last set them, on the CPU; empty before `remember`.
         own: the tensors that training changes and rounds do not exchange: personal parameters and running statistics.
@@ -35,7 +39,9 @@ class LiveModel:
     def __init__(self, model: nn.Module, personal: Personal = None) -> None:
         self.module = _unwrapped(model)
         self.personal = personal = personal_part(personal)
-        self.wrappers = [each for each in model.modules() if hasattr(each, "_orig_mod")]
+        self.wrappers = [
+            each for each in model.modules() if hasattr(each, "_orig_mod") or type(each) is nn.DataParallel
+        ]
         self.common: list[Tensor] = []
         self.thawed_numbers = 0
         self._parallel = [each for each in model.modules() if isinstance(each, nn.parallel.DistributedDataParallel)]
@@ -74,6 +80,10 @@ class LiveModel:
     def changing(self) -> list[Tensor]:
         """The exchanged parameters, and `own`."""
         return [parameter.detach() for parameter in self._exchanged.values()] + self.own
+
+    @property
+    def everything(self) -> list[Tensor]:
+        return [each for each in (*self.module.parameters(), *self.module.buffers()) if each.layout == torch.strided]
 
     @property
     def constants(self) -> dict[str, Tensor]:
@@ -146,7 +156,7 @@ class LiveModel:
         Raises:
             ConfigError: if it does.
         """
-        if any(each._join_config.enable for each in self._parallel):  # type: ignore[union-attr]
+        if self._parallel and any(each._join_config.enable for each in self._parallel):  # type: ignore[union-attr]
             raise ConfigError(
                 "model: under DDP's join, ranks take different numbers of steps, but a round ends at all of them "
                 "together. Remedy: give each rank as many batches, as DistributedSampler does"
@@ -157,6 +167,38 @@ class LiveModel:
 
     def _present_layout(self) -> set[tuple[str, torch.dtype, torch.Size]]:
         return {(name, tensor.dtype, tensor.shape) for name, tensor in self._weights().items()}
+
+
+class Snapshot:
+    """Values for these tensors: by default a copy of them on the CPU."""
+
+    def __init__(self, tensors: Sequence[Tensor], values: Sequence[Tensor] | None = None) -> None:
+        with torch.inference_mode(False):
+            self.tensors, self.values = tensors, values or [each.detach().to("cpu", copy=True) for each in tensors]
+
+    def restore(self) -> None:
+        """Write them, unseen by autograd. A tensor that was resized stays; the end of the round refuses it."""
+        for tensor, values in zip(self.tensors, self.values, strict=True):
+            if tensor.shape == values.shape:
+                tensor.data.copy_(values)
+        torch.clear_autocast_cache()  # inside torch.autocast, the next pass would use the old weights
+
+
+def sample(tensor: Tensor) -> Tensor:
+    """Evenly spaced numbers of a tensor, on the CPU."""
+    spaced = tensor.detach().reshape(-1)[:: tensor.numel() // _SAMPLED | 1]
+    return torch.empty(len(spaced), dtype=spaced.dtype, device="cpu").copy_(spaced)
+
+
+def checksum(tensors: Iterable[Tensor]) -> int:
+    """Of a `sample` of each dense tensor."""
+    dense = (each for each in tensors if each.layout == torch.strided)
+    return zlib.crc32(b"".join(sample(each).view(torch.uint8).numpy().tobytes() for each in dense))
+
+
+def marks_of(parameters: Sequence[Tensor], *, values: bool = True) -> list[int]:
+    """Numbers that change if the parameters are written. Only their `values` show a write through `.data`."""
+    return [each._version for each in parameters] + [checksum(parameters if values else ())]
 
 
 def _unwrapped(model: object) -> nn.Module:

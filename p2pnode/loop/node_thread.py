@@ -26,14 +26,13 @@ from p2pnode.loop.evaluation import LoopExaminer
 from p2pnode.loop.fitness import require_loop_network
 from p2pnode.loop.forks import kept_from_children
 from p2pnode.loop.learner import LoopLearner
-from p2pnode.loop.live_model import LiveModel
+from p2pnode.loop.live_model import LiveModel, checksum
 from p2pnode.loop.pace import Pace
 from p2pnode.loop.progress import Progress
 from p2pnode.loop.reports import with_earlier_report, with_report
 from p2pnode.loop.signals import exit_on_signals
-from p2pnode.loop.site import Position, State
-from p2pnode.loop.watch import UNCOUNTED, checksum
-from p2pnode.loop.zeros import NOT_KEPT, Zeros
+from p2pnode.loop.site import Position, Site, State
+from p2pnode.loop.watch import COUNT_STEPS
 from p2pnode.monitoring.activity import reminding
 from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import open_log
@@ -42,7 +41,6 @@ from p2pnode.node.rounds.scores.scoreboard import Scoreboard
 from p2pnode.node.runtime.build import ByzantineWrapper, build_node, open_run
 from p2pnode.node.runtime.event_loop import NodeRuntime
 from p2pnode.node.runtime.process import write_metrics
-from p2pnode.node.runtime.status import Result
 from p2pnode.node.runtime.task_setup import load_start, start_replaces_trained
 from p2pnode.sitedata.loop_data import LoopData, require_data
 from p2pnode.sitedata.site import scaler_of
@@ -51,6 +49,8 @@ from p2pnode.training.custom import notices
 from p2pnode.training.personal import frees_outputs
 from p2pnode.training.scoring import Evaluation
 from p2pnode.user_code import describe_error
+
+UNCOUNTED = f"the loop trained, but no step was counted, so this site contributed nothing. Remedy: {COUNT_STEPS}"
 
 _OF_THE_TRAINER = ("local_batch", "autocast", "micro_batches")
 """Settings in `node.toml` that a loop makes by itself."""
@@ -64,7 +64,7 @@ _LARGE = 2**20
 _running: "weakref.WeakSet[NodeThread]" = weakref.WeakSet()
 
 
-class NodeThread:
+class NodeThread(Site):
     """The `Site` of a real member. It holds the home from `start` until the node ends. Arguments are as in `attach`.
 
     Raises:
@@ -79,12 +79,8 @@ class NodeThread:
         samples: int | None,
         console: Console | None,
         data: LoopData | None,
-        evaluate: Callable[[int, bool], Score | None] | None = None,
     ) -> None:
-        self._evaluate = evaluate
-        self._examiner = LoopExaminer(self._in_the_loop, evaluate)
         self._scores: Scoreboard | None = None
-        self.result: Result | None = None
         self._home, self._model, self._steps, self._samples, self._console = home, model, steps, samples, console
         self._config = NodeConfig.load(home.config)
         self._genesis = load_genesis(home, self._config)
@@ -103,9 +99,9 @@ class NodeThread:
         self._completed = self._counted = self._expected = self._at_start = 0
         self._warned: set[str] = set()
         self._pace: Pace | None = None
-        self._zeros = Zeros()
 
-    def start(self) -> Position:
+    def start(self, evaluate: Callable[[int, bool], Score | None] | None) -> Position:
+        self._evaluate, self._examiner = evaluate, LoopExaminer(self._in_the_loop, evaluate)
         home, config, module = self._home, self._config, self._model.module
         self._held.enter_context(home.lock())
         self._held.enter_context(exit_on_signals())
@@ -169,12 +165,9 @@ class NodeThread:
                 "and takes the final model. Remedy: train until network.finished, or give the network fewer --steps. "
                 "To stop early together, give attach evaluate= and patience="
             )
-        self._zeros.note_own(self._model.exchanged)
         if learner.serve(trains=trains and not self._ends_ahead):
             if learner.stepped:
                 return self._position(State.TRAINS, learner.round)._replace(stepped=True, written=learner.written)
-            if self._zeros.lost(self._model.exchanged):
-                self.warn(NOT_KEPT)
             if self._pace is not None:
                 before = self._counted - learner.taken
                 learner.local_steps = self._pace.local_steps(learner.round, before)
@@ -196,7 +189,6 @@ class NodeThread:
         return self.result is not None and (self.result.scores or {}).get("stopped_after") is not None
 
     def hand_in(self, step: int, score: Score) -> None:
-        """Take the script's score of the common model after so many rounds."""
         if self._learner.ahead:
             self.warn(
                 "network.score: with --overlap, this model's round has left already, so the members may not get the "
@@ -219,6 +211,9 @@ class NodeThread:
         if text not in self._warned:
             self._warned.add(text)
             self._log.warning("not as set up", reason=text)
+
+    def note(self, text: str) -> None:
+        self._log.info("guessed", note=text)
 
     def stop(self) -> None:
         if self._thread.is_alive():

@@ -2,7 +2,6 @@
 
 import statistics
 import time
-from collections.abc import Mapping
 from dataclasses import asdict, replace
 from itertools import pairwise
 
@@ -15,7 +14,7 @@ from p2pnode.loop.description import FILE, REFUSAL, Description
 from p2pnode.loop.fitness import require_loop_network
 from p2pnode.loop.live_model import LiveModel
 from p2pnode.loop.opponents import has_opponents
-from p2pnode.loop.site import Position, State
+from p2pnode.loop.site import Position, Site, State
 from p2pnode.loop.wishes import Wishes
 from p2pnode.monitoring.memory import peak_bytes
 from p2pnode.node.runtime.task_setup import load_start
@@ -25,8 +24,8 @@ from p2pnode.training import weights
 from p2pnode.training.personal import frees_outputs
 
 
-class Probe:
-    """A `Site` that writes the model's description into a folder, after it has timed some optimizer steps.
+class Probe(Site):
+    """Writes the model's description into a folder, after it has timed some optimizer steps.
 
     If the folder has a genesis, it checks the model and the data against that.
 
@@ -50,7 +49,7 @@ class Probe:
         )
         self._times: list[float] = []
 
-    def start(self) -> Position:
+    def start(self, evaluate: object) -> Position:
         if self._home.genesis.exists():
             self._check()
         else:
@@ -97,12 +96,3 @@ class Probe:
         )
         (self._home.path / FILE).write_text(dump_json(asdict(found)), encoding="utf-8")
         return Position(State.PROBED)
-
-    def report(self, metrics: Mapping[str, float]) -> None:
-        """A probe has nobody to tell."""
-
-    def warn(self, text: str) -> None:
-        """The real run will warn."""
-
-    def stop(self) -> None:
-        """A probe holds nothing."""

@@ -6,7 +6,7 @@ DDP keeps their models equal during a round. Rank 0 runs the node, and broadcast
 import logging
 import os
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from datetime import timedelta
 
 import torch
@@ -56,6 +56,13 @@ class Ranks:
         shared = torch.tensor(values, dtype=torch.int64, device="cpu")
         distributed.broadcast(shared, 0, self._group)
         return shared.tolist()
+
+    def floats(self, values: Sequence[float]) -> tuple[float, ...]:
+        """The values of rank 0, however many."""
+        [length] = self.numbers(len(values))
+        shared = torch.tensor(values if self.leads else [0] * length, dtype=torch.float64, device="cpu")
+        self.tensors([shared] if length else [])
+        return tuple(shared.tolist())
 
     def tensors(self, tensors: Iterable[Tensor]) -> None:
         """Give these tensors the values that they have at rank 0, one at a time."""

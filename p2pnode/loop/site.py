@@ -1,9 +1,11 @@
 """What a training loop is attached to: its node, or the probe of a command."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from enum import IntEnum
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
+from p2pnode.node.rounds.scores.claims import Score
+from p2pnode.node.runtime.status import Result
 from p2pnode.sitedata.statistics import Scaler
 
 
@@ -41,29 +43,37 @@ class Position(NamedTuple):
     stops_early: int = 0
 
 
-class Site(Protocol):
-    """Only rank 0 has a site. The loop's thread makes all calls."""
+class Site:
+    """The loop's thread makes all calls. This base does nothing: it is the site of other ranks than 0."""
 
-    def start(self) -> Position:
-        """Give the model the weights with which the loop begins."""
+    result: Result | None = None
+
+    def start(self, evaluate: Callable[[int, bool], Score | None] | None) -> Position:
+        """Give the model its first weights. The function scores it, given its round and whether it is common."""
+        return Position(State.STOPPED)
 
     def scaler(self) -> Scaler | None:
         """The common statistics, after `start`; None if the network has none."""
 
     def count_step(self) -> bool:
         """Count an optimizer step. Returns whether `exchange` is due."""
+        return False
 
     def exchange(self, *, trains: bool) -> Position:
-        """Hand over the round's update, or give the model its outcome, or both.
+        """Hand over the round's update, or take its outcome, or both. Unless the loop `trains` on, take the last."""
+        return Position(State.STOPPED)
 
-        If the loop no longer `trains`, wait for the last round.
-        """
+    def hand_in(self, step: int, score: Score) -> None:
+        """Take the script's score of the common model after so many rounds."""
 
     def report(self, metrics: Mapping[str, float]) -> None:
         """Take the script's evaluation of the model."""
 
     def warn(self, text: str) -> None:
-        """Tell the owner that something is not as the script set it up."""
+        """Tell the owner once that something is not as the script set it up."""
+
+    def note(self, text: str) -> None:
+        """Tell the owner what a guess did."""
 
     def stop(self) -> None:
         """Release everything, in any state."""

@@ -1,21 +1,20 @@
 """Finds the optimizer of a training loop, and reports its steps."""
 
+import threading
 from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
-from functools import cache, wraps
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from typing import TypeAlias
 from weakref import WeakKeyDictionary, WeakSet
 
-import torch
 from torch import Tensor, nn
-from torch.amp import GradScaler
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
-from torch.utils.hooks import RemovableHandle
 
 from p2pnode.errors import ConfigError
-from p2pnode.loop.outsiders import Outsiders
+from p2pnode.loop import hooks
+
+Attached: TypeAlias = Callable[[], Optimizer | None] | None
+"""Returns the attached optimizer, while the script keeps it. None if the loop counts by itself."""
 
 ALONE_STEPS = 101
 """Steps in a row from which the optimizer of another part of the model counts. A GAN's critic takes up to 100."""
@@ -25,79 +24,76 @@ NOT_ENTERED = (
     "p2pnode.attach(model, optimizer) as network:`"
 )
 
-_refusals: WeakKeyDictionary[Optimizer, RemovableHandle] = WeakKeyDictionary()
+_refusals: WeakKeyDictionary[Optimizer, Callable[[], None]] = WeakKeyDictionary()
 
 
 def refuse_next_step(optimizer: Optimizer) -> None:
     """Let the next step raise `ConfigError`, unless `allow_steps` comes first."""
 
-    def refuse(stepping: Optimizer, *_: object) -> None:
+    def refuse(stepping: Optimizer) -> None:
         allow_steps(stepping)
         raise ConfigError(NOT_ENTERED)
 
     allow_steps(optimizer)
-    _refusals[optimizer] = optimizer.register_step_pre_hook(refuse)
+    _refusals[optimizer] = hooks.before_next_step(optimizer, refuse)
 
 
 def allow_steps(optimizer: Optimizer) -> None:
-    if (refusal := _refusals.pop(optimizer, None)) is not None:
-        refusal.remove()
+    _refusals.pop(optimizer, lambda: None)()
 
 
 class Steps:
-    """Follows the optimizers of one module inside a `with` block.
+    """Follows the optimizers of one module, as the listener of `hooks.on_optimizers`.
 
     A step counts once, however optimizers wrap each other. It also counts if a `GradScaler` skips it, as it does for
     the script's schedule. If the attached optimizer rests while another trains the module, that one counts.
 
     Args:
-        attached: None if the loop counts by itself.
         before: called before any optimizer of the module steps.
         count: called with the optimizer after each step that counts.
-        warn: told of `Outsiders`.
+        other: called before a step of another optimizer than that, in this thread.
     """
 
     def __init__(
         self,
         module: nn.Module,
-        attached: Optimizer | None,
+        attached: Attached,
         before: Callable[[], None],
-        count: Callable[[Optimizer], None],
-        warn: Callable[[str], None] = lambda _: None,
+        count: Callable[[Sequence[Optimizer]], None],
+        other: Callable[[Optimizer], None],
+        averaging: Callable[[nn.Module], AbstractContextManager[None]],
     ) -> None:
-        self._outsiders = Outsiders(module, warn)
-        self._parameters = set(module.parameters())
-        self._attached = self._counting = attached
-        self._before, self._count = before, count
+        self._parameters, self._thread = set(module.parameters()), threading.get_ident()
+        self._attached, self._before, self._count, self._other = attached, before, count, other
+        self.around_averaging = averaging
+        self._counting: Optimizer | None = None
+        self._first = set(held(first)) if attached and (first := attached()) else set()
         self._nested: list[Optimizer] = []
         self._uncounted = Counter[Optimizer]()
         self._partners = WeakSet[Optimizer]()
         """Those after which the attached one has stepped again. They take turns with it, and do not replace it."""
         self._ended = 0
 
-    def __enter__(self) -> None:
-        _install()
-        _following.append(self)
+    def before_step(self, optimizer: Optimizer) -> None:
+        if optimizer is not self._counting:
+            if threading.get_ident() == self._thread:
+                self._other(optimizer)
+            if not self._trains(optimizer):
+                return
+        self._before()
+        # One that is there already has raised an exception, or calls super().step().
+        self._nested = [optimizer] if optimizer in self._nested else [*self._nested, optimizer]
 
-    def __exit__(self, *_: object) -> None:
-        _following.remove(self)
-        self._outsiders.close()
-
-    def begin(self, optimizer: Optimizer) -> None:
-        self._outsiders.note_step(optimizer)
-        if self._trains(optimizer):
-            self._before()
-            # One that is there already has raised an exception, or calls super().step().
-            self._nested = [optimizer] if optimizer in self._nested else [*self._nested, optimizer]
-
-    def end(self, optimizer: Optimizer) -> None:
+    def after_step(self, optimizer: Optimizer) -> None:
         if self._nested and optimizer is self._nested[0]:
             nested, self._nested = self._nested, []
-            self._stepped(next((each for each in nested if each in (self._attached, self._counting)), nested[-1]))
+            if len(nested) > 1:
+                known = (self._attached and self._attached(), self._counting)
+                optimizer = next((each for each in nested if each in known), nested[-1])
+            self._stepped(optimizer)
 
     @contextmanager
-    def scaled(self, optimizer: Optimizer) -> Iterator[None]:
-        """Surrounds `GradScaler.step`."""
+    def around_scaled_step(self, optimizer: Optimizer) -> Iterator[None]:
         ended = self._ended
         yield
         if ended == self._ended and isinstance(plain := _unwrapped(optimizer), Optimizer) and self._trains(plain):
@@ -105,58 +101,31 @@ class Steps:
             self._stepped(plain)
 
     def _trains(self, optimizer: Optimizer) -> bool:
-        return not self._parameters.isdisjoint(_held(optimizer))
+        return not self._parameters.isdisjoint(held(optimizer))
 
     def _stepped(self, optimizer: Optimizer) -> None:
         self._ended += 1
-        if self._counting is None:
+        if self._attached is None:
             return
         steps = 1
-        if optimizer is self._attached:
-            self._partners.update([self._counting, *self._uncounted])
-        elif optimizer is not self._counting:
-            self._uncounted[optimizer] += 1
-            replaces = optimizer not in self._partners and not set(_held(self._counting)).isdisjoint(_held(optimizer))
-            if self._uncounted[optimizer] < (2 if replaces else ALONE_STEPS):
-                return
-            steps += replaces  # its first step
-        self._counting = optimizer
-        self._uncounted.clear()
+        if optimizer is not self._counting or self._uncounted:
+            if optimizer is self._attached():
+                self._partners.update(filter(None, [self._counting, *self._uncounted]))
+            elif optimizer is not self._counting:
+                self._uncounted[optimizer] += 1
+                before = set(held(self._counting)) if self._counting else self._first
+                replaces = optimizer not in self._partners and not before.isdisjoint(held(optimizer))
+                if self._uncounted[optimizer] < (2 if replaces else ALONE_STEPS):
+                    return
+                steps += replaces  # its first step
+            self._counting = optimizer
+            self._uncounted.clear()
         for _ in range(steps):
-            self._count(optimizer)
+            self._count([optimizer])
 
 
-_following: list[Steps] = []
-
-
-@cache
-def _install() -> None:
-    """The hooks stay: removing one breaks a step that another thread is in."""
-    eager: Any = torch.compiler.disable  # a compiled step would trace the whole node
-
-    def hook(method: Callable[[Steps, Optimizer], None]) -> Callable[..., None]:
-        def tell_all(optimizer: Optimizer) -> None:
-            for steps in tuple(_following):
-                method(steps, optimizer)
-
-        untraced = eager(tell_all)
-        return lambda optimizer, *_: untraced(optimizer) if _following else None
-
-    register_optimizer_step_pre_hook(hook(Steps.begin))
-    register_optimizer_step_post_hook(hook(Steps.end))
-    scaled_step = GradScaler.step
-
-    @wraps(scaled_step)
-    def step(scaler: GradScaler, optimizer: Optimizer, *arguments: object, **options: object) -> float | None:
-        with ExitStack() as stack:
-            for steps in tuple(_following):
-                stack.enter_context(steps.scaled(optimizer))
-            return scaled_step(scaler, optimizer, *arguments, **options)
-
-    GradScaler.step = step  # type: ignore[method-assign,assignment]  # it has no hook for a step that it skips
-
-
-def _held(optimizer: Optimizer) -> Iterator[Tensor]:
+def held(optimizer: Optimizer) -> Iterator[Tensor]:
+    """The parameters that it trains."""
     return (each for group in optimizer.param_groups for each in group["params"])
 
 
@@ -179,11 +148,11 @@ def checked(given: object, module: nn.Module) -> Optimizer:
             f"optimizer: a {type(optimizer).__name__}. Remedy: give one torch.optim.Optimizer, of several the one that "
             "steps last; or give None, and call network.step() after each step"
         )
-    held = {each for each in _held(optimizer) if each.requires_grad}
-    if outside := held - set(module.parameters()):
+    trained = {each for each in held(optimizer) if each.requires_grad}
+    if outside := trained - set(module.parameters()):
         raise ConfigError(
-            f"optimizer: {len(outside)} of its {len(held)} parameters are not in the model, so the members would not "
-            "exchange them. Remedy: attach a module that holds all, such as an nn.ModuleDict; personal= keeps a part "
-            "at this site"
+            f"optimizer: {len(outside)} of its {len(trained)} parameters are not in the model, so the members would "
+            "not exchange them. Remedy: attach a module that holds all, such as an nn.ModuleDict; personal= keeps a "
+            "part at this site"
         )
     return optimizer

@@ -1,75 +1,44 @@
-"""Finds what a script does to its model that the rounds do not keep."""
+"""Finds what a script has done to its model since the last round."""
 
-import zlib
-from collections.abc import Callable, Iterable
-
-import torch
 from torch import Tensor
 
-from p2pnode.loop.live_model import LiveModel
-
-_SAMPLED = 2**12
-"""Numbers of a weight that a checksum covers. So a check takes milliseconds, also of a large model."""
+from p2pnode.loop.live_model import LiveModel, Snapshot, checksum
 
 COUNT_STEPS = "if the loop calls no optimizer's step(), write attach(model, None), and network.step() after each step"
 """The remedy for steps that nothing counts."""
 
-UNCOUNTED = f"the loop trained, but no step was counted, so this site contributed nothing. Remedy: {COUNT_STEPS}"
-
 
 class Watch:
-    """Compares a model with the last outcome of a round, and keeps the final one."""
+    """Compares a model with the checksum of the last `outcome`, and keeps the final one.
 
-    def __init__(self, model: LiveModel, warn: Callable[[str], None]) -> None:
-        self._model, self._warn = model, warn
+    Attributes:
+        drifting: the names of the constants that training has changed.
+    """
+
+    def __init__(self, model: LiveModel) -> None:
+        self._model, self._final, self.outcome = model, Snapshot([]), 0
         self._constants = {name: checksum([tensor]) for name, tensor in model.constants.items()}
-        self._drifting: set[str] = set()
-        self._outcome = checksum(model.exchanged)
-        self._final: list[Tensor] = []
-        self._final_drifting: dict[str, Tensor] = {}
+        self.drifting: dict[str, None] = {}
 
     @property
     def changed(self) -> bool:
         """Whether the exchanged parameters are not the last outcome."""
-        return checksum(self._model.exchanged) != self._outcome
+        return checksum(self._model.exchanged) != self.outcome
 
-    def note_outcome(self) -> None:
-        """The model has taken the outcome of a round."""
-        self._outcome = checksum(self._model.exchanged)
-        drifting = [name for name, each in self._model.constants.items() if checksum([each]) != self._constants[name]]
-        if shared := [name for name in drifting if not self._model.is_personal(name)]:
-            remedy = "keep it outside the model, or accept that the sites' models differ in it"
-            if shared[0].endswith("running_mean"):
-                remedy = "call model.train() before attach, so that the members pool these statistics"
-            self._warn(
-                f"model: training changes {shared[0]}, which the members do not exchange, and a restart resets. "
-                f"Remedy: {remedy}"
-            )
-        self._drifting.update(drifting)
-
-    def keep_final(self) -> None:
-        """Copy all that training changes, for `undo`."""
+    def note_outcome(self, *, final: bool) -> None:
+        """The model has taken the outcome of a round. Of the `final` one, copy all that training changes."""
+        self.outcome = checksum(self._model.exchanged)
         constants = self._model.constants
-        self._final = [tensor.to("cpu", copy=True) for tensor in self._model.changing]
-        self._final_drifting = {name: constants[name].to("cpu", copy=True) for name in self._drifting}
+        self.drifting |= {name: None for name, each in constants.items() if checksum([each]) != self._constants[name]}
+        if final:
+            self._final = Snapshot(self._changing())
 
     def undo(self, *, last: bool = False) -> None:
         """Return to the final model. The `last` call frees its copy."""
-        for tensor, final in zip(self._model.changing, self._final, strict=False):
-            tensor.copy_(final)
-        for name, tensor in self._model.constants.items() if self._final_drifting else ():
-            if name in self._final_drifting:
-                tensor.copy_(self._final_drifting[name])
-        torch.clear_autocast_cache()
-        if last:
-            self._final, self._final_drifting = [], {}
+        if self._final.values:
+            Snapshot(self._changing(), self._final.values).restore()  # a pass may have replaced a buffer
+        self._final = Snapshot([]) if last else self._final
 
-
-def checksum(tensors: Iterable[Tensor]) -> int:
-    """Of evenly spaced numbers of each tensor, on any device."""
-    total = 0
-    for tensor in tensors:
-        spaced = tensor.detach().reshape(-1)[:: tensor.numel() // _SAMPLED | 1]
-        sample = torch.empty(len(spaced), dtype=spaced.dtype, device="cpu").copy_(spaced)
-        total = zlib.crc32(sample.view(torch.uint8).numpy().data, total)
-    return total
+    def _changing(self) -> list[Tensor]:
+        constants = self._model.constants if self.drifting else {}
+        return [*self._model.changing, *(constants[name] for name in self.drifting)]

@@ -84,18 +84,16 @@ def test_other_ranks_take_the_shares_of_rank_0():
     sent, logits = [], torch.zeros(1, 3)
     first = p2pnode.balance([0, 1]).loss
     balancing.active().shares, balancing.active().floor = (5.0, 1.0, 2.0), 0.01
-    balancing.share(SimpleNamespace(several=True, leads=True, numbers=lambda one: [one], tensors=sent.extend))
+    balancing.share(SimpleNamespace(several=True, leads=True, floats=sent.append))
     second = p2pnode.balance([0, 1]).loss
     assert not torch.equal(first.adjust(logits), second.adjust(logits))
-    balancing.share(
-        SimpleNamespace(several=True, leads=False, numbers=lambda _: [4], tensors=lambda own: own[0].copy_(sent[0]))
-    )
+    balancing.share(SimpleNamespace(several=True, leads=False, floats=lambda _: tuple(sent[0])))
     assert torch.equal(first.adjust(logits), second.adjust(logits))
 
 
 def test_ranks_follow_the_shares_when_they_change_during_the_run(tmp_path, monkeypatch):
     sent, share, model = [], balancing.share, nn.Linear(1, 1)
-    several = SimpleNamespace(several=True, leads=True, numbers=lambda one: [one], tensors=sent.extend)
+    several = SimpleNamespace(several=True, leads=True, floats=sent.append)
     monkeypatch.setattr(balancing, "share", lambda _: share(several))
     [home] = homes_for(model, tmp_path, rounds=1, training=AGREED | {"balance_floor": 0.01})
     loss, optimizer = p2pnode.balance([0, 0, 1]).loss, torch.optim.SGD(model.parameters(), lr=0.1)
@@ -104,7 +102,7 @@ def test_ranks_follow_the_shares_when_they_change_during_the_run(tmp_path, monke
         while not network.finished:
             loss(model(torch.ones(1, 1)), torch.ones(1)).backward()
             optimizer.step()
-    assert (sent[0].tolist(), sent[-1].tolist()) == ([0.01, 2, 1], [0.01, 7, 3])
+    assert (sent[0], sent[-1]) == ([0.01, 2, 1], [0.01, 7, 3])
 
 
 def test_call_inside_the_block_gets_the_networks_shares_or_is_refused(tmp_path):

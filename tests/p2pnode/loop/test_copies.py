@@ -1,10 +1,13 @@
 import copy
 
+import pytest
 import torch
 from torch.optim.swa_utils import AveragedModel
 
-from p2pnode.loop.copies import STALE
-from tests.loops import Loop, a_model, homes_for, vector, warnings_of
+import p2pnode
+from p2pnode.errors import ConfigError
+from p2pnode.loop.copies import FOLLOWED, STALE
+from tests.loops import Loop, a_model, homes_for, notes_of, vector, warnings_of
 
 
 def test_copies_of_a_fresh_model_begin_with_the_networks_weights(tmp_path):
@@ -19,7 +22,7 @@ def test_copies_of_a_fresh_model_begin_with_the_networks_weights(tmp_path):
     assert torch.equal(vector(precise).float(), vector(first))
     assert all(map(torch.equal, shadows, first[0].parameters()))
     assert torch.equal(vector(other), unrelated)
-    assert warnings_of(home) == []
+    assert (warnings_of(home), notes_of(home)) == ([], [FOLLOWED])
 
 
 def test_zeros_are_no_copy(tmp_path):
@@ -37,3 +40,30 @@ def test_teacher_keeps_its_trained_weights(tmp_path):
     loop.run(home)
     assert torch.equal(vector(teacher), trained)
     assert STALE in warnings_of(home)
+
+
+def enter(model, home, **options):
+    with pytest.raises(InterruptedError), p2pnode.attach(model, None, home.path, **options):
+        raise InterruptedError
+
+
+def test_second_model_from_the_same_seed_keeps_its_weights(tmp_path):
+    [home], model, twin = homes_for(a_model(), tmp_path), *(torch.manual_seed(7) and a_model() for _ in range(2))
+    (target := a_model()).load_state_dict(model.state_dict())
+    before = vector(twin)
+    enter(model, home)
+    assert torch.equal(vector(twin), before)
+    assert torch.equal(vector(target), vector(model))
+    assert warnings_of(home) == [STALE]
+
+
+def test_named_copies_follow_and_no_others(tmp_path):
+    [home], model = homes_for(first := a_model(), tmp_path), a_model()
+    other, unnamed, shadows = a_model(), copy.deepcopy(model), [each.detach() * 0 for each in model.parameters()]
+    enter(model, home, copies=[other, shadows])
+    assert torch.equal(vector(other), vector(first))
+    assert all(map(torch.equal, shadows, first.parameters()))
+    assert not torch.equal(vector(unnamed), vector(first))
+    assert warnings_of(home) == notes_of(home) == []
+    with pytest.raises(ConfigError, match="copies: a Linear has other shapes"):
+        enter(model, home, copies=[model[0]])

@@ -25,6 +25,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.errors import ConfigError, DiskError, P2PNodeError, RunFailed
 from p2pnode.loop import environment, node_thread
+from p2pnode.loop.checks import repeats
 from p2pnode.node.membership.joining import join
 from p2pnode.node.membership.network_creation import create_home
 from p2pnode.protocols.rounds.retention import RETAINED_ROUNDS
@@ -163,6 +164,7 @@ def test_script_of_a_finished_network_gets_the_final_model(tmp_path, model):
     [home] = homes_for(model, tmp_path)
     first, again = Loop(model), Loop(model)
     first.run(home)
+    repeats.finals.clear()  # as in a new process
     with again.attach(home) as network:
         assert network.finished
         again.train(3)

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from p2pnode.errors import ConfigError, RunFailed
-from p2pnode.loop import learner
+from p2pnode.loop import hooks, learner
 from p2pnode.loop.steps import ALONE_STEPS, Steps, checked
 from tests.loopback import until
 from tests.loops import EXACT, Loop, a_model, homes_for, results, started, warnings_of
@@ -18,6 +18,10 @@ def loop():
 @pytest.fixture
 def home(loop, tmp_path):
     return homes_for(loop.model, tmp_path, **EXACT)[0]
+
+
+def following(loop, optimizer, count):
+    return hooks.on_optimizers(Steps(loop.model, lambda: optimizer, list, count, id, None))
 
 
 def test_attach_without_a_block_is_refused_and_can_be_corrected(loop, home):
@@ -43,9 +47,7 @@ def test_loop_whose_steps_nothing_counts_is_reported(loop, home, monkeypatch):
 
 def test_compiled_step_does_not_trace_the_node(loop):
     traced = []
-    with Steps(
-        loop.model, loop.optimizer, list, lambda _: traced.append((torch.compiler.is_compiling(), torch.ones(1))[0])
-    ):
+    with following(loop, loop.optimizer, lambda _: traced.append((torch.compiler.is_compiling(), torch.ones(1))[0])):
         torch.compile(lambda each: each.step(), backend="eager")(loop.optimizer)
     assert traced == [False]
 
@@ -61,7 +63,7 @@ def test_later_group_outside_the_model_is_refused(loop, home):
     network = loop.attach(home)
     loop.optimizer.add_param_group({"params": a_model().parameters()})
     with pytest.raises(ConfigError, match="not in the model"), network:
-        loop.train(4)
+        loop.train()
 
 
 def with_closure(loop):
@@ -112,7 +114,7 @@ class Wrapper(torch.optim.Optimizer):
 
 def counted(loop, attached, *steps):
     counts = []
-    with Steps(loop.model, checked(attached, loop.model), list, counts.append):
+    with following(loop, checked(attached, loop.model), counts.extend):
         for step in steps:
             step()
     return counts
@@ -122,7 +124,7 @@ def test_wrapped_optimizer_counts_once_by_either_step_and_after_its_wrapper(loop
     wrapper = Wrapper(Wrapper(loop.optimizer))
     assert len(counted(loop, wrapper, loop.optimizer.step, wrapper.step, wrapper.any_name.step)) == 3
     wrapper.done, seen = False, []
-    with Steps(loop.model, loop.optimizer, list, lambda _: seen.append(wrapper.done)):
+    with following(loop, loop.optimizer, lambda _: seen.append(wrapper.done)):
         wrapper.step()
     assert seen == [True]
 

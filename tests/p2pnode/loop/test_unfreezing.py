@@ -1,9 +1,9 @@
 import json
+import runpy
 
 import pytest
 import torch
 
-from p2pnode.config.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.loop import environment, unfreezing
 from tests.loops import Loop, a_model, homes_for, results, started, warnings_of
@@ -26,32 +26,50 @@ def test_layer_that_is_unfrozen_later_stays_until_then_and_ends_common(tmp_path)
     assert warnings_of(homes[0]) == []
 
 
+SCRIPT = """
+import p2pnode, torch
+model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Tanh(), torch.nn.Linear(8, 1))
+model[0].requires_grad_(False)
+def thaw(layers):
+    for weight in layers.parameters():
+        weight.requires_grad = True
+def penalty(x):
+    x.requires_grad_(True)
+{before}
+with p2pnode.attach(model, None, unfreeze={unfreeze}):
+    {inside}
+{after}
+"""
+
+
 @pytest.mark.parametrize(
-    ("unfreeze", "source", "parameters"),
+    ("parts", "parameters"),
     [
-        (None, "p.requires_grad = False; m.requires_grad_(False); ones(1, requires_grad=True)", 9),
-        (None, "p.requires_grad = epoch > 2", 49),
-        (None, "m.requires_grad_()", 49),
-        (False, "m.requires_grad_()", 9),
-        (True, "", 49),
-        (["0.bias"], "", 17),
+        ({"inside": "pass  # never unfreeze this, nor set p.requires_grad = True"}, 9),
+        ({"inside": "print('model.requires_grad_(True); unfreeze()')"}, 9),
+        ({"before": "for name, p in model.named_parameters(): p.requires_grad = name.startswith('2')"}, 9),
+        ({"before": "thaw(model[2])", "after": "thaw(model)"}, 9),
+        ({"inside": "model.requires_grad_(False); model[0].weight.requires_grad = False"}, 9),
+        ({"inside": "penalty(x); model(x).detach().requires_grad_(); torch.ones(1, requires_grad=True)"}, 9),
+        ({"inside": "for p in model.parameters(): p.requires_grad = epoch > 2"}, 49),
+        ({"inside": "model[0].requires_grad_()"}, 49),
+        ({"before": "def train(): thaw(model)", "inside": "train()"}, 49),
+        ({"before": "frozen = list(model[0].parameters())", "inside": "[p.requires_grad_(True) for p in frozen]"}, 49),
+        ({"inside": "model.unfreeze()"}, 49),
+        ({"inside": "thaw(model)", "unfreeze": False}, 9),
+        ({"unfreeze": True}, 49),
+        ({"unfreeze": ["0.bias"]}, 17),
     ],
+    ids=str,
 )
-def test_new_network_exchanges_what_the_script_may_unfreeze(tmp_path, monkeypatch, unfreeze, source, parameters):
+def test_new_network_exchanges_what_the_block_may_unfreeze(tmp_path, monkeypatch, parts, parameters):
     monkeypatch.setenv(environment.HOME, str(tmp_path))
     monkeypatch.setenv(environment.PROBE, "0")
-    monkeypatch.setattr(unfreezing, "_own_sources", lambda _: [source])
-    (loop := Loop(a_model())).model[0].requires_grad_(False)
+    script = tmp_path / "train.py"
+    script.write_text(SCRIPT.format_map({"before": "", "inside": "pass", "after": "", "unfreeze": None} | parts))
     with pytest.raises(SystemExit):
-        loop.run(Home(tmp_path), unfreeze=unfreeze)
+        runpy.run_path(str(script))
     assert json.loads((tmp_path / "description.json").read_text())["model"]["parameters"] == parameters
-    assert not loop.model[0].bias.requires_grad
-
-
-def test_sources_are_the_users_files():
-    sources = "".join(unfreezing._own_sources(a_model()))
-    assert "def test_sources_are" in sources
-    assert "class " + "Linear(" not in sources
 
 
 def test_unknown_layer_is_refused():

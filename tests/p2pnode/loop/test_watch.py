@@ -101,7 +101,7 @@ def test_loop_over_an_endless_stream_is_told_that_the_network_has_finished(tmp_p
         assert not network.finished
         loop.train(20)
         assert warnings_of(home) == []
-        monkeypatch.setattr("p2pnode.loop.network.UNDONE_S", 0)
+        monkeypatch.setattr("p2pnode.loop.exchange.UNDONE_S", 0)
         loop.train()
     [text] = warnings_of(home)
     assert "break out of the loop" in text

@@ -1,12 +1,12 @@
 import copy
 import pickle
+import re
 
 import pytest
 import torch
 from torch import nn
 
-from p2pnode.loop.view import TOO_OFTEN
-from tests.loops import EXACT, Loop, a_model, homes_for, vector, warnings_of
+from tests.loops import EXACT, Loop, a_model, homes_for, notes_of, results, started, vector, warnings_of
 
 X = torch.ones(1, 4)
 
@@ -32,12 +32,17 @@ def save(model):
     return torch.cat([each.flatten() for each in model.state_dict().values()])
 
 
+def checkpoint(model):
+    validate(model)
+    return save(model)
+
+
 def average(model):
     (averaged := torch.optim.swa_utils.AveragedModel(a_model())).update_parameters(model)
     return vector(averaged)
 
 
-@pytest.mark.parametrize("look", [validate, save, average])
+@pytest.mark.parametrize("look", [validate, checkpoint, average])
 def test_look_inside_a_round_has_the_common_model_and_leaves_training_alone(loop, home, look):
     alone = Loop(loop.model)
     with loop.attach(home) as network:
@@ -45,10 +50,55 @@ def test_look_inside_a_round_has_the_common_model_and_leaves_training_alone(loop
         loop.train(3)
         assert not network.common
         assert torch.equal(look(loop.model), look(common))
-        assert network.common
+        assert network.common is (look is not average)
         loop.train(5)
     torch.testing.assert_close(loop.vector, alone.train(12).vector)
     assert warnings_of(home) == []
+    [note] = notes_of(home)
+    assert re.match(r"test_looks.py:\d+ .* show_common=False", note)
+
+
+def test_weights_that_are_read_for_training_are_the_sites_own(loop, home):
+    def reptile(loop):
+        for number in range(4):
+            before = copy.deepcopy(loop.model.state_dict())
+            loop.train(3)
+            if number == 1:
+                validate(loop.model)
+            after = loop.model.state_dict()
+            if number < 3:
+                loop.model.load_state_dict({name: before[name].lerp(after[name], 0.5) for name in before})
+        return loop.vector
+
+    alone = reptile(Loop(loop.model))
+    with loop.attach(home, show_common=True):
+        torch.testing.assert_close(reptile(loop), alone)
+    assert warnings_of(home) == notes_of(home) == []
+
+
+def test_checkpoint_before_its_validation_is_reported(loop, home):
+    with loop.attach(home, show_common=True):
+        assert torch.equal(loop.train(3).vector, save(loop.model))
+        validate(loop.model)
+    assert "comes before the validation" in notes_of(home)[0]
+
+
+def test_explicit_common_model_needs_no_guessing(loop, home):
+    with loop.attach(home, show_common=False) as network:
+        for _ in range(2):
+            common, own = loop.vector, loop.train(3).vector
+            with network.common_model():
+                assert torch.equal(loop.vector, common)
+            assert torch.equal(checkpoint(loop.model), own)
+            loop.train()
+
+
+def test_other_threads_and_copies_change_nothing(loop, home):
+    with loop.attach(home):
+        own = loop.train(3).vector
+        results([started(checkpoint, loop.model)])
+        checkpoint(loop.model._replicate_for_data_parallel())
+        assert torch.equal(loop.vector, own)
 
 
 def test_parts_and_compiled_models_are_followed(tmp_path):
@@ -83,7 +133,8 @@ def test_saving_after_frequent_validation_is_reported_and_has_a_remedy(loop, hom
             assert torch.equal(save(loop.model), common)
         assert warnings_of(home) == []
         assert torch.equal(save(loop.model), common)
-        assert warnings_of(home) == [TOO_OFTEN]
+        [text] = warnings_of(home)
+        assert "it comes too often" in text
 
 
 def test_weights_that_the_script_swaps_in_are_validated(loop, home):
@@ -105,6 +156,7 @@ def test_pruning_after_validation_stays(loop, home):
         loop.model[0].weight.data[0] = own[:4] = 0
         loop.model(X)
         assert torch.equal(loop.vector, own)
+        assert "then changed its weights" in warnings_of(home)[0]
 
 
 def test_step_without_a_pass_of_the_model_continues_from_the_own_weights(loop, home):
@@ -141,13 +193,12 @@ def test_torchscript_works_inside_the_block_and_can_be_attached(loop, home, tmp_
     assert loop.run(homes_for(loop.model, tmp_path / "scripted")[0]).finished
 
 
-@pytest.mark.parametrize("look", [validate, save])
+@pytest.mark.parametrize("look", [validate, checkpoint])
 def test_look_between_a_pass_and_its_backward_leaves_the_gradient_alone(loop, home, look):
     alone = Loop(loop.model).train(3)
     alone.loss().backward()
     with loop.attach(home):
-        common = look(loop.model)
         loss = loop.train(3).loss()
-        assert torch.equal(look(loop.model), common)
+        assert torch.equal(look(loop.model), look(alone.model))
         loss.backward()
         assert torch.equal(loop.model[0].weight.grad, alone.model[0].weight.grad)

@@ -3,12 +3,13 @@ import json
 import pytest
 
 from p2pnode.errors import ConfigError
-from p2pnode.loop.repeats import SEEN_DATA
+from p2pnode.loop.checks.repeats import SEEN_DATA, finals
 from tests.loops import Loop, a_model, homes_for, warnings_of
 
 
 def test_script_that_starts_again_is_refused_only_if_it_trains_and_the_model_knows_its_held_out_data(tmp_path):
     def script(steps, loss, accuracy=0.75):
+        finals.clear()  # as in a new process
         loop = Loop(a_model())
         with loop.attach(home, evaluate=lambda _: {"loss": loss, "accuracy": accuracy}) as network:
             loop.train(steps)
@@ -24,3 +25,13 @@ def test_script_that_starts_again_is_refused_only_if_it_trains_and_the_model_kno
     with pytest.raises(ConfigError, match="probably trained on them"):
         script(12, 0.1, 1.0)
     assert json.loads(home.result.read_text())["loss"] == 1.0
+
+
+def test_second_fold_of_one_script_is_refused_at_its_first_step(tmp_path):
+    [home], first, second = homes_for(a_model(), tmp_path), Loop(a_model()), Loop(a_model())
+    first.run(home).report(accuracy=0.1)
+    with first.attach(home):
+        first.train()  # the same model: a cell of a notebook runs again
+    with pytest.raises(ConfigError, match="now trains another model"), second.attach(home):
+        second.train()
+    assert json.loads(home.result.read_text())["accuracy"] == 0.1

@@ -3,7 +3,7 @@ import torch
 from torch import nn
 
 import p2pnode
-from p2pnode.loop.zeros import NOT_KEPT
+from p2pnode.loop.checks.zeros import NOT_KEPT
 from tests.loops import homes_for, warnings_of
 
 

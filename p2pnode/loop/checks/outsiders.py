@@ -1,0 +1,48 @@
+"""Reports parameters that a loop trains together with the attached model, but keeps outside it.
+
+Examples are the class centres of a margin loss, a separate head, and a GAN's critic. They share a backward pass with
+the model. An unrelated model in the same script does not.
+"""
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from p2pnode.loop.checks.check import Check
+from p2pnode.loop.hooks import on_gradients
+from p2pnode.loop.steps import held
+from p2pnode.user_code import script_line
+
+_WATCHED_STEPS = 20
+"""Of one optimizer, while hooks follow its gradients."""
+
+_OPTIMIZERS_MAX = 16
+"""A loop may make a new optimizer for each batch."""
+
+
+class Outsiders(Check):
+    _watched: tuple[Optimizer, ...] = ()
+    _steps_left = 0
+
+    def other_step(self, optimizer: Optimizer) -> None:
+        self._steps_left -= 1
+        if optimizer not in self._watched and len(self._watched) < _OPTIMIZERS_MAX:
+            self._watched, self._steps_left = (*self._watched, optimizer), _WATCHED_STEPS * (len(self._watched) + 1)
+            self._follow(optimizer, script_line())
+        elif not self._steps_left:
+            self.hooks.close()
+
+    def _follow(self, optimizer: Optimizer, line: str) -> None:
+        inside = set(self.model.module.parameters())
+        latest: dict[bool, int] = {}
+
+        def note(parameter: Tensor, backward: int) -> None:
+            latest[parameter in inside] = backward
+            if latest.get(parameter not in inside) == backward:
+                self.warn(
+                    f"{line}: {type(optimizer).__name__} trains parameters together with the model that are not part "
+                    "of it. So each site keeps its own, and the certified model lacks them. Remedy: attach a module "
+                    "that holds both, such as an nn.ModuleDict; personal= keeps a part at this site on purpose"
+                )
+
+        if outside := [each for each in held(optimizer) if isinstance(each, nn.Parameter) and each not in inside]:
+            self.hooks.enter_context(on_gradients([each for each in (*inside, *outside) if each.requires_grad], note))

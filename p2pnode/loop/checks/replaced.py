@@ -1,0 +1,36 @@
+"""Reports a script that trains a new model instead of the attached one, as a framework's `fit` may."""
+
+import gc
+
+from torch.optim import Optimizer
+
+from p2pnode.errors import ConfigError
+from p2pnode.loop.checks.check import Check
+from p2pnode.loop.steps import held
+from p2pnode.user_code import script_line
+
+
+class ReplacedModel(Check):
+    """A second model may be a teacher or a partner. It is surely a replacement if the first optimizer is gone."""
+
+    _steps = 0
+
+    def other_step(self, optimizer: Optimizer) -> None:
+        if self._steps > 1:
+            return
+        own, others = list(self.model.module.parameters()), list(held(optimizer))
+        shapes = [sorted(each.shape for each in part if each.requires_grad) for part in (own, others)]
+        if not set(own).isdisjoint(others):
+            self._steps = 2
+            self.model.require_same_parameters()
+        elif shapes[0] == shapes[1]:
+            self._steps += 1
+            text = (
+                f"{script_line()} trains a new model of the attached one's shape, and the members do not get it. "
+                "Remedy: attach the model that trains. If a library makes it anew, keep it, as by skorch's partial_fit"
+            )
+            gc.collect()
+            if self.attached is not None and self.attached() is None:
+                raise ConfigError(text)
+            if self._steps > 1 and not self.watch.changed:
+                self.warn(text)

@@ -1,0 +1,37 @@
+"""Reports weights that a script sets to zero, as in pruning, and that a round does not keep at zero."""
+
+from collections.abc import Sequence
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from p2pnode.loop.checks.check import Check
+from p2pnode.loop.live_model import sample
+
+_LOST_MIN, _LOST_SHARE = 16, 0.02
+"""Of the sampled numbers of one weight."""
+
+NOT_KEPT = (
+    "the script set many weights to zero, as in pruning, but the common model does not have these zeros. Remedy: let "
+    "all sites use one mask at the same round, and create the network with --codec float32 and without --overlap; or "
+    "prune after the block"
+)
+
+
+class LostZeros(Check):
+    _common: Sequence[Tensor] = ()
+    _own: Sequence[Tensor] = ()
+
+    def before_round(self, optimizers: Sequence[Optimizer]) -> None:
+        self._own = [sample(each) == 0 for each in self.model.exchanged]
+
+    def after_round(self) -> None:
+        before, own, self._common, self._own = (
+            self._common,
+            self._own,
+            [sample(p) == 0 for p in self.model.exchanged],
+            (),
+        )
+        for old, made, new in zip(before, own, self._common, strict=False):
+            if len(old) == len(made) and (made & ~old & ~new).sum() >= max(_LOST_MIN, _LOST_SHARE * len(made)):
+                self.warn(NOT_KEPT)

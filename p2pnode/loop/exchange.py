@@ -1,0 +1,203 @@
+"""The story of a `with` block: take the network's weights, count steps, exchange after each round, take the last."""
+
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing
+from functools import partial
+from typing import NamedTuple
+
+from torch.optim import Optimizer
+
+from p2pnode.config.home import Home
+from p2pnode.errors import EXIT_GOOD, ConfigError, P2PNodeError
+from p2pnode.loop import balancing, copies, hooks
+from p2pnode.loop.checks import CHECKS, repeats
+from p2pnode.loop.evaluation import Evaluate, Evaluator
+from p2pnode.loop.live_model import LiveModel, checksum
+from p2pnode.loop.looks import Looks
+from p2pnode.loop.ranks import Ranks
+from p2pnode.loop.signals import Termination
+from p2pnode.loop.site import Position, Site, State
+from p2pnode.loop.steps import Attached, Steps, checked
+from p2pnode.loop.unfreezing import Unfreeze, thawed
+from p2pnode.loop.view import View
+from p2pnode.loop.watch import COUNT_STEPS, Watch
+from p2pnode.sitedata.statistics import Scaler
+
+UNDONE_S = 10.0
+"""Time in which a loop may complete its epoch after the last round without a warning. A stream never ends."""
+
+
+class Options(NamedTuple):
+    """The arguments of `attach` that shape the block."""
+
+    evaluate: Evaluate | None
+    unfreeze: Unfreeze
+    copied: copies.Copies
+    show_common: bool | None
+
+
+class Exchange:
+    """All ranks run it alike. Only rank 0 has the site; the others take its position and its weights.
+
+    Attributes:
+        will_ask: whether the loop was last told to go on. It may then complete its epoch without a warning.
+    """
+
+    def __init__(
+        self, model: LiveModel, attached: Attached, home: Home, make_site: Callable[[], Site], options: Options
+    ) -> None:
+        self.model, self.attached, self._home, self._options = model, attached, home, options
+        self.site, self._make_site, self._termination = Site(), make_site, Termination()
+        self.position, self.view = Position(State.STOPPED), View(model, lambda text: self.site.warn(text))
+        self.scaler: Scaler | None = None
+        self.inside = self.will_ask = self.scaler_used = self._stepped = False
+        self._first_step, self._refusal, self._advanced_at = True, 0, 0.0
+
+    def enter(self) -> None:
+        """Start the node, give the model the network's weights, and follow the script's steps."""
+        model, options, home = self.model, self._options, self._home
+        with ExitStack() as cleanup:
+            self._ranks = ranks = cleanup.enter_context(closing(Ranks()))
+            cleanup.callback(self._termination.close)
+            cleanup.callback(self._stop_unless_finished)
+            site = self.site = self._make_site() if ranks.leads else self.site
+            self.evaluator = Evaluator(options.evaluate, model, ranks, site.warn)
+            with (
+                copies.following(model.module, options.copied, home, site),
+                thawed(model, options.unfreeze, home, ranks),
+            ):
+                brought = checksum(model.exchanged)
+                self._advance(partial(site.start, self.evaluator.lead if options.evaluate else None), whole=True)
+            self.watch, self._looks = Watch(model), Looks(model, self.view, site, options.show_common)
+            scene = (model, self.attached, self.watch, ranks, site.warn)
+            self._checks = [check(*scene, cleanup.enter_context(ExitStack())) for check in CHECKS]
+            self._take_outcome()
+            if self.position.state == State.FINISHED:
+                found = repeats.refusal(home, brought, self.watch.outcome, site, self.evaluator.latest)
+                [self._refusal] = ranks.numbers(found)
+            if shared := ranks.floats(() if (own := site.scaler()) is None else (*own.centre, *own.scale)):
+                self.scaler = Scaler(shared[: len(shared) // 2], shared[len(shared) // 2 :])
+            steps = Steps(model.module, self.attached, self.view.hide, self.step, self._other, self._looks.averaging)
+            for following in (balancing.attached(), self._looks.following(), hooks.on_optimizers(steps)):
+                cleanup.enter_context(following)
+            self._cleanup, self.inside, self.evaluator.entered = cleanup.pop_all(), True, True
+
+    def step(self, optimizers: Sequence[Optimizer]) -> None:
+        """Count an optimizer step, and exchange the model if it ends a round."""
+        if self.position.state != State.TRAINS:
+            return self._undo_step()
+        self.view.hide()
+        self._looks.note_step()
+        self.model.require_even_ranks()
+        if self._first_step:
+            self._take_first_step(optimizers)
+        [due] = self._ranks.numbers(self.site.count_step())
+        self._stepped = True
+        if due:
+            plain = [checked(each, self.model.module) for each in optimizers]  # they may have new groups
+            for check in self._checks:
+                check.before_round(plain)
+            self._advance(partial(self.site.exchange, trains=True))
+            if self.position.stepped:
+                self._looks.note_step(0)
+            else:
+                self._take_outcome()
+        return None
+
+    def leave(self, *, failed: bool) -> None:
+        """Wait for the last round, and give the model the final weights. After an error, only stop the node."""
+        self.inside = False
+        with self._cleanup:
+            self.view.hide(trains=False)
+            if not failed and not self._stepped and self.watch.changed:
+                self.site.warn(
+                    "the script changed the weights after its last counted step, and the final model replaces them. "
+                    f"Remedy: load or constrain weights after the with block; {COUNT_STEPS}"
+                )
+            if self.position.state == State.FINISHED:
+                self.watch.undo(last=True)
+            elif not failed:
+                self.require_running()
+                self._advance(partial(self.site.exchange, trains=False))
+                self._take_outcome(last=True)
+
+    def require_running(self) -> None:
+        if self.position.state != State.TRAINS:
+            raise P2PNodeError(
+                "the node does not run, so this model is not the network's. Remedy: train inside `with "
+                "p2pnode.attach(…)`, and let errors and Ctrl-C leave that block"
+            )
+
+    def _advance(self, work: Callable[[], Position], *, whole: bool = False) -> None:
+        """Let rank 0 do this work. All ranks take its position and its model, the `whole` or what rounds change."""
+        ranks, position = self._ranks, Position(State.STOPPED)
+        with self.view.holding(None):
+            try:
+                with self._termination.waiting():
+                    position = work()
+            except BaseException as error:
+                self._stop_unless_finished()
+                if isinstance(error, Exception):  # a signal ends the other ranks, too
+                    ranks.numbers(*position)
+                raise
+            while (shared := Position(*ranks.numbers(*position))).state == State.SCORES:
+                self.evaluator.follow(shared)
+        self.position = shared
+        if shared.state == State.STOPPED:
+            raise P2PNodeError("the node of this site failed. Remedy: see the error of rank 0")
+        if shared.state == State.PROBED:
+            raise SystemExit(EXIT_GOOD)
+        balancing.share(ranks)
+        if shared.written:
+            ranks.tensors(self.model.everything if whole else self.model.changing)
+
+    def _take_outcome(self, *, last: bool = False) -> None:
+        if (
+            not self._ranks.leads if self.model.common else self._options.show_common is not False
+        ):  # else the node's write has done it
+            self.model.remember()
+        self.view.at_outcome, self._looks.local_steps = True, self.position.local_steps
+        self._stepped, self._advanced_at = False, time.monotonic()
+        self.watch.note_outcome(final=self.position.state == State.FINISHED and not last)
+        if self.position.state == State.FINISHED and not self._first_step:
+            repeats.finals[self._home.path] = self.watch.outcome
+        for check in self._checks:
+            check.after_round()
+
+    def _other(self, optimizer: Optimizer) -> None:
+        for check in self._checks:
+            check.other_step(optimizer)
+
+    def _take_first_step(self, optimizers: Sequence[Optimizer]) -> None:
+        """Refuse now what the end of the round would refuse."""
+        self._first_step = False
+        if self.scaler is not None and not self.scaler_used:
+            self.site.warn("the loop ignores the common statistics. Remedy: train on network.scaler(features)")
+        try:
+            for optimizer in optimizers:
+                checked(optimizer, self.model.module)
+            self.model.require_same_parameters()
+        except ConfigError:
+            self._stop_unless_finished()
+            raise
+        with self.view.holding(None):
+            if late := self.evaluator.catch_up():
+                self.site.hand_in(*late)
+
+    def _undo_step(self) -> None:
+        if self.position.state != State.FINISHED:
+            self.require_running()
+        self.watch.undo()
+        if self._refusal:
+            raise ConfigError(repeats.REFUSALS[self._refusal])
+        if self.inside and (not self.will_ask or time.monotonic() - self._advanced_at >= UNDONE_S):
+            self.site.warn(
+                f"the network has finished its {self.position.rounds} rounds, so further optimizer steps are undone. "
+                "Remedy: break out of the loop when network.finished is true, or give the network more --steps"
+            )
+
+    def _stop_unless_finished(self) -> None:
+        if self.position.state != State.FINISHED:
+            self.position = self.position._replace(state=State.STOPPED)
+            self.site.stop()

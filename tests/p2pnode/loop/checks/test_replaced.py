@@ -1,0 +1,40 @@
+import pytest
+import torch
+from torch import nn
+
+from p2pnode.errors import ConfigError
+from tests.loops import Loop, a_model, homes_for, warnings_of
+
+
+def test_model_that_a_library_makes_anew_is_refused_at_its_first_step(tmp_path):
+    [home], loop = homes_for(a_model(), tmp_path), Loop(a_model())
+
+    def fit():
+        loop.__init__(a_model())
+        loop.train()
+
+    with pytest.raises(ConfigError, match=r"loops.py:\d+ trains a new model"), loop.attach(home):
+        fit()
+
+
+@pytest.mark.parametrize(("first", "warned"), [(1, False), (3, True)])
+def test_second_model_may_train_beside_the_attached_one(tmp_path, first, warned):
+    [home], loop, partner = homes_for(a_model(), tmp_path), Loop(a_model()), Loop(a_model())
+    with loop.attach(home):
+        partner.train(first - 1)
+        for _ in range(12):
+            partner.train()
+            loop.train()
+    assert ["trains a new model" in text for text in warnings_of(home)] == [True] * warned
+
+
+def test_replaced_layer_is_refused_at_the_first_step(tmp_path):
+    [home], loop = homes_for(a_model(), tmp_path), Loop(a_model())
+
+    def fit():
+        loop.model[2] = nn.Linear(8, 1)
+        loop.optimizer = torch.optim.SGD(loop.model[2].parameters())
+        loop.train()
+
+    with pytest.raises(ConfigError, match=r"2\.weight was unfrozen, added or replaced"), loop.attach(home):
+        fit()
