@@ -19,6 +19,9 @@ class Learner(Protocol):
     just before an `adopt`.
     """
 
+    scripted: bool
+    """Whether the user's script takes the steps. The script then owns the optimizer, the batches and the evaluation."""
+
     before_gradient: Callable[[], None]
     """Set by the node, and called once for each local step. It raises `Interrupted` to give up the round."""
 

@@ -33,7 +33,7 @@ from p2pnode.training.flat_model import (
 from p2pnode.training.minibatches import MiniBatches
 from p2pnode.training.normalisation import load_statistics, norm_layers, recomputed_norm_stats, running_statistics
 from p2pnode.training.optimisers import LocalOptimiser, OwnOptimiser, PolyakMomentum
-from p2pnode.training.overlap import Overlap
+from p2pnode.training.overlap import RUNNING, Overlap, Phase
 from p2pnode.training.partition import Stream, seed_sequence
 from p2pnode.training.privacy import PrivateSums, require_private
 from p2pnode.training.randomness import Seeder, held_generators, seeded
@@ -70,6 +70,8 @@ class Trainer:
     bit. Calls must not overlap; any thread may make them. Returned vectors are (d,) float32 on the CPU, owned by the
     caller. They hold the exchanged parameters, without the task's `personal` part.
     """
+
+    scripted = False
 
     def __init__(
         self,
@@ -283,12 +285,12 @@ class Trainer:
         """See `Learner.add_update`. Without overlap, θ does not move, and the round may be repeated until `adopt`."""
         self._halt()
         model, ahead = self._model, self._ahead
-        goes_on = ahead is not None and ahead.follows(t)
+        goes_on = ahead is not None and ahead.overlap.follows(t)
         start = base if goes_on and self._schedule.proximal is None else base.to(self._device)
         self._start = base if goes_on else start, model.personal.clone()
         taken = 0 if ahead is None else ahead.resume(t)
         with self._new_step(resumed=taken > 0), ExitStack() as in_the_end:
-            in_the_end.callback(self._return_to_start)
+            in_the_end.callback(self._load, *self._start)
             while taken < self._recipe.local_steps and not (taken and enough(taken)):
                 self._local_step(t, taken, start)
                 taken += 1
@@ -304,9 +306,9 @@ class Trainer:
     def overlap(self, overlap: Overlap | None) -> None:
         """See `Learner.overlap`."""
         self._halt()
-        if (ahead := self._ahead) is not None and ahead.began:
+        if (ahead := self._ahead) is not None and ahead.phase is not Phase.LEVEL:
             self.abandon_step()
-            if ahead.awaits_model and self.private is not None:
+            if ahead.phase is Phase.HALTED and self.private is not None:
                 self._optimiser.restore({})  # it knows the gradients of an update that may be lost, and made again
         self._ahead = None if overlap is None else RunAhead(overlap, self._model, self._local_step, self.notices.add)
 
@@ -316,17 +318,15 @@ class Trainer:
 
     def take_outcome(self) -> None:
         """If steps have run on since `adopt`, end them, and give the module that θ."""
-        if self._ahead is not None and self._ahead.outcome is not None and not self._ahead.is_caller:
+        if self._ahead is not None and self._ahead.phase is Phase.OVERTAKEN and not self._ahead.is_caller:
             self._halt()
 
     def _halt(self) -> None:
         """End the steps that run ahead, if there are any, and return to θ."""
-        if (ahead := self._ahead) is not None and ahead.halt():
-            outcome, ahead.outcome = ahead.outcome, None
+        if (ahead := self._ahead) is not None and ahead.phase in RUNNING:
+            outcome = ahead.outcome
+            ahead.halt()
             self._load(*(self._start if outcome is None else (outcome, self._next_personal)))
-
-    def _return_to_start(self) -> None:
-        self._load(*self._start)
 
     def _load(self, exchanged: Tensor, personal: Tensor) -> None:
         model = self._model
@@ -438,14 +438,14 @@ class Trainer:
         require_like(vector, self._model.exchanged)
         self._common_statistics = False
         if (ahead := self._ahead) is not None:
-            ahead.awaits_model = False
-            if ahead.has_stepped:
-                ahead.outcome = vector
-                return
-            ahead.halt()
-        self._load(vector, self._next_personal)
-        if ahead is None or not ahead.began:
+            ahead.adopt(vector)
+        if ahead is None or ahead.phase is Phase.LEVEL:
+            self._load(vector, self._next_personal)
             self._optimiser.adopt()
+        elif ahead.phase is Phase.ASIDE:
+            self._load(vector, self._next_personal)
+        elif not ahead.taken:  # the first step may still change the optimizer's saved state
+            self._halt()
 
     def statistics(self) -> Tensor:
         """The running statistics of the node's own data at θ; see `running_statistics`."""
@@ -516,7 +516,7 @@ class Trainer:
 
     def local_state(self) -> dict[str, Tensor]:
         """`state` without the model. Valid until the next call."""
-        runs_on = self._ahead is not None and self._ahead.outcome is not None
+        runs_on = self._ahead is not None and self._ahead.phase is Phase.OVERTAKEN
         if not runs_on:
             self._halt()
         live = {"personal": self._next_personal if runs_on else self._model.personal, **self._optimiser.state()}
@@ -531,6 +531,7 @@ class Trainer:
         theta = torch.cat([state[name] for name in ("model", "personal") if name in state])
         require_like(theta, self._model.vector)
         if self._ahead is not None:
+            self._ahead.halt()
             self._ahead.drop()
         self._optimiser.restore(state)
         self._model.load(theta)

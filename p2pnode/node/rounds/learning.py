@@ -21,7 +21,6 @@ from p2pnode.storage import scratch
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.training.learner import Learner
 from p2pnode.training.opening import Opening
-from p2pnode.training.trainer import Trainer
 from p2pnode.updates.common_model import CommonModel, Contribution
 from p2pnode.updates.payload import Claim
 from p2pnode.vectors import digest_of
@@ -98,7 +97,7 @@ class LearningReplica:
         own_bytes = sum(tensor.nbytes for tensor in learner.local_state().values())
         self.is_all_common = not own_bytes
         if log_bytes is None:
-            log_bytes = default_log_bytes(learner.length, state_bytes, own_bytes, trainer=isinstance(learner, Trainer))
+            log_bytes = default_log_bytes(learner.length, state_bytes, own_bytes, trainer=not learner.scripted)
         patience = recipe.patience_s, recipe.patience_max_s
         self.plan = Plan(first_step, training.steps, lengths, state_bytes, *patience, log_bytes)
         self.plan = self.plan if self.masked is None else self.masked.planned(self.plan)

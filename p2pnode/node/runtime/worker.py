@@ -114,7 +114,7 @@ class Worker(ABC):
         self.saved_step = -1
         """Completed steps of the last checkpoint."""
         self.work = WorkRecord(home.work, genesis.first_network, genesis.first_step)
-        self._smaller_batches = SMALLER_BATCHES if isinstance(trainer, Trainer) else "use smaller batches in the script"
+        self._smaller_batches = "use smaller batches in the script" if trainer.scripted else SMALLER_BATCHES
         history.usage.smaller_batches, history.usage.absence = self._smaller_batches, self.work.absence
         self._checkpoint = home.checkpoint
         self._first_network = genesis.first_network
@@ -125,7 +125,7 @@ class Worker(ABC):
             start = trainer.state(copied=False)["model"] if isinstance(trainer, Trainer) else trainer.vector
             _INITIAL_MODELS[trainer] = InitialModel(start.numpy(), self._recipe)
         self._initial = _INITIAL_MODELS[trainer]
-        own_state = isinstance(trainer, Trainer) or bool(trainer.local_state())
+        own_state = not trainer.scripted or bool(trainer.local_state())
         self._timer = CheckpointTimer(config, replayed=self._recipe.consensus is not None and not own_state)
         self._phases = phases
         self._history = history
@@ -165,7 +165,7 @@ class Worker(ABC):
         self.tally.end_step()
         if self._timer.step_ended() or self._recipe.needs_checkpoint(steps, self._steps, self._config.checkpoint_every):
             self.save_checkpoint()  # before the evaluation, which may be long
-        every = self._config.evaluate_every if isinstance(self.trainer, Trainer) else 1  # a loop only reports
+        every = 1 if self.trainer.scripted else self._config.evaluate_every  # a loop only reports
         due = bool(every) and steps % every == 0 and steps < self._steps
         seen = self._evaluate(steps, self._config.evaluate_samples) if due else None
         if seen is not None:
@@ -201,7 +201,7 @@ class Worker(ABC):
         self.work.reject(weights_failure(self.trainer))
         self.work.reject(None if evaluation is None else loss_failure(evaluation.loss))
         if self.model_step and self._initial.matches(self.exchanged_model):
-            self.work.reject(UNTRAINED if isinstance(self.trainer, Trainer) else UNTRAINED_BY_LOOPS)
+            self.work.reject(UNTRAINED_BY_LOOPS if self.trainer.scripted else UNTRAINED)
 
     def _evaluate_final(self) -> Evaluation | None:
         return self._evaluate(self._steps, None)

@@ -12,7 +12,7 @@ from p2pnode.config.recipe import Recipe
 from p2pnode.errors import NonFinite
 from p2pnode.loop.learner import LoopLearner
 from p2pnode.loop.live_model import LiveModel
-from p2pnode.training.overlap import Overlap, Progress
+from p2pnode.training.overlap import PHASES, RUNNING, Event, Overlap, Phase, Progress
 from p2pnode.training.privacy import seeded_sums
 from p2pnode.training.task import build
 from p2pnode.training.trainer import Trainer
@@ -241,6 +241,52 @@ def test_loop_does_not_count_the_steps_for_a_round_that_the_node_skips():
     loop.adopt(20.0)
     assert loop.update(2, 20.0) == STEPS
     loop.end()
+
+
+EVENTS = {
+    Event.HAND_OVER: lambda progress, live: progress.mark(live, 0),
+    Event.ADOPT: lambda progress, _: progress.adopt(torch.ones(1)),
+    Event.HALT: lambda progress, live: progress.set_aside(live),
+    Event.RESUME: lambda progress, live: progress.put_back(live, 1),
+    Event.DROP: lambda progress, _: progress.drop(),
+}
+
+
+def after(events):
+    progress = Progress()
+    for name in events.split():
+        EVENTS[Event[name]](progress, [torch.zeros(1)])
+    return progress
+
+
+@pytest.mark.parametrize(
+    ("events", "phase"),
+    [
+        ("ADOPT DROP", Phase.LEVEL),
+        ("HAND_OVER", Phase.AHEAD),
+        ("HAND_OVER DROP", Phase.LEVEL),
+        ("HAND_OVER ADOPT ADOPT", Phase.OVERTAKEN),
+        ("HAND_OVER HALT", Phase.HALTED),
+        ("HAND_OVER HALT RESUME", Phase.LEVEL),
+        ("HAND_OVER HALT DROP", Phase.LEVEL),
+        ("HAND_OVER HALT ADOPT", Phase.ASIDE),
+        ("HAND_OVER ADOPT HALT ADOPT", Phase.ASIDE),
+        ("HAND_OVER ADOPT HALT RESUME", Phase.LEVEL),
+        ("HAND_OVER ADOPT HALT DROP", Phase.LEVEL),
+    ],
+)
+def test_phase_follows_the_events_and_keeps_the_outcome_only_while_overtaken(events, phase):
+    progress = after(events)
+    assert progress.phase is phase
+    assert (progress.outcome is not None) == (phase is Phase.OVERTAKEN)
+    assert progress.fits(1) == (phase in (Phase.HALTED, Phase.ASIDE))
+    assert (set(PHASES), RUNNING) == (set(Phase), (Phase.AHEAD, Phase.OVERTAKEN))
+
+
+@pytest.mark.parametrize("events", ["HAND_OVER HAND_OVER", "HAND_OVER HALT HAND_OVER", "HAND_OVER ADOPT DROP"])
+def test_transition_that_would_lose_steps_or_an_outcome_fails(events):
+    with pytest.raises(AssertionError, match=f"{events.split()[-1]} in phase"):
+        after(events)
 
 
 def test_progress_is_one_copy_in_the_parameters_own_format():

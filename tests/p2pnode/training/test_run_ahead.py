@@ -11,6 +11,7 @@ from p2pnode.config.genesis import RecipeSettings
 from p2pnode.errors import ConfigError
 from p2pnode.loop import ranks
 from p2pnode.protocols.committee import Committee
+from p2pnode.training.overlap import Progress
 from p2pnode.training.run_ahead import RunAhead
 from tests.loopback import found_network, until
 from tests.loops import EXACT, Loop, a_model, homes_for, results, started, warnings_of
@@ -46,7 +47,9 @@ def test_private_trainer_that_is_stopped_while_ahead_resumes_and_keeps_its_budge
         assert 7.9 < end.privacy["epsilon"] <= 8
 
 
-def test_masked_loops_learn_and_share_their_scores(tmp_path):
+def test_masked_loops_learn_and_share_their_scores(tmp_path, monkeypatch):
+    resumed, put_back = [], Progress.put_back
+    monkeypatch.setattr(Progress, "put_back", lambda *given: resumed.append(fits := put_back(*given)) or fits)
     model, options = a_model(), {"overlap": True, "secure_aggregation": True, "scoring": {"score_every": 2}}
     loops, homes = [Loop(model, seed) for seed in range(5)], homes_for(model, tmp_path, 5, 1, rounds=6, **options)
 
@@ -54,6 +57,7 @@ def test_masked_loops_learn_and_share_their_scores(tmp_path):
         return {"loss": Loop(module).loss(200)}
 
     ends = results([started(loop.run, home, evaluate=evaluate) for loop, home in zip(loops, homes, strict=True)])
+    assert any(resumed)
     assert all(end.result.certified for end in ends)
     assert all(torch.equal(loop.vector, loops[0].vector) for loop in loops)
     scores = ends[0].result.scores

@@ -25,7 +25,6 @@ from p2pnode.protocols.rounds.messages import ModelCertificate
 from p2pnode.training.learner import Learner
 from p2pnode.training.normalisation import unlike_statistics
 from p2pnode.training.personal import is_personal
-from p2pnode.training.trainer import Trainer
 from p2pnode.training.weights import content, plain_names, read, tensor_digest
 from p2pnode.vectors import Vector
 
@@ -117,7 +116,7 @@ class FinalModel:
                 "same release and the same code of the model, and run `p2pnode members propose HOME --steps +1`"
             )
             return
-        compact = not isinstance(self._learner, Trainer)  # as `attach` and `fit` leave it
+        compact = self._learner.scripted  # as `attach` and `fit` leave it
         save_final(home, genesis, self._learner.module, genesis.training.steps, compact=compact)
         Certificate.of(home, genesis, manifest, signed).save(home.model_certificate)
         if self._compared and (difference := manifest.difference(*self._content(whole=True))):
