@@ -31,6 +31,7 @@ from benchmarks import (  # noqa: F401  registers its commands
     secure_aggregation,
     slow_links,
     sorted_labels,
+    step_cost,
     tables,
     taggants,
     trace,

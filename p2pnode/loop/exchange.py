@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing
+from contextlib import AbstractContextManager, ExitStack, closing
 from functools import partial
 from typing import NamedTuple
 
@@ -23,6 +23,7 @@ from p2pnode.loop.unfreezing import Unfreeze, thawed
 from p2pnode.loop.view import View
 from p2pnode.loop.watch import COUNT_STEPS, Watch
 from p2pnode.sitedata.statistics import Scaler
+from p2pnode.user_code import script_line
 
 UNDONE_S = 10.0
 """Time in which a loop may complete its epoch after the last round without a warning. A stream never ends."""
@@ -52,6 +53,7 @@ class Exchange:
         self.position, self.view = Position(State.STOPPED), View(model, lambda text: self.site.warn(text))
         self.scaler: Scaler | None = None
         self.inside = self.will_ask = self.scaler_used = self._stepped = False
+        self._keeps_common = options.show_common is not False
         self._first_step, self._refusal, self._advanced_at = True, 0, 0.0
 
     def enter(self) -> None:
@@ -61,14 +63,12 @@ class Exchange:
             self._ranks = ranks = cleanup.enter_context(closing(Ranks()))
             cleanup.callback(self._termination.close)
             cleanup.callback(self._stop_unless_finished)
-            site = self.site = self._make_site() if ranks.leads else self.site
-            self.evaluator = Evaluator(options.evaluate, model, ranks, site.warn)
-            with (
-                copies.following(model.module, options.copied, home, site),
-                thawed(model, options.unfreeze, home, ranks),
-            ):
-                brought = checksum(model.exchanged)
-                self._advance(partial(site.start, self.evaluator.lead if options.evaluate else None), whole=True)
+            with thawed(model, options.unfreeze, home, ranks):
+                self._advance(self._open_site)
+                site, brought = self.site, checksum(model.exchanged)
+                self.evaluator = Evaluator(options.evaluate, model, ranks, site.warn)
+                with copies.following(model.module, options.copied, home, site):
+                    self._advance(partial(site.start, self.evaluator.lead if options.evaluate else None), whole=True)
             self.watch, self._looks = Watch(model), Looks(model, self.view, site, options.show_common)
             scene = (model, self.attached, self.watch, ranks, site.warn)
             self._checks = [check(*scene, cleanup.enter_context(ExitStack())) for check in CHECKS]
@@ -91,7 +91,7 @@ class Exchange:
         self._looks.note_step()
         self.model.require_even_ranks()
         if self._first_step:
-            self._take_first_step(optimizers)
+            self._refusing(partial(self._take_first_step, optimizers))
         [due] = self._ranks.numbers(self.site.count_step())
         self._stepped = True
         if due:
@@ -121,6 +121,16 @@ class Exchange:
                 self.require_running()
                 self._advance(partial(self.site.exchange, trains=False))
                 self._take_outcome(last=True)
+
+    def common_model(self) -> AbstractContextManager[None]:
+        """With `show_common=False`, the copy of the common model is made at the first call."""
+        if self.inside and not self.model.common:
+            self._keeps_common = True
+            if (vector := self.site.common()) is not None or self.view.at_outcome:
+                self.model.remember(vector)
+            else:
+                self.site.warn(f"{script_line()}: until the next round, common_model() has the site's own weights")
+        return self.view.holding(script_line())
 
     def require_running(self) -> None:
         if self.position.state != State.TRAINS:
@@ -153,9 +163,7 @@ class Exchange:
             ranks.tensors(self.model.everything if whole else self.model.changing)
 
     def _take_outcome(self, *, last: bool = False) -> None:
-        if (
-            not self._ranks.leads if self.model.common else self._options.show_common is not False
-        ):  # else the node's write has done it
+        if self._keeps_common and not (self.model.common and self._ranks.leads):  # else the node's write has done it
             self.model.remember()
         self.view.at_outcome, self._looks.local_steps = True, self.position.local_steps
         self._stepped, self._advanced_at = False, time.monotonic()
@@ -165,25 +173,33 @@ class Exchange:
         for check in self._checks:
             check.after_round()
 
+    def _open_site(self) -> Position:
+        self.site = self._make_site() if self._ranks.leads else self.site
+        return Position(State.TRAINS, written=False)
+
     def _other(self, optimizer: Optimizer) -> None:
-        for check in self._checks:
-            check.other_step(optimizer)
+        for check in self._checks if self.position.state == State.TRAINS else ():
+            self._refusing(partial(check.other_step, optimizer))
 
     def _take_first_step(self, optimizers: Sequence[Optimizer]) -> None:
         """Refuse now what the end of the round would refuse."""
         self._first_step = False
         if self.scaler is not None and not self.scaler_used:
             self.site.warn("the loop ignores the common statistics. Remedy: train on network.scaler(features)")
-        try:
-            for optimizer in optimizers:
-                checked(optimizer, self.model.module)
-            self.model.require_same_parameters()
-        except ConfigError:
-            self._stop_unless_finished()
-            raise
+        for optimizer in optimizers:
+            checked(optimizer, self.model.module)
+        self.model.require_same_parameters()
         with self.view.holding(None):
             if late := self.evaluator.catch_up():
                 self.site.hand_in(*late)
+
+    def _refusing(self, work: Callable[[], None]) -> None:
+        """A refusal stops the node, so that a loop that skips failed batches ends, too."""
+        try:
+            work()
+        except ConfigError:
+            self._stop_unless_finished()
+            raise
 
     def _undo_step(self) -> None:
         if self.position.state != State.FINISHED:

@@ -36,6 +36,7 @@ class LoopLearner:
         next_steps: those of the round after it, if the rounds differ in them.
         round: the last round that the loop has begun from its common model.
         reported: the script's latest evaluation, until the node takes it.
+        base: the node's common model, while the node waits for the update.
         taken: optimizer steps since the last update.
         stepped: whether the model has local steps that the last outcome lacks.
         written: whether the last `serve` changed the model.
@@ -52,6 +53,7 @@ class LoopLearner:
         self.next_steps: int | None = None
         self.round = self._asked_round = self.taken = self._steps_ahead = 0
         self.reported: Evaluation | None = None
+        self.base: Tensor | None = None
         self.stepped = self.written = self._due = self._closed = False
         self._own = self._own_at_update = self._copy_own()
         self._overlap, self._progress, self._training = NO_OVERLAP, Progress(), ExitStack()
@@ -173,8 +175,11 @@ class LoopLearner:
                 self._model.add_difference(base, into, t)
             return taken
 
-        self._asked_round = t
-        taken = self.ask(hand_over, enough)
+        self._asked_round, self.base = t, base
+        try:
+            taken = self.ask(hand_over, enough)
+        finally:
+            self.base = None
         if self.ahead:
             self._progress.add_update(base, into, t)
         return taken

@@ -114,11 +114,13 @@ class LiveModel:
         if self.common:
             self.remember()
 
-    def remember(self) -> None:
-        """Take the present parameters as the `common` ones, and from now on those of each `write`."""
-        self.common = self.common or [torch.empty_like(each, device="cpu") for each in self._exchanged.values()]
-        for kept, parameter in zip(self.common, self._exchanged.values(), strict=True):
-            kept.copy_(parameter.detach())
+    def remember(self, vector: Tensor | None = None) -> None:
+        """Take this vector, or the present parameters, as the `common` ones; and from now on those of each `write`."""
+        with torch.inference_mode(False):
+            self.common = self.common or [torch.empty_like(each, device="cpu") for each in self._exchanged.values()]
+        parts = self.exchanged if vector is None else vector.split_with_sizes([each.numel() for each in self.common])
+        for kept, part in zip(self.common, parts, strict=True):
+            kept.copy_(part.detach().view(kept.shape))
 
     def add_difference(self, base: Tensor, into: Tensor, t: int) -> None:
         """Add how far the parameters have moved since `write(base)`. Its rounding is no part of that.

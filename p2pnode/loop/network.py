@@ -28,7 +28,6 @@ from p2pnode.node.runtime.status import Result
 from p2pnode.sitedata.loop_data import LoopData
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.training.personal import Personal
-from p2pnode.user_code import script_line
 
 
 def attach(
@@ -235,7 +234,7 @@ class Network:
 
         Validate and save inside it, and nothing needs to be guessed. It involves neither peers nor other ranks.
         """
-        return self._exchange.view.holding(script_line())
+        return self._exchange.common_model()
 
     def warn(self, text: str) -> None:
         """Warn once, in the node's log and on the terminal, that the run is not as the script set it up."""

@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 
 import uvloop
+from torch import Tensor
 
 from p2pnode.config.home import Home, load_genesis, load_member
 from p2pnode.config.node_config import NodeConfig
@@ -138,6 +139,9 @@ class NodeThread(Site):
 
     def scaler(self) -> Scaler | None:
         return scaler_of(self._home, self._genesis)
+
+    def common(self) -> Tensor | None:
+        return None if self._learner.ahead else self._learner.base
 
     def count_step(self) -> bool:
         self._counted += 1

@@ -4,6 +4,8 @@ from collections.abc import Callable, Mapping
 from enum import IntEnum
 from typing import NamedTuple
 
+from torch import Tensor
+
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.runtime.status import Result
 from p2pnode.sitedata.statistics import Scaler
@@ -54,6 +56,9 @@ class Site:
 
     def scaler(self) -> Scaler | None:
         """The common statistics, after `start`; None if the network has none."""
+
+    def common(self) -> Tensor | None:
+        """The common model as a vector, if the node has it at hand during a round."""
 
     def count_step(self) -> bool:
         """Count an optimizer step. Returns whether `exchange` is due."""

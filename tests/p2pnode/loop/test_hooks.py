@@ -6,6 +6,7 @@ import torch
 from torch import nn
 from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 from torch.optim.swa_utils import AveragedModel
+from torch.utils.hooks import RemovableHandle
 
 from tests.loops import Loop, a_model, homes_for
 
@@ -57,5 +58,6 @@ def test_block_leaves_torch_and_the_model_as_it_found_them(tmp_path, error):
     before = attributes_of_torch()
     script(home)
     after = attributes_of_torch()
-    assert [(owner, key[1]) for key, (owner, value) in before.items() if after[key][1] is not value] == []
+    changed = [(owner, key[1]) for key, (owner, value) in before.items() if after[key][1] is not value]
+    assert changed == [(RemovableHandle, "next_id")], "torch counts all hooks that were ever made"
     assert hooks_of(*loop.model.modules(), head, loop.optimizer) == []
