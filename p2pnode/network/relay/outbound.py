@@ -117,15 +117,17 @@ async def open_direct(ip: str, port: int) -> socket.socket:
 async def hand_over(
     connection: socket.socket, protocol: Callable[[], _Speaker], options: Mapping[str, Any]
 ) -> tuple[asyncio.Transport, _Speaker]:
-    """As the loop's `create_connection`, which takes the socket over, also if it is cancelled."""
-    loop = asyncio.get_running_loop()
+    """As the loop's `create_connection`, which takes the socket over, also if it fails or is cancelled."""
+    loop, is_open = asyncio.get_running_loop(), False
     try:
-        return await loop.create_connection(protocol, sock=connection, **options)
-    except asyncio.CancelledError:
-        # uvloop closes the descriptor behind the socket's back, which would later close another file of that number.
-        if not isinstance(loop, asyncio.BaseEventLoop):
+        transport, speaker = await loop.create_connection(protocol, sock=connection, **options)
+        is_open = not transport.is_closing()
+        return transport, speaker
+    finally:
+        # If a connection ends as it opens, uvloop closes the descriptor without detaching the socket. The socket would
+        # later close another file of that number.
+        if not (is_open or isinstance(loop, asyncio.BaseEventLoop)):
             connection.detach()
-        raise
 
 
 async def open_socket(address: str, proxy: Proxy | None, seconds: float) -> socket.socket:

@@ -1,6 +1,7 @@
 import asyncio
 import socket
 import ssl
+from contextlib import nullcontext
 
 import pytest
 import uvloop
@@ -27,5 +28,26 @@ def test_cancelled_connection_closes_its_descriptor_exactly_once(run, turns, tls
                 while await asyncio.get_running_loop().sock_recv(far, 4096):
                     pass
         return near.fileno()
+
+    assert run(work()) == -1
+
+
+class Leaving(asyncio.Protocol):
+    def connection_made(self, transport):
+        transport.abort()
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+@pytest.mark.parametrize("tls", [False, True])
+def test_connection_that_ends_as_it_opens_leaves_no_descriptor_to_close_again(run, tls):
+    async def work():
+        near, far = socket.socketpair()
+        far.close()
+        options = {"ssl": ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), "server_hostname": "a"} if tls else {}
+        with pytest.raises(OSError) if tls else nullcontext():  # noqa: PT011  the loops name it differently
+            await hand_over(near, Leaving, options)
+        for _ in range(5):
+            await asyncio.sleep(0)
+        return near.detach()
 
     assert run(work()) == -1
