@@ -1,5 +1,6 @@
 """Runs many `p2pnode` commands at once and cheaply: each is a fork of one process that has loaded torch."""
 
+import io
 import os
 import re
 import select
@@ -11,6 +12,13 @@ from tests.startup.warm_start import NETWORK, Fork
 
 PATIENCE_S = 120.0
 """Only a failing test waits so long."""
+
+
+class Keyboard(io.StringIO):
+    """A standard input that is a terminal."""
+
+    def isatty(self):
+        return True
 
 
 class Command:

@@ -3,6 +3,7 @@
 import asyncio
 import time
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import cache, partial
 from typing import Annotated, Any
 
@@ -12,7 +13,8 @@ from p2pnode.cli import options
 from p2pnode.cli.agreement import labelled, print_offer
 from p2pnode.cli.console import print_status
 from p2pnode.cli.flags import flatten_options
-from p2pnode.cli.found import hosting
+from p2pnode.cli.found import founding, hosting
+from p2pnode.cli.found.consent import Consent
 from p2pnode.cli.found.hosting import Validity, Venue, warn
 from p2pnode.cli.found.network_view import KEY_DIGITS, NetworkView, NewF, Steps
 from p2pnode.config.changes import ChangeDocument, describe
@@ -22,13 +24,13 @@ from p2pnode.config.passphrase import passphrase_prompt
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
-from p2pnode.node.admission import admit
+from p2pnode.findings import Finding
 from p2pnode.node.membership.decisions import load_decision
 from p2pnode.node.membership.founding.homes import Applicant, Application
 from p2pnode.node.membership.founding.invitation import Invitation
 from p2pnode.node.membership.founding.regrouping import placeholder, require_names
 from p2pnode.node.membership.founding.roll import Memory
-from p2pnode.node.membership.founding.terms import START_BYTES_MAX, Terms, changes, file_digest
+from p2pnode.node.membership.founding.terms import START_BYTES_MAX, Terms, file_digest
 from p2pnode.node.membership.network_creation import listen_for
 
 commands = typer.Typer()
@@ -106,26 +108,35 @@ def invite(
     now.print_approved("proposed", change, as_json=as_json)
 
 
-def await_admission(applicant: Applicant, ticket: Invitation, application: Application) -> Genesis:
-    """As an invited site that holds its home: wait until the members have decided, and enter their network."""
+def await_admission(
+    applicant: Applicant, ticket: Invitation, application: Application, consent: Consent
+) -> tuple[Genesis, list[Finding]]:
+    """As an invited site that holds its home: wait until the members have decided, and enter their network.
+
+    Returns:
+        Its genesis, and the gate's notes.
+
+    Raises:
+        As `Consent.review_decision`. The application stays.
+    """
     from p2pnode.node.membership.joining import admission
 
     home, key = applicant.home, applicant.key
     trusted, running = (Genesis.checked(one, home.founding) for one in (application.trusted, application.running))
+    offered = founding.staged(applicant.offer, Terms(Genesis.load(applicant.offer.genesis)))
     print_status("[bold]key[/]", f"{key.public_key.hex()[:KEY_DIGITS]}; the members see it when they approve")
 
     @cache
     def waiting() -> None:
+        consent.require_named(application.terms)  # only a decision can bring other terms
         print_status("[bold]waiting[/]", "for the members to approve. After Ctrl-C, repeat the command")
 
     decisions, genesis = asyncio.run(admission(home, key, trusted, running, waiting))
-    admit(home, applicant.config(application.settings), genesis)
-    offered = Genesis.load(applicant.offer.genesis)
-    if other := [one for one in changes(offered, genesis) if not one.startswith("previous.")]:
-        warn(f"the members have decided otherwise than offered: {'; '.join(other)}. If you disagree, do not run")
+    config = applicant.config(application.settings)
+    agreed, notes = consent.review_decision(home, config, offered, replace(offered, draft=genesis))
     applicant.follow(trusted, decisions, application.settings)
-    applicant.conclude(ticket, application.terms, genesis)
-    return genesis
+    applicant.conclude(ticket, agreed, genesis)
+    return genesis, notes
 
 
 def _next(site: str) -> str:

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import typer
 
 from p2pnode.aggregation import registry as rules
-from p2pnode.cli.agreement import Row, note_f, print_offer
+from p2pnode.cli.agreement import Row, labelled, note_f, print_offer
 from p2pnode.cli.console import people, print_findings, print_status
 from p2pnode.cli.draft.continuation import start_notes
 from p2pnode.config.genesis import Genesis
@@ -19,7 +19,7 @@ from p2pnode.config.policy import policy_of
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.findings import Finding
 from p2pnode.node.admission import admit
-from p2pnode.node.membership.founding.terms import SHORT_DIGITS, Terms
+from p2pnode.node.membership.founding.terms import SHORT_DIGITS, Terms, changes
 from p2pnode.node.membership.network_creation import toml_entries
 from p2pnode.training import registry as tasks
 
@@ -90,6 +90,31 @@ class Consent:
                 check_site()
         return notes
 
+    def review_decision(
+        self, home: Home, config: NodeConfig, offered: Terms, decided: Terms
+    ) -> tuple[str, list[Finding]]:
+        """Return once the home may enter what the members have decided, and the owner has agreed to any difference.
+
+        Returns:
+            The digest of the terms that the owner has agreed to, and the gate's notes.
+
+        Raises:
+            As `review`.
+        """
+        kept = "The members count this site as offline. Repeat the command to agree, or ask them to remove the site"
+        with _leaving(kept):
+            notes = admit(home, config, decided.draft)
+            if not (other := [one for one in changes(offered.draft, decided.draft) if not one.startswith("previous.")]):
+                self.require_named(offered.digest)
+                return offered.digest, notes
+            rows = [("decided", "otherwise than offered"), *labelled("changes", other), ("terms", decided.short_digest)]
+            print_offer(decided.draft, config, rows)
+            print_findings(notes)
+            note_f(decided.draft, of_offer=True)
+            self.require_named(decided.digest)
+        self._require("Do you agree?", kept)
+        return decided.digest, notes
+
     def lasting_policy(self, draft: Genesis, config: NodeConfig, *, ask: bool) -> dict[str, Any]:
         """The entries that the owner wants in `node.toml`."""
         entries = policy_of(draft, config)
@@ -110,10 +135,19 @@ class Consent:
     def _require(self, question: str, kept: str) -> None:
         if self.yes:
             return
-        if sys.stdin is None or not sys.stdin.isatty():
+        if not has_terminal():
             raise ConfigError(f"there is no terminal to ask whether you agree. Remedy: add --yes if you do\n{kept}")
-        if not _answers_yes(question):
-            raise P2PNodeError(f"you did not agree\n{kept}")
+        require_yes(question, kept)
+
+
+def has_terminal() -> bool:
+    return sys.stdin is not None and sys.stdin.isatty()
+
+
+def require_yes(question: str, kept: str) -> None:
+    """Ask at the terminal. Raises `P2PNodeError` if the owner declines."""
+    if not _answers_yes(question):
+        raise P2PNodeError(f"you did not agree\n{kept}")
 
 
 def _answers_yes(question: str) -> bool:

@@ -161,7 +161,7 @@ def repeats(earlier: Genesis, draft: Genesis, chosen: Choices) -> bool:
 
 
 def stage_terms(applicant: Applicant, terms: Terms, spec: "TaskSpec | None", chosen: Choices) -> Terms:
-    """Put the founder's offer into its home. Returns its terms with the initial weights.
+    """Stage the founder's offer. Returns its terms with the initial weights.
 
     A script may draw other initial weights in each run. If nothing else differs, those that a site has accepted stay.
     """
@@ -173,15 +173,15 @@ def stage_terms(applicant: Applicant, terms: Terms, spec: "TaskSpec | None", cho
         )
     is_accepted = offer.start.exists() and any(one.accepted == memory.terms for one in memory.seats)
     if is_accepted and not continuation.is_continued(offer.start):
-        earlier = _staged(offer, replace(terms, draft=Genesis.load(offer.genesis)))
+        earlier = staged(offer, replace(terms, draft=Genesis.load(offer.genesis)))
         if earlier.digest == memory.terms and changes(earlier.draft, draft) and repeats(earlier.draft, draft, chosen):
             print_status("[yellow]note[/]", "the initial weights stay those that sites have accepted")
             return replace(earlier, draft=draft.model_copy(update={"training": earlier.draft.training}))
     applicant.stage(draft)
     if spec is not None:
-        with disk_errors(offer.start):
-            offer.start.write_bytes(spec.start)
-    return _staged(offer, terms)
+        with disk_errors(applicant.offer.start):
+            applicant.offer.start.write_bytes(spec.start)
+    return staged(applicant.offer, terms)
 
 
 def serve_terms(
@@ -265,7 +265,8 @@ def report(
     print_joined(genesis, home.genesis, config, run, notes, as_json=as_json)
 
 
-def _staged(offer: Home, terms: Terms) -> Terms:
+def staged(offer: Home, terms: Terms) -> Terms:
+    """The terms with the initial weights in this folder."""
     if not offer.start.exists():
         return terms
     return replace(terms, start_bytes=offer.start.stat().st_size, start_digest=file_digest(offer.start))

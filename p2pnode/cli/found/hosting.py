@@ -111,11 +111,12 @@ def serve(
     roll = Roll(terms, applicant.key.public_key, memory, remember, tell, applicant.has_had, compare)
     tls = server_context(applicant.home, terms.draft, applicant.key)
     tls.verify_mode = ssl.CERT_NONE  # each request proves its key
-    host = Host(roll, applicant.key, tls, (applicant.home if is_running else applicant.offer).start)
+    host = Host(roll, applicant.key, tls, lambda: (applicant.home if is_running else applicant.offer).start)
     peers = {seat.card.address: seat.name for seat in memory.seats if seat.card is not None and seat.is_of_member}
 
     async def answer_all() -> Genesis:
         async with host.listening(venue.listen, venue.relays, warn, peers) if memory.seats else nullcontext():
+            applicant.keep_offer()
             remember(roll.memory)
             roll.close_if_alone()
             ready()

@@ -31,7 +31,7 @@ from p2pnode.config.settings.declaration import Choices
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.findings import Finding
 from p2pnode.node.admission import admit
-from p2pnode.node.membership.founding.homes import Applicant
+from p2pnode.node.membership.founding.homes import Applicant, Application
 from p2pnode.node.membership.founding.invitation import Invitation
 from p2pnode.node.membership.founding.regrouping import placeholder, require_names
 from p2pnode.node.membership.founding.terms import Terms
@@ -190,11 +190,11 @@ def join(
         founding.report(applicant, genesis, script, as_json=as_json)
         return
     if (application := applicant.application(ticket)) is not None:
-        consent.require_named(application.terms)
         with applicant.held():
+            application = _amended(applicant, application, site, node, consent, script)
             asyncio.run(guest.confirm(application.terms))
-            genesis = await_admission(applicant, ticket, application)
-        founding.report(applicant, genesis, script, as_json=as_json)
+            genesis, notes = await_admission(applicant, ticket, application, consent)
+        founding.report(applicant, genesis, script, notes, as_json=as_json)
         return
     replaced = _replaced(applicant.home, ticket, named=home is not None)
     terms = _offer(guest, ticket, patience)
@@ -227,8 +227,22 @@ def join(
         else:
             application = applicant.apply(ticket, terms.digest, terms.running, settings)
             asyncio.run(guest.confirm(terms.digest))
-            genesis = await_admission(applicant, ticket, application)
+            genesis, later = await_admission(applicant, ticket, application, consent)
+            notes = list(dict.fromkeys([*notes, *later]))
     founding.report(applicant, genesis, script, notes, as_json=as_json)
+
+
+def _amended(
+    applicant: Applicant, application: Application, site: Site, node: Node, consent: Consent, script: Sequence[str]
+) -> Application:
+    """With the settings of a repeated command. The site's card has gone to the members, and stays."""
+    offered, before = Genesis.load(applicant.offer.genesis), applicant.config(application.settings)
+    settings = application.settings | founding.settings_for(offered, site, applicant.home, script)
+    if (config := applicant.config(settings)) != before:
+        founding.check_site(applicant, offered, config, script)
+    settings |= node.settings if node.listen else {}
+    settings |= consent.lasting_policy(offered, config, ask=False)
+    return application.model_copy(update={"settings": settings})
 
 
 def _founded(applicant: Applicant, draft: Genesis, chosen: Choices, renewed: Sequence[str]) -> Genesis | None:

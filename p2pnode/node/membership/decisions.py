@@ -39,6 +39,20 @@ def successor(genesis: Genesis, decision: Decision) -> Genesis:
     return next_genesis(genesis, change, decision.change.step)
 
 
+def require_not_past(genesis: Genesis, offered: Genesis) -> None:
+    """Check that decisions may still lead from a genesis to the network of its run that an inviter offers to change.
+
+    Raises:
+        ConfigError: if the genesis is a later one.
+    """
+    follows = genesis.previous is not None and genesis.previous.network == offered.network.hex()
+    if follows or genesis.first_step > offered.first_step:
+        raise ConfigError(
+            "the inviter has missed a change of the network, so the members cannot approve its offer. Remedy: ask it "
+            "to run its node, and then to repeat `p2pnode members invite`"
+        )
+
+
 def decision_of(data: bytes) -> Decision:
     """Decode a decision.
 

@@ -13,7 +13,7 @@ from p2pnode.network.decisions import fetch_decision
 from p2pnode.network.relay.connect import Route
 from p2pnode.network.tls import client_context
 from p2pnode.node.admission import admit
-from p2pnode.node.membership.decisions import decision_of, enter, successor
+from p2pnode.node.membership.decisions import decision_of, enter, require_not_past, successor
 from p2pnode.protocols.change import Decision
 
 ASK_EVERY_S = 2.0
@@ -64,10 +64,15 @@ async def admission(
 
     Returns:
         The decisions that lead from `trusted` through `running` to the present network, and its genesis.
+
+    Raises:
+        ConfigError: if they pass `running` by.
     """
     genesis, decisions, passed = trusted, list[Decision](), False
     while True:
         passed = passed or genesis.network == running.network
+        if not passed:
+            require_not_past(genesis, running)
         asked = genesis if passed else running
         if (decision := await _next_decision(genesis, client_context(home, asked, key), key, asked)) is not None:
             genesis = successor(genesis, decision)

@@ -19,9 +19,9 @@ from p2pnode.config.keys import NodeKey, PassphrasePrompt
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import Settings, check
 from p2pnode.errors import ConfigError, disk_errors
-from p2pnode.files import make_folder, replace_file, write_all
+from p2pnode.files import make_folder, replace_file, sync, write_all
 from p2pnode.formats import Format
-from p2pnode.node.membership.decisions import enter
+from p2pnode.node.membership.decisions import enter, require_not_past
 from p2pnode.node.membership.founding.draw import Ticket
 from p2pnode.node.membership.founding.invitation import Invitation
 from p2pnode.node.membership.founding.roll import Memory
@@ -71,12 +71,13 @@ class Applicant:
     Attributes:
         key: the home's, or a new one that `enrol` stores.
         stored: the entries of its `node.toml`.
-        offer: a folder in the home, with the offered genesis and initial weights.
+        offer: a folder in the home, with the offered genesis and initial weights. See `stage`.
     """
 
     def __init__(self, home: Home, name: str, ask: PassphrasePrompt) -> None:
         self.home, self.name = home, name
-        self.offer = Home(home.founding / "offer")
+        self.offer = self._kept = Home(home.founding / "offer")
+        self._staged = Home(home.founding / "staged")
         self._roll, self._receipt = home.founding / "roll.json", home.founding / "receipt.json"
         self._ticket, self._application = home.founding / "draw.json", home.founding / "application.json"
         home.require_active()
@@ -112,8 +113,10 @@ class Applicant:
         with home.lock():
             try:
                 with self.negotiating():
-                    make_folder(self.offer.path)
-                    yield
+                    try:
+                        yield
+                    finally:
+                        self._unstage()
             finally:
                 if unused := not (home.key.exists() or home.config.exists()):
                     shutil.rmtree(home.founding, ignore_errors=True)
@@ -147,11 +150,31 @@ class Applicant:
             os.close(fd)
 
     def stage(self, draft: Genesis) -> None:
-        """Put a draft into `offer`, without initial weights."""
-        with disk_errors(self.offer.start):
-            self._application.unlink(missing_ok=True)  # it needs the earlier offer
-            self.offer.start.unlink(missing_ok=True)
+        """Make a draft the `offer`, without initial weights, until the end of `held`. The kept offer stays on disk."""
+        self._unstage()
+        make_folder(self._staged.path)
+        self.offer = self._staged
         _write(self.offer.genesis, draft.text)
+
+    def keep_offer(self) -> None:
+        """Let a staged offer outlast the command. It replaces the kept one, and any application for that."""
+        if self.offer is self._kept:
+            return
+        make_folder(self._kept.path)
+        with disk_errors(self._kept.path):
+            self._application.unlink(missing_ok=True)
+            self._kept.start.unlink(missing_ok=True)
+            sync(self.home.founding)
+            self.offer.genesis.replace(self._kept.genesis)
+            if self.offer.start.exists():
+                sync(self.offer.start)
+                self.offer.start.replace(self._kept.start)
+            sync(self._kept.path)
+        self._unstage()
+
+    def _unstage(self) -> None:
+        shutil.rmtree(self._staged.path, ignore_errors=True)
+        self.offer = self._kept
 
     def enrol(self, card: Member, settings: Mapping[str, Any], passphrase: bytes | None) -> None:
         """Store a new key, with all that a home needs. The key comes last: before that, nothing has been signed."""
@@ -184,7 +207,8 @@ class Applicant:
         Any inviter can claim to continue one of the home's runs. Only decisions of that run's members prove it.
 
         Raises:
-            ConfigError: if the home has lost that genesis; or if its key is a member, so that no decision is needed.
+            ConfigError: if the home has lost that genesis; or if its key is a member, so that no decision is needed;
+                or if it knows of a change that has ended the running network.
         """
         if any(member.public_key == self.key.public_key.hex() for member in running.members):
             raise ConfigError(
@@ -200,12 +224,13 @@ class Applicant:
                 f"{self.home.path} has been in this run, and its files are gone. Remedy: name a new home by "
                 "--home FOLDER"
             )
+        require_not_past(own, running)
         places = {member.certificate: member for member in running.members}
         members = tuple(places.get(member.certificate, member) for member in own.members)
         return own.model_copy(update={"members": members})
 
     def apply(self, invitation: Invitation, terms: str, running: Genesis, settings: Mapping[str, Any]) -> Application:
-        """Keep all that the home needs to wait for its admission. The offer stays staged."""
+        """Keep all that the home needs to wait for its admission, with the offer."""
         application = Application(
             invitation=_digest(invitation),
             terms=terms,
@@ -213,6 +238,7 @@ class Applicant:
             running=running.model_dump(mode="json"),
             settings=dict(settings),
         )
+        self.keep_offer()
         _write_record(self._application, application)
         return application
 
@@ -281,7 +307,8 @@ class Applicant:
         with disk_errors(self.home.founding):
             for record in (self._roll, self._ticket, self._application):
                 record.unlink(missing_ok=True)
-            shutil.rmtree(self.offer.path)
+            if self._kept.path.exists():
+                shutil.rmtree(self._kept.path)
 
     @staticmethod
     def _read(path: Path) -> dict[str, Any]:

@@ -40,10 +40,10 @@ class Host:
 
     Args:
         tls: presents the founder's certificate, and asks for none.
-        start: the file of the offer's initial weights, if it has any.
+        start: gives the file of the offer's initial weights, if it has any.
     """
 
-    def __init__(self, roll: Roll, key: NodeKey, tls: ssl.SSLContext, start: Path) -> None:
+    def __init__(self, roll: Roll, key: NodeKey, tls: ssl.SSLContext, start: Callable[[], Path]) -> None:
         self._roll, self._key, self._tls, self._start = roll, key, tls, start
         self._tasks: set[_Task] = set()
         self._strangers: dict[_Task, None] = {}
@@ -182,7 +182,7 @@ class Host:
             reply = self._roll.progress(request.kind)
         writer.write(encode(reply))
         if request.kind == "start" and reply.refusal is None and self._roll.terms.start_bytes:
-            with self._start.open("rb") as file:
+            with self._start().open("rb") as file:
                 while chunk := file.read(_CHUNK_BYTES):
                     writer.write(chunk)
                     async with asyncio.timeout(_STALL_S):

@@ -55,7 +55,8 @@ def tables(trained, tmp_path):
 def propose(call, monkeypatch):
     """The terms that a home would offer."""
 
-    def stop(_, terms, *__, **___):
+    def stop(applicant, terms, *_, **__):
+        applicant.keep_offer()
         raise Proposed(terms)
 
     def run(home, *options):

@@ -41,7 +41,7 @@ class Founder:
         tls = server_context(self.home, self.terms.draft)
         tls.verify_mode = ssl.CERT_NONE
         secret = bytes.fromhex(self.roll.memory.seats[0].secret)
-        async with host.Host(self.roll, self.key, tls, self.home.start).listening(self.address, (), print):
+        async with host.Host(self.roll, self.key, tls, lambda: self.home.start).listening(self.address, (), print):
             yield Guest(NodeKey.generate(), secret, expected or self.key.public_key, self.address, ())
 
     def asked(self, ask, expected=None):
@@ -171,7 +171,7 @@ def test_ctrl_c_ends_the_founder_also_at_the_moment_when_a_site_accepts(founder)
     """`asyncio.wait_for` of Python 3.11 drops a cancellation that comes together with its result."""
 
     async def interrupted():
-        serving = host.Host(founder.roll, founder.key, None, founder.home.start)
+        serving = host.Host(founder.roll, founder.key, None, lambda: founder.home.start)
         changed = serving._changed
         waiting = asyncio.create_task(serving.until(changed.is_set))
         for _ in range(3):
