@@ -34,6 +34,7 @@ from p2pnode.node.membership.founding.past import common_past, forgotten
 from p2pnode.node.membership.founding.roll import Memory
 from p2pnode.node.membership.founding.terms import START_BYTES_MAX, Terms, changes, file_digest
 from p2pnode.node.membership.network_creation import toml_entries
+from p2pnode.node.task_code import needs_code
 from p2pnode.training import registry
 from p2pnode.user_code import absolute_reference, is_code_reference, user_code_errors
 
@@ -124,7 +125,7 @@ def check_site(applicant: Applicant, draft: Genesis, config: NodeConfig, script:
     if draft.training.is_of_tables:
         if config.table is None:
             raise ConfigError("--table is missing: the network trains on tables. Remedy: give this site's")
-    elif _needs_own_code(draft, config):
+    elif needs_code(draft, config):
         print_status(
             "[yellow]note[/]",
             f"nothing is checked, since the code of {draft.training.task} is not known here. To check it, add "
@@ -260,7 +261,7 @@ def report(
     home = applicant.home
     config = NodeConfig.load(home.config)
     run = f"p2pnode run {shlex.quote(str(home.path))}"
-    if script or _needs_own_code(genesis, config):
+    if script or needs_code(genesis, config):
         run = f"{environment.HOME}={shlex.quote(str(home.path))} {shlex.join(script) or 'python YOUR_SCRIPT'}"
     print_joined(genesis, home.genesis, config, run, notes, as_json=as_json)
 
@@ -270,11 +271,6 @@ def staged(offer: Home, terms: Terms) -> Terms:
     if not offer.start.exists():
         return terms
     return replace(terms, start_bytes=offer.start.stat().st_size, start_digest=file_digest(offer.start))
-
-
-def _needs_own_code(genesis: Genesis, config: NodeConfig) -> bool:
-    """As `task_setup.needs_code`, without loading torch."""
-    return config.task is None and genesis.training.has_coded_model and genesis.training.task not in registry.known()
 
 
 def _from_home(file: Path, home: Home) -> str:

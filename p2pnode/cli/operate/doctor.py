@@ -20,7 +20,8 @@ from p2pnode.findings import Finding, Verdict
 from p2pnode.network.listener import listen
 from p2pnode.network.survey import survey
 from p2pnode.node import admission
-from p2pnode.node.runtime.task_setup import needs_code, require_trainable, site_task
+from p2pnode.node.runtime.task_setup import require_trainable, site_task
+from p2pnode.node.task_code import needs_code
 from p2pnode.protocols.header import NETWORK_BYTES
 from p2pnode.storage.checkpoint import load_checkpoint
 from p2pnode.storage.run_changes import require_resumable

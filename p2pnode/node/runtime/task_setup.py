@@ -21,6 +21,7 @@ from p2pnode.config.genesis import Genesis, ModelFingerprint, Training
 from p2pnode.config.home import Home, member_index
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError
+from p2pnode.node.task_code import needs_code
 from p2pnode.sitedata.label_skew import with_balance
 from p2pnode.sitedata.own_data import at_site, schema_of
 from p2pnode.sitedata.site_task import SiteTask
@@ -30,7 +31,7 @@ from p2pnode.training.meaning import require_same_meaning
 from p2pnode.training.minibatches import require_batch
 from p2pnode.training.preconditioning import trainer_class
 from p2pnode.training.privacy import PrivateSums, require_small_delta
-from p2pnode.training.registry import TaskDefaults, known
+from p2pnode.training.registry import TaskDefaults
 from p2pnode.training.task import Task, build, initial
 from p2pnode.training.trainer import Trainer
 from p2pnode.training.user_task import built_own, defaults_of, own, same_task
@@ -257,11 +258,6 @@ def _configured_task(home: Home, genesis: Genesis, config: NodeConfig) -> Task:
             "p2pnode.task(model, data, loss); or run the node by p2pnode.fit, or by your script with P2PNODE_HOME"
         )
     return build(name, data_dir)
-
-
-def needs_code(genesis: Genesis, config: NodeConfig) -> bool:
-    """Whether the task is somebody's own, and only `p2pnode.fit` or an option of the command can provide its code."""
-    return config.task is None and genesis.training.has_coded_model and genesis.training.task not in known()
 
 
 def _require_layout(own_model: weights.Fingerprint, model: ModelFingerprint, home: Home) -> None:

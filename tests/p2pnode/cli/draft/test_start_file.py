@@ -8,7 +8,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.loop.fitness import require_loop_network
-from p2pnode.node.runtime.task_setup import needs_code
+from p2pnode.node.task_code import needs_code
 from p2pnode.sitedata.schema_file import schema_text
 from p2pnode.sitedata.site import data_metadata
 from p2pnode.sitedata.statistics import Scaler

@@ -1,0 +1,10 @@
+"""Tells whether a home knows the code of its network's task, without loading torch."""
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.node_config import NodeConfig
+from p2pnode.training.registry import known
+
+
+def needs_code(genesis: Genesis, config: NodeConfig) -> bool:
+    """Whether the task is somebody's own, and only `p2pnode.fit` or an option of the command can provide its code."""
+    return config.task is None and genesis.training.has_coded_model and genesis.training.task not in known()
