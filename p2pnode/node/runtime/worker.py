@@ -120,6 +120,8 @@ class Worker(ABC):
         self._first_network = genesis.first_network
         self._steps = genesis.training.steps
         self._config = config
+        self._awaited = [one.name for one in genesis.members if genesis.previous and one.name != config.name]
+        """The peers in a network that has changed. A new one may start after the last step."""
         self._recipe = genesis.resolved_recipe
         if trainer not in _INITIAL_MODELS:
             start = trainer.state(copied=False)["model"] if isinstance(trainer, Trainer) else trainer.vector
@@ -202,6 +204,14 @@ class Worker(ABC):
         self.work.reject(None if evaluation is None else loss_failure(evaluation.loss))
         if self.model_step and self._initial.matches(self.exchanged_model):
             self.work.reject(UNTRAINED_BY_LOOPS if self.trainer.scripted else UNTRAINED)
+        for name in self._awaited:
+            if self.tally.aggregated and name not in self.tally.aggregated:
+                self._log.warning(
+                    "member never counted",
+                    peer=name,
+                    reason=f"the run has ended, and no step of this node had an update of {name}. Remedy: if its data "
+                    "matter, train again, and start its node together with the others",
+                )
 
     def _evaluate_final(self) -> Evaluation | None:
         return self._evaluate(self._steps, None)

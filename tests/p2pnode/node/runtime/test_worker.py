@@ -1,0 +1,27 @@
+import pytest
+import uvloop
+
+from p2pnode.config.changes import ChangeDocument, next_genesis
+from p2pnode.config.genesis import Member
+from p2pnode.config.home import Home
+from p2pnode.node.membership.network_creation import create_home
+from p2pnode.node.runtime.build import build_node
+from tests.loopback import LogBook, found_network, free_ports
+from tests.running_nodes import run_all
+
+
+@pytest.mark.parametrize("recipe", [{"name": "consensus", "local_steps": 1, "patience": 0.1}, {"name": "jungle-rb"}])
+def test_members_warn_if_the_run_ends_without_a_site_that_they_admitted(tmp_path, recipe):
+    first, homes = found_network(tmp_path, 4, 1, steps=2, recipe=recipe, shutdown_grace_s=0.1)
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    create_home(late := Home(tmp_path / "late"), "late", address, {}, address)
+    change = ChangeDocument(network=first.network.hex(), add=(Member.load(late.member_card),))
+    for home in homes:
+        next_genesis(first, change, 0).save(home.genesis)
+    logs = [LogBook() for _ in homes]
+
+    async def work():
+        await run_all(*map(build_node, homes, logs))
+
+    uvloop.run(work())
+    assert [[one["peer"] for one in log.of("member never counted")] for log in logs] == [["late"]] * 4
