@@ -32,6 +32,7 @@ from p2pnode.config.settings.table import OPTIONS, SCHEDULE, inherited
 from p2pnode.errors import ConfigError
 from p2pnode.node.admission import admit
 from p2pnode.node.membership.founding.homes import Applicant
+from p2pnode.node.membership.founding.past import unused_seed
 from p2pnode.node.membership.founding.regrouping import with_known_cards
 from p2pnode.node.membership.founding.terms import changes
 from p2pnode.sitedata.schema_file import schema_text
@@ -60,7 +61,7 @@ def propose(
 
     Options that you leave out stay as they are in the present experiment; --no-OPTION drops one, such as
     --no-secure-aggregation or --no-clip. With a script, or another task, model or recipe, the steps, batch and rates
-    take their defaults again. Each home keeps its earlier runs.
+    take their defaults again. With masks, each run gets a new seed. Each home keeps its earlier runs.
 
     --add prints an invitation for `p2pnode join`, also for a member that has lost its home.
 
@@ -83,6 +84,8 @@ def propose(
     chosen |= {"given": given}
     if not fresh:
         chosen |= inherited(present.choices, chosen, dropped)
+    if chosen.secure_aggregation and "seed" not in given:  # two sums of the same updates would show a missing site's
+        chosen |= {"seed": unused_seed(applicant.home, present.seed)}
     with applicant.held(), TemporaryDirectory(dir=applicant.home.founding) as folder:
         if same_task:
             chosen, data = _present_task(applicant.home, present, config, chosen, data, Path(folder), dropped)

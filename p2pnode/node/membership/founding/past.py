@@ -1,4 +1,7 @@
-"""Lets two sites compare their common runs. A home from a backup cannot know by itself what it has spent since."""
+"""What a home's earlier runs mean for its next one.
+
+Two sites compare their common runs, since a home from a backup cannot know by itself what it has spent since.
+"""
 
 from collections.abc import Mapping
 
@@ -8,6 +11,17 @@ from p2pnode.findings import Finding
 from p2pnode.node.membership.founding.messages import PAST_MAX
 from p2pnode.storage.runs import Runs
 from p2pnode.storage.signer import signed_steps
+
+_SEEDS = 2**63
+
+
+def unused_seed(home: Home, seed: int) -> int:
+    """The first seed from this one on with which the home has sent no update. It stays until a run uses it."""
+    used = signed_steps(home.journal)[1].keys()
+    seeds = {one.seed for run in Runs(home).all if (one := run.genesis) and used & {one.network, one.first_network}}
+    while seed in seeds:
+        seed = (seed + 1) % _SEEDS
+    return seed
 
 
 def common_past(home: Home, peer: str, draft: Genesis) -> dict[str, int]:

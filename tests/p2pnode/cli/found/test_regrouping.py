@@ -4,9 +4,13 @@ import json
 import shutil
 import signal
 
+from p2pnode.cli.found import founding
+from p2pnode.config.genesis import Genesis
+from p2pnode.storage.run_changes import replace_genesis
 from p2pnode.storage.runs import Runs
 from tests.consortium import invitations, short_names
-from tests.loopback import free_ports
+from tests.loopback import found_network, free_ports
+from tests.running_nodes import take_steps
 
 
 def test_one_proposal_adds_a_site_and_brings_back_one_that_lost_its_home(sites):
@@ -78,3 +82,25 @@ def test_site_that_returns_with_its_key_does_not_make_an_experiment_that_the_mem
     assert invitations(proposer) == {"b": text}
     assert len(short_names(proposer, sites.join("b", text))) == 1
     assert sites.keys("b") == {member.name: member.public_key for member in first.members}
+
+
+def test_masked_proposal_takes_a_seed_that_no_earlier_run_had(call, monkeypatch, tmp_path):
+    def agree(applicant, terms, *_, **__):
+        applicant.install(terms.draft, {})
+        return terms.draft
+
+    def proposed(*options):
+        code, _, err = call("next", "propose", home.path, *options)
+        assert code == 0, err
+        return Genesis.load(home.genesis).seed, "[masks.same-seed]" in err
+
+    monkeypatch.setattr(founding, "serve_terms", agree)
+    first, (home, *_) = found_network(tmp_path, 4, recipe={"name": "consensus", "secure_aggregation": True})
+    replace_genesis(home, first, None)
+    take_steps(home, first, 1)
+    assert proposed("--remove=node3") == (1, False)
+    assert proposed("--steps=7") == (1, False)  # no run has used it
+    take_steps(home, Genesis.load(home.genesis), 1)
+    assert proposed("--fresh", "--secure-aggregation", "--recipe=consensus") == (2, False)
+    assert proposed("--seed=0") == (0, True)
+    assert proposed("--no-secure-aggregation") == (0, False)
