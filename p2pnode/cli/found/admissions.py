@@ -80,7 +80,7 @@ def invite(
     venue, relays = _venue(network, applicant, address, options.relay_urls(relay))
     settings = {"f": f, "steps": network.total_steps(steps)}
     planned = _change(network, placeholder(site, relays), settings)
-    terms = _terms(network, network.following(planned, f"add --steps +100; or {_next(site)}"))
+    terms = _terms(network, network.following(planned, f"add --steps +100; or {_next(site)}")[0])
     rows = [*labelled("changes", describe(network.genesis, planned)), ("terms", terms.short_digest)]
     print_offer(terms.draft, network.config, rows)
     if planned.replace and network.genesis.f == 0:
@@ -102,7 +102,7 @@ def invite(
             final = hosting.serve(applicant, terms, memory, venue, ready, lambda _: None)
         now = NetworkView.of(home)  # the members may have decided another change meanwhile
         change = _change(now, next(member for member in final.members if member.name == site), settings)
-        following = now.following(change, if_finished := "repeat the command with --steps +100")
+        following, _ = now.following(change, if_finished := "repeat the command with --steps +100")
         applicant.remember(applicant.memory(site).model_copy(update={"final": following.model_dump(mode="json")}), site)
         now.approve(change, if_finished)
     now.print_approved("proposed", change, as_json=as_json)

@@ -8,18 +8,19 @@ import re
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import replace as with_fields
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from p2pnode.cli import options
-from p2pnode.cli.console import print_result, print_status
+from p2pnode.cli.console import print_findings, print_result, print_status
 from p2pnode.cli.found import admissions
+from p2pnode.cli.found.consent import has_terminal, require_yes
 from p2pnode.cli.found.network_view import NetworkView, NewF, Steps, still_missing
 from p2pnode.cli.tables import ID_DIGITS
-from p2pnode.config.changes import describe
+from p2pnode.config.changes import ChangeDocument, describe
 from p2pnode.config.genesis import Member, Training
 from p2pnode.config.home import Home, load_member
 from p2pnode.config.node_config import NodeConfig
@@ -27,6 +28,7 @@ from p2pnode.config.passphrase import passphrase_prompt
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings.table import OPTIONS
 from p2pnode.errors import ConfigError
+from p2pnode.findings import Finding
 from p2pnode.node.membership.founding.terms import SHORT_DIGITS
 from p2pnode.node.membership.relay_move import genesis_to_move, move_relay, relay_to_replace
 from p2pnode.storage import proposals as files
@@ -102,20 +104,21 @@ def leave(home: options.HomeFolder, f: NewF = None, steps: Steps = None, as_json
 @commands.command()
 def approve(
     home: options.HomeFolder,
-    proposal: Annotated[str, typer.Argument(help="First digits of the proposal, as `members show` prints it.")],
+    proposal: Annotated[str, typer.Argument(help="The 32 digits that its proposer or `members show` prints.")],
     patience: Annotated[float, typer.Option(min=0, help="Seconds to wait for a proposal that is not known.")] = 30.0,
     passphrase_file: options.PassphraseFile = None,
     as_json: options.AsJson = False,
 ) -> None:
     """Approve another member's proposal. Read with `members show` what it would change.
 
+    With fewer than 32 digits, the command shows the change and asks, if it has a terminal.
     If this node has finished and is stopped, the command fetches the proposal from a member whose node runs.
     """
     network, prefix = NetworkView.of(home), proposal.lower()
     if re.fullmatch(f"[0-9a-f]{{{ID_DIGITS},64}}", prefix):
         network = _knowing(network, prefix, patience, passphrase_file)
     change = find_proposal(network.proposals, proposal).change
-    network.approve(change, _MORE_STEPS)
+    network.approve(change, _MORE_STEPS, partial(_confirm, network, change, prefix))
     network.print_approved("approved", change, as_json=as_json)
 
 
@@ -206,8 +209,22 @@ def find_proposal(proposals: dict[str, files.Proposal], prefix: str) -> files.Pr
             f"{prefix}: no proposal is open. Remedy: see in `p2pnode members show` whether it has taken effect"
         )
     what = f"{len(found)} open proposals begin" if found else "no open proposal begins"
-    known = ", ".join(digest[: SHORT_DIGITS if found else ID_DIGITS] for digest in found or proposals)
+    known = ", ".join(digest[:SHORT_DIGITS] for digest in found or proposals)
     raise ConfigError(f"{prefix}: {what} with it. Remedy: choose one of {known}")
+
+
+def _confirm(network: NetworkView, change: ChangeDocument, prefix: str) -> None:
+    """A Byzantine member can search for another change with the same few digits, and deliver that one first."""
+    if len(prefix) >= SHORT_DIGITS:
+        return
+    if not has_terminal():  # scripts for earlier releases give 8 digits
+        text = f"{len(prefix)} digits may also fit another change, which a Byzantine member has made for them"
+        remedy = f"check the approved change, and give all {SHORT_DIGITS} digits from now on"
+        print_findings([Finding("members.few-digits", "note", text, remedy)])
+        return
+    told = "; ".join(describe(network.genesis, change))
+    print_status("[bold]proposal[/]", f"{change.digest.hex()[:SHORT_DIGITS]}: {told}")
+    require_yes("Do you approve?", "The home stays as it is")
 
 
 def _cards(paths: Iterable[Path] | None) -> list[dict[str, Any]]:
@@ -294,7 +311,7 @@ def _text(found: dict[str, Any]) -> str:
         f"members  {members}",
     ]
     for one in found["proposals"]:
-        lines.append(f"\nproposal {one['proposal'][:ID_DIGITS]}")
+        lines.append(f"\nproposal {one['proposal'][:SHORT_DIGITS]}")
         lines += [f"  {change}" for change in one["changes"]]
         lines.append(f"  approved by {', '.join(one['approved']) or 'nobody yet'}; {still_missing(one['missing'])}")
         if one["waits_for_node"]:

@@ -1,16 +1,15 @@
 """What the commands `members` know of a home's network, and how they let its node approve a change."""
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any, Self
 
 import typer
 
 from p2pnode.cli.console import print_findings, print_result, print_status
-from p2pnode.cli.tables import ID_DIGITS
 from p2pnode.config.changes import (
     ChangeDocument,
     describe,
@@ -25,6 +24,7 @@ from p2pnode.config.home import Home, load_genesis
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
+from p2pnode.findings import Finding, Refusal
 from p2pnode.node.admission import admit
 from p2pnode.node.membership.founding.terms import SHORT_DIGITS
 from p2pnode.storage import proposals as files
@@ -109,8 +109,8 @@ class NetworkView:
         require_new_addresses(self.genesis, change)
         return without_known_tokens(self.genesis, change)
 
-    def following(self, change: ChangeDocument, if_finished: str) -> Genesis:
-        """The network after a change.
+    def following(self, change: ChangeDocument, if_finished: str) -> tuple[Genesis, list[Finding]]:
+        """The network after a change, and the gate's notes.
 
         Args:
             if_finished: the remedy for a finished run that gets no more steps.
@@ -124,21 +124,17 @@ class NetworkView:
             )
         try:
             following = next_genesis(self.genesis, change, self.genesis.first_step)
-        except ConfigError as error:
-            if not str(error).startswith("--secure-aggregation"):
-                raise
-            raise ConfigError(f"{str(error).partition('. Remedy: ')[0]}. Remedy: {self._with_masks(change)}") from error
-        if self.name not in change.remove:
-            admit(self.home, self.config, following)
-        return following
+        except Refusal as refusal:
+            raise Refusal(*(self._during_run(one, change) for one in refusal.findings)) from refusal
+        return following, [] if self.name in change.remove else admit(self.home, self.config, following)
 
-    def approve(self, change: ChangeDocument, if_finished: str) -> None:
-        """Let the node approve a change. Raises as `following`; nothing is written then."""
-        following = self.following(change, if_finished)
-        if self.name not in change.remove:
-            print_findings(admit(self.home, self.config, following))
+    def approve(self, change: ChangeDocument, if_finished: str, confirm: Callable[[], None] = lambda: None) -> None:
+        """Let the node approve a change, after its notes. If `following` or `confirm` raises, nothing is written."""
+        following, notes = self.following(change, if_finished)
+        print_findings(notes)
         if risk := handover_risk(self.genesis, following):
             print_status("[yellow]note[/]", risk)
+        confirm()
         files.approve(self.home, change)
 
     def print_approved(self, what: str, change: ChangeDocument, *, as_json: bool) -> None:
@@ -155,19 +151,21 @@ class NetworkView:
         digest, told = change.digest.hex(), describe(self.genesis, change)
         known = self.proposals.get(digest)
         missing = self.missing_approvals([self.name, *(known.approved if known else ())])
-        text = f"{what}  {digest[:ID_DIGITS]}: {'; '.join(told)}\n{still_missing(missing)}"
+        text = f"{what}  {digest[:SHORT_DIGITS]}: {'; '.join(told)}\n{still_missing(missing)}"
         print_result({"proposal": digest, "changes": told}, lambda _: text, as_json=as_json)
-        if what == "proposed" and missing:  # a Byzantine member can search for another change with the same ID_DIGITS
+        if what == "proposed" and missing:
             print_status("[bold]next[/]", f"the others run `p2pnode members approve HOME {digest[:SHORT_DIGITS]}`")
 
-    def _with_masks(self, change: ChangeDocument) -> str:
-        """The remedy if too few members remain for the masks, which no change can drop."""
+    def _during_run(self, finding: Finding, change: ChangeDocument) -> Finding:
+        """With another remedy if too few members remain for the masks, which no change can drop."""
+        if finding.code != "conflict.secure-aggregation.members":
+            return finding
         later = "change the members between two runs, by `p2pnode next propose`"
         for f in reversed(range(self.genesis.f if change.f is None else change.f)):
             with suppress(ConfigError):
                 next_genesis(self.genesis, change.model_copy(update={"f": f}), self.genesis.first_step)
-                return f"give --f {f}; or {later}"
-        return later
+                return replace(finding, remedy=f"give --f {f}, or {later}")
+        return replace(finding, remedy=later)
 
 
 def still_missing(approvals: int) -> str:

@@ -52,6 +52,8 @@ def test_remedy_names_only_what_this_command_offers(call, rejected, tmp_path):
     removal = rejected("members", "propose", tmp_path / "net/a", "--remove=e").partition("Remedy: ")[2]
     assert "give --f 0" in removal
     assert "--secure-aggregation" not in removal
+    fewer = rejected("next", "propose", tmp_path / "net/a", "--remove=e")
+    assert "--add NAME, or add --f 0, or add --no-secure-aggregation [conflict.remove.members]" in fewer
     assert "or add --no-keep-best" in rejected("next", "propose", tmp_path / "net/a", "--privacy=3")
     assert "or leave --keep-best out" in rejected("next", "propose", tmp_path / "net/a", "--privacy=3", "--keep-best")
 

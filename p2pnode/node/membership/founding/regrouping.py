@@ -12,6 +12,7 @@ from p2pnode.config.keys import NodeKey
 from p2pnode.config.relay_url import RELAYS_MAX, RelayText, RelayUrl
 from p2pnode.config.settings import Settings, check
 from p2pnode.errors import ConfigError
+from p2pnode.findings import Finding, Refusal
 from p2pnode.node.membership.founding.invitation import NAME
 from p2pnode.node.membership.founding.terms import Terms
 from p2pnode.node.membership.network_creation import genesis_of
@@ -100,9 +101,11 @@ def draft_of(values: Mapping[str, Any], members: Sequence[Member], present: Sequ
         recipe = values.get("recipe", {})
         unmasked = {**values, "recipe": {**recipe, "secure_aggregation": False, "collusion": None}}
         if recipe.get("secure_aggregation") and _is_possible(unmasked, cards):
-            remedies.append("add --no-secure-aggregation, so that every member can read the updates")
-        cause = str(error).partition(". Remedy: ")[0]
-        raise ConfigError(f"--remove: too few members remain: {cause}. Remedy: {'; or '.join(remedies)}") from error
+            remedies.append("leave --secure-aggregation out")
+        code, remedy = "conflict.remove.members", ", or ".join(remedies)
+        causes = error.findings if isinstance(error, Refusal) else [Finding.of(code, "bad", error)]
+        found = (Finding(code, "bad", f"--remove: too few members remain: {one.text}", remedy) for one in causes)
+        raise Refusal(*found) from error
 
 
 def with_known_cards(present: Sequence[Member], terms: Terms, genesis: Genesis, needed: Collection[str]) -> Genesis:

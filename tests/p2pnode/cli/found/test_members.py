@@ -12,6 +12,7 @@ from p2pnode.node.membership.network_creation import MemberSpec, create_home, cr
 from p2pnode.storage import proposals as files
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
 from p2pnode.storage.proposals import Proposal, Proposals
+from tests.commands import Keyboard
 from tests.p2pnode.config.test_changes import change
 
 TRAINING = {"task": "digits", "steps": 300, "local_batch": 16, "momentum": 0.9, "lr": 0.1}
@@ -52,7 +53,7 @@ def test_proposal_waits_for_the_node(call, network):
     code, out, err = call("members", "propose", home.path, "--add", card, "--remove", "d", "--steps", "+1000")
     [one] = wanted(home)
     assert (code, one.remove, one.steps, one.add[0].name) == (0, ("d",), 1300, "new")
-    assert f"proposed  {one.digest.hex()[:8]}: new joins at 10.0.0.1:8000; d leaves; steps = 1300 (now 300)" in out
+    assert f"proposed  {one.digest.hex()[:32]}: new joins at 10.0.0.1:8000; d leaves; steps = 1300 (now 300)" in out
     assert "3 more must approve" in out
     assert "the node is stopped" in err
     assert one.digest.hex()[:32] in err  # a member can find another change with the same 8 digits
@@ -88,7 +89,7 @@ def test_owner_sees_and_approves_what_others_propose(call, rejected, network):
     knows(home, (one, ("b", "c")), (other, ("b",)))
     name = one.digest.hex()
     out = call("members", "show", home.path)[1]
-    assert f"proposal {name[:8]}\n  b leaves\n  f = 0 (now 1)\n  approved by b, c; 2 more must approve\n" in out
+    assert f"proposal {name[:32]}\n  b leaves\n  f = 0 (now 1)\n  approved by b, c; 2 more must approve\n" in out
     assert "  lr = 0.05 (now 0.1)\n  approved by b; 3 more must approve\n" in out
     code, out, _ = call("members", "approve", home.path, name[:6].upper())
     assert (code, "b leaves; f = 0 (now 1)\n1 more must approve" in out) == (0, True)
@@ -99,6 +100,21 @@ def test_owner_sees_and_approves_what_others_propose(call, rejected, network):
     files.forget(home, [genesis.network])
     knows(home)
     assert "no proposal is open. Remedy: see in" in rejected("members", "approve", home.path, name)
+
+
+def test_few_digits_approve_only_what_the_owner_has_seen(call, network, monkeypatch):
+    genesis, home, _ = network
+    knows(home, (one := change(genesis, remove=["b"], f=0), ("c",)))
+    name = one.digest.hex()
+    with monkeypatch.context() as patch:
+        patch.setattr("sys.stdin", Keyboard("n\ny\n"))
+        code, _, err = call("members", "approve", home.path, name[:8])
+        assert (code, wanted(home)) == (1, [])
+        assert err.index("b leaves") < err.index("[y/N]")
+        assert (call("members", "approve", home.path, name[:8])[0], wanted(home)) == (0, [one])
+        assert call("members", "approve", home.path, name[:32])[0] == 0
+    assert "[members.few-digits]" in call("members", "approve", home.path, name[:31])[2]
+    assert "[members.few-digits]" not in call("members", "approve", home.path, name[:32])[2]
 
 
 def test_proposals_with_the_same_first_digits_can_be_told_apart():
