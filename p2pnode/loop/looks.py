@@ -6,16 +6,17 @@ only if the model will surely have its own weights back for training: see `Looks
 """
 
 import sys
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from inspect import getattr_static
+from threading import get_ident
 from traceback import walk_stack
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
+from torch.compiler import is_compiling
 
 from p2pnode.loop import hooks
 from p2pnode.loop.live_model import LiveModel, marks_of
@@ -49,13 +50,13 @@ class Looks:
         """With one parameter of each, and its place. `functional_call` puts another tensor there."""
         trainable = [each for each in model.exchanged if each.requires_grad and each.numel()] or model.exchanged
         self._probe = max(reversed(trainable), key=lambda each: each.ndim > 1)
-        self._sampled = torch.arange(0, self._probe.numel(), self._probe.numel() // 32 | 1, device=self._probe.device)
-        self._thread, self._steps, self._after_step = threading.get_ident(), 0, self._probe.detach().take(self._sampled)
+        self._spaced = torch.empty(0)
+        self._after_step: Tensor | list[float] = []
+        self._thread, self._steps, self._watched = get_ident(), 0, -1
         self._places: dict[Place, tuple[int, bool]] = {}
         self._unvalidated: set[Place] = set()
         self._plain = self._functional = self._followed = self._loads = self._has_modes = False
         self._in_pass: Callable[[], None] | None = None
-        self._watched = -1
         self._gradient: object = None
         self._validated = self._saved = ""
         self._told = {"validates", "averages the weights"} if wanted else set()
@@ -73,9 +74,9 @@ class Looks:
         """Training has given the model its present weights, by a step, or by the progress that overlap adds."""
         if steps:
             self._followed, self._plain, self._functional = self._plain and not self._functional, False, False
-        self._steps, self._thread, self._gradient = self._steps + steps, threading.get_ident(), None
+        self._steps, self._thread, self._gradient = self._steps + steps, get_ident(), None
         self._view.at_outcome, self._validated, self._saved = False, "", ""
-        self._after_step = self._probe.detach().take(self._sampled.to(self._probe.device))
+        self._after_step = spaced.tolist() if (spaced := self._sample()).is_cpu else spaced.clone()  # the cheapest
 
     def averaging(self, source: nn.Module) -> AbstractContextManager[None]:
         """Surrounds an update of torch's `AveragedModel` from this module."""
@@ -86,7 +87,7 @@ class Looks:
         return self._view.holding(self._tell("averages the weights"))
 
     def _before_pass(self, layer: nn.Module, _: object) -> None:
-        if torch.compiler.is_compiling() or threading.get_ident() != self._thread or layer not in self._layers:
+        if is_compiling() or get_ident() != self._thread or layer not in self._layers:
             return
         view, (parameters, name, own) = self._view, self._layers[layer]
         if view.held or self._in_pass or not self._guesses or (view.shown is not None and torch.jit.is_tracing()):
@@ -96,6 +97,8 @@ class Looks:
             view.hide()
         elif torch.is_grad_enabled():
             self._plain, self._gradient = True, self._gradient_now()
+            if view.shown is None:
+                return
             view.hide()
         else:
             self._before_look(layer)
@@ -134,11 +137,8 @@ class Looks:
             self._view.hide()
             return layer.forward(*arguments, **keywords)
 
-        marks, self._watched = (
-            partial(marks_of, self._model.exchanged, values=self._watched != self._steps),
-            self._steps,
-        )
-        before, self._in_pass = marks(), hooks.after_this_pass(layer, after)
+        marks = partial(marks_of, self._model.exchanged, values=self._watched != self._steps)
+        before, self._watched, self._in_pass = marks(), self._steps, hooks.after_this_pass(layer, after)
 
     def _end_pass(self) -> None:
         if self._in_pass is not None:
@@ -178,13 +178,21 @@ class Looks:
         return () if (gradient := self._probe.grad) is None else (id(gradient), gradient._version)
 
     def _is_guessed(self, layer: nn.Module) -> bool:
-        ours = layer in self._layers and threading.get_ident() == self._thread
+        ours = layer in self._layers and get_ident() == self._thread
         return ours and self._guesses and not self._view.held and not hooks.in_transform()
 
     def _is_replaced(self) -> bool:
         """Whether most weights are others than after the last step, as with a checkpoint or an average swapped in."""
-        now = self._probe.detach().take(self._sampled.to(self._probe.device))
-        return self._view.shown is None and bool(((now != self._after_step.to(now)) & (now != 0)).float().mean() > 0.5)
+        now = self._sample().cpu()
+        before = torch.as_tensor(self._after_step, dtype=now.dtype, device="cpu")
+        differ = now.shape != before.shape or ((now != before) & (now != 0)).sum() > len(now) / 2
+        return self._view.shown is None and bool(differ)
+
+    def _sample(self) -> Tensor:
+        """A view of some weights. Each step copies it, so it is kept."""
+        if self._spaced.data_ptr() != self._probe.data_ptr():
+            self._spaced = self._probe.detach().reshape(-1)[:: self._probe.numel() // 16 | 1]
+        return self._spaced
 
     def _is_rare(self, place: Place) -> bool:
         """Whether half a round has passed since this place last looked."""

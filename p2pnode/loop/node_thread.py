@@ -146,7 +146,9 @@ class NodeThread(Site):
     def count_step(self) -> bool:
         self._counted += 1
         learner, usual = self._learner, self._learner.local_steps
-        if self._counted == self._steps and learner.round + 1 == self._genesis.training.steps:
+        if self._counted != self._steps:
+            return learner.count_step()
+        if learner.round + 1 == self._genesis.training.steps:
             learner.local_steps = 1  # this step ends the run, so the script's last validation has the final model
         try:
             return learner.count_step() or self._ends_ahead
