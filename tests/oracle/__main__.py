@@ -1,0 +1,64 @@
+"""Builds training scripts from parts, and checks that `attach` changes nothing in a network of one site.
+
+    scripts/soak scripts --scripts 500 --seed 0
+    scripts/soak scripts --scripts 1 --seed 17 --show
+
+equal:   the script trains to the same parameters and buffers with and without `attach`, but for rounding.
+told:    they differ, because a look at the common model feeds back into training. The run names the script's line and
+         `show_common`, and with `show_common=False` they are equal.
+failed:  anything else, also a hook or a replica that outlives the block.
+"""
+
+import argparse
+import gc
+import sys
+from collections import Counter
+
+import torch
+
+from tests.oracle import runs
+from tests.oracle.failures import report, shrunk
+from tests.oracle.feedback import feeds_back
+from tests.oracle.script import draw
+from tests.oracle.source import source_of
+from tests.oracle.verdicts import EQUAL, TOLD, judge
+
+
+def show(script, verdict):
+    print(*(f"{number:3}  {line}" for number, line in enumerate(source_of(script).splitlines(), 1)), sep="\n")
+    print(f"\nparts: {' + '.join(script.names)}")
+    print(f"{script.rounds} rounds of {script.local_steps} steps; feeds back: {feeds_back(script)}")
+    print(f"{verdict.kind}\n{verdict.details}\n")
+
+
+def main():
+    formatter = argparse.RawTextHelpFormatter
+    parser = argparse.ArgumentParser("scripts/soak scripts", None, __doc__, formatter_class=formatter)
+    parser.add_argument("--scripts", type=int, default=500)
+    parser.add_argument("--seed", type=int, default=0, help="of the first script; the others have the next ones")
+    parser.add_argument("--show", action="store_true", help="print each script and its verdict; a failing one shrunk")
+    parser.add_argument("--no-shrink", action="store_true", help="keep all parts of failing scripts, which is faster")
+    options, counts, failures = parser.parse_args(), Counter(), []
+    torch.set_num_threads(1)
+    runs.attached(draw(0))
+    gc.freeze()  # all libraries are loaded now; without them, a garbage collection takes no time
+    for seed in range(options.seed, options.seed + options.scripts):
+        verdict = judge(script := draw(seed))
+        counts.update([verdict.kind] + ["feeding"] * feeds_back(script))
+        if verdict.failed:
+            script = script if options.no_shrink else shrunk(script, verdict.kind)
+            failures.append((verdict.kind, script))
+            print(f"script {seed} FAILED: {verdict.kind}", flush=True)
+        if options.show:
+            show(script, judge(script) if verdict.failed else verdict)
+    for line in report(failures):
+        print(line)
+    if failures:
+        print("\nrepeat: scripts/soak scripts --scripts 1 --show --seed SEED")
+    print(f"{options.scripts} scripts, of which {counts['feeding']} feed back")
+    print(f"{counts[EQUAL]} equal, {counts[TOLD]} told, {len(failures)} failed")
+    return int(bool(failures))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
