@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from inspect import getattr_static
+from inspect import getattr_static, getfile
 from threading import get_ident
 from traceback import walk_stack
 from typing import Any
@@ -27,6 +27,8 @@ from p2pnode.user_code import script_line
 Place = tuple[tuple[str, int], ...]
 
 _PLACES_MAX = 2**10
+
+_OPTIMIZER = getfile(torch.optim.Optimizer)
 
 _EXPLICIT = "Remedy: give attach evaluate=, or validate and save inside `with network.common_model():`"
 
@@ -55,7 +57,10 @@ class Looks:
         self._thread, self._steps, self._watched = get_ident(), 0, -1
         self._places: dict[Place, tuple[int, bool]] = {}
         self._unvalidated: set[Place] = set()
-        self._plain = self._functional = self._followed = self._loads = self._has_modes = False
+        self._called: set[nn.Module] = set()
+        self._followed: set[nn.Module] = set()
+        """The layers that training has called plainly since the last step, and before it."""
+        self._functional = self._loads = self._has_modes = False
         self._in_pass: Callable[[], None] | None = None
         self._gradient: object = None
         self._validated = self._saved = ""
@@ -73,7 +78,7 @@ class Looks:
     def note_step(self, steps: int = 1) -> None:
         """Training has given the model its present weights, by a step, or by the progress that overlap adds."""
         if steps:
-            self._followed, self._plain, self._functional = self._plain and not self._functional, False, False
+            self._followed, self._called, self._functional = set() if self._functional else self._called, set(), False
         self._steps, self._thread, self._gradient = self._steps + steps, get_ident(), None
         self._view.at_outcome, self._validated, self._saved = False, "", ""
         self._after_step = spaced.tolist() if (spaced := self._sample()).is_cpu else spaced.clone()  # the cheapest
@@ -96,7 +101,8 @@ class Looks:
             self._functional |= torch.is_grad_enabled()
             view.hide()
         elif torch.is_grad_enabled():
-            self._plain, self._gradient = True, self._gradient_now()
+            self._called.add(layer)
+            self._gradient = self._gradient_now()
             if view.shown is None:
                 return
             view.hide()
@@ -114,7 +120,7 @@ class Looks:
             self._validated = script_line() if rare or not layer.training else self._validated
         if not self._places[place][1] or self._view.passes_write:
             self._view.hide()
-        elif not self._view.common and not self._obstacle() and not self._is_replaced():
+        elif not self._view.common and not self._is_replaced() and not self._obstacle():
             self._view.show(self._tell("validates"))
             if self._saved:
                 self._tell_once(
@@ -168,8 +174,14 @@ class Looks:
 
     def _obstacle(self) -> str | None:
         """Why training might compute with the common weights, if the model took them now."""
-        if not self._followed:
-            return "the node does not see the training passes, as with torch.func, torch.compile or DataParallel"
+        followed = {each for layer in self._followed for each in layer.parameters()}
+        others = (
+            pair for pair in zip(self._model.exchanged, self._model.common, strict=True) if pair[0] not in followed
+        )
+        if not all(torch.equal(own.detach().cpu(), common) for own, common in others):
+            return "training uses weights outside the layers' calls, as torch.func, torch.compile and DataParallel do"
+        if any(file == _OPTIMIZER for file, _ in _place()):
+            return "an optimizer is in its step"
         if self._gradient is not None and (self._probe.grad is None or self._gradient == self._gradient_now()):
             return "a backward pass may follow"
         return None

@@ -115,7 +115,8 @@ def lbfgs(_):
     """A history across batches, or a loss without a ridge, would amplify rounding."""
     step = CLOSURE.replace("RIDGE", "0.5") + "optimizer.state.clear()\noptimizer.step(closure)"
     optimizer = "torch.optim.LBFGS(model.parameters(), lr=0.05, max_iter=2, max_eval=3)"
-    return Part("LBFGS", sets={"optimizer": optimizer, "step": step}, traits=("second order",), clashes=("impure",))
+    traits = ("second order", "touches before the step")
+    return Part("LBFGS", sets={"optimizer": optimizer, "step": step}, traits=traits, clashes=("impure",))
 
 
 def sam(_):

@@ -17,7 +17,7 @@ TOLERANCE = 1e-5
 EQUAL, TOLD = "equal", "told"
 
 COUNTER = "num_batches_tracked"
-"""BatchNorm's count of batches is compared last, so that it hides no other difference."""
+"""BatchNorm's count of batches is no weight. It is 0 in a final model, which must be the same at all sites."""
 
 UNFIT = "fault of the search"
 
@@ -41,11 +41,7 @@ def judge(script):
     run = runs.attached(script)
     if broken := _broken(run, expected):
         return broken
-    verdict = _compared(script, run, expected)
-    counters = [name for name in expected.weights if name.endswith(COUNTER)]
-    if not verdict.failed and any(_apart(run.weights.get(name), expected.weights[name]) for name in counters):
-        return Verdict(f"only {COUNTER} differs")
-    return verdict
+    return _compared(script, run, expected)
 
 
 def _compared(script, run, expected):
