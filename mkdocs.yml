@@ -61,6 +61,7 @@ nav:
   - Reference:
       - reference/commands.md
       - reference/python.md
+      - reference/attach.md
       - reference/fit.md
       - reference/recipes.md
       - reference/guarantees.md

@@ -30,6 +30,11 @@ _PLACES_MAX = 2**10
 
 _OPTIMIZER = getfile(torch.optim.Optimizer)
 
+_READS_OWN = (
+    "reads this site's own weights. Remedy: none if training uses them. For a checkpoint of the common model, save after "
+    "a validation, or inside `with network.common_model():`"
+)
+
 _EXPLICIT = "Remedy: give attach evaluate=, or validate and save inside `with network.common_model():`"
 
 
@@ -63,8 +68,8 @@ class Looks:
         self._functional = self._loads = self._has_modes = False
         self._in_pass: Callable[[], None] | None = None
         self._gradient: object = None
-        self._validated = self._saved = ""
-        self._told = {"validates", "averages the weights"} if wanted else set()
+        self._validated = ""
+        self._told = {"validates", "averages the weights", "reads"} if wanted else set()
 
     @contextmanager
     def following(self) -> Iterator[None]:
@@ -80,7 +85,7 @@ class Looks:
         if steps:
             self._followed, self._called, self._functional = set() if self._functional else self._called, set(), False
         self._steps, self._thread, self._gradient = self._steps + steps, get_ident(), None
-        self._view.at_outcome, self._validated, self._saved = False, "", ""
+        self._view.at_outcome, self._validated = False, ""
         self._after_step = spaced.tolist() if (spaced := self._sample()).is_cpu else spaced.clone()  # the cheapest
 
     def averaging(self, source: nn.Module) -> AbstractContextManager[None]:
@@ -122,13 +127,6 @@ class Looks:
             self._view.hide()
         elif not self._view.common and not self._is_replaced() and not self._obstacle():
             self._view.show(self._tell("validates"))
-            if self._saved:
-                self._tell_once(
-                    "saved",
-                    self._note,
-                    f"{self._saved} reads this site's own weights, since it comes before the validation. Remedy: if it "
-                    "makes a checkpoint, move it after the validation, or inside `with network.common_model():`",
-                )
 
     def _watch_pass(self, layer: nn.Module) -> None:
         """A pass that writes weights belongs to training. Unless the script chose its weights, it is repeated."""
@@ -156,8 +154,9 @@ class Looks:
         rare, view = self._is_rare(place := _place()), self._view
         if not self._validated or (place in self._unvalidated and (self._loads or not rare)):
             self._unvalidated.add(place)  # it reads for training, as a moving average or Reptile does
-            self._saved = script_line() if rare and not view.common else self._saved
             view.hide()
+            if rare and not view.common:
+                self._tell_once("reads", self._note, f"{script_line()} {_READS_OWN}")
         elif not view.common and not self._is_replaced():
             if not (obstacle := self._obstacle()):
                 view.show(script_line())

@@ -76,11 +76,10 @@ def test_weights_that_are_read_for_training_are_the_sites_own(loop, home):
     assert warnings_of(home) == notes_of(home) == []
 
 
-def test_checkpoint_before_its_validation_is_reported(loop, home):
-    with loop.attach(home, show_common=True):
+def test_checkpoint_without_a_validation_is_reported(loop, home):
+    with loop.attach(home):
         assert torch.equal(loop.train(3).vector, save(loop.model))
-        validate(loop.model)
-    assert "comes before the validation" in notes_of(home)[0]
+    assert "reads this site's own weights" in notes_of(home)[0]
 
 
 def test_explicit_common_model_needs_no_guessing(loop, home):
