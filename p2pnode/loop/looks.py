@@ -31,8 +31,8 @@ _PLACES_MAX = 2**10
 _OPTIMIZER = getfile(torch.optim.Optimizer)
 
 _READS_OWN = (
-    "reads this site's own weights. Remedy: none if training uses them. For a checkpoint of the common model, save after "
-    "a validation, or inside `with network.common_model():`"
+    "reads this site's own weights. Remedy: none if training uses them. For a checkpoint of the common model, save "
+    "after a validation, or inside `with network.common_model():`"
 )
 
 _EXPLICIT = "Remedy: give attach evaluate=, or validate and save inside `with network.common_model():`"
