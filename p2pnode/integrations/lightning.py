@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 import p2pnode
-from p2pnode.errors import ConfigError
+from p2pnode.integrations import options as rules
+from p2pnode.integrations.options import Run, Wish
 
 
 def _packages() -> list[ModuleType]:
@@ -41,14 +42,18 @@ else:
 _STAGES = {"val": "val(?:id|idation)?", "test": "test"}
 """How scripts name the metrics of a stage, before or after a separator."""
 
+_REFUSED = {".*(DeepSpeed|FSDP).*": rules.SHARDS, ".*WeightAveraging": rules.OWN_WEIGHTS, "ModelPruning": rules.PRUNES}
+"""Strategies and callbacks, by the name of their class or of one of its bases."""
+
 
 class P2PNodeCallback(Callback):
     """Attaches a node for the time of `Trainer.fit`, which returns with the network's final model.
 
     A batch in which any optimizer stepped is one local step. The trainer stops when the network finishes. Validation
     and checkpoints have the network's common model. The validation also runs, unseen by callbacks and loggers, whenever
-    the network wants a score; it must log `val_loss`. Metrics named `val_…` or `test_…` appear in the node's status and
-    result. `EarlyStopping`, and a `ModelCheckpoint` that monitors that loss, become decisions of a new network.
+    the network wants a score; it must log `val_loss`, or a monitored metric. Metrics named `val_…` or `test_…` appear
+    in the node's status and result. `EarlyStopping`, and a `ModelCheckpoint` that monitors that loss, become decisions
+    of a new network. An option that the network cannot honour is refused or reported by its name.
 
     Args:
         home, options: as in `p2pnode.attach`.
@@ -62,14 +67,10 @@ class P2PNodeCallback(Callback):
         self._options = {"home": home, **options}
         self._attached = False
         self._counted = self._steps_left = 0
-        self._showing: ExitStack | None = None
-        self._scored = False
+        self._run = Run([], None, options)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        for part in (trainer.strategy, *getattr(trainer, "callbacks", ())):
-            if any(re.search("DeepSpeed|FSDP|WeightAveraging", kind.__name__) for kind in type(part).__mro__):
-                name = type(part).__name__
-                raise ConfigError(f"{name}: it keeps weights of its own, which the node cannot set. Remedy: remove it")
+        rules.refuse({type(each).__name__: why for kind, why in _REFUSED.items() for each in _kinds(trainer, kind)})
         data = getattr(trainer.train_dataloader, "dataset", None)
         steps, optimizers = trainer.estimated_stepping_batches, max(1, len(trainer.optimizers))
         if trainer.max_steps > 0:  # it counts the steps of all optimizers, as global_step does
@@ -81,22 +82,17 @@ class P2PNodeCallback(Callback):
         }
         if _kinds(trainer, "BaseFinetuning"):
             known["unfreeze"] = True
-        self._scored = False
-        if trainer.enable_validation:
-            waits = [each.patience * _interval(trainer) for each in _judges(trainer, "EarlyStopping")]
-            keeps = any(_name(each.monitor, "val") == "loss" for each in _judges(trainer, "ModelCheckpoint"))
-            known |= {"evaluate": partial(self._evaluate, trainer), "keep_best": keeps}
-            known |= {"patience": min(waits, default=0) or None}
-        options = known | self._options
-        self.network = p2pnode.attach(pl_module, None, **options)
+        judges = _kinds(trainer, "ModelCheckpoint|EarlyStopping")
+        wishes = [_wish(trainer, each) for each in judges if each.monitor not in (None, "step", "epoch")]
+        self._run = run = Run(wishes, partial(_measured, trainer) if trainer.enable_validation else None, self._options)
+        options = known | run.options
+        self.network = run.network = p2pnode.attach(pl_module, None, **options)
         self.network.__enter__()
         self._attached, self._counted, self._steps_left = True, trainer.global_step, options["steps"] or 0
-        for each in _judges(trainer, "EarlyStopping") if self.network.stops_early and self._scored else ():
-            if _name(each.monitor, "val") != "loss":
-                self.network.warn(f"the network stops early by the loss, not by {each.monitor}")
+        run.compare(_limits(trainer, run))
 
     def on_train_batch_start(self, trainer: Trainer, *_: Any, **__: Any) -> None:
-        self._show_own()
+        self._run.show_own()
 
     def on_train_batch_end(self, trainer: Trainer, *_: Any, **__: Any) -> None:
         assert self.network is not None
@@ -105,11 +101,16 @@ class P2PNodeCallback(Callback):
         self._counted, self._steps_left = trainer.global_step, self._steps_left - 1
         trainer.should_stop |= self.network.finished
         self.network.step(*trainer.optimizers)
-        trainer.should_stop |= self.network.finished
-        for each in _judges(trainer, "EarlyStopping") if self.network.stops_early and self._scored else ():
-            each.wait_count = -1  # all sites stop together, or none
+        self._run.compare()
+        for each in _kinds(trainer, "EarlyStopping") if self._run.stops_together else ():
+            if _name(each.monitor, "val"):
+                each.wait_count = -2  # all sites stop together, or none, also with a patience of 0
         last_batch = trainer.is_last_batch or trainer.fit_loop.batch_idx + 1 == trainer.num_training_batches
-        if 0 <= trainer.max_steps <= self._counted or (last_batch and trainer.current_epoch + 1 == trainer.max_epochs):
+        ends = 0 <= trainer.max_steps <= self._counted or (
+            last_batch and trainer.current_epoch + 1 == trainer.max_epochs
+        )
+        trainer.should_stop |= self.network.finished and (self._run.shows or not ends)  # which adds a validation
+        if ends:
             self._leave(None)  # so the last validation and checkpoint have the final model
         elif self.network.finished and self._steps_left <= 0 and (trainer.max_steps, trainer.max_epochs) != (-1, -1):
             self.network.warn(  # attach could not foresee it
@@ -118,24 +119,19 @@ class P2PNodeCallback(Callback):
             )
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        self._show_common()
-        network = self.network
-        if (
-            trainer.state.fn == "fit"
-            and not trainer.sanity_checking
-            and network
-            and network.finished
-            and network.keeps_best
-        ):
-            for each in _judges(trainer, "ModelCheckpoint"):
-                if _name(each.monitor, "val") == "loss":  # the final model is the network's best, and displaces all
-                    each.best_k_models = dict.fromkeys(each.best_k_models, torch.tensor(math.inf))
+        self.on_train_epoch_end(trainer, pl_module)
+        for each in self._keepers(trainer) if trainer.state.fn == "fit" and not trainer.sanity_checking else ():
+            worst = torch.tensor(math.inf if each.mode == "min" else -math.inf)
+            each.best_k_models = dict.fromkeys(each.best_k_models, worst)  # so the final model displaces all
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        self._show_common()
+        if self._attached:
+            self._run.show_common()
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._leave(None)
+        late = [each for each in self._keepers(trainer) if each._last_global_step_saved < trainer.global_step]
+        self._run.compare({_wish(trainer, each).option: rules.UNSAVED for each in late})
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         self._leave(type(exception))
@@ -151,44 +147,49 @@ class P2PNodeCallback(Callback):
         if self.network is not None and (metrics := _named(trainer.callback_metrics, stage)):
             self.network.report(**metrics)
 
-    def _evaluate(self, trainer: Trainer, _: object) -> dict[str, Any] | None:
-        assert self.network is not None
-        try:
-            metrics = _named(_validated(trainer), "val")
-        except Exception as error:  # the module's hooks may expect that an epoch came before
-            self.network.warn(
-                f"the validation for a score of the network failed: {error!r}. Remedy: let it run at any time"
-            )
-            return None
-        self._scored = "loss" in metrics
-        data = getattr(trainer.val_dataloaders, "dataset", None)
-        return {**metrics, "samples": len(data) if isinstance(data, Sized) else 0} if self._scored else None
-
-    def _show_common(self) -> None:
-        if self._attached and self.network is not None and self._showing is None:
-            self._showing = ExitStack()
-            self._showing.enter_context(self.network.common_model())
-
-    def _show_own(self) -> None:
-        if self._showing is not None:
-            self._showing.close()
-            self._showing = None
+    def _keepers(self, trainer: Trainer) -> list[Any]:
+        """Once the network has ended with its best model: the checkpoints for which that is the best one."""
+        if self.network is None or self.network.best_round is None or not self.network.finished:
+            return []
+        return [each for each in _kinds(trainer, "ModelCheckpoint") if self._run.judges_by(_wish(trainer, each))]
 
     def _leave(self, error: type[BaseException] | None) -> None:
         if self._attached and self.network is not None:
             self._attached = False
-            self._show_own()
+            self._run.show_own()
             self.network.__exit__(error)
 
 
 def _kinds(trainer: Trainer, kind: str) -> list[Any]:
-    """The callbacks of this class, from either package."""
-    return [each for each in getattr(trainer, "callbacks", ()) if kind in (one.__name__ for one in type(each).__mro__)]
+    """The strategy and the callbacks whose class or one of its bases matches this pattern, from either package."""
+    parts = (trainer.strategy, *getattr(trainer, "callbacks", ()))
+    return [each for each in parts if any(re.fullmatch(kind, one.__name__) for one in type(each).__mro__)]
 
 
-def _judges(trainer: Trainer, kind: str) -> list[Any]:
-    """Those that monitor a metric of the validation."""
-    return [each for each in _kinds(trainer, kind) if _name(each.monitor, "val")]
+def _wish(trainer: Trainer, judge: Any) -> Wish:
+    """That of an `EarlyStopping` or a `ModelCheckpoint`."""
+    option, metric = f"{type(judge).__name__}(monitor={judge.monitor!r})", _name(judge.monitor, "val")
+    if hasattr(judge, "patience"):
+        return Wish(option, metric, judge.mode == "max", max(1, judge.patience) * _interval(trainer))
+    return Wish(option, metric, judge.mode == "max", asks=metric == "loss")
+
+
+def _limits(trainer: Trainer, run: Run) -> dict[str, str | bool | None]:
+    """The other options that a network may not honour, with the reason if this one does not."""
+    network, stoppers, patience = run.network, _kinds(trainer, "EarlyStopping"), run.stops_together and rules.PATIENCE
+    plateau = any(config.reduce_on_plateau for config in trainer.lr_scheduler_configs)
+    unforeseen = bool(_kinds(trainer, "GradientAccumulationScheduler")) and "steps" not in run.options
+    return {
+        "ckpt_path": bool(trainer.ckpt_path and network.round) and rules.RESUMES,
+        "min_epochs, min_steps": bool(trainer.min_epochs or trainer.min_steps) and patience,
+        "min_delta": any(each.min_delta for each in stoppers) and patience,
+        "stopping_threshold": any(each.stopping_threshold is not None for each in stoppers) and rules.STOPS_ALONE,
+        "divergence_threshold": any(each.divergence_threshold is not None for each in stoppers) and rules.STOPS_ALONE,
+        "max_time": any(each.time_remaining() is not None for each in _kinds(trainer, "Timer")) and rules.STOPS_ALONE,
+        "fast_dev_run": bool(getattr(trainer, "fast_dev_run", 0)) and network.rounds > 1 and rules.STOPS_ALONE,
+        "GradientAccumulationScheduler": unforeseen and rules.STEPS,
+        "ReduceLROnPlateau": plateau and run.splits_rounds(_interval(trainer)) and rules.PLATEAU,
+    }
 
 
 def _name(logged: str | None, stage: str) -> str | None:
@@ -207,6 +208,11 @@ def _interval(trainer: Trainer) -> int:
     """The optimizer steps between two validations; 0 if unknown."""
     batches = (trainer.val_check_batch or math.inf) * (trainer.check_val_every_n_epoch or 1)
     return math.ceil(batches / trainer.accumulate_grad_batches) if math.isfinite(batches) else 0
+
+
+def _measured(trainer: Trainer) -> dict[str, Any]:
+    metrics, data = _named(_validated(trainer), "val"), getattr(trainer.val_dataloaders, "dataset", None)
+    return {**metrics, "samples": len(data) if isinstance(data, Sized) else 0}
 
 
 def _validated(trainer: Any) -> dict[str, Any]:

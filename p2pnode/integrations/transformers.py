@@ -4,7 +4,6 @@ import copy
 import inspect
 import statistics
 from collections.abc import Mapping, Sized
-from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,6 +20,8 @@ from transformers import (
 
 import p2pnode
 from p2pnode.errors import ConfigError
+from p2pnode.integrations import options as rules
+from p2pnode.integrations.options import Run, Wish
 
 _training: dict[Path | None, "P2PNodeCallback"] = {}
 """The attached callback of each home."""
@@ -30,8 +31,9 @@ class P2PNodeCallback(TrainerCallback):
     """Attaches a node for the time of `Trainer.train`, which returns with the network's final model.
 
     The trainer stops when the network finishes. It evaluates and saves the network's common model, and its
-    `eval_dataset` gives the network's scores. For a model that generates text, they include the perplexity: e to the
+    evaluation gives the network's scores. For a model that generates text, they include the perplexity: e to the
     power of `eval_loss`. `load_best_model_at_end` and `EarlyStoppingCallback` become decisions of a new network.
+    An option that the network cannot honour is refused or reported by its name.
 
     Args:
         home, options: as in `p2pnode.attach`.
@@ -44,59 +46,68 @@ class P2PNodeCallback(TrainerCallback):
         self.network: p2pnode.Network | None = None
         self._options = options
         self._home = None if home is None else Path(home).absolute()
-        self._showing = ExitStack()
+        self._run = Run([], None, options)
         self._stoppers: list[EarlyStoppingCallback] = []
-        self._scored = False
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **given: Any
     ) -> None:
-        if args.deepspeed or args.fsdp:
-            raise ConfigError("deepspeed, fsdp: they shard what the node needs whole. Remedy: use DDP within a site")
-        if "schedule_free" in args.optim:
-            raise ConfigError("optim: it keeps weights of its own, which the node cannot set. Remedy: choose another")
+        rules.refuse(
+            {
+                "deepspeed, fsdp": bool(args.deepspeed or args.fsdp) and rules.SHARDS,
+                "optim": "schedule_free" in args.optim and rules.OWN_WEIGHTS,
+                "hyperparameter_search": state.is_hyper_param_search and rules.TRIALS,
+            }
+        )
         _training.get(self._home, self).close()
         data, trainer = getattr(given["train_dataloader"], "dataset", None), _running_trainer()
         known: dict[str, Any] = {"steps": max(0, state.max_steps - state.global_step) or None, "samples": _length(data)}
-        self._stoppers, self._scored = [], False
-        if trainer is not None and trainer.eval_dataset is not None:
-            self._stoppers = [
-                each for each in trainer.callback_handler.callbacks if isinstance(each, EarlyStoppingCallback)
-            ]
-            waits = [each.early_stopping_patience * _interval(args, state) for each in self._stoppers]
-            known |= {"evaluate": partial(self._evaluate, trainer), "keep_best": args.load_best_model_at_end}
-            known |= {"patience": min(waits, default=0) or None}
-        network = self._enter(given["model"], known | self._options)
+        others = trainer.callback_handler.callbacks if trainer else []
+        self._stoppers = [each for each in others if isinstance(each, EarlyStoppingCallback)]
+        evaluates = trainer is not None and (trainer.eval_dataset is not None or args.eval_strategy != "no")
+        measure = partial(_evaluated, trainer) if trainer and evaluates else None
+        run = Run(_wishes(args, state, self._stoppers), measure, self._options)
+        shrunk = args.auto_find_batch_size and (state.train_batch_size or 0) < args.train_batch_size
+        run.named, self._run = self._run.named if shrunk else set(), run  # the trainer begins again after each try
+        network = self._enter(given["model"], known | run.options)
         _training[self._home] = self
-        judged_by = (args.metric_for_best_model or "loss").removeprefix("eval_")
-        if network.keeps_best and judged_by != "loss":
-            network.warn(f"the network chooses its best model by the loss, not by {judged_by}")
+        threshold = any(each.early_stopping_threshold for each in self._stoppers)
+        plateau = args.lr_scheduler_type in ("reduce_lr_on_plateau", "greedy")
+        run.compare(
+            {
+                "resume_from_checkpoint": bool(state.global_step and network.round) and rules.RESUMES,
+                "auto_find_batch_size": shrunk and rules.SHRINKS,
+                "early_stopping_threshold": threshold and run.stops_together and rules.PATIENCE,
+                "lr_scheduler_type": plateau and run.splits_rounds(_interval(args, state)) and rules.PLATEAU,
+            }
+        )
 
     def on_step_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
-        self._showing.close()
+        self._run.show_own()
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **given: Any) -> None:
         assert self.network is not None
         self.network.step(given["optimizer"])
-        for stopper in self._stoppers if self.network.stops_early and self._scored else ():
+        self._run.compare()
+        for stopper in self._stoppers if self._run.stops_together else ():
             stopper.early_stopping_patience_counter = -1  # all sites stop together, or none
         if self.network.finished and not control.should_training_stop:
             control.should_training_stop = True
             control.should_save |= args.save_strategy == "steps"  # as the trainer does at its own last step
             control.should_evaluate |= args.eval_strategy == "steps"
-        if control.should_training_stop:
-            self._leave(None)  # so the last evaluation and checkpoint have the final model
-            if self.network.keeps_best and args.metric_for_best_model and args.eval_strategy != "no":
-                state.best_metric = None  # so that checkpoint is the trainer's best, too
-                control.should_evaluate |= args.eval_strategy == "steps"
-        elif control.should_evaluate or control.should_save:
-            self._showing.enter_context(self.network.common_model())
+        self.on_epoch_end(args, state, control)
 
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        if _training.get(self._home) is not self or self.network is None:
+            return
         if control.should_training_stop:
-            self._leave(None)
-        elif self.network is not None and (control.should_evaluate or control.should_save):
-            self._showing.enter_context(self.network.common_model())
+            self._leave(None)  # so the last evaluation and checkpoint have the final model
+            if self.network.best_round is not None and args.metric_for_best_model and args.eval_strategy != "no":
+                state.best_metric = state.best_global_step = state.best_model_checkpoint = None  # none may displace it
+                control.should_evaluate |= args.eval_strategy == "steps"
+                control.should_save |= args.save_strategy == "steps"
+        elif control.should_evaluate or control.should_save:
+            self._run.show_common()
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         self._leave(None)
@@ -119,32 +130,20 @@ class P2PNodeCallback(TrainerCallback):
         """
         modes = {layer: layer.training for layer in model.modules()}
         try:
-            self.network = p2pnode.attach(model.train(), None, self._home, **options)
+            self.network = self._run.network = p2pnode.attach(model.train(), None, self._home, **options)
             return self.network.__enter__()
         except ConfigError as error:
             if all(modes.values()) or "another than the genesis" not in str(error):
                 raise
         for layer, training in modes.items():
             layer.training = training
-        self.network = p2pnode.attach(model, None, self._home, **options)
+        self.network = self._run.network = p2pnode.attach(model, None, self._home, **options)
         return self.network.__enter__()
-
-    def _evaluate(self, trainer: Trainer, _: object) -> dict[str, float] | None:
-        assert self.network is not None
-        try:
-            score = _evaluated(trainer)
-        except Exception as error:  # the script itself may never evaluate, or only a trained model
-            self.network.warn(
-                f"the evaluation for a score of the network failed: {error!r}. Remedy: let it run at any time"
-            )
-            return None
-        self._scored = score is not None
-        return score
 
     def _leave(self, error: type[BaseException] | None) -> None:
         if _training.get(self._home) is self and self.network is not None:
             del _training[self._home]
-            self._showing.close()
+            self._run.show_own()
             self.network.__exit__(error)
 
 
@@ -156,13 +155,23 @@ def _running_trainer() -> Trainer | None:
     return None if frame is None else frame.f_locals["self"]
 
 
+def _wishes(args: TrainingArguments, state: TrainerState, stoppers: list[EarlyStoppingCallback]) -> list[Wish]:
+    metric, higher = (args.metric_for_best_model or "loss").removeprefix("eval_"), bool(args.greater_is_better)
+    by = "" if metric == "loss" else f" with metric_for_best_model={args.metric_for_best_model!r}"
+    option = "load_best_model_at_end" if args.load_best_model_at_end else "save_strategy='best'"
+    best = [Wish(option + by, metric, higher, asks=args.load_best_model_at_end)]
+    waits = [each.early_stopping_patience * _interval(args, state) for each in stoppers]
+    stops = [Wish(f"EarlyStoppingCallback{by}", metric, higher, steps) for steps in waits]
+    return best + stops if args.load_best_model_at_end or args.save_strategy == "best" else stops
+
+
 def _interval(args: TrainingArguments, state: TrainerState) -> int:
     """The optimizer steps between two evaluations."""
     by_steps = args.eval_strategy == "steps"
     return int(state.eval_steps) if by_steps else state.max_steps // max(1, int(state.num_train_epochs))
 
 
-def _evaluated(trainer: Trainer) -> dict[str, float] | None:
+def _evaluated(trainer: Trainer) -> dict[str, float]:
     """An evaluation of which the trainer's callbacks and history learn nothing."""
     handler, state = trainer.callback_handler, trainer.state
     before = handler.callbacks, trainer.control, state.log_history
@@ -174,7 +183,7 @@ def _evaluated(trainer: Trainer) -> dict[str, float] | None:
     data = trainer.eval_dataset
     if isinstance(data, dict) and (losses := [metrics[key] for name in data if (key := f"{name}_loss") in metrics]):
         return {"loss": statistics.fmean(losses), **metrics}
-    return {**metrics, "samples": _length(data) or 0} if "loss" in metrics else None
+    return {**metrics, "samples": _length(data) or 0} if "loss" in metrics else metrics
 
 
 def _named(given: Mapping[str, object], model: object, args: TrainingArguments) -> dict[str, float]:
