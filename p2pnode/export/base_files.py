@@ -20,6 +20,7 @@ from p2pnode.files import replace_file, write_all
 from p2pnode.formats import Format
 from p2pnode.training import weights
 from p2pnode.training.pretrained_files import stored_files
+from p2pnode.training.tensors import is_dense
 
 _FORMAT = Format("base files", 1)
 
@@ -102,6 +103,8 @@ def locate(module: nn.Module, whole: Mapping[str, Tensor], compact: Mapping[str,
     first = {id(tensor): name for name, tensor in reversed(list(whole.items()))}
     ties = {name: first[id(tensor)] for name, tensor in whole.items() if first[id(tensor)] != name}
     missing = {name: tensor.detach() for name, tensor in whole.items() if name not in compact and name not in ties}
+    if not all(map(is_dense, missing.values())):
+        return None
     by_head = defaultdict(list)
     for name, tensor in missing.items():
         by_head[_head(tensor, tensor.dtype)].append(name)

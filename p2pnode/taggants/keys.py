@@ -18,6 +18,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.files import replace_file, write_all
 from p2pnode.formats import Format
 from p2pnode.training import weights
+from p2pnode.training.tensors import is_dense
 
 Method = Literal["pattern", "matching"]
 
@@ -144,7 +145,7 @@ class Keys:
         Raises:
             ConfigError: if it is missing, damaged, of a later release, or holds something else.
         """
-        tensors, _ = weights.read(path)
+        tensors = {name: each for name, each in weights.read(path)[0].items() if is_dense(each)}
         method: Method = "pattern"
         if (version := tensors.get("version")) is not None and (version.dtype, version.shape) == (torch.int64, ()):
             _FORMAT.refuse_newer(int(version), path)

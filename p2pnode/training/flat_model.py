@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from p2pnode.errors import ConfigError, NonFinite, ShapeMismatch, TrainingError
 from p2pnode.training.normalisation import kept_in_evaluation, norm_layers
 from p2pnode.training.personal import is_personal, require_parts
+from p2pnode.training.tensors import obstacle_to_exchange
 
 _SWAPPED_AT_ONCE = 2**20
 
@@ -298,16 +299,14 @@ def trainable_parameters(module: nn.Module) -> dict[str, nn.Parameter]:
     """The trainable parameters by name, in order, tied ones once.
 
     Raises:
-        TrainingError: if there are none, or one is not real.
+        TrainingError: if there are none, or rounds cannot exchange one.
     """
     named = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
     if not named:
         raise TrainingError("the model has no trainable parameter. Remedy: set requires_grad on one")
     for name, parameter in named.items():
-        if isinstance(parameter, nn.parameter.UninitializedParameter):
-            raise TrainingError(f"parameter {name} has no shape yet. Remedy: run the model once on a batch")
-        if not parameter.is_floating_point():
-            raise TrainingError(f"parameter {name} is {parameter.dtype}. Remedy: use floating-point parameters")
+        if reason := obstacle_to_exchange(parameter):
+            raise TrainingError(f"parameter {name} {reason}")
     return named
 
 

@@ -12,6 +12,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
+from p2pnode.training.tensors import is_dense
 from p2pnode.user_files import RESULTS_BYTES_MAX, read_json
 
 _HEAD = 16
@@ -54,7 +55,7 @@ def made_here(module: nn.Module) -> set[nn.Parameter]:
         for model in models
         for parameter in model.parameters()
         if type(parameter) is nn.Parameter and not (parameter.requires_grad or parameter.is_meta)
-        if parameter.is_floating_point() and parameter.ndim and parameter.numel()
+        if is_dense(parameter) and parameter.is_floating_point() and parameter.ndim and parameter.numel()
     }
     stored = _stored_heads(module, {tuple(each.shape) for each in frozen}) if frozen else {}
     new = {each for each in frozen if not _is_among(_head(each), stored.get(tuple(each.shape), []))}

@@ -1,6 +1,7 @@
 """Reads, writes and fingerprints a model's weights by name, as safetensors.
 
-The files hold the module's `state_dict`, so they load without p2pnode. Reading them never runs code.
+The files hold the module's `state_dict`, so they load without p2pnode. Reading them never runs code. A sparse or
+quantized tensor is stored in parts; see `p2pnode.training.tensors`.
 
 Version 1 holds every weight under each of its names. Version 2 holds tied weights once, and a frozen base as a digest
 only: the reader's own model has that base already. A file has version 2 only if that saves `_SAVING_MIN` bytes.
@@ -11,7 +12,6 @@ import struct
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +19,6 @@ import blake3
 import numpy as np
 import torch
 from safetensors import SafetensorError, safe_open
-from safetensors.torch import save
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
@@ -30,6 +29,7 @@ from p2pnode.training.meaning import meaning
 from p2pnode.training.normalisation import norm_layers
 from p2pnode.training.personal import frees_outputs, is_personal
 from p2pnode.training.pretrained_files import made_here
+from p2pnode.training.tensors import assign, dtype_name, is_dense, joined, obstacle, parts, raw, same, split
 
 _DOMAIN = b"p2pnode/weights/v1\0"
 
@@ -38,6 +38,11 @@ _PARALLEL = "module."
 
 _UNSAVED = "not in the state_dict: "
 """Begins the names of constants in a file of initial weights."""
+
+KEPT = "digest of what each site keeps: "
+"""Follows `_UNSAVED` in the names of digests. Each stands for tensors that no file holds."""
+
+_EXTRA = "_extra_state"
 
 _FORMAT = Format("weights", 2)
 _VERSION = "weights_version"
@@ -75,7 +80,9 @@ def fingerprint(module: nn.Module, personal: str | None = None) -> Fingerprint:
     for name, tensor in _weights(module).items():
         if name not in running:
             layout.update(f"{plain_name(name)!r} {tensor.dtype} {tuple(tensor.shape)} {name in exchanged}\n".encode())
-            start.update(_bytes(tensor))
+            if tensor.layout != torch.strided:
+                layout.update(f"{tensor.layout}\n".encode())
+            _feed(start, tensor)
     if personal is not None and "," in personal:  # a single name says as much by its parameters
         kept = sorted(plain_name(name) for name in running if is_personal(name, personal))
         layout.update("".join(f"{name!r} is personal\n" for name in kept).encode())
@@ -191,7 +198,7 @@ def content(
     whole, once = _weights(module), untied(module)
     metadata = {"format": "pt", **about}  # transformers 4 reads no other file
     kept = whole if base is None else {name: tensor for name, tensor in once.items() if name not in base}
-    if sum(tensor.nbytes for name, tensor in whole.items() if name not in kept) < _SAVING_MIN:
+    if sum(part.nbytes for name in whole.keys() - kept.keys() for part in parts(whole[name]).values()) < _SAVING_MIN:
         return whole, metadata
     if base:
         metadata[BASE] = _digest(tensor for name, tensor in once.items() if name in base)
@@ -200,23 +207,18 @@ def content(
 
 def _serialized(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> Iterator[bytes | memoryview]:
     """A safetensors file in parts. The library's writer refuses tied weights, and orders the metadata at random."""
+    tensors = split(tensors)
     names = sorted(tensors, key=lambda name: (-tensors[name].element_size(), name))  # so each one is aligned
     entries: dict[str, object] = {"__metadata__": dict(metadata)}
     end = 0
     for name in names:
         tensor = tensors[name]
         begin, end = end, end + tensor.nbytes
-        entries[name] = {"dtype": _dtype_name(tensor.dtype), "shape": tensor.shape, "data_offsets": (begin, end)}
+        entries[name] = {"dtype": dtype_name(tensor.dtype), "shape": tensor.shape, "data_offsets": (begin, end)}
     header = json.dumps(entries, sort_keys=True, separators=(",", ":")).encode()
     header += b" " * (-len(header) % _HEADER_BYTES.size)
     yield _HEADER_BYTES.pack(len(header)) + header
-    yield from (_bytes(tensors[name]) for name in names if tensors[name].numel())
-
-
-@cache
-def _dtype_name(dtype: torch.dtype) -> str:
-    """The library's name of a dtype."""
-    return str(json.loads(save({"": torch.empty(0, dtype=dtype)})[_HEADER_BYTES.size :])[""]["dtype"])
+    yield from (data for name in names if tensors[name].numel() for data in raw(tensors[name]))
 
 
 def tensor_digest(tensor: Tensor) -> str:
@@ -232,8 +234,17 @@ def plain_names(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
 def _digest(tensors: Iterable[Tensor]) -> str:
     digest = blake3.blake3(_DOMAIN + b"base")
     for tensor in tensors:
-        digest.update(f"{tensor.dtype} {tuple(tensor.shape)}\n".encode()).update(_bytes(tensor))
+        _feed(digest.update(f"{tensor.dtype} {tuple(tensor.shape)}\n".encode()), tensor)
     return digest.hexdigest()
+
+
+def _feed(digest: blake3.blake3, tensor: Tensor) -> None:
+    """Add a tensor's values. Of one in parts, also how they are to be read."""
+    if tensor.layout != torch.strided or tensor.is_quantized:
+        form = [(name, str(part.dtype), tuple(part.shape)) for name, part in parts(tensor).items()]
+        digest.update(f"{tensor.layout} {form}\n".encode())
+    for data in raw(tensor):
+        digest.update(data)
 
 
 def read(path: Path, *, as_stored: bool = False) -> tuple[dict[str, Tensor], dict[str, str]]:
@@ -243,7 +254,7 @@ def read(path: Path, *, as_stored: bool = False) -> tuple[dict[str, Tensor], dic
         ConfigError: if the file is missing, damaged, or of a newer release.
     """
     with _opened(path) as (file, metadata):
-        tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
+        tensors = joined({name: file.get_tensor(name) for name in file.keys()})  # noqa: SIM118
         if BASE in metadata and not as_stored:
             tensors[BASE] = torch.tensor(list(bytes.fromhex(metadata[BASE])), dtype=torch.uint8)
         return tensors, metadata
@@ -302,7 +313,7 @@ def load_weights(module: nn.Module, weights: Mapping[str, Tensor], source: str |
     reshaped = [name for name in weights if name in wanted and weights[name].shape != wanted[name].shape]
     if base is not None:
         frozen, missing = {id(wanted[name]): wanted[name] for name in missing}, []
-        if not unknown and not reshaped and _digest(frozen.values()) != _bytes(base).hex():
+        if not unknown and not reshaped and _digest(frozen.values()) != next(raw(base)).hex():
             raise ConfigError(
                 f"{source}: made for a model with other frozen weights, of which it holds only a digest. Remedy: load "
                 "the same revision of the pretrained model, in the same dtype. If frozen weights are random, seed "
@@ -312,31 +323,70 @@ def load_weights(module: nn.Module, weights: Mapping[str, Tensor], source: str |
         if names:
             more = f" and {len(names) - 1} more" if names[1:] else ""
             raise ConfigError(f"{source}: {problem} {names[0]}{more}. Remedy: give this model's weights")
-    with torch.inference_mode():  # metrics may hold tensors that were made in it
-        for name, tensor in weights.items():
-            wanted[name].copy_(tensor)
-        for name, tensor in constants.items():
-            if name in unsaved and unsaved[name].shape == tensor.shape:
-                unsaved[name].copy_(tensor)
+    for name, tensor in weights.items():
+        if name.endswith(_EXTRA):
+            _load_extra_state(module, name, wanted[name], tensor)
+        else:
+            assign(wanted[name], tensor)
+    for name, tensor in constants.items():
+        if name in unsaved and unsaved[name].shape == tensor.shape:
+            assign(unsaved[name], tensor)
     return module
 
 
+def _load_extra_state(module: nn.Module, name: str, own: Tensor, given: Tensor) -> None:
+    """The tensor of `get_extra_state` may be a copy, so the layer must take it back."""
+    if not same(own, given):
+        assign(own, given)
+        for path, layer in module.named_modules():
+            takes = type(layer).set_extra_state is not nn.Module.set_extra_state
+            if takes and plain_name(f"{path}.{_EXTRA}").lstrip(".") == name:
+                layer.set_extra_state(own)
+
+
 def _weights(module: nn.Module) -> dict[str, Tensor]:
-    named = module.state_dict(keep_vars=True)
-    return {name: tensor for name, tensor in named.items() if isinstance(tensor, Tensor)}
+    """The tensors of the `state_dict`. Raises `ConfigError` if no file can hold one."""
+    named = {name: each for name, each in module.state_dict(keep_vars=True).items() if isinstance(each, Tensor)}
+    for name, tensor in named.items():
+        if reason := obstacle(tensor):
+            raise ConfigError(f"model: {name} {reason}")
+    return named
 
 
 def _unsaved(module: nn.Module) -> dict[str, Tensor]:
-    """The tensors and arrays that the layers hold and the `state_dict` lacks, as tensors that share their memory."""
+    """The tensors and arrays that the layers hold and the `state_dict` lacks, as tensors that share their memory.
+
+    Those that are not dense stay at their site, as do tensors inside other state. They appear as digests: see `KEPT`.
+    """
     found = {}
+    kept = {name: each for name, each in module.state_dict(keep_vars=True).items() if not isinstance(each, Tensor)}
     for layer_name, layer in module.named_modules():
         buffers = {name: layer._buffers[name] for name in layer._non_persistent_buffers_set}
         for name, value in {**vars(layer), **buffers}.items():
             if isinstance(value, np.ndarray) and value.dtype.kind in "bif" and value.flags.writeable:
+                if min(value.strides, default=0) < 0:  # no tensor can share its memory
+                    kept[f"{layer_name}.{name}"] = torch.from_numpy(value.copy())
+                    continue
                 value = torch.from_numpy(value)
-            if isinstance(value, Tensor) and not value.is_meta and value.layout == torch.strided:
+            if isinstance(value, Tensor) and is_dense(value):
                 found[f"{_UNSAVED}{layer_name}.{name}"] = value
+            elif isinstance(value, Tensor):
+                kept[f"{layer_name}.{name}"] = value
+    for name, value in kept.items():
+        if inside := list(_readable(value)):
+            found[f"{_UNSAVED}{KEPT}{name}"] = torch.tensor(list(bytes.fromhex(_digest(inside))), dtype=torch.uint8)
     return found
+
+
+def _readable(value: object) -> Iterator[Tensor]:
+    """The tensors in a value that have a digest."""
+    if isinstance(value, Tensor) and obstacle(value) is None:
+        yield value
+    elif isinstance(value, Tensor) and value.is_nested:
+        yield from _readable(value.unbind())
+    elif isinstance(value, Mapping | list | tuple):
+        for each in value.values() if isinstance(value, Mapping) else value:
+            yield from _readable(each)
 
 
 def plain_name(name: str) -> str:
@@ -348,12 +398,3 @@ def _running(module: nn.Module) -> set[str]:
     """Names of the buffers that hold running statistics."""
     layers = norm_layers(module).items()
     return {f"{name}.{buffer}".lstrip(".") for name, layer in layers for buffer, _ in layer.named_buffers()}
-
-
-def _bytes(tensor: Tensor) -> memoryview:
-    if tensor.is_meta:
-        raise ConfigError(
-            "model: some weights are on the meta device, as after offloading, so the node cannot read them. Remedy: "
-            "load the whole model, without a device_map that offloads"
-        )
-    return tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data

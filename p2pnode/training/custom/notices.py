@@ -10,7 +10,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from p2pnode.findings import Finding
-from p2pnode.training.weights import constants, plain_names, read
+from p2pnode.training.tensors import is_dense, same
+from p2pnode.training.weights import KEPT, constants, plain_names, read
 
 FINISHED = (
     "the network has finished already, so the model is its final one and learns nothing more. Another fold or trial "
@@ -93,20 +94,28 @@ def of_precision(module: nn.Module, exchange: str) -> Iterator[str]:
 def of_constants(module: nn.Module, start: Path) -> Iterator[str]:
     """What a file of initial weights would replace, and no training would bring back."""
     given = plain_names(read(start)[0]) if start.exists() else {}
-    names = [
-        name.rpartition(" ")[2].lstrip(".")
-        for name, own in constants(module).items()
-        if name in given
-        and own.shape == given[name].shape
-        and not own.cpu().equal(given[name])
-        and not own.detach().cpu().allclose(given[name].to(own.dtype), equal_nan=True)
-    ]
-    if names:
+    own = constants(module)
+    differing = [name for name in own if name in given and _differ(own[name], given[name])]
+    for name in (name.rpartition(" ")[2].lstrip(".") for name in differing if KEPT in name):
+        yield (
+            f"model: {name} is not as where the network was created, and this site keeps its own. Remedy: none for a "
+            "site's own data. To give it to all members, register it as a buffer"
+        )
+    if names := [name.rpartition(" ")[2].lstrip(".") for name in differing if KEPT not in name]:
         yield (
             f"model: the network's initial values replace this site's in {names[0]}"
             f"{f' and {len(names) - 1} more constants' if names[1:] else ''}. Remedy: keep a site's own values, such "
             "as class weights, outside the model. Random ones need no remedy"
         )
+
+
+def _differ(own: Tensor, given: Tensor) -> bool:
+    """Whether two tensors of one shape differ by more than rounding."""
+    if own.shape != given.shape or same(own, given):
+        return False
+    if not (is_dense(own) and is_dense(given)) or own.element_size() == 1:
+        return True
+    return not own.detach().cpu().allclose(given.to(own.dtype), equal_nan=True)
 
 
 def of_optimizer(optimizer: Optimizer) -> Iterator[str]:
@@ -162,13 +171,19 @@ def seem_trained(module: nn.Module, start: Mapping[str, Tensor]) -> bool:
     pairs = [
         (parameter, start[name])
         for name, parameter in module.named_parameters()
-        if name in start and not nn.parameter.is_lazy(parameter) and parameter.shape == start[name].shape
+        if name in start and _is_real(parameter) and _is_real(start[name]) and parameter.shape == start[name].shape
     ]
     return any(
         not _independent_draws(own, other) or (own not in adapters and _overwritten(own, other))
         for own, other in pairs
         if not torch.equal(own.cpu(), other)
     )
+
+
+def _is_real(weight: Tensor) -> bool:
+    """Whether torch can compute statistics of it."""
+    float8 = weight.is_floating_point() and weight.element_size() == 1
+    return is_dense(weight) and not weight.is_complex() and not float8
 
 
 def _overwritten(own: Tensor, initial: Tensor) -> bool:
