@@ -86,7 +86,7 @@ class P2PNodeCallback(Callback):
         wishes = [_wish(trainer, each) for each in judges if each.monitor not in (None, "step", "epoch")]
         self._run = run = Run(wishes, partial(_measured, trainer) if trainer.enable_validation else None, self._options)
         options = known | run.options
-        self.network = run.network = p2pnode.attach(pl_module, None, **options)
+        self.network = run.attach(pl_module, options)
         self.network.__enter__()
         self._attached, self._counted, self._steps_left = True, trainer.global_step, options["steps"] or 0
         run.compare(_limits(trainer, run))

@@ -9,8 +9,11 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any, NamedTuple
 
+from torch import nn
+
 import p2pnode
 from p2pnode.errors import ConfigError
+from p2pnode.loop.wishes import Wishes
 
 SHARDS = "it shards what the node needs whole. Remedy: use DDP within a site"
 OWN_WEIGHTS = "it keeps weights of its own, which the node cannot set. Remedy: train without it"
@@ -54,7 +57,6 @@ class Run:
 
     Attributes:
         options: for `attach`.
-        network: the callback sets it before it enters.
         named: the options that were reported.
     """
 
@@ -70,10 +72,16 @@ class Run:
             "patience": min((wish.patience for wish in asking if wish.patience), default=None),
             **given,
         }
-        self.shows, self._scores = given.get("show_common", True), self.options["evaluate"] is not None
-        self._wishes, self.named = wishes, set[str]()
+        self.shows, self._scores = given.get("show_common") is not False, self.options["evaluate"] is not None
+        self._wishes, self._given, self.named = wishes, given, set[str]()
         self._judge: Wish | None = None  # before the first score, and with the user's own function
         self._showing = ExitStack()
+
+    def attach(self, model: nn.Module, options: Mapping[str, Any]) -> p2pnode.Network:
+        """The network to enter. It reports only the wishes that the user has given it; `compare` names the others."""
+        self.network = p2pnode.attach(model, None, **options)
+        self.network._wishes = Wishes(self._given.get("keep_best", False), self._given.get("patience"))
+        return self.network
 
     @property
     def stops_together(self) -> bool:

@@ -130,14 +130,14 @@ class P2PNodeCallback(TrainerCallback):
         """
         modes = {layer: layer.training for layer in model.modules()}
         try:
-            self.network = self._run.network = p2pnode.attach(model.train(), None, self._home, **options)
+            self.network = self._run.attach(model.train(), {"home": self._home, **options})
             return self.network.__enter__()
         except ConfigError as error:
             if all(modes.values()) or "another than the genesis" not in str(error):
                 raise
         for layer, training in modes.items():
             layer.training = training
-        self.network = self._run.network = p2pnode.attach(model, None, self._home, **options)
+        self.network = self._run.attach(model, {"home": self._home, **options})
         return self.network.__enter__()
 
     def _leave(self, error: type[BaseException] | None) -> None:

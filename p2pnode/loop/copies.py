@@ -18,6 +18,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.loop.site import Site
 from p2pnode.training import weights
 from p2pnode.training.custom.notices import seem_trained
+from p2pnode.training.tensors import is_dense
 
 Copies: TypeAlias = Sequence[nn.Module | Iterable[Tensor]] | None
 
@@ -79,7 +80,8 @@ def _found(module: nn.Module, home: Home) -> tuple[list[tuple[Tensor, Tensor]], 
     given = weights.plain_names(weights.read(home.start)[0]) if home.start.exists() else {}
     replaced: dict[torch.Size, list[Tensor]] = defaultdict(list)
     for name, parameter in weights.plain_names(dict(module.named_parameters())).items():
-        if name in given and given[name].shape == parameter.shape and not _equal(given[name], parameter):
+        start = given.get(name, parameter)
+        if _is_dense(parameter) and start.shape == parameter.shape and not _equal(start, parameter):
             replaced[parameter.shape].append(parameter)
     own = {_memory(each) for each in module.parameters()}
     pairs = [
@@ -97,8 +99,7 @@ def _found(module: nn.Module, home: Home) -> tuple[list[tuple[Tensor, Tensor]], 
 
 
 def _is_dense(tensor: Tensor) -> bool:
-    plain = tensor.layout == torch.strided and not tensor.is_nested and not tensor.is_meta
-    return plain and tensor.is_floating_point() and tensor.grad_fn is None and torch._C._has_storage(tensor)
+    return is_dense(tensor) and tensor.is_floating_point() and tensor.grad_fn is None and torch._C._has_storage(tensor)
 
 
 def _memory(tensor: Tensor) -> int:

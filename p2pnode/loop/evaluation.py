@@ -17,6 +17,7 @@ from p2pnode.loop.ranks import Ranks
 from p2pnode.loop.site import Position, State
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.training.normalisation import set_modes
+from p2pnode.training.tensors import is_dense
 from p2pnode.user_code import describe_error
 
 Evaluate: TypeAlias = Callable[[Any], Mapping[str, Any] | None]
@@ -68,8 +69,7 @@ def _number(value: Any) -> float | None:  # noqa: ANN401
 
 
 def _may_be_state(buffer: Tensor) -> bool:
-    usable = not (nn.parameter.is_lazy(buffer) or buffer.is_meta) and buffer.layout == torch.strided
-    return usable and buffer.numel() <= _BUFFER_MAX and buffer.is_contiguous()
+    return is_dense(buffer) and buffer.numel() <= _BUFFER_MAX and buffer.is_contiguous()
 
 
 @contextmanager

@@ -14,6 +14,7 @@ from p2pnode.errors import ConfigError, ShapeMismatch
 from p2pnode.training.flat_model import exchanged_parameters, trainable_parameters
 from p2pnode.training.normalisation import norm_layers
 from p2pnode.training.personal import Personal, is_personal, personal_part
+from p2pnode.training.tensors import is_dense, parts, raw
 from p2pnode.training.transfers import Transfers, chunks
 from p2pnode.training.weights import content, plain_names
 
@@ -83,7 +84,8 @@ class LiveModel:
 
     @property
     def everything(self) -> list[Tensor]:
-        return [each for each in (*self.module.parameters(), *self.module.buffers()) if each.layout == torch.strided]
+        """All dense weights. Each rank keeps its own sparse or quantized ones, as under DDP."""
+        return [each for each in (*self.module.parameters(), *self.module.buffers()) if is_dense(each)]
 
     @property
     def constants(self) -> dict[str, Tensor]:
@@ -118,8 +120,8 @@ class LiveModel:
         """Take this vector, or the present parameters, as the `common` ones; and from now on those of each `write`."""
         with torch.inference_mode(False):
             self.common = self.common or [torch.empty_like(each, device="cpu") for each in self._exchanged.values()]
-        parts = self.exchanged if vector is None else vector.split_with_sizes([each.numel() for each in self.common])
-        for kept, part in zip(self.common, parts, strict=True):
+        sources = self.exchanged if vector is None else vector.split_with_sizes([each.numel() for each in self.common])
+        for kept, part in zip(self.common, sources, strict=True):
             kept.copy_(part.detach().view(kept.shape))
 
     def add_difference(self, base: Tensor, into: Tensor, t: int) -> None:
@@ -193,9 +195,8 @@ def sample(tensor: Tensor) -> Tensor:
 
 
 def checksum(tensors: Iterable[Tensor]) -> int:
-    """Of a `sample` of each dense tensor."""
-    dense = (each for each in tensors if each.layout == torch.strided)
-    return zlib.crc32(b"".join(sample(each).view(torch.uint8).numpy().tobytes() for each in dense))
+    """Of a `sample` of each tensor."""
+    return zlib.crc32(b"".join(data for each in tensors for part in parts(each).values() for data in raw(sample(part))))
 
 
 def marks_of(parameters: Sequence[Tensor], *, values: bool = True) -> list[int]:

@@ -91,11 +91,7 @@ def numbers(tensor):
     return tensor.to(torch.complex128).tolist()
 
 
-def blocked(holder, reason):
-    return pytest.param(holder, marks=pytest.mark.xfail(reason=reason, strict=False))
-
-
-@pytest.mark.parametrize("holder", ["buffer", blocked("frozen", "the search for copies slices sparse parameters")])
+@pytest.mark.parametrize("holder", ["buffer", "frozen"])
 def test_unusual_weights_reach_the_site_and_its_certified_export(tmp_path, holder):
     kinds = DENSE | IN_PARTS
     first, model = holding(kinds, holder, 0), holding(kinds, holder, 1)
@@ -111,7 +107,7 @@ def test_unusual_weights_reach_the_site_and_its_certified_export(tmp_path, holde
         assert getattr(model, name).layout == getattr(first, name).layout
 
 
-@pytest.mark.parametrize("holder", ["attribute", blocked("unsaved", "the evaluation copies nested buffers")])
+@pytest.mark.parametrize("holder", ["attribute", "unsaved"])
 def test_outside_the_state_dict_dense_tensors_travel_and_others_are_named(tmp_path, holder):
     kinds = DENSE | IN_PARTS | UNSTORABLE
     first, model, before = (holding(kinds, holder, seed) for seed in (0, 1, 1))
