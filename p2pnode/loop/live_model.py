@@ -144,8 +144,8 @@ class LiveModel:
             if parameter.requires_grad and parameter not in known:
                 raise ConfigError(
                     f"model: {name} was unfrozen, added or replaced after attach, so the members do not exchange it. "
-                    "Remedy: give attach unfreeze=True, or the names of such layers, and create the network again. Add "
-                    "or replace layers before attach"
+                    "Remedy: give attach or P2PNodeCallback unfreeze=True, or the names of such layers, and create the "
+                    "network again. Add or replace layers before attach"
                 )
         if differing := self._layout ^ self._present_layout():
             raise ConfigError(

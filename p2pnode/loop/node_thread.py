@@ -169,7 +169,7 @@ class NodeThread(Site):
             self.warn(
                 f"the loop has ended with {left} rounds to go. The node stays for them without an update of its own, "
                 "and takes the final model. Remedy: train until network.finished, or give the network fewer --steps. "
-                "To stop early together, give attach evaluate= and patience="
+                "To stop early together, give attach evaluate= and patience=, or the trainer its early stopping"
             )
         if learner.serve(trains=trains and not self._ends_ahead):
             if learner.stepped:

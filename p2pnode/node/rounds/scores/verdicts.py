@@ -36,7 +36,8 @@ class Verdict:
 NOT_CHECKED = Verdict(
     "not checked",
     "nobody checked the final model: this site has no score of it, and no peer shared one. Remedy: give "
-    'attach(…, evaluate=function), where function(model) returns {"loss": …} on held-out data',
+    'attach(…, evaluate=function), where function(model) returns {"loss": …} on held-out data; with '
+    "P2PNodeCallback, let the trainer validate",
 )
 
 INITIAL = Verdict(
