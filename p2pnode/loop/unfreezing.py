@@ -8,6 +8,7 @@ import inspect
 import linecache
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
+from types import FunctionType, MethodType, ModuleType
 from typing import TypeAlias
 
 from torch import nn
@@ -25,7 +26,11 @@ Unfreeze: TypeAlias = bool | str | Sequence[str] | None
 GUESSED_MAX = 2**25
 """Frozen numbers that a new network exchanges on a guess. A ResNet-50 has fewer, a language model's base more."""
 
-_PARTS = {"parameters", "named_parameters", "modules", "named_modules", "children", "named_children"}
+_PARTS = {"parameters", "named_parameters", "modules", "named_modules", "children", "named_children", "get_submodule"}
+
+_DEFINED = (type, ModuleType, FunctionType, MethodType)
+
+_FREEZES = ("= False", "=False", "(False")
 
 
 def candidates(module: nn.Module, unfreeze: Unfreeze) -> list[nn.Parameter]:
@@ -75,34 +80,57 @@ def _is_planned(model: LiveModel, frozen: Sequence[nn.Parameter], unfreeze: Unfr
 
 def _is_unfrozen_later(module: nn.Module) -> bool:
     """Whether code that can run in the block turns on `requires_grad` of a part of the model, or calls `unfreeze…`."""
-    known = {name: value for frame in own_frames() for name, value in {**frame.f_globals, **frame.f_locals}.items()}
+    known = [item for frame in own_frames() for item in {**frame.f_globals, **frame.f_locals}.items()]
+    files = {frame.f_code.co_filename for frame in own_frames()}
+    for each in (*(value for _, value in known), *module.modules()):
+        with suppress(Exception):  # it has no source, or is a proxy that raises anything
+            files.add(file := inspect.getfile(each if isinstance(each, _DEFINED) else type(each)))
+            known += vars(each).items() if is_own_file(file) else ()
     parts = {id(each) for each in (*module.modules(), *module.parameters())}
     words = _PARTS | {word for name, _ in module.named_parameters() for word in name.split(".")}
-    for name, value in known.items():
-        words |= {name} if id(value[0] if type(value) is list and value else value) in parts else set()
-    nodes = list(_reachable([*known.values(), *map(type, module.modules())]))
-    for node in nodes:  # outer loops come first
-        if isinstance(node, ast.For | ast.comprehension) and _words(node.iter) & words:
-            words |= _words(node.target)
+    words |= {name for name, value in known if id(value[0] if type(value) is list and value else value) in parts}
+    nodes = list(_reachable({file: _parsed(file) for file in files if is_own_file(file)}))
+    while more := set(_aliases(nodes, words)) - words:
+        words |= more
     for node in nodes:
         match node:
-            case ast.Call(ast.Name(name) | ast.Attribute(attr=name)) if name.startswith("unfreeze"):
+            case ast.Call(called) if _name(called).startswith("unfreeze"):
                 return True
-            case ast.Assign([ast.Attribute(owner, "requires_grad")]) | ast.Call(
-                ast.Attribute(owner, "requires_grad_")
-            ) if _words(owner) & words and not any(isinstance(each, ast.Call) for each in ast.walk(owner)):
-                if not ast.unparse(node).rstrip(")").endswith(("= False", "=False", "(False")):
+            case ast.Assign([ast.Attribute(owner, "requires_grad")]) | ast.Call(ast.Attribute(owner, "requires_grad_")):
+                if _is_part(owner, words) and not ast.unparse(node).rstrip(")").endswith(_FREEZES):
                     return True
     return False
 
 
-def _reachable(objects: Sequence[object]) -> Iterator[ast.AST]:
+def _aliases(nodes: Sequence[ast.AST], words: set[str]) -> Iterator[str]:
+    """The names that a loop, an assignment or a call gives to parts of the model, which have these words."""
+    functions = {each.name: each.args.args for each in nodes if isinstance(each, ast.FunctionDef)}
+    for node in nodes:
+        match node:
+            case ast.For(target, source) | ast.comprehension(target, source) if _words(source) & words:
+                yield from _words(target)
+            case ast.Assign([ast.Name(name)], source) if _is_part(source, words):
+                yield name
+            case ast.Call(called, given, keywords) if _name(called) in functions:
+                names = [each.arg for each in functions[_name(called)] if each.arg not in ("self", "cls")]
+                bound = [*zip(names, given, strict=False), *((each.arg or "", each.value) for each in keywords)]
+                yield from (name for name, source in bound if _is_part(source, words))
+
+
+def _is_part(node: ast.AST, words: set[str]) -> bool:
+    """Whether an expression gives parts of the model, and not a tensor that is computed from them."""
+    called = {_name(each.func) for each in ast.walk(node) if isinstance(each, ast.Call)}
+    return bool(_words(node) & words) and called <= {*_PARTS, "getattr", "list"}
+
+
+def _parsed(file: str) -> ast.Module:
+    with suppress(SyntaxError, ValueError):  # it was edited since, or is no Python
+        return ast.parse("".join(linecache.getlines(file)))
+    return ast.parse("")
+
+
+def _reachable(trees: dict[str, ast.Module]) -> Iterator[ast.AST]:
     """The block, the user's functions that it names, and the methods that a trainer calls back."""
-    files = {frame.f_code.co_filename for frame in own_frames()}
-    for each in objects:
-        with suppress(TypeError, OSError):  # it has no source
-            files.add(inspect.getfile(each))  # type: ignore[arg-type]
-    trees = {file: ast.parse("".join(linecache.getlines(file))) for file in files if is_own_file(file)}
     functions = [node for tree in trees.values() for node in ast.walk(tree) if isinstance(node, ast.FunctionDef)]
     due: list[ast.AST] = [each for each in functions if each.name.startswith(("on_", "training_step"))]
     for frame in own_frames():
@@ -129,5 +157,9 @@ def _from_line(tree: ast.Module, line: int) -> list[ast.stmt]:
     return around[-1:] + later
 
 
+def _name(node: ast.AST) -> str:
+    return getattr(node, "id", "") + getattr(node, "attr", "")
+
+
 def _words(node: ast.AST) -> set[str]:
-    return {getattr(each, "id", "") + getattr(each, "attr", "") for each in ast.walk(node)} - {""}
+    return set(map(_name, ast.walk(node))) - {""}

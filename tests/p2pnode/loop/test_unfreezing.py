@@ -1,5 +1,6 @@
 import json
 import runpy
+import sys
 
 import pytest
 import torch
@@ -41,6 +42,19 @@ with p2pnode.attach(model, None, unfreeze={unfreeze}):
 {after}
 """
 
+STAGES = """
+class Stages:
+    def __init__(self, net):
+        self.net = net
+    def first(self, x):
+        self.x = x
+        self.x.requires_grad_()
+    def second(self):
+        self.net.requires_grad_()
+def make(net):
+    return Stages(net)
+"""
+
 
 @pytest.mark.parametrize(
     ("parts", "parameters"),
@@ -56,6 +70,16 @@ with p2pnode.attach(model, None, unfreeze={unfreeze}):
         ({"before": "def train(): thaw(model)", "inside": "train()"}, 49),
         ({"before": "frozen = list(model[0].parameters())", "inside": "[p.requires_grad_(True) for p in frozen]"}, 49),
         ({"inside": "model.unfreeze()"}, 49),
+        ({"before": "def train(part, on): part.requires_grad_(on)", "inside": "train(model[0], True)"}, 49),
+        ({"before": "def fit(*, on): [p.requires_grad_() for p in on]", "inside": "fit(on=model.parameters())"}, 49),
+        ({"inside": "body = model[0]; body.requires_grad_()"}, 49),
+        ({"inside": "model.get_submodule('0').requires_grad_()"}, 49),
+        ({"before": "import stages; fit = stages.make(model)", "inside": "fit.second()"}, 49),
+        ({"before": "import stages; fit = stages.make(model)", "inside": "fit.first(x)"}, 9),
+        ({"inside": "y = model(x); y.requires_grad_(); penalty(model(x))"}, 9),
+        ({"inside": "x = torch.ones(1); library(x=model.weight); x.requires_grad_()"}, 9),
+        ({"before": "import weakref; gone = weakref.proxy(torch.nn.Tanh())"}, 9),
+        ({"before": "import stages; open(stages.__file__, 'a').write('def half(')"}, 9),
         ({"inside": "thaw(model)", "unfreeze": False}, 9),
         ({"unfreeze": True}, 49),
         ({"unfreeze": ["0.bias"]}, 17),
@@ -65,6 +89,9 @@ with p2pnode.attach(model, None, unfreeze={unfreeze}):
 def test_new_network_exchanges_what_the_block_may_unfreeze(tmp_path, monkeypatch, parts, parameters):
     monkeypatch.setenv(environment.HOME, str(tmp_path))
     monkeypatch.setenv(environment.PROBE, "0")
+    monkeypatch.syspath_prepend(tmp_path)
+    sys.modules.pop("stages", None)
+    (tmp_path / "stages.py").write_text(STAGES)
     script = tmp_path / "train.py"
     script.write_text(SCRIPT.format_map({"before": "", "inside": "pass", "after": "", "unfreeze": None} | parts))
     with pytest.raises(SystemExit):
