@@ -64,7 +64,7 @@ class Looks:
         self._unvalidated: set[Place] = set()
         self._called: set[nn.Module] = set()
         self._followed: set[nn.Module] = set()
-        """The layers that training has called plainly since the last step, and before it."""
+        """The layers that training has called plainly since the last step, and in the round's steps before it."""
         self._functional = self._loads = self._has_modes = False
         self._in_pass: Callable[[], None] | None = None
         self._gradient: object = None
@@ -83,6 +83,8 @@ class Looks:
     def note_step(self, steps: int = 1) -> None:
         """Training has given the model its present weights, by a step, or by the progress that overlap adds."""
         if steps:
+            if self._called and not self._view.at_outcome:
+                self._called |= self._followed  # the heads of several tasks take turns
             self._followed, self._called, self._functional = set() if self._functional else self._called, set(), False
         self._steps, self._thread, self._gradient = self._steps + steps, get_ident(), None
         self._view.at_outcome, self._validated = False, ""
@@ -102,7 +104,7 @@ class Looks:
         view, (parameters, name, own) = self._view, self._layers[layer]
         if view.held or self._in_pass or not self._guesses or (view.shown is not None and torch.jit.is_tracing()):
             pass
-        elif parameters.get(name) is not own or hooks.in_transform():
+        elif name not in parameters or parameters[name] is not own or hooks.in_transform():
             self._functional |= torch.is_grad_enabled()
             view.hide()
         elif torch.is_grad_enabled():

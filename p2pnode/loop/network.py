@@ -2,7 +2,7 @@
 
 import os
 import weakref
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Self, SupportsFloat
@@ -175,7 +175,7 @@ class Network:
         if self._evaluated is not None:
             return bool(self._evaluated.common)
         moved = not self._exchange.view.common and self._position.state != State.FINISHED
-        return self._entered and not moved and not self._exchange.watch.changed
+        return not moved and not self._exchange.watch.changed
 
     @property
     def score_every(self) -> int:
@@ -204,7 +204,7 @@ class Network:
 
     @property
     def _evaluated(self) -> Position | None:
-        return self._exchange.evaluator.running if self._entered else None
+        return self._exchange.evaluator.running if self._position.state == State.TRAINS else None
 
     @property
     def _position(self) -> Position:
@@ -234,7 +234,7 @@ class Network:
 
         Validate and save inside it, and nothing needs to be guessed. It involves neither peers nor other ranks.
         """
-        return self._exchange.common_model()
+        return self._exchange.common_model() if self._evaluated is None else nullcontext()
 
     def warn(self, text: str) -> None:
         """Warn once, in the node's log and on the terminal, that the run is not as the script set it up."""

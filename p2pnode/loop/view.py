@@ -22,7 +22,7 @@ class View:
 
     def __init__(self, model: LiveModel, warn: Callable[[str], None]) -> None:
         self._model, self._warn, self._line = model, warn, ""
-        self.at_outcome, self.held, self.passes_write = True, False, False
+        self.at_outcome = self.held = self.passes_write = False
         self.shown: Snapshot | None = None
 
     @property

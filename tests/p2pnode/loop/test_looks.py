@@ -201,3 +201,37 @@ def test_look_between_a_pass_and_its_backward_leaves_the_gradient_alone(loop, ho
         assert torch.equal(look(loop.model), look(alone.model))
         loss.backward()
         assert torch.equal(loop.model[0].weight.grad, alone.model[0].weight.grad)
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
+def test_model_may_begin_with_a_scripted_layer(loop, home):
+    loop.model[0] = torch.jit.script(loop.model[0])
+    with loop.attach(home):
+        before = validate(loop.model)
+        assert torch.equal(validate(loop.train(3).model), before)
+
+
+def test_heads_that_train_in_turns_are_validated_with_the_common_model(tmp_path):
+    model = nn.ModuleList([nn.Linear(4, 4), nn.Linear(4, 1), nn.Linear(4, 1)])
+    [home], loop = homes_for(model, tmp_path), Loop(model)
+    with loop.attach(home):
+        for head in (1, 2, 1):
+            loop.model[head](loop.model[0](X)).backward()
+            loop.optimizer.step()
+            loop.optimizer.zero_grad()
+        validate(loop.model[0])
+        assert torch.equal(save(loop.model), vector(model))
+
+
+def test_common_model_inside_evaluate_leaves_the_weights_that_the_node_scores(loop, home):
+    def evaluate(model):
+        given = vector(model)
+        with network.common_model():
+            kept.append(torch.equal(vector(model), given))
+        return {"loss": 1.0}
+
+    kept, network = [], loop.attach(home, evaluate=evaluate, show_common=False)
+    with network:
+        loop.train(12)
+    assert all(kept)
+    assert warnings_of(home) == []

@@ -321,3 +321,10 @@ def test_example_learns(tmp_path, monkeypatch):
     [home] = homes_for(nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10)), tmp_path, local_steps=40)
     monkeypatch.setenv(environment.HOME, str(home.path))
     assert runpy.run_path(str(Path(__file__).parents[3] / "examples/own_loop.py"))["network"].result.accuracy > 0.85
+
+
+def test_network_can_be_read_after_entering_has_failed(tmp_path):
+    network = p2pnode.attach(a_model(), None, tmp_path)
+    with pytest.raises(ConfigError), network:
+        pass
+    assert (network.round, network.common, network.result) == (0, False, None)
