@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from p2pnode.config.home import Home
 from p2pnode.errors import ConfigError
+from p2pnode.loop.ranks import Ranks
 from p2pnode.loop.site import Site
 from p2pnode.training import weights
 from p2pnode.training.custom.notices import seem_trained
@@ -36,7 +37,7 @@ STALE = (
 
 
 @contextmanager
-def following(module: nn.Module, named: Copies, home: Home, site: Site) -> Iterator[None]:
+def following(module: nn.Module, named: Copies, home: Home, site: Site, ranks: Ranks) -> Iterator[None]:
     """Surrounds the node's start. Afterwards the `named` copies have the model's weights; for None, the sure ones.
 
     In a run that resumes, a named copy keeps the weights that the script has given it.
@@ -44,7 +45,7 @@ def following(module: nn.Module, named: Copies, home: Home, site: Site) -> Itera
     Raises:
         ConfigError: if a named one has other shapes than the model.
     """
-    first_run = not home.checkpoint.exists()
+    [first_run] = ranks.numbers(not home.checkpoint.exists())
     pairs, stale = _found(module, home) if named is None else (list(_paired(module, named)), False)
     pairs = [pair for pair in pairs if first_run or _equal(*pair)]
     yield
@@ -58,7 +59,7 @@ def following(module: nn.Module, named: Copies, home: Home, site: Site) -> Itera
 
 
 def _paired(module: nn.Module, named: Copies) -> Iterator[tuple[Tensor, Tensor]]:
-    own = list(module.parameters())
+    own, buffers = list(module.parameters()), dict(module.named_buffers())
     for copy in [named] if isinstance(named, nn.Module) else named or ():
         parts = copy.parameters() if isinstance(copy, nn.Module) else copy if isinstance(copy, Iterable) else ()
         tensors = [each for each in parts if isinstance(each, Tensor)]
@@ -69,13 +70,16 @@ def _paired(module: nn.Module, named: Copies) -> Iterator[tuple[Tensor, Tensor]]
                 "copies, each a module like the model, or a list of tensors in the order of model.parameters()"
             )
         yield from zip(tensors, sources, strict=True)
+        for name, tensor in copy.named_buffers() if isinstance(copy, nn.Module) else ():
+            if name in buffers and buffers[name].shape == tensor.shape and _is_dense(tensor):
+                yield tensor, buffers[name]
 
 
 def _found(module: nn.Module, home: Home) -> tuple[list[tuple[Tensor, Tensor]], bool]:
     """The tensors of this process that were copied from a fresh parameter; and whether another module stays behind.
 
-    A copy of trained weights may be a teacher. A parameter that was written as often as the model's, and at least once,
-    is of a second model from the same seed: copying writes it never, or once more.
+    A copy of trained weights may be a teacher. A trainable one that was written as often as the model's, and at least
+    once, may be of a second model from the same seed: copying writes it never, or once more.
     """
     given = weights.plain_names(weights.read(home.start)[0]) if home.start.exists() else {}
     replaced: dict[torch.Size, list[Tensor]] = defaultdict(list)
@@ -93,7 +97,8 @@ def _found(module: nn.Module, home: Home) -> tuple[list[tuple[Tensor, Tensor]], 
     ]
     if pairs and seem_trained(module, given):
         return [], any(isinstance(tensor, nn.Parameter) for tensor, _ in pairs)
-    alike = {one for one, other in pairs if isinstance(one, nn.Parameter) and one._version == other._version}
+    trainable = [pair for pair in pairs if pair[0].requires_grad and not any(map(torch.is_inference, pair))]
+    alike = {one for one, other in trainable if one._version == other._version}
     twins = alike if any(each._version for each in alike) else set()
     return [pair for pair in pairs if pair[0] not in twins], bool(twins)
 
@@ -107,10 +112,9 @@ def _memory(tensor: Tensor) -> int:
 
 
 def _is_copy(tensor: Tensor, parameter: Tensor) -> bool:
-    """Any tensor may be full of one number by chance."""
-    return _equal(tensor, parameter) and (
-        bool(tensor.min() != tensor.max()) or (isinstance(tensor, nn.Parameter) and tensor.numel() == 1)
-    )
+    """Any tensor may be full of one number by chance, or be a single whole number."""
+    single = tensor.numel() == 1 and (isinstance(tensor, nn.Parameter) or bool(tensor.frac()))
+    return _equal(tensor, parameter) and (single or bool(tensor.min() != tensor.max()))
 
 
 def _equal(tensor: Tensor, parameter: Tensor) -> bool:

@@ -67,7 +67,7 @@ class Exchange:
                 self._advance(self._open_site)
                 site, brought = self.site, checksum(model.exchanged)
                 self.evaluator = Evaluator(options.evaluate, model, ranks, site.warn)
-                with copies.following(model.module, options.copied, home, site):
+                with copies.following(model.module, options.copied, home, site, ranks):
                     self._advance(partial(site.start, self.evaluator.lead if options.evaluate else None), whole=True)
             self.watch, self._looks = Watch(model), Looks(model, self.view, site, options.show_common)
             scene = (model, self.attached, self.watch, ranks, site.warn)

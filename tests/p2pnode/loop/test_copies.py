@@ -67,3 +67,35 @@ def test_named_copies_follow_and_no_others(tmp_path):
     assert warnings_of(home) == notes_of(home) == []
     with pytest.raises(ConfigError, match="copies: a Linear has other shapes"):
         enter(model, home, copies=[model[0]])
+
+
+def by_inference_mode(model):
+    with torch.inference_mode():
+        return list(copy.deepcopy(model).parameters())
+
+
+def by_data(model):
+    teacher = a_model().requires_grad_(False)
+    for own, other in zip(teacher.parameters(), model.parameters(), strict=True):
+        own.data.copy_(other.data)
+    return list(teacher.parameters())
+
+
+def by_clones(model):
+    return [each.detach().clone() for each in model.parameters()]
+
+
+@pytest.mark.parametrize("copied", [by_inference_mode, by_data, by_clones])
+def test_copy_follows_with_all_its_tensors_however_it_was_made(tmp_path, copied):
+    [home], model = homes_for(first := a_model(), tmp_path), a_model()
+    tensors = copied(model)
+    enter(model, home)
+    assert all(map(torch.equal, tensors, first.parameters()))
+
+
+def test_named_copy_takes_the_networks_buffers(tmp_path):
+    first, model = a_model(), a_model()
+    for each in (first, model):
+        each.register_buffer("frequencies", torch.randn(4))
+    enter(model, homes_for(first, tmp_path)[0], copies=[average := copy.deepcopy(model)])
+    assert torch.equal(average.frequencies, first.frequencies)

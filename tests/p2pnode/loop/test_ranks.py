@@ -3,6 +3,8 @@
 import asyncio
 from unittest.mock import Mock
 
+import pytest
+
 from p2pnode.loop import ranks
 from p2pnode.loop.watch import checksum
 from tests.loopback import until
@@ -23,3 +25,12 @@ def test_rank_whose_training_does_not_reach_rank_0_says_so(tmp_path, monkeypatch
     monkeypatch.setattr(ranks.Ranks, "numbers", lambda _, *values: [other.get(each, each) for each in values])
     loop.run(homes_for(loop.model, tmp_path)[0])
     assert "other weights than rank 0" in caplog.text
+
+
+def test_rank_without_the_checkpoint_keeps_a_restored_copy_if_rank_0_resumes(tmp_path, monkeypatch):
+    loop, restored = Loop(a_model()), Loop(a_model())
+    before = restored.vector
+    monkeypatch.setattr(ranks.Ranks, "numbers", lambda _, *values: [0] if values[0] is True else list(values))
+    with pytest.raises(InterruptedError), loop.attach(homes_for(loop.model, tmp_path)[0], copies=[restored.model]):
+        raise InterruptedError
+    assert restored.vector.equal(before)
