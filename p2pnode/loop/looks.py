@@ -28,7 +28,7 @@ Place = tuple[tuple[str, int], ...]
 
 _PLACES_MAX = 2**10
 
-_OPTIMIZER = getfile(torch.optim.Optimizer)
+_OPTIMIZER, _TRACER = getfile(torch.optim.Optimizer), getfile(torch.jit.TracerWarning)
 
 _READS_OWN = (
     "reads this site's own weights. Remedy: none if training uses them. For a checkpoint of the common model, save "
@@ -120,7 +120,9 @@ class Looks:
 
     def _before_look(self, layer: nn.Module) -> None:
         """A pass without gradients. The outermost layer decides for those inside, which have the same place."""
-        if (place := _place()) not in self._places or self._places[place][0] != self._steps:
+        if _TRACER in dict(place := _place()):  # a trace and its check need the same weights
+            return
+        if place not in self._places or self._places[place][0] != self._steps:
             trains = layer.training and (self._has_modes or any(map(_differs_in_training, layer.modules())))
             rare = self._is_rare(place) and not trains
             self._places[place], self._has_modes = (self._steps, rare), self._has_modes or (rare and not layer.training)
@@ -181,7 +183,7 @@ class Looks:
         )
         if not all(torch.equal(own.detach().cpu(), common) for own, common in others):
             return "training uses weights outside the layers' calls, as torch.func, torch.compile and DataParallel do"
-        if any(file == _OPTIMIZER for file, _ in _place()):
+        if _OPTIMIZER in dict(_place()):
             return "an optimizer is in its step"
         if self._gradient is not None and (self._probe.grad is None or self._gradient == self._gradient_now()):
             return "a backward pass may follow"

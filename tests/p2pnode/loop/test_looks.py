@@ -235,3 +235,17 @@ def test_common_model_inside_evaluate_leaves_the_weights_that_the_node_scores(lo
         loop.train(12)
     assert all(kept)
     assert warnings_of(home) == []
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning", "error::torch.jit.TracerWarning")
+@pytest.mark.parametrize("gradients", [False, True])
+@pytest.mark.parametrize("validated", [False, True])
+def test_trace_records_only_the_model(loop, home, gradients, validated):
+    with loop.attach(home):
+        common, own = loop.vector, loop.train(3).vector
+        if validated:
+            validate(loop.model)
+        with torch.set_grad_enabled(gradients):
+            traced = torch.jit.trace(loop.model, X)
+        assert "copy_" not in str(traced.inlined_graph)
+        assert torch.equal(vector(traced), common if validated else own)
