@@ -104,17 +104,18 @@ def _is_unfrozen_later(module: nn.Module) -> bool:
 
 def _aliases(nodes: Sequence[ast.AST], words: set[str]) -> Iterator[str]:
     """The names that a loop, an assignment or a call gives to parts of the model, which have these words."""
-    functions = {each.name: each.args.args for each in nodes if isinstance(each, ast.FunctionDef)}
+    functions = [each for each in nodes if isinstance(each, ast.FunctionDef)]
     for node in nodes:
         match node:
             case ast.For(target, source) | ast.comprehension(target, source) if _words(source) & words:
                 yield from _words(target)
             case ast.Assign([ast.Name(name)], source) if _is_part(source, words):
                 yield name
-            case ast.Call(called, given, keywords) if _name(called) in functions:
-                names = [each.arg for each in functions[_name(called)] if each.arg not in ("self", "cls")]
-                bound = [*zip(names, given, strict=False), *((each.arg or "", each.value) for each in keywords)]
-                yield from (name for name, source in bound if _is_part(source, words))
+            case ast.Call(called, given, keywords):
+                for function in (each for each in functions if each.name == _name(called)):
+                    names = [each.arg for each in function.args.args if each.arg not in ("self", "cls")]
+                    bound = [*zip(names, given, strict=False), *((each.arg or "", each.value) for each in keywords)]
+                    yield from (name for name, source in bound if _is_part(source, words))
 
 
 def _is_part(node: ast.AST, words: set[str]) -> bool:
@@ -130,9 +131,10 @@ def _parsed(file: str) -> ast.Module:
 
 
 def _reachable(trees: dict[str, ast.Module]) -> Iterator[ast.AST]:
-    """The block, the user's functions that it names, and the methods that a trainer calls back."""
+    """The block, the user's functions that it names, and those that a trainer may call back."""
     functions = [node for tree in trees.values() for node in ast.walk(tree) if isinstance(node, ast.FunctionDef)]
-    due: list[ast.AST] = [each for each in functions if each.name.startswith(("on_", "training_step"))]
+    due: list[ast.AST] = [each for each in functions if each.name.startswith(("on_", "training_step", "__call__"))]
+    due += [each for each in functions if any("on" in _words(mark) for mark in each.decorator_list)]
     for frame in own_frames():
         later = _from_line(trees[frame.f_code.co_filename], frame.f_lineno)
         block = later[0].body if later and isinstance(later[0], ast.With) else None
