@@ -21,12 +21,13 @@ _STEPS = 200
 
 @dataclass(frozen=True)
 class Row:
-    """Times are medians over the turns, in microseconds. The ratio is the median of those of neighbouring turns."""
+    """Times are medians over the turns, in microseconds. A ratio is the median of those of neighbouring turns."""
 
     model: str
     plain: float
     attached: float
     ratio: float
+    ratio_without_guesses: float
 
 
 @app.command()
@@ -42,9 +43,9 @@ def step_cost(
             file = Path(folder, "times.json")
             script = [sys.executable, "-m", "benchmarks.step_cost", name, str(2 if quick else turns), str(file)]
             testnet(Path(folder, "net"), f"--nodes 1 --byzantine 0 --f 0 --steps 1 --local-steps {2 * _STEPS}", script)
-            plain, attached = json.loads(file.read_bytes())
-        ratio = statistics.median(one / other for one, other in zip(attached, plain, strict=True))
-        rows.append(Row(name, statistics.median(plain), statistics.median(attached), ratio))
+            plain, *attached = json.loads(file.read_bytes())
+        ratios = (statistics.median(one / other for one, other in zip(each, plain, strict=True)) for each in attached)
+        rows.append(Row(name, statistics.median(plain), statistics.median(attached[0]), *ratios))
     report(rows, as_json, "one optimizer step; microseconds")
 
 
@@ -78,14 +79,17 @@ def _measure(name: str, turns: int, file: Path) -> None:
 
     torch.set_num_threads(1)
     model, x, y = Digits(), torch.randn((32, 64) if name == "mlp" else (32, 1, 8, 8)), torch.randint(10, (32,))
-    optimizer, plain, attached = torch.optim.Adam(model.parameters(), 1e-5), [], []
+    optimizer = torch.optim.Adam(model.parameters(), 1e-5)
+    plain, attached = list[float](), {True: list[float](), False: list[float]()}
     for number in range(1, turns + 1):
-        plain.append(turn())
-        with suppress(InterruptedError), p2pnode.attach(model, optimizer):
-            attached.append(turn())
-            if number < turns:
-                raise InterruptedError  # the next block begins the round again
-    file.write_text(json.dumps([plain, attached]), encoding="utf-8")
+        for shows, times in attached.items():
+            with suppress(InterruptedError), p2pnode.attach(model, optimizer, show_common=shows):
+                times.append(turn())
+                if number < turns or shows:
+                    raise InterruptedError  # the next block begins the round again
+            if shows:
+                plain.append(turn())
+    file.write_text(json.dumps([plain, *attached.values()]), encoding="utf-8")
 
 
 if __name__ == "__main__":

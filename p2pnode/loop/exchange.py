@@ -1,8 +1,8 @@
 """The story of a `with` block: take the network's weights, count steps, exchange after each round, take the last."""
 
 import time
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, ExitStack, closing
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from typing import NamedTuple
 
@@ -122,15 +122,17 @@ class Exchange:
                 self._advance(partial(self.site.exchange, trains=False))
                 self._take_outcome(last=True)
 
-    def common_model(self) -> AbstractContextManager[None]:
+    @contextmanager
+    def common_model(self) -> Iterator[None]:
         """With `show_common=False`, the copy of the common model is made at the first call."""
-        if self.inside and not self.model.common:
+        if not self.model.common:
             self._keeps_common = True
             if (vector := self.site.common()) is not None or self.view.at_outcome:
                 self.model.remember(vector)
             else:
                 self.site.warn(f"{script_line()}: until the next round, common_model() has the site's own weights")
-        return self.view.holding(script_line())
+        with self._looks.following(explicit=True), self.view.holding(script_line()):
+            yield
 
     def require_running(self) -> None:
         if self.position.state != State.TRAINS:

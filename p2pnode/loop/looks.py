@@ -72,9 +72,11 @@ class Looks:
         self._told = {"validates", "averages the weights", "reads"} if wanted else set()
 
     @contextmanager
-    def following(self) -> Iterator[None]:
+    def following(self, *, explicit: bool = False) -> Iterator[None]:
+        """The layers have hooks for the whole block. Without guesses, only for an `explicit` look."""
+        needed = explicit != self._guesses and not self._view.held
         before = {"forward": self._before_pass, "state_dict": self._before_saving, "load_state_dict": self._loading}
-        with hooks.on_layers(self._layers, before):  # type: ignore[arg-type]
+        with hooks.on_layers(self._layers if needed else (), before):  # type: ignore[arg-type]
             try:
                 yield
             finally:
@@ -88,7 +90,8 @@ class Looks:
             self._followed, self._called, self._functional = set() if self._functional else self._called, set(), False
         self._steps, self._thread, self._gradient = self._steps + steps, get_ident(), None
         self._view.at_outcome, self._validated = False, ""
-        self._after_step = spaced.tolist() if (spaced := self._sample()).is_cpu else spaced.clone()  # the cheapest
+        if self._guesses:  # by the cheapest way
+            self._after_step = spaced.tolist() if (spaced := self._sample()).is_cpu else spaced.clone()
 
     def averaging(self, source: nn.Module) -> AbstractContextManager[None]:
         """Surrounds an update of torch's `AveragedModel` from this module."""

@@ -234,7 +234,7 @@ class Network:
 
         Validate and save inside it, and nothing needs to be guessed. It involves neither peers nor other ranks.
         """
-        return self._exchange.common_model() if self._evaluated is None else nullcontext()
+        return self._exchange.common_model() if self._exchange.inside and self._evaluated is None else nullcontext()
 
     def warn(self, text: str) -> None:
         """Warn once, in the node's log and on the terminal, that the run is not as the script set it up."""

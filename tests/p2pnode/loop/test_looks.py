@@ -89,6 +89,7 @@ def test_explicit_common_model_needs_no_guessing(loop, home):
             with network.common_model():
                 assert torch.equal(loop.vector, common)
             assert torch.equal(checkpoint(loop.model), own)
+            assert not loop.model._forward_pre_hooks
             loop.train()
 
 
