@@ -85,7 +85,8 @@ def _found(module: nn.Module, home: Home) -> tuple[list[tuple[Tensor, Tensor]], 
     replaced: dict[torch.Size, list[Tensor]] = defaultdict(list)
     for name, parameter in weights.plain_names(dict(module.named_parameters())).items():
         start = given.get(name, parameter)
-        if _is_dense(parameter) and start.shape == parameter.shape and not _equal(start, parameter):
+        comparable = _is_dense(parameter) and _is_dense(start) and start.shape == parameter.shape
+        if comparable and not _equal(start, parameter):
             replaced[parameter.shape].append(parameter)
     own = {_memory(each) for each in module.parameters()}
     pairs = [

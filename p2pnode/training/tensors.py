@@ -146,11 +146,17 @@ def joined(stored: Mapping[str, Tensor]) -> dict[str, Tensor]:
 def _built(name: str, kind: str, given: Mapping[str, Tensor]) -> Tensor:
     try:
         tensor = _from_parts(kind, given)
-        if parts(tensor).keys() == given.keys():
+        if kind == "complex" and len(given) == 1:
             return tensor
-    except (KeyError, IndexError, RuntimeError, TypeError):
+        if _kind(tensor) == kind and _forms(parts(tensor)) == _forms(given):  # torch converts some parts silently
+            return tensor
+    except (KeyError, IndexError, OverflowError, RuntimeError, TypeError, ValueError):
         pass
     raise ValueError(f"the parts of {name!r} make no tensor")
+
+
+def _forms(tensors: Mapping[str, Tensor]) -> dict[str, tuple[torch.dtype, torch.Size]]:
+    return {name: (tensor.dtype, tensor.shape) for name, tensor in tensors.items()}
 
 
 def _from_parts(kind: str, given: Mapping[str, Tensor]) -> Tensor:
@@ -158,14 +164,22 @@ def _from_parts(kind: str, given: Mapping[str, Tensor]) -> Tensor:
     if kind == "complex":
         return torch.view_as_complex(values.clone())  # torch crashes unless it is aligned to a whole number
     if kind in _QUANTIZED:
-        if "axis" in given:
-            return torch._make_per_channel_quantized_tensor(values, given["scale"], given["zero"], int(given["axis"]))
-        return torch._make_per_tensor_quantized_tensor(values, float(given["scale"]), int(given["zero"]))
-    indices, size = given["indices"], given["size"].tolist()
+        scale, zero = given["scale"], given["zero"]
+        if "axis" not in given:
+            return torch._make_per_tensor_quantized_tensor(values, float(scale), int(zero))
+        if (axis := int(given["axis"])) < 0 or not scale.shape == zero.shape == (values.shape[axis],):
+            raise ValueError("each channel needs a scale and a zero point")
+        return torch._make_per_channel_quantized_tensor(values, scale, zero, axis)
+    indices, size = given["indices"], [int(each) for each in given["size"].reshape(-1).tolist()]  # it may be 2⁴⁰ by 0
     if kind == "sparse_coo":
         return torch.sparse_coo_tensor(indices, values, size, check_invariants=True, is_coalesced=True)
-    layout = getattr(torch, kind)
-    return torch.sparse_compressed_tensor(given["starts"], indices, values, size, layout=layout, check_invariants=True)
+    starts, layout = given["starts"], getattr(torch, kind)
+    # Torch's own check reads the indices at any start, and accepts empty blocks, by which it later divides.
+    if ((starts < 0) | (starts > indices.shape[-1])).any():
+        raise ValueError("a start lies outside the indices")
+    if layout in (torch.sparse_bsr, torch.sparse_bsc) and 0 in values.shape[indices.ndim :][:2]:
+        raise ValueError("the blocks are empty")
+    return torch.sparse_compressed_tensor(starts, indices, values, size, layout=layout, check_invariants=True)
 
 
 def same(one: Tensor, other: Tensor) -> bool:
@@ -176,15 +190,20 @@ def same(one: Tensor, other: Tensor) -> bool:
 
 
 def assign(target: Tensor, source: Tensor) -> None:
-    """Give a tensor the values of another of its shape, in place. It keeps its layout, dtype and device."""
+    """Give a tensor the values of another of its shape, in place. It keeps its layout, dtype and device.
+
+    Raises:
+        RuntimeError: if torch cannot convert the source.
+    """
     with torch.inference_mode(target.is_inference()), torch.no_grad():  # metrics may hold tensors of that mode
         if target.layout != torch.strided:
             if source.layout != target.layout:
                 blocks = target.values().shape[-2:] if target.layout in (torch.sparse_bsr, torch.sparse_bsc) else None
                 source = source.to_sparse(layout=target.layout, blocksize=blocks)
             target.resize_as_sparse_(source := source.to(target)).copy_(source)
-        elif target.is_quantized and source.is_quantized:
-            target.data = source.to(target.device).clone()
+        elif target.is_quantized and source.dtype == target.dtype:
+            copied = {name: part.to(target.device, copy=True) for name, part in parts(source).items()}
+            target.data = _from_parts(str(_kind(source)), copied)  # clone() fails if the zero points are floats
         else:
             source = source.dequantize() if source.is_quantized else source.to_dense()
             if not any(size > 1 and not stride for size, stride in zip(target.shape, target.stride(), strict=True)):

@@ -254,7 +254,11 @@ def read(path: Path, *, as_stored: bool = False) -> tuple[dict[str, Tensor], dic
         ConfigError: if the file is missing, damaged, or of a newer release.
     """
     with _opened(path) as (file, metadata):
-        tensors = joined({name: file.get_tensor(name) for name in file.keys()})  # noqa: SIM118
+        try:
+            tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
+        except (AttributeError, RuntimeError, TypeError) as error:
+            raise ValueError("torch cannot hold one of its tensors") from error
+        tensors = joined(tensors)
         if BASE in metadata and not as_stored:
             tensors[BASE] = torch.tensor(list(bytes.fromhex(metadata[BASE])), dtype=torch.uint8)
         return tensors, metadata
@@ -297,7 +301,7 @@ def load_weights(module: nn.Module, weights: Mapping[str, Tensor], source: str |
     a frozen base of which the weights hold the digest.
 
     Raises:
-        ConfigError: naming `source`, if a weight is missing, unknown, or of another shape.
+        ConfigError: naming `source`, if a weight is missing, unknown, of another shape, or cannot be converted.
     """
     unsaved = {plain_name(name): tensor for name, tensor in _unsaved(module).items()}
     constants = {plain_name(name): tensor for name, tensor in weights.items() if name.startswith(_UNSAVED)}
@@ -323,14 +327,18 @@ def load_weights(module: nn.Module, weights: Mapping[str, Tensor], source: str |
         if names:
             more = f" and {len(names) - 1} more" if names[1:] else ""
             raise ConfigError(f"{source}: {problem} {names[0]}{more}. Remedy: give this model's weights")
-    for name, tensor in weights.items():
-        if name.endswith(_EXTRA):
-            _load_extra_state(module, name, wanted[name], tensor)
-        else:
-            assign(wanted[name], tensor)
-    for name, tensor in constants.items():
-        if name in unsaved and unsaved[name].shape == tensor.shape:
-            assign(unsaved[name], tensor)
+    fitting = {name: each for name, each in constants.items() if name in unsaved and unsaved[name].shape == each.shape}
+    targets = wanted | unsaved
+    for name, tensor in (weights | fitting).items():
+        try:
+            if name in wanted and name.endswith(_EXTRA):
+                _load_extra_state(module, name, targets[name], tensor)
+            else:
+                assign(targets[name], tensor)
+        except RuntimeError as error:
+            raise ConfigError(
+                f"{source}: cannot load {name} ({tensor.dtype}, {tensor.layout}). Remedy: give this model's weights"
+            ) from error
     return module
 
 

@@ -19,6 +19,7 @@ from unittest.mock import patch
 import blake3
 import numpy as np
 import pandas as pd
+import torch
 from safetensors import SafetensorError, deserialize
 from safetensors.numpy import save
 
@@ -68,6 +69,7 @@ from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.round_log import Record, RoundLog
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.vector_store import Admission
+from p2pnode.training import weights
 from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
 from p2pnode.updates.payload import Claim, UpdateFormat
@@ -623,6 +625,27 @@ def _reads_model_certificate(data):
     return True
 
 
+def _weights_models():
+    eye = torch.eye(2)
+    by_channel = torch.quantize_per_channel(eye, torch.ones(2), torch.arange(2), 0, torch.qint8)
+    for tensor in (eye, eye.cdouble(), eye.to_sparse(), eye.to_sparse_csr(), eye.to_sparse_bsr(1), by_channel):
+        (model := torch.nn.Module()).register_buffer("a", tensor)
+        yield model
+
+
+def _read_weights(path):
+    """The file must fit one of the models."""
+    tensors, errors = weights.read(path)[0], []
+    assert all(map(weights.tensor_digest, tensors.values()))
+    for model in (models := list(_weights_models())):
+        try:
+            weights.load_weights(model, tensors, path)
+        except ConfigError as error:
+            errors.append(error)
+    if len(errors) == len(models):
+        raise errors[0]
+
+
 def _reads_connectivity(data, *_):
     if (view := Connectivity.parse(data, 5)) is not None:
         assert set(view.linked).union(*view.apart) <= set(range(5))
@@ -680,6 +703,9 @@ TARGETS = {
     "schema": Target(_accepted(load_schema), lambda: [schema_text(test_rows.SCHEMA).encode()], _TOML),
     "table-model": Target(
         _accepted(TableModel.load), lambda: [save(test_predictions.WEIGHTS, test_predictions.METADATA)], _TENSORS
+    ),
+    "weights": Target(
+        _accepted(_read_weights), lambda: [weights.to_safetensors(each, {}) for each in _weights_models()], _TENSORS
     ),
     "model-certificate": Target(
         _reads_model_certificate, lambda: [test_certificate.CERTIFICATE.model_dump_json().encode()], _JSON

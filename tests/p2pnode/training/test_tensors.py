@@ -1,3 +1,6 @@
+import random
+from contextlib import suppress
+
 import pytest
 import torch
 from safetensors.torch import save_file
@@ -10,6 +13,7 @@ from p2pnode.errors import ConfigError, TrainingError
 from p2pnode.export.trained_model import export_from_home
 from p2pnode.node.rounds.certified.certificate import verify_model
 from p2pnode.training import weights
+from p2pnode.training.tensors import joined, split
 from tests.loops import a_model, homes_for, warnings_of
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -52,6 +56,7 @@ IN_PARTS = {
     "bsr": lambda x: x.to_sparse_bsr((2, 2)),
     "quantized": lambda x: torch.quantize_per_tensor(x, float(x.max()) / 50, 3, torch.quint8),
     "by_channel": lambda x: torch.quantize_per_channel(x, x.sum(1) / 50 + 0.1, torch.arange(4), 0, torch.qint8),
+    "embedding": lambda x: torch.quantize_per_channel(x, x.sum(1) / 50 + 0.1, x[0], 0, torch.quint8),
 }
 UNSTORABLE = {
     "nested": lambda x: torch.nested.nested_tensor([x[0], x[1, :2]]),
@@ -163,3 +168,57 @@ def test_file_with_invalid_parts_is_rejected(tmp_path, change):
     save_file({name: torch.tensor(values) for name, values in stored.items()}, tmp_path / "file")
     with pytest.raises(ConfigError, match="'a'"):
         weights.read(tmp_path / "file")
+
+
+@pytest.mark.parametrize(
+    ("kind", "change"),
+    [
+        ("coo", {"size": torch.empty(2**60, 0, dtype=torch.int64)}),
+        ("coo", {"indices": torch.tensor([[0.5, 1, 2, 3]] * 2)}),
+        ("bsr", {"values": torch.empty(2, 2, 0)}),
+        ("csr", {"starts": torch.tensor([0, 2**40, 2, 3, 4]), "size": torch.tensor([4, 2**62])}),
+        ("quantized", {"zero": torch.tensor(torch.inf)}),
+        ("by_channel", {"axis": torch.tensor(2)}),
+        ("by_channel", {"scale": torch.ones(3).double(), "zero": torch.ones(3).long()}),
+    ],
+)
+def test_parts_that_torch_does_not_check_are_rejected(kind, change):
+    stored = split({"a": IN_PARTS[kind](torch.eye(4))})
+    with pytest.raises(ValueError, match="'a'"):
+        joined({name: change.get(name.rpartition(":")[2], part) for name, part in stored.items()})
+
+
+def damaged(part, draw):
+    dtypes = [torch.bool, torch.uint8, torch.int32, torch.uint64, torch.float16, torch.float8_e4m3fn, torch.complex64]
+    numbers = part.flatten().clone()
+    numbers[draw.randrange(len(numbers) or 1) :][:1] = torch.tensor(draw.choice([-1, 0, 1, 5, 2**40, 2**63 - 1]))
+    shape = [draw.choice([0, 1, 2, 4]) for _ in range(draw.randrange(4))]
+    shaped = [part.new_zeros(shape), part.new_zeros(2**60, 0), part[None], numbers[:-1]]
+    return draw.choice([part.to(draw.choice(dtypes)), numbers.view(part.shape), draw.choice(shaped)])
+
+
+def test_damaged_parts_are_rejected_or_load_into_any_kind_of_tensor():
+    draw, kinds, loaded = random.Random(0), [*IN_PARTS.values(), DENSE["complex128"]], 0
+    for _ in range(1500):
+        stored = split({"a": draw.choice(kinds)(torch.eye(4))})
+        for name in draw.sample(list(stored), min(len(stored), draw.choice([1, 1, 2]))):
+            stored[name] = damaged(stored[name], draw)
+        try:
+            tensors = joined(stored)
+        except ValueError:
+            continue
+        assert weights.tensor_digest(tensors["a"])
+        (model := nn.Module()).register_buffer("a", own := draw.choice(kinds)(torch.eye(4)))
+        form = own.layout, own.dtype, own.shape
+        with suppress(ConfigError):
+            weights.load_weights(model, tensors, "file")
+            loaded += 1
+        assert (own.layout, own.dtype, own.shape) == form
+    assert loaded > 50
+
+
+def test_initial_weights_of_another_layout_are_refused_before_copies_are_searched(tmp_path):
+    (first := a_model())[0].weight = nn.Parameter(torch.rand(8, 4).to_sparse(), requires_grad=False)
+    [home] = homes_for(first, tmp_path)
+    with pytest.raises(ConfigError, match="another than the genesis"):
+        train(a_model(), home)
