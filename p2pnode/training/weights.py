@@ -5,6 +5,8 @@ quantized tensor is stored in parts; see `p2pnode.training.tensors`.
 
 Version 1 holds every weight under each of its names. Version 2 holds tied weights once, and a frozen base as a digest
 only: the reader's own model has that base already. A file has version 2 only if that saves `_SAVING_MIN` bytes.
+Version 3 is either of them with tensors in parts. Only the file has that version: readers get the metadata as they were
+given to the writer.
 """
 
 import json
@@ -44,8 +46,11 @@ KEPT = "digest of what each site keeps: "
 
 _EXTRA = "_extra_state"
 
-_FORMAT = Format("weights", 2)
-_VERSION = "weights_version"
+_FORMAT = Format("weights", 3)
+_VERSION, _COMPACT, _IN_PARTS = "weights_version", "2", "3"
+
+_JOINED_VERSION = "weights_version_when_joined"
+"""In a file with tensors in parts: the version that it would state without them, if any."""
 
 BASE = "frozen base"
 """Names the digest of the weights that a file leaves out: in its metadata, and among the tensors that `read` gives."""
@@ -202,12 +207,14 @@ def content(
         return whole, metadata
     if base:
         metadata[BASE] = _digest(tensor for name, tensor in once.items() if name in base)
-    return kept, metadata | {_VERSION: str(_FORMAT.version)}
+    return kept, metadata | {_VERSION: _COMPACT}
 
 
 def _serialized(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> Iterator[bytes | memoryview]:
     """A safetensors file in parts. The library's writer refuses tied weights, and orders the metadata at random."""
-    tensors = split(tensors)
+    if (stored := split(tensors)).keys() != tensors.keys():
+        metadata = {_JOINED_VERSION if name == _VERSION else name: value for name, value in metadata.items()}
+        tensors, metadata = stored, metadata | {_VERSION: _IN_PARTS}
     names = sorted(tensors, key=lambda name: (-tensors[name].element_size(), name))  # so each one is aligned
     entries: dict[str, object] = {"__metadata__": dict(metadata)}
     end = 0
@@ -253,12 +260,12 @@ def read(path: Path, *, as_stored: bool = False) -> tuple[dict[str, Tensor], dic
     Raises:
         ConfigError: if the file is missing, damaged, or of a newer release.
     """
-    with _opened(path) as (file, metadata):
+    with _opened(path) as (file, metadata, in_parts):
         try:
             tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
         except (AttributeError, RuntimeError, TypeError) as error:
             raise ValueError("torch cannot hold one of its tensors") from error
-        tensors = joined(tensors)
+        tensors = joined(tensors) if in_parts else tensors
         if BASE in metadata and not as_stored:
             tensors[BASE] = torch.tensor(list(bytes.fromhex(metadata[BASE])), dtype=torch.uint8)
         return tensors, metadata
@@ -266,19 +273,23 @@ def read(path: Path, *, as_stored: bool = False) -> tuple[dict[str, Tensor], dic
 
 def read_metadata(path: Path) -> dict[str, str]:
     """As `read`, without the tensors."""
-    with _opened(path) as (_, metadata):
+    with _opened(path) as (_, metadata, _):
         return metadata
 
 
 @contextmanager
-def _opened(path: Path) -> Iterator[tuple[Any, dict[str, str]]]:
+def _opened(path: Path) -> Iterator[tuple[Any, dict[str, str], bool]]:
+    """The file, its metadata, and whether it has tensors in parts."""
     try:
         with path.open("rb"):
             pass  # safe_open does not report why a file cannot be opened
         with safe_open(path, framework="pt") as file:
             metadata = file.metadata() or {}
             _FORMAT.refuse_newer(int(metadata.get(_VERSION, 1)), path)
-            yield file, metadata
+            if in_parts := metadata.get(_VERSION) == _IN_PARTS:
+                del metadata[_VERSION]
+                metadata = {_VERSION if name == _JOINED_VERSION else name: value for name, value in metadata.items()}
+            yield file, metadata, in_parts
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror or error}. Remedy: name a safetensors file") from error
     except (SafetensorError, ValueError) as error:

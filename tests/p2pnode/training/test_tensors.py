@@ -3,6 +3,7 @@ from contextlib import suppress
 
 import pytest
 import torch
+from safetensors import safe_open
 from safetensors.torch import save_file
 from torch import nn
 
@@ -165,7 +166,9 @@ def test_extra_state_is_loaded_if_it_is_a_tensor_and_else_compared(tmp_path):
 )
 def test_file_with_invalid_parts_is_rejected(tmp_path, change):
     stored = {"a:sparse_coo:indices": [[0, 3]], "a:sparse_coo:values": [1.0, 2.0], "a:sparse_coo:size": [4]} | change
-    save_file({name: torch.tensor(values) for name, values in stored.items()}, tmp_path / "file")
+    save_file(
+        {name: torch.tensor(values) for name, values in stored.items()}, tmp_path / "file", {"weights_version": "3"}
+    )
     with pytest.raises(ConfigError, match="'a'"):
         weights.read(tmp_path / "file")
 
@@ -222,3 +225,14 @@ def test_initial_weights_of_another_layout_are_refused_before_copies_are_searche
     [home] = homes_for(first, tmp_path)
     with pytest.raises(ConfigError, match="another than the genesis"):
         train(a_model(), home)
+
+
+@pytest.mark.parametrize("metadata", [{"task": "a"}, {"weights_version": "2", weights.BASE: "00" * 32}])
+def test_only_a_file_with_tensors_in_parts_has_version_3(tmp_path, metadata):
+    dense = {"a:complex:values": torch.ones(2)}  # any name is valid in the earlier versions
+    for tensors, version in ((dense, metadata.get("weights_version")), ({"a": torch.eye(2).to_sparse()}, "3")):
+        weights.write_tensors(path := tmp_path / str(version), tensors, metadata)
+        with safe_open(path, "pt") as file:
+            assert file.metadata().get("weights_version") == version
+        assert weights.read(path, as_stored=True)[0].keys() == tensors.keys()
+        assert weights.read_metadata(path) == metadata
