@@ -89,9 +89,11 @@ def _found(module: nn.Module, home: Home) -> tuple[list[tuple[Tensor, Tensor]], 
         if comparable and not _equal(start, parameter):
             replaced[parameter.shape].append(parameter)
     own = {_memory(each) for each in module.parameters()}
+    # Torch 2.8 may free a tensor that was found here, once its holder is gone. So all stay, and aliases are returned.
+    everything = gc.get_objects() if replaced else []
     pairs = [
         (tensor, parameter)
-        for tensor in (gc.get_objects() if replaced else ())
+        for tensor in everything
         if type(tensor) in _PLAIN and _is_dense(tensor) and tensor.shape in replaced and _memory(tensor) not in own
         for parameter in replaced[tensor.shape]
         if _is_copy(tensor, parameter)
@@ -101,7 +103,7 @@ def _found(module: nn.Module, home: Home) -> tuple[list[tuple[Tensor, Tensor]], 
     trainable = [pair for pair in pairs if pair[0].requires_grad and not any(map(torch.is_inference, pair))]
     alike = {one for one, other in trainable if one._version == other._version}
     twins = alike if any(each._version for each in alike) else set()
-    return [pair for pair in pairs if pair[0] not in twins], bool(twins)
+    return [(one.detach(), other) for one, other in pairs if one not in twins], bool(twins)
 
 
 def _is_dense(tensor: Tensor) -> bool:

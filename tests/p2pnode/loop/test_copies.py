@@ -1,4 +1,5 @@
 import copy
+from contextlib import closing
 
 import pytest
 import torch
@@ -6,7 +7,10 @@ from torch.optim.swa_utils import AveragedModel
 
 import p2pnode
 from p2pnode.errors import ConfigError
+from p2pnode.loop import copies
 from p2pnode.loop.copies import FOLLOWED, STALE
+from p2pnode.loop.ranks import Ranks
+from p2pnode.loop.site import Site
 from tests.loops import Loop, a_model, homes_for, notes_of, vector, warnings_of
 
 
@@ -99,3 +103,10 @@ def test_named_copy_takes_the_networks_buffers(tmp_path):
         each.register_buffer("frequencies", torch.randn(4))
     enter(model, homes_for(first, tmp_path)[0], copies=[average := copy.deepcopy(model)])
     assert torch.equal(average.frequencies, first.frequencies)
+
+
+def test_copy_that_only_torch_holds_may_vanish_while_the_node_starts(tmp_path):
+    [home], model = homes_for(a_model(), tmp_path), a_model()
+    views = [parameter.detach().clone().view(-1) for parameter in model.parameters()]  # each holds its base
+    with closing(Ranks()) as ranks, copies.following(model, None, home, Site(), ranks):
+        views.clear()
