@@ -204,7 +204,7 @@ class Worker(ABC):
         self.work.reject(None if evaluation is None else loss_failure(evaluation.loss))
         if self.model_step and self._initial.matches(self.exchanged_model):
             self.work.reject(UNTRAINED_BY_LOOPS if self.trainer.scripted else UNTRAINED)
-        for name in self._awaited:
+        for name in self._awaited if self.work.missed == () else ():  # an update may have counted in a missed step
             if self.tally.aggregated and name not in self.tally.aggregated:
                 self._log.warning(
                     "member never counted",
