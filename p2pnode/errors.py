@@ -123,7 +123,9 @@ def plain_interrupts() -> Iterator[None]:
         yield
     except Exception as error:
         link: BaseException | None = error
-        while link is not None:
+        seen = set[int]()  # `raise error from error` makes a circle
+        while link is not None and id(link) not in seen:
+            seen.add(id(link))
             if isinstance(link, KeyboardInterrupt) or "`: KeyboardInterrupt" in str(link):
                 raise KeyboardInterrupt from None
             link = link.__cause__

@@ -41,6 +41,16 @@ def test_ctrl_c_inside_a_library_is_no_traceback(call, monkeypatch, work):
         call("testnet")
 
 
+def test_error_that_is_its_own_cause_ends_the_command(call, monkeypatch):
+    def fail(*_, **__):
+        error = ZeroDivisionError()
+        raise error from error
+
+    monkeypatch.setattr(testnet, "_run", fail)
+    with pytest.raises(ZeroDivisionError):
+        call("testnet")
+
+
 def test_package_runs_as_a_module(tmp_path):
     done = subprocess.run(
         [sys.executable, "-m", "p2pnode", "testnet", "--nodes", "8", "--byzantine", "2", "--out", tmp_path / "net"],
