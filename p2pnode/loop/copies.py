@@ -116,8 +116,11 @@ def _memory(tensor: Tensor) -> int:
 
 def _is_copy(tensor: Tensor, parameter: Tensor) -> bool:
     """Any tensor may be full of one number by chance, or be a single whole number."""
-    single = tensor.numel() == 1 and (isinstance(tensor, nn.Parameter) or bool(tensor.frac()))
-    return _equal(tensor, parameter) and (single or bool(tensor.min() != tensor.max()))
+    if not _equal(tensor, parameter):
+        return False
+    numbers = tensor.float() if tensor.element_size() == 1 else tensor  # torch cannot compute with float8
+    single = tensor.numel() == 1 and (isinstance(tensor, nn.Parameter) or bool(numbers.frac()))
+    return single or bool(numbers.min() != numbers.max())
 
 
 def _equal(tensor: Tensor, parameter: Tensor) -> bool:

@@ -110,3 +110,10 @@ def test_copy_that_only_torch_holds_may_vanish_while_the_node_starts(tmp_path):
     views = [parameter.detach().clone().view(-1) for parameter in model.parameters()]  # each holds its base
     with closing(Ranks()) as ranks, copies.following(model, None, home, Site(), ranks):
         views.clear()
+
+
+def test_copy_in_float8_follows(tmp_path):
+    first, loop = a_model(), Loop(a_model())
+    small = loop.model[0].weight.detach().to(torch.float8_e4m3fn)
+    loop.run(homes_for(first, tmp_path, rounds=1)[0])
+    assert torch.equal(small, first[0].weight.to(small.dtype))
