@@ -88,9 +88,14 @@ def _found(module: nn.Module, home: Home) -> tuple[list[tuple[Tensor, Tensor]], 
         comparable = _is_dense(parameter) and _is_dense(start) and start.shape == parameter.shape
         if comparable and not _equal(start, parameter):
             replaced[parameter.shape].append(parameter)
-    own = {_memory(each) for each in module.parameters()}
-    # Torch 2.8 may free a tensor that was found here, once its holder is gone. So all stay, and aliases are returned.
-    everything = gc.get_objects() if replaced else []
+    return _search(module, given, replaced) if replaced else ([], False)
+
+
+def _search(
+    module: nn.Module, given: dict[str, Tensor], replaced: dict[torch.Size, list[Tensor]]
+) -> tuple[list[tuple[Tensor, Tensor]], bool]:
+    """Torch 2.8 frees a found tensor with its holder. So all objects outlive this call, and it returns aliases."""
+    own, everything = {_memory(each) for each in module.parameters()}, gc.get_objects()
     pairs = [
         (tensor, parameter)
         for tensor in everything

@@ -105,11 +105,12 @@ def test_named_copy_takes_the_networks_buffers(tmp_path):
     assert torch.equal(average.frequencies, first.frequencies)
 
 
-def test_copy_that_only_torch_holds_may_vanish_while_the_node_starts(tmp_path):
+def test_copy_that_only_torch_holds_may_vanish_while_the_node_starts(tmp_path, capfd):
     [home], model = homes_for(a_model(), tmp_path), a_model()
     views = [parameter.detach().clone().view(-1) for parameter in model.parameters()]  # each holds its base
     with closing(Ranks()) as ranks, copies.following(model, None, home, Site(), ranks):
         views.clear()
+    assert "Deallocating Tensor" not in capfd.readouterr().err
 
 
 def test_copy_in_float8_follows(tmp_path):
