@@ -84,7 +84,7 @@ def place_of(error: BaseException) -> str:
 
 def is_own_file(name: str) -> bool:
     """Whether code with this file name is the user's, not that of p2pnode or a library."""
-    return not name.startswith(_LIBRARIES) and "-packages" not in name
+    return not name.startswith(_LIBRARIES) and "site-packages" not in name and "dist-packages" not in name
 
 
 def own_frames() -> list[FrameType]:

@@ -72,7 +72,7 @@ class Run:
             "patience": min((wish.patience for wish in asking if wish.patience), default=None),
             **given,
         }
-        self.shows, self._scores = given.get("show_common") is not False, self.options["evaluate"] is not None
+        self.shows, self._scores = given.get("show_common", True), self.options["evaluate"] is not None
         self._wishes, self._given, self.named = wishes, given, set[str]()
         self._judge: Wish | None = None  # before the first score, and with the user's own function
         self._showing = ExitStack()

@@ -35,7 +35,7 @@ class Options(NamedTuple):
     evaluate: Evaluate | None
     unfreeze: Unfreeze
     copied: copies.Copies
-    show_common: bool | None
+    show_common: bool
 
 
 class Exchange:
@@ -53,7 +53,7 @@ class Exchange:
         self.position, self.view = Position(State.STOPPED), View(model, lambda text: self.site.warn(text))
         self.scaler: Scaler | None = None
         self.inside = self.will_ask = self.scaler_used = self._stepped = False
-        self._keeps_common = options.show_common is not False
+        self._keeps_common = options.show_common
         self._first_step, self._refusal, self._advanced_at = True, 0, 0.0
 
     def enter(self) -> None:
@@ -69,7 +69,7 @@ class Exchange:
                 self.evaluator = Evaluator(options.evaluate, model, ranks, site.warn)
                 with copies.following(model.module, options.copied, home, site, ranks):
                     self._advance(partial(site.start, self.evaluator.lead if options.evaluate else None), whole=True)
-            self.watch, self._looks = Watch(model), Looks(model, self.view, site, options.show_common)
+            self.watch, self._looks = Watch(model), Looks(model, self.view, site, guesses=options.show_common)
             scene = (model, self.attached, self.watch, ranks, site.warn)
             self._checks = [check(*scene, cleanup.enter_context(ExitStack())) for check in CHECKS]
             self._take_outcome()

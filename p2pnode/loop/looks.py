@@ -42,12 +42,12 @@ class Looks:
     """Follows the passes and the calls of `state_dict` that the training thread makes with the model itself.
 
     Args:
-        wanted: `show_common` of `attach`.
+        guesses: `show_common` of `attach`.
     """
 
-    def __init__(self, model: LiveModel, view: View, site: Site, wanted: bool | None) -> None:
+    def __init__(self, model: LiveModel, view: View, site: Site, *, guesses: bool) -> None:
         self._model, self._view, self._warn, self._note = model, view, site.warn, site.note
-        self._guesses, self.local_steps = wanted is not False, 1
+        self._guesses, self.local_steps = guesses, 1
         exchanged = set(model.exchanged)
         self._layers = {
             layer: next((vars(each)["_parameters"], name, own) for each, name, own in _owned(layer) if own in exchanged)
@@ -69,7 +69,7 @@ class Looks:
         self._in_pass: Callable[[], None] | None = None
         self._gradient: object = None
         self._validated = ""
-        self._told = {"validates", "averages the weights", "reads"} if wanted else set()
+        self._told = set[str]()
 
     @contextmanager
     def following(self, *, explicit: bool = False) -> Iterator[None]:
@@ -226,7 +226,7 @@ class Looks:
             action,
             self._note,
             f"{(line := script_line())} {action} during a round, so it gets the last round's common model. Remedy: "
-            "none, unless training uses the result. Then give attach show_common=False; True hides this note",
+            "none, unless training uses the result. Then give attach show_common=False",
         )
         return line
 

@@ -44,7 +44,7 @@ def attach(
     patience: int | None = None,
     unfreeze: Unfreeze = None,
     copies: Copies = None,
-    show_common: bool | None = None,
+    show_common: bool = True,
     console: Console | None = None,
 ) -> "Network":
     """Run a node beside your own training loop: `with p2pnode.attach(model, optimizer) as network:`.
@@ -77,7 +77,7 @@ def attach(
         copies: modules or lists of tensors, such as a moving average, that take the network's weights with the model.
             None: those that were copied from the freshly initialised model.
         show_common: whether a validation during a round, and the checkpoint after it, get the common model. This takes
-            a copy of the exchanged parameters on the CPU. None: they do, and a note says so once.
+            a copy of the exchanged parameters on the CPU. A note says so once.
         console: format of the node's log on the terminal: "none", "people" or "json". None: warnings, and the
             progress of long starts and transfers.
 

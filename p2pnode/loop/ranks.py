@@ -61,7 +61,8 @@ class Ranks:
         """The values of rank 0, however many."""
         [length] = self.numbers(len(values))
         shared = torch.tensor(values if self.leads else [0] * length, dtype=torch.float64, device="cpu")
-        self.tensors([shared] if length else [])
+        if length:
+            self.tensors([shared])
         return tuple(shared.tolist())
 
     def tensors(self, tensors: Iterable[Tensor]) -> None:

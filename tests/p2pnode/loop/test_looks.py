@@ -71,9 +71,9 @@ def test_weights_that_are_read_for_training_are_the_sites_own(loop, home):
         return loop.vector
 
     alone = reptile(Loop(loop.model))
-    with loop.attach(home, show_common=True):
+    with loop.attach(home):
         torch.testing.assert_close(reptile(loop), alone)
-    assert warnings_of(home) == notes_of(home) == []
+    assert warnings_of(home) == []
 
 
 def test_checkpoint_without_a_validation_is_reported(loop, home):
