@@ -94,8 +94,8 @@ def script_spec(command: Sequence[str], chosen: Choices, trial: Trial | None) ->
     if found.thawed:
         print_status(
             "[yellow]note[/]",
-            f"the members also exchange {found.thawed:,} frozen parameters, so that the script can unfreeze them. If "
-            "it never does, give attach unfreeze=False",
+            f"the members also exchange {found.thawed:,} frozen parameters, so that the script can unfreeze them. "
+            "unfreeze= of attach chooses which, and unfreeze=False none",
         )
     wished = Wishes(**found.wishes).settings(chosen.steps or rounds, local_steps, chosen.score_every)
     scoring = wished if chosen.rounds else {}

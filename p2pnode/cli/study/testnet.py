@@ -235,6 +235,8 @@ def _plan(
         print_status("[yellow]note[/]", Finding("conflict.attack.byzantine", "note", text, "add --byzantine 1"))
     if byzantine > f:
         print_status("[yellow]note[/]", f"{byzantine} Byzantine, but the recipe tolerates {f}: learning may fail")
+        if committee.byzantine is None:
+            print_status("[yellow]note[/]", "a testnet has one attacker by default; --byzantine 0 leaves it out")
     folder = data_folder(chosen.task, chosen.data_dir)
     if chosen.data_dir is not None and not chosen.data_dir.is_dir():
         remedy = TASKS[chosen.task].remedy if chosen.task in TASKS else "name their folder"

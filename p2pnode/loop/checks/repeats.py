@@ -13,8 +13,8 @@ from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.verdicts import is_much_worse
 
 _REMEDY = (
-    "Remedy: give each fold or trial a new network (`p2pnode next propose HOME --seed NUMBER`, or another testnet), or "
-    "a home of its own"
+    "Remedy: let each run of the script train one fold or trial, in a new network: another testnet, or `p2pnode next "
+    "propose HOME -- python SCRIPT`. Or give attach another home for each"
 )
 
 SECOND_FOLD = f"this script has trained the network to its end, and now trains another model in it. {_REMEDY}"

@@ -68,7 +68,10 @@ class Certificate(Settings):
     @classmethod
     def load(cls, path: Path) -> Self:
         """Raises `ConfigError` if the file is missing, damaged, or of a later release."""
-        missing = "copy it with the model: `p2pnode export` writes it once the network has certified its final model"
+        missing = (
+            "copy it with the model: `p2pnode export` writes it once the network has certified its final model. Only "
+            "a network with --recipe consensus or --certify does"
+        )
         return check(cls, FORMAT.content(read_json(path, _BYTES_MAX, missing, _AGAIN), path), path)
 
     def save(self, path: Path) -> None:
