@@ -3,7 +3,9 @@
 import sys
 import time
 import traceback
+from contextlib import nullcontext
 
+from p2pnode import interrupts
 from p2pnode.config.threads import prepare_libraries
 from p2pnode.errors import EXIT_INTERRUPTED, EXIT_SETTINGS
 
@@ -13,11 +15,12 @@ def main() -> None:
     began = time.time()
     prepare_libraries()
     try:
-        from p2pnode.cli import app, run
-        from p2pnode.cli.completion import complete
+        with interrupts.remembered() if sys.argv[1:2] == ["run"] else nullcontext():
+            from p2pnode.cli import app, run
+            from p2pnode.cli.completion import complete
 
-        complete(app)
-        run(began)
+            complete(app)
+            run(began)
     except KeyboardInterrupt:
         sys.exit(EXIT_INTERRUPTED)
     except ModuleNotFoundError as error:

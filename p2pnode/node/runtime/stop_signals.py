@@ -8,6 +8,8 @@ from functools import cache
 from types import FrameType
 from typing import Self
 
+from p2pnode import interrupts
+
 
 class StopSignals:
     """Lets SIGTERM, SIGINT and SIGHUP stop a node, from before it is built until after its event loop has closed.
@@ -30,6 +32,8 @@ class StopSignals:
         hangup = [signal.SIGHUP] if signal.getsignal(signal.SIGHUP) == signal.SIG_DFL else []
         numbers = (signal.SIGTERM, signal.SIGINT, *hangup)
         self._before = {number: signal.signal(number, self._receive) for number in numbers}
+        if interrupts.came():
+            self._receive(signal.SIGINT, None)
         return self
 
     def __exit__(self, *_: object) -> None:
