@@ -54,7 +54,7 @@ class Exchange:
         self.scaler: Scaler | None = None
         self.inside = self.will_ask = self.scaler_used = self._stepped = False
         self._keeps_common = options.show_common
-        self._first_step, self._refusal, self._advanced_at = True, 0, 0.0
+        self._first_step, self._refusal, self._advanced_at = True, "", 0.0
 
     def enter(self) -> None:
         """Start the node, give the model the network's weights, and follow the script's steps."""
@@ -74,8 +74,7 @@ class Exchange:
             self._checks = [check(*scene, cleanup.enter_context(ExitStack())) for check in CHECKS]
             self._take_outcome()
             if self.position.state == State.FINISHED:
-                found = repeats.refusal(home, brought, self.watch.outcome, site, self.evaluator.latest)
-                [self._refusal] = ranks.numbers(found)
+                self._refusal = repeats.refusal(home, brought, self.watch.outcome, site, ranks, self.evaluator.latest)
             if shared := ranks.floats(() if (own := site.scaler()) is None else (*own.centre, *own.scale)):
                 self.scaler = Scaler(shared[: len(shared) // 2], shared[len(shared) // 2 :])
             steps = Steps(model.module, self.attached, self.view.hide, self.step, self._other, self._looks.averaging)
@@ -208,7 +207,7 @@ class Exchange:
             self.require_running()
         self.watch.undo()
         if self._refusal:
-            raise ConfigError(repeats.REFUSALS[self._refusal])
+            raise ConfigError(self._refusal)
         if self.inside and (not self.will_ask or time.monotonic() - self._advanced_at >= UNDONE_S):
             self.site.warn(
                 f"the network has finished its {self.position.rounds} rounds, so further optimizer steps are undone. "

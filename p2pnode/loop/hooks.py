@@ -1,6 +1,6 @@
 """Every hook and patch of `attach`, and the private names of torch that they need. The manual lists the same.
 
-Each is a context manager that leaves torch and the model as it found them.
+Each is a context manager, or returns the function that removes it.
 """
 
 import threading
@@ -64,13 +64,13 @@ def on_layers(layers: Iterable[nn.Module], before: dict[str, Callable[..., None]
 def after_this_pass(layer: nn.Module, hook: Callable[[Any, Any, object], object]) -> Callable[[], None]:
     """From a hook before a pass: (arguments, keywords, output) → output. Returns the function that removes it."""
 
-    def once(_: nn.Module, arguments: Any, keywords: Any, output: object) -> object:  # noqa: ANN401
+    def in_this_thread(_: nn.Module, arguments: Any, keywords: Any, output: object) -> object:  # noqa: ANN401
         if threading.get_ident() != thread:
             return output
         return hook(arguments, keywords, output)
 
     thread = threading.get_ident()
-    return layer.register_forward_hook(once, with_kwargs=True, always_call=True).remove
+    return layer.register_forward_hook(in_this_thread, with_kwargs=True, always_call=True).remove
 
 
 def before_next_step(optimizer: Optimizer, hook: Callable[[Optimizer], None]) -> Callable[[], None]:

@@ -67,6 +67,7 @@ class Looks:
         """The layers that training has called plainly since the last step, and in the round's steps before it."""
         self._functional = self._loads = self._has_modes = False
         self._in_pass: Callable[[], None] | None = None
+        """During a pass of the common model, removes the hook after it."""
         self._gradient: object = None
         self._validated = ""
         self._told = set[str]()
@@ -132,7 +133,7 @@ class Looks:
             self._validated = script_line() if rare or not layer.training else self._validated
         if not self._places[place][1] or self._view.passes_write:
             self._view.hide()
-        elif not self._view.common and not self._is_replaced() and not self._obstacle():
+        elif not self._view.common and not self._is_replaced() and not self._obstacle(place):
             self._view.show(self._tell("validates"))
 
     def _watch_pass(self, layer: nn.Module) -> None:
@@ -153,7 +154,8 @@ class Looks:
 
     def _end_pass(self) -> None:
         if self._in_pass is not None:
-            self._in_pass = self._in_pass()
+            self._in_pass()
+            self._in_pass = None
 
     def _before_saving(self, layer: nn.Module, _: str, keep_vars: bool) -> None:
         if keep_vars or not self._is_guessed(layer):
@@ -165,7 +167,7 @@ class Looks:
             if rare and not view.common:
                 self._tell_once("reads", self._note, f"{script_line()} {_READS_OWN}")
         elif not view.common and not self._is_replaced():
-            if not (obstacle := self._obstacle()):
+            if not (obstacle := self._obstacle(place)):
                 view.show(script_line())
             cause = obstacle or ("its passes write weights" if view.passes_write else "it comes too often")
             self._tell_once(
@@ -178,7 +180,7 @@ class Looks:
     def _loading(self, *_: object) -> None:
         self._loads = True
 
-    def _obstacle(self) -> str | None:
+    def _obstacle(self, place: Place) -> str | None:
         """Why training might compute with the common weights, if the model took them now."""
         followed = {each for layer in self._followed for each in layer.parameters()}
         others = (
@@ -186,7 +188,7 @@ class Looks:
         )
         if not all(torch.equal(own.detach().cpu(), common) for own, common in others):
             return "training uses weights outside the layers' calls, as torch.func, torch.compile and DataParallel do"
-        if _OPTIMIZER in dict(_place()):
+        if _OPTIMIZER in dict(place):
             return "an optimizer is in its step"
         if self._gradient is not None and (self._probe.grad is None or self._gradient == self._gradient_now()):
             return "a backward pass may follow"
@@ -201,10 +203,11 @@ class Looks:
 
     def _is_replaced(self) -> bool:
         """Whether most weights are others than after the last step, as with a checkpoint or an average swapped in."""
+        if self._view.shown is not None:
+            return False
         now = self._sample().cpu()
         before = torch.as_tensor(self._after_step, dtype=now.dtype, device="cpu")
-        differ = now.shape != before.shape or ((now != before) & (now != 0)).sum() > len(now) / 2
-        return self._view.shown is None and bool(differ)
+        return now.shape != before.shape or int(((now != before) & (now != 0)).sum()) > len(now) / 2
 
     def _sample(self) -> Tensor:
         """A view of some weights. Each step copies it, so it is kept."""

@@ -8,9 +8,11 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.config.home import Home
+from p2pnode.loop.ranks import Ranks
 from p2pnode.loop.site import Site
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.verdicts import is_much_worse
+from p2pnode.node.runtime.status import Result
 
 _REMEDY = (
     "Remedy: let each run of the script train one fold or trial, in a new network: another testnet, or `p2pnode next "
@@ -24,8 +26,6 @@ SEEN_DATA = (
     f"has probably trained on them. {_REMEDY}"
 )
 
-REFUSALS = ("", SECOND_FOLD, SEEN_DATA)
-
 _LOSS_SAVED = 1 / 3
 """An easier test set rarely lowers the loss by this share."""
 
@@ -33,17 +33,23 @@ finals: dict[Path, int] = {}
 """The checksum of the final model with which this process has left each home."""
 
 
-def refusal(home: Home, brought: int, final: int, site: Site, score: Score | None) -> int:
-    """The place in `REFUSALS` for a script that `brought` a model with this checksum into a finished network."""
-    if finals.get(home.path) == final != brought:
-        return 1
-    scores = (site.result and site.result.scores) or {}
-    last, first = _own(scores.get("final")), _own(next(iter(scores.get("rounds", ())), None))
-    if score is None or last is None or last.loss - score.loss <= _LOSS_SAVED * abs(last.loss):
-        return 0
-    if seen := is_much_worse(last, score, first):
+def refusal(home: Home, brought: int, final: int, site: Site, ranks: Ranks, score: Score | None) -> str:
+    """Why a script that `brought` a model with this checksum must not train in a finished network; else nothing."""
+    second_fold, seen = ranks.numbers(finals.get(home.path) == final != brought, _has_seen(site.result, score))
+    if second_fold:
+        return SECOND_FOLD
+    if seen:
         site.warn(SEEN_DATA)
-    return 2 * seen
+    return SEEN_DATA if seen else ""
+
+
+def _has_seen(result: Result | None, score: Score | None) -> bool:
+    """Whether this score of the final model is much better than the one with which its run ended."""
+    scores = (result and result.scores) or {}
+    last, first = _own(scores.get("final")), _own(next(iter(scores.get("rounds", ())), None))
+    if score is None or last is None:
+        return False
+    return last.loss - score.loss > _LOSS_SAVED * abs(last.loss) and is_much_worse(last, score, first)
 
 
 def _own(entry: dict[str, Any] | None) -> Score | None:

@@ -29,8 +29,9 @@ class ReplacedModel(Check):
                 f"{script_line()} trains a new model of the attached one's shape, and the members do not get it. "
                 "Remedy: attach the model that trains. If a library makes it anew, keep it, as by skorch's partial_fit"
             )
-            gc.collect()
-            if self.attached is not None and self.attached() is None:
-                raise ConfigError(text)
+            if self.attached is not None:
+                gc.collect()  # a schedule and its optimizer keep each other alive
+                if self.attached() is None:
+                    raise ConfigError(text)
             if self._steps > 1 and not self.watch.changed:
                 self.warn(text)

@@ -23,15 +23,14 @@ class LostZeros(Check):
     _own: Sequence[Tensor] = ()
 
     def before_round(self, optimizers: Sequence[Optimizer]) -> None:
-        self._own = [sample(each) == 0 for each in self.model.exchanged]
+        self._own = self._zeros()
 
     def after_round(self) -> None:
-        before, own, self._common, self._own = (
-            self._common,
-            self._own,
-            [sample(p) == 0 for p in self.model.exchanged],
-            (),
-        )
+        before, own = self._common, self._own
+        self._common, self._own = self._zeros(), ()
         for old, made, new in zip(before, own, self._common, strict=False):
             if len(old) == len(made) and (made & ~old & ~new).sum() >= max(_LOST_MIN, _LOST_SHARE * len(made)):
                 self.warn(NOT_KEPT)
+
+    def _zeros(self) -> list[Tensor]:
+        return [sample(each) == 0 for each in self.model.exchanged]

@@ -6,19 +6,9 @@ import pytest
 import torch
 from torch import nn
 
-from tests.loops import EXACT, Loop, a_model, homes_for, notes_of, results, started, vector, warnings_of
+from tests.loops import Loop, a_model, homes_for, notes_of, results, started, vector, warnings_of
 
 X = torch.ones(1, 4)
-
-
-@pytest.fixture
-def loop():
-    return Loop(a_model())
-
-
-@pytest.fixture
-def home(loop, tmp_path):
-    return homes_for(loop.model, tmp_path, **EXACT)[0]
 
 
 @torch.inference_mode()

@@ -7,17 +7,7 @@ from p2pnode.errors import ConfigError, RunFailed
 from p2pnode.loop import hooks, learner
 from p2pnode.loop.steps import ALONE_STEPS, Steps, checked
 from tests.loopback import until
-from tests.loops import EXACT, Loop, a_model, homes_for, results, started, warnings_of
-
-
-@pytest.fixture
-def loop():
-    return Loop(a_model())
-
-
-@pytest.fixture
-def home(loop, tmp_path):
-    return homes_for(loop.model, tmp_path, **EXACT)[0]
+from tests.loops import Loop, a_model, homes_for, results, started, warnings_of
 
 
 def following(loop, optimizer, count):
