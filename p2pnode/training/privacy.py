@@ -9,9 +9,11 @@ restarted node must send the same vector again, so both are functions of the sec
 - **Dropout and augmentation** depend on the number and the sample, and not on which other samples take part.
 - **Numbers that earlier processes may have used** touch no data: see `PrivateSums`.
 
-Noise and sums are integers, multiples of `_GRID` deviations of the noise. So the possible results do not depend on the
-data, as they would with floating-point numbers (Mironov, CCS 2012). The noise is a rounded normal variable, from 52
-random bits each, and ends at 8 deviations.
+A noisy sum is rounded to a multiple of `_GRID` deviations of the noise. Its last bits would show the data otherwise
+(Mironov, CCS 2012). The noise is far finer than that, so every sum can give every multiple within 12 deviations of it.
+The chance that a coordinate lies further out is 4·10⁻³³, or 4·10⁻¹⁸ for 10⁹ parameters in 10⁶ gradients. Within 9.9
+deviations, the probability of each multiple is that of exact normal noise, up to a factor of 1 ± 10⁻⁹. The accountant
+counts neither error.
 """
 
 from collections.abc import Sequence
@@ -20,7 +22,6 @@ from functools import lru_cache
 
 import blake3
 import numpy as np
-import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
@@ -29,18 +30,17 @@ from p2pnode.config.recipe import Recipe
 from p2pnode.errors import ConfigError
 from p2pnode.training.accountant import Spending, epsilon, noise_multiplier
 from p2pnode.training.flat_model import FlatModel
+from p2pnode.training.gaussian import normals, words
 from p2pnode.training.partition import Stream, seed_sequence
 from p2pnode.training.task import Task
 
 SECRET_BYTES = 32
 
-_GRID = 2.0**-30
-"""Unit of noise and sums, in deviations. Rounding a sum of d numbers moves it by less than √d of these."""
+_GRID = 2.0**-12
+"""Unit of noisy sums, in deviations. Rounding after the noise costs no privacy, and adds 5·10⁻⁹ to its variance."""
 
 _BLOCK = 2**20
 """Numbers for which noise is drawn at once, to save memory."""
-
-_WORD_BYTES = 8
 
 _REPORTS = 20
 """How often a run computes what it has spent, which takes some 50 ms."""
@@ -139,13 +139,12 @@ class PrivateSums:
         """The positions that take part in a gradient: int64, ascending, each with the sample rate, and maybe none."""
         if number < self._used:
             return torch.empty(0, dtype=torch.int64)
-        words = _words(self._stream(b"sample", number), 0, samples)
-        chosen = words / 2.0**64 < self.budget.each.sample_rate
+        chosen = words(self._stream(b"sample", number), 0, samples) / 2.0**64 < self.budget.each.sample_rate
         return torch.from_numpy(np.flatnonzero(chosen))
 
     def seed_of(self, number: int, index: int) -> int:
         """64 bits that seed the draws for one sample of the data set in a gradient."""
-        return int(_words(self._stream(b"draws", number), index, 1)[0])
+        return int(words(self._stream(b"draws", number), index, 1)[0])
 
     def add_noise(self, number: int, total: Tensor, norm: float) -> None:
         """Add noise to a sum in place. A second sum of the same number, or a later one of an earlier number, becomes 0.
@@ -165,9 +164,8 @@ class PrivateSums:
         unit = norm * self.budget.each.noise_multiplier * _GRID
         for begin in range(0, len(total), _BLOCK):
             part = total[begin : begin + _BLOCK]
-            uniform = ((_words(stream, begin, len(part)) >> np.uint64(12)) + 0.5) / 2.0**52
-            noise = (torch.special.ndtri(torch.from_numpy(uniform)) / _GRID).round()
-            part.copy_(((part.double().cpu() / unit).round() + noise) * unit)
+            noise = torch.from_numpy(normals(stream, begin, len(part))) / _GRID
+            part.copy_((part.cpu().double() / unit + noise).round() * unit)
 
     def _count(self, until: int) -> None:
         """Update `spent` for all gradients before this number."""
@@ -188,11 +186,6 @@ def seeded_sums(training: Training, recipe: Recipe, samples: int, seed: int, nod
     secret = seed_sequence(seed, Stream.PRIVACY, node).generate_state(SECRET_BYTES // 4).tobytes()
     sums = recipe.gradient_steps(training.steps) * recipe.local_steps
     return PrivateSums(plan_budget(training, sums, samples), secret)
-
-
-def _words(stream: blake3.blake3, begin: int, count: int) -> npt.NDArray[np.uint64]:
-    """Some 64-bit numbers of a stream, from this one on."""
-    return np.frombuffer(stream.digest(length=count * _WORD_BYTES, seek=begin * _WORD_BYTES), "<u8")
 
 
 def require_private(task: Task, model: FlatModel, recipe: Recipe) -> None:

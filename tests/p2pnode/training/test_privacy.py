@@ -10,7 +10,7 @@ from torch.nn import functional
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import ConfigError
-from p2pnode.training import privacy
+from p2pnode.training import gaussian, privacy
 from p2pnode.training.accountant import Spending
 from p2pnode.training.privacy import Budget, PrivateSums, plan_budget, seeded_sums
 from p2pnode.training.rehearsal import rehearse
@@ -19,6 +19,8 @@ from p2pnode.training.user_task import make_task
 
 DELTA = 1e-5
 BUDGET = Budget(50.0, DELTA, Spending(0.25, 2.0, 100), batch=10)
+UNIT = 2.0**-12
+"""Of the results with this budget and the norm 0.5, whose noise has the deviation 1."""
 
 
 def draws(secret=b"s" * 32, used=0, budget=BUDGET):
@@ -60,11 +62,36 @@ def test_noise_is_normal_and_repeats_only_for_the_same_sum(monkeypatch):
 
 def test_possible_results_do_not_depend_on_the_sum():
     """Floating-point noise would leave marks in the lowest bits."""
-    unit, noisy = 0.5 * 2.0 * 2.0**-30, torch.full((100_000,), 1e-4)
+    noisy = torch.full((100_000,), 1e-4)
     draws().add_noise(0, noisy, norm=0.5)
-    exact = noisy.double()[noisy.abs() < 2**24 * unit] / unit  # float32 rounds the others
-    assert len(exact) > 100
-    assert exact.equal(exact.round())
+    assert (noisy / UNIT).equal((noisy / UNIT).round())
+
+
+def draws_that_reach(monkeypatch, totals, results, sign):
+    """For each sum, how many of the 2¹²⁷ draws of this sign give its result or one further out. By bisection."""
+    low, high = np.zeros(len(totals), object), np.full(len(totals), 2**127, object)
+    while (low < high).any():
+        middle = np.minimum((low + high) // 2, 2**127 - 1)
+        chosen = np.stack([middle >> 64 << 1 | (sign > 0), middle % 2**64], 1).astype(np.uint64).ravel()
+        monkeypatch.setattr(gaussian, "words", lambda *_, chosen=chosen: chosen)
+        draws().add_noise(0, noisy := totals.clone(), norm=0.5)
+        reaches = (sign * (noisy - results) >= 0).numpy()
+        low, high = np.where(reaches, middle + 1, low), np.where(reaches, high, middle)
+    return low
+
+
+@pytest.mark.parametrize("sign", [-1, 1])
+@pytest.mark.parametrize(("nearest", "furthest", "error"), [(0.01, 9.9, 1e-9), (9.9, 12, 1e-3)])
+def test_every_sum_gives_every_result_with_its_normal_probability(monkeypatch, sign, nearest, furthest, error):
+    """A result that one sum can give, and its neighbour cannot, would tell them apart."""
+    random = np.random.default_rng(0)
+    totals = torch.from_numpy(random.normal(size=500) * 10 ** random.uniform(-6, 2, 500)).float()
+    results = ((totals + sign * torch.linspace(nearest, furthest, 500)) / UNIT).round() * UNIT
+    with_it, without = (draws_that_reach(monkeypatch, totals, results + sign * k * UNIT, sign) for k in (0, 1))
+    nodes, weights = np.polynomial.legendre.leggauss(4)
+    noises = (results.double() - totals.double()).numpy()[:, None] + nodes * UNIT / 2
+    expected = np.exp(-(noises**2) / 2) @ weights * UNIT / 2 / math.sqrt(2 * math.pi)
+    np.testing.assert_allclose((with_it - without).astype(float) / 2.0**128, expected, rtol=error)
 
 
 def a_task(**parts):
