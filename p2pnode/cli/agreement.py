@@ -27,7 +27,7 @@ _LABEL_WIDTH, _TOPIC_WIDTH, _WIDTH = 9, 14, 100
 _MEMBERS_TRIED = 16
 
 _SHOWN_APART = {"f", "recipe", "training", "members", "previous", "name", "task", "steps"}
-_SHOWN_APART |= {"local_batch", "momentum", "lr", "lr_decay_every", "model", "data"}
+_SHOWN_APART |= {"local_batch", "momentum", "lr", "lr_decay_every", "lr_cooldown", "model", "data"}
 """Every other setting of a genesis is listed by its name, also one that a later release adds."""
 
 
@@ -153,6 +153,7 @@ def _terms(genesis: Genesis) -> Iterator[Row]:
     steps += f" of {recipe.local_steps} local steps" * (recipe.local_steps > 1)
     yield "steps", steps + f", from {genesis.first_step:,} on" * (genesis.first_step > 0)
     decay = f", divided by 2, 3, … every {training.lr_decay_every:,} steps" * (training.lr_decay_every > 0)
+    decay += f", falling to 0 in the last {100 * training.lr_cooldown:g} % of the run" * (training.lr_cooldown > 0)
     rate = f"{training.lr:g}"
     if training.lr_is_step_size:
         rate += f" of the first release, as --lr {training.lr * (1 - training.momentum):g} now"

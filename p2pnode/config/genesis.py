@@ -213,7 +213,7 @@ class ModelFingerprint(Settings):
 
 
 class Training(TrainingFields):
-    """The learning task and its schedule. The learning rate is lr / (1 + ⌊step / lr_decay_every⌋).
+    """The learning task and its schedule. The rate is lr / (1 + ⌊step / lr_decay_every⌋), until its cooldown.
 
     Args:
         model: fingerprint of your own model; left out for a built-in task.

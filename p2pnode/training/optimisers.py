@@ -69,6 +69,7 @@ class PolyakMomentum:
     def __init__(self, schedule: Training, recipe: Recipe, gradient: Tensor) -> None:
         self._schedule = schedule
         self._local_steps = recipe.local_steps
+        self._gradients = recipe.gradient_steps(schedule.steps) * recipe.local_steps if schedule.lr_cooldown else 0
         self._gradient = gradient
         self._adopted = self._momentum = torch.zeros_like(gradient)
 
@@ -89,6 +90,8 @@ class PolyakMomentum:
         step_size = schedule.step_size
         if schedule.lr_decay_every:
             step_size /= 1 + number // self._local_steps // schedule.lr_decay_every
+        if schedule.lr_cooldown:
+            step_size *= min(1.0, max(0, self._gradients - number) / (schedule.lr_cooldown * self._gradients))
         return torch.sub(vector, direction, alpha=step_size, out=out)
 
     def reset(self) -> None:

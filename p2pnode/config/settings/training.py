@@ -178,6 +178,23 @@ class TrainingFields(Growing):
         ),
     ] = 0
 
+    lr_cooldown: Annotated[
+        float,
+        Field(ge=0, le=1),
+        Setting(
+            "Last share of the run in which the learning rate falls linearly to zero. That averages out noise, as a "
+            "mean of the last models does. Default: 0, unless --privacy chooses it.",
+            Panel.TRAINING,
+            example=1.0,
+            metavar="SHARE",
+            idle=0,
+            needs=(NO_SCRIPT, NO_OWN_OPTIMISER),
+            scheduled=True,
+            off_at_zero=True,
+            simulated=True,
+        ),
+    ] = 0.0
+
     clip: Annotated[
         Annotated[float, Field(gt=0)] | None,
         Setting(

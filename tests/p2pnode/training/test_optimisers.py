@@ -9,6 +9,7 @@ from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe, build_recipe
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import Committee
+from p2pnode.training.optimisers import PolyakMomentum
 from p2pnode.training.trainer import CALIBRATION_BATCHES, Trainer
 from p2pnode.training.user_task import make_task
 
@@ -212,3 +213,10 @@ def test_recipes_that_agree_on_gradients_refuse_an_own_optimiser(name):
     a_trainer(None, recipe=recipe)
     with pytest.raises(ConfigError, match=rf"nodes of {name} agree on gradients.*\(dsgd, trimmed, "):
         a_trainer(recipe=recipe)
+
+
+@pytest.mark.parametrize(("cooldown", "shares"), [(0, [4] * 8), (0.5, [4, 4, 4, 4, 4, 3, 2, 1])])
+def test_cooldown_lowers_the_rate_linearly_in_the_last_local_steps(cooldown, shares):
+    schedule = Training(steps=4, local_batch=1, momentum=0.0, lr=4.0, lr_cooldown=cooldown)
+    optimiser = PolyakMomentum(schedule, Recipe("", (), local_steps=2), torch.zeros(1))
+    assert [-float(optimiser.descend(torch.zeros(1), torch.ones(1), number)) for number in range(8)] == shares
