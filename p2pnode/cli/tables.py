@@ -325,6 +325,7 @@ _PRIVATE = {
     "batch": "least batch for the rule",
     "samples": "least samples per node",
     "batch_undefended": "least batch without Byzantine nodes",
+    "aimed": "length that an attacker aims",
 }
 """Figures of `p2pnode.testbed.planning.privacy`."""
 

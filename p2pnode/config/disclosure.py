@@ -10,6 +10,7 @@ from p2pnode.config.class_shares import AGREED
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import is_loopback
+from p2pnode.findings import Finding
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +36,17 @@ def repetition_note(earlier: Genesis, genesis: Genesis) -> str | None:
         "with the same seed, sites may repeat the first updates of an earlier run. If a site is missing from one of "
         "the two sums, their difference shows its update. Remedy: let the proposer choose another seed with --seed"
     )
+
+
+def noise_notes(privacy: float | None, f: int) -> Iterator[Finding]:
+    """A warning if a network with this ε relies on its rule or bound against Byzantine members."""
+    if privacy is not None and f:
+        text = (
+            f"privacy weakens the defence of f = {f}: each site's noise lengthens its update, so long updates must "
+            "pass. An attacker adds no noise, aims all of that length, and can ruin the model"
+        )
+        remedy = "measure the harm first, by `p2pnode testnet --attack false-labels` with this network's settings"
+        yield Finding("privacy.helps-attackers", "note", text, remedy)
 
 
 def _of_training(genesis: Genesis) -> Iterator[tuple[str, str]]:

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from p2pnode.aggregation import registry as rules
+from p2pnode.config.disclosure import noise_notes
 from p2pnode.config.recipe import require_own_steps, require_preconditioner
 from p2pnode.config.recipe_templates import RecipeTemplate
 from p2pnode.config.settings.declaration import Choices, Facts
@@ -49,6 +50,7 @@ def genesis_values(chosen: Choices, facts: Facts, schedule: Schedule) -> tuple[d
             chosen |= {name: facts.wishes[name]}
         elif chosen[name] is entry.open and entry.setting.default is not None:
             chosen |= {name: entry.setting.default(chosen, notes.append)}
+    notes += noise_notes(chosen.privacy, facts.f)
     chosen |= schedule(chosen.template, {name: chosen[name] for name in SCHEDULE})
     chosen |= {"average_samples": chosen.average_samples or None}
     if chosen.rule is not None and is_code_reference(chosen.rule):

@@ -129,6 +129,8 @@ class PrivateSums:
         self._latest = -1, b""
         """The number of the latest sum, and a digest of it without noise."""
         self._counted = -1
+        self.adds_noise = True
+        """False in an attacker, whose sums are then not private."""
         self.seed = int.from_bytes(self._stream(b"layers and samples", 0).digest())
         """Seeds the generators of layers and data sets."""
         self.spent: float
@@ -152,7 +154,7 @@ class PrivateSums:
         Args:
             total: (d,) float32. Each example has added a vector of this norm at most.
         """
-        if number < self._used:
+        if number < self._used or not self.adds_noise:
             return
         stream = self._stream(b"noise", number).update(total.cpu().numpy().view(np.uint8).data)
         latest = number, stream.digest()

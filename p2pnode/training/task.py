@@ -44,6 +44,7 @@ class Task:
         penalty: θ, (d,) → the gradient of a penalty on the weights, which is added after clipping. None: there is none.
         class_shares: returns the network's counts of the classes, if its members agree on them; see `balance`.
         may_balance: False for an attacker that ignores the genesis' `balance`.
+        adds_noise: False for an attacker that ignores the noise of the genesis' `privacy`.
     """
 
     name: str
@@ -61,6 +62,7 @@ class Task:
     penalty: Callable[[Tensor], Tensor] | None = None
     class_shares: Callable[[], tuple[float, ...]] | None = None
     may_balance: bool = True
+    adds_noise: bool = True
 
     def part(self, node: int, nodes: int, seed: int, alpha: float | None) -> Tensor:
         """The indices of one node's training samples; see `partition`.

@@ -12,6 +12,7 @@ from p2pnode.aggregation import registry as rules
 from p2pnode.cli.agreement import Row, labelled, note_f, print_offer
 from p2pnode.cli.console import people, print_findings, print_status
 from p2pnode.cli.draft.continuation import start_notes
+from p2pnode.config.disclosure import noise_notes
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.config.node_config import NodeConfig
@@ -71,6 +72,7 @@ class Consent:
         with _leaving(kept):
             self.require_named(terms.digest)
             notes = [*admit(home, config, draft), *told, *start_notes(home, terms)]
+        notes += noise_notes(draft.training.privacy, draft.f)
         if plugin := rules.plugin_in(draft.recipe.rule):
             print_status("[yellow]note[/]", f"the offer's rule is the installed plug-in {plugin!r}")
             self._require("Run its code, to check the offer?", kept)

@@ -148,13 +148,13 @@ class Worker(ABC):
     def privacy(self) -> dict[str, float] | None:
         """ε and δ of all that the node has sent, and the ε that it may reach; None without privacy."""
         private = self.trainer.private
-        if private is None:
+        if private is None or not private.adds_noise:
             return None
         return {"epsilon": private.spent, "delta": private.budget.delta, "budget": private.budget.epsilon}
 
     def _write_checkpoint(self, checkpoint: Checkpoint) -> None:
-        if (private := self.trainer.private) is not None:
-            checkpoint.tensors["epsilon"] = np.array([private.spent], np.float32)
+        if (privacy := self.privacy) is not None:
+            checkpoint.tensors["epsilon"] = np.array([privacy["epsilon"]], np.float32)
         with self._phases.during("journal"), self._timer.saving():
             self.tally.save()
             save_checkpoint(self._checkpoint, self._first_network, checkpoint)

@@ -13,7 +13,7 @@ Without a forecast, it waits for a few honest vectors. It trains only if the att
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property, partial
+from functools import cached_property
 from math import inf
 from random import Random
 
@@ -23,6 +23,7 @@ import torch
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.config.keys import NodeKey, PassphrasePrompt, no_passphrase
+from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.recipe import Recipe
 from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.node.events import (
@@ -73,13 +74,14 @@ from p2pnode.testbed.attacks.forged_messages import (
     forgeries,
     weak_certificates,
 )
-from p2pnode.testbed.attacks.label_flipping import poisoned
-from p2pnode.testbed.attacks.registry import ON_THE_DATA, ON_THE_PROTOCOL, check_attacks, parse, require_rounds
+from p2pnode.testbed.attacks.label_flipping import attackers_task, poisoned
+from p2pnode.testbed.attacks.registry import ON_THE_DATA, ON_THE_PROTOCOL, POISONS, check_attacks, parse, require_rounds
 from p2pnode.testbed.attacks.rounds.attacker import RoundAttacker
 from p2pnode.testbed.attacks.rounds.links import LinkDriver
 from p2pnode.testbed.attacks.rounds.masks import Shown, false_updates
 from p2pnode.testbed.attacks.strategies import AttackStrategy, strategy_of
 from p2pnode.testbed.attacks.vector_attacks import AttackContext
+from p2pnode.training.task import Task
 from p2pnode.vectors import Vector, digest_of, from_wire, to_wire
 
 SEEN_MIN = 2
@@ -492,7 +494,7 @@ def _randomness(seed: int, me: PeerId) -> tuple[Random, torch.Generator]:
 
 @dataclass
 class _Tamper:
-    """Corrupts the steps and the rounds of a real node."""
+    """Corrupts the task, the steps and the rounds of a real node."""
 
     home: Home
     attacks: Sequence[str]
@@ -505,6 +507,12 @@ class _Tamper:
     def corrupt(self, rounds: Rounds, work: RoundWork, genesis: Genesis) -> RoundAttacker:
         recipe, colluders = genesis.resolved_recipe, self._colluders(genesis)
         return round_attacker(rounds, work, recipe, self._sign, self.attacks, colluders, genesis.seed)
+
+    def prepare(self, task: Task) -> Task:
+        """A node that only has poisons, and is not among the `names`, is their victim. It keeps its noise."""
+        only_poisons = all(parse(attack).name in POISONS for attack in self.attacks)
+        is_victim = only_poisons and NodeConfig.load(self.home.config).name not in self.names
+        return (poisoned if is_victim else attackers_task)(task, self.attacks)
 
     def driver(self, shell: Shell) -> Driver:
         return LinkDriver(shell)
@@ -531,7 +539,7 @@ def byzantine(
     check_attacks(attacks)
     tamper = _Tamper(home, attacks, names, ask)
     honest = all(parse(attack).name in ON_THE_DATA for attack in attacks)
-    return Byzantine(",".join(attacks), None if honest else tamper, partial(poisoned, attacks=attacks))
+    return Byzantine(",".join(attacks), None if honest else tamper, tamper.prepare)
 
 
 def _restrict(effect: Effect, proposal: FalseProposal) -> list[NodeEffect]:

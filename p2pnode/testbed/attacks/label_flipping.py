@@ -7,8 +7,18 @@ from p2pnode.testbed.attacks.backdoor import with_backdoor
 from p2pnode.testbed.attacks.false_labels import with_false_labels
 from p2pnode.testbed.attacks.false_statistics import lying
 from p2pnode.testbed.attacks.gradient_inversion import Poisoner
-from p2pnode.testbed.attacks.registry import ON_FALSE_LABELS, POISONS, has_backdoor, parse
+from p2pnode.testbed.attacks.registry import ON_FALSE_LABELS, ON_THE_PROTOCOL, POISONS, has_backdoor, parse
 from p2pnode.training.task import Task
+
+
+def attackers_task(task: Task, attacks: Collection[str]) -> Task:
+    """The task as a Byzantine node trains it: poisoned, and without the noise of a private network.
+
+    A node whose attacks leave its updates honest keeps the noise. Without it, that node would help the others.
+    """
+    task = poisoned(task, attacks)
+    keeps_updates = all(parse(attack).name in ON_THE_PROTOCOL for attack in attacks)
+    return task if keeps_updates else replace(task, adds_noise=False)
 
 
 def poisoned(task: Task, attacks: Collection[str]) -> Task:

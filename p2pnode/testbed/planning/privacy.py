@@ -3,6 +3,8 @@
 Noise of deviation s in each of d coordinates moves an honest gradient by √d·s. A gradient of clipped samples is no
 longer than their norm C. The rule errs by a multiple of the distance between honest vectors, so beyond some noise this
 error exceeds the gradient itself: the variance-to-norm condition of arXiv 2102.08166.
+
+A rule or a bound must let a noisy update's length pass. An attacker adds no noise, and aims all of that length.
 """
 
 import math
@@ -16,6 +18,10 @@ from p2pnode.training.privacy import plan_budget
 
 _NOISE = "z by the budget's accountant, for samples that take part with probability batch/samples"
 _RATIO = "√d·z/batch·√((1−β)/(1+β)) at least: for gradients of norm C, and noise that momentum averages"
+_AIMED = (
+    "times that of an honest update without noise, at least: the noise lengthens every update, and an attacker aims "
+    "all of that length. √(1+r²), for the noise to gradient r of a whole update"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +46,8 @@ def privacy_plan(
         `noise`: z. `ratio`: of noise to gradient at the chosen batch. `limit`: of this ratio, for the recipe's last
         rule, perhaps infinite. `batch`: the least that meets it. `samples`: the least that a node needs for such a
         batch. These three are missing if the limit is unknown. `batch_undefended`: as `batch`, for a mean without
-        Byzantine nodes. A batch is None if not even all samples meet the limit.
+        Byzantine nodes. A batch is None if not even all samples meet the limit. `aimed`, if f > 0: the length of an
+        honest update, which an attacker may send too, relative to that without noise.
 
     Raises:
         ConfigError: as in `plan_budget`.
@@ -69,6 +76,9 @@ def privacy_plan(
         "ratio": Figure(ratio(training.local_batch), _RATIO, "arXiv 2102.08166"),
         "batch_undefended": Figure(least(math.sqrt(committee.n)), "the least with ratio ≤ √n, for a mean", "derived"),
     }
+    if f:
+        of_update = ratio(training.local_batch) * _averaged(training.momentum, recipe.local_steps)
+        figures["aimed"] = Figure(math.hypot(1, of_update), _AIMED, "derived")
     if limits := _limits(recipe, n, f, dimension):
         limit, formula, source = max(limits)
         needed = math.ceil(ratio(samples) * samples / limit)
@@ -76,6 +86,11 @@ def privacy_plan(
         figures["batch"] = Figure(least(limit), "the least with ratio ≤ limit", "derived")
         figures["samples"] = Figure(needed, "the least with ratio ≤ limit if all are in each batch", "derived")
     return figures
+
+
+def _averaged(momentum: float, steps: int) -> float:
+    """The noise in the mean of so many consecutive momenta, relative to that in one. Two at lag k correlate by βᵏ."""
+    return math.sqrt(steps + 2 * sum((steps - lag) * momentum**lag for lag in range(1, steps))) / steps
 
 
 def _limits(recipe: Recipe, n: int, f: int, dimension: int) -> list[tuple[float, str, str]]:
@@ -92,7 +107,7 @@ def _limits(recipe: Recipe, n: int, f: int, dimension: int) -> list[tuple[float,
     if known.resilience is not None and recipe.slices == 1:
         bound = math.sqrt(2) * known.resilience(n, f, dimension)
         limits.append((_inverse(bound), f"1/(√2·λ({n}, {f})) of {rule}", known.resilience.source))
-    return limits
+    return [one for one in limits if one[0]]  # nothing bounds the error of a mean, as with masks
 
 
 def _inverse(error: float) -> float:

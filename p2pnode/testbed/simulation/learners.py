@@ -12,7 +12,7 @@ import torch
 from p2pnode.aggregation import find
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
-from p2pnode.testbed.attacks.label_flipping import poisoned
+from p2pnode.testbed.attacks.label_flipping import attackers_task
 from p2pnode.training.batched_gradients import BatchedGradients
 from p2pnode.training.local_step import LocalStep, Mixer, aggregate_received, median_of_peers
 from p2pnode.training.preconditioning import trainer_class
@@ -156,9 +156,9 @@ class SharedTraining:
         self.cohort = BatchedGradients(self._task, config.device, config.workers, trainer_class(recipe))
 
     def trainer(self, node: int, attacks: Collection[str] = ()) -> Trainer:
-        """A node's trainer, as in a real node. Attacks may poison its data."""
+        """A node's trainer, as in a real node. Attacks may poison its data, and drop its noise."""
         indices = self._task.part(node, self._nodes, self._seed, self._settings.alpha)
-        task = poisoned(self._task, attacks)
+        task = attackers_task(self._task, attacks)
         private = seeded_sums(self._settings, self._recipe, len(indices), self._seed, node)
         make = trainer_class(self._recipe)
         return make(task, indices, self._seed, node, self._settings, self._recipe, self._device, private=private)

@@ -1,6 +1,6 @@
 import pytest
 
-from p2pnode.config.disclosure import disclosures
+from p2pnode.config.disclosure import disclosures, noise_notes
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.network.codec import KINDS
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis
@@ -55,3 +55,8 @@ def test_running_statistics_leave_only_a_certified_run_of_a_model_that_may_have_
     assert "BatchNorm" in told(task="own", model=MODEL)["final model"]
     assert "BatchNorm" not in told(task="table", data=TABLE)["final model"]
     assert "final model" not in told("trimmed", task="own", model=MODEL)
+
+
+@pytest.mark.parametrize(("privacy", "f", "noted"), [(3.0, 1, True), (3.0, 0, False), (None, 1, False)])
+def test_noise_is_noted_where_it_weakens_a_defence(privacy, f, noted):
+    assert [one.code for one in noise_notes(privacy, f)] == ["privacy.helps-attackers"] * noted

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Collection, Container, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from random import Random
 from typing import TypeAlias
 
@@ -35,6 +36,7 @@ from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.testbed.attacks.registry import require_masks
 from p2pnode.testbed.attacks.rounds.updates import FalseUpdates
 from p2pnode.testbed.attacks.strategies import AttackStrategy
+from p2pnode.testbed.attacks.vector_attacks import AttackContext, VectorAttack
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
 from p2pnode.vectors import Vector
 
@@ -85,7 +87,10 @@ class FalseMaskedUpdates(FalseUpdates):
 
     def strategy(self, slot: Slot) -> AttackStrategy | None:
         if (strategy := super().strategy(slot)) is not None:
-            return replace(strategy, wants_own=strategy.wants_own or not self._shown, wants_peers=False)
+            compute = partial(self._up_to_the_bound, strategy.compute) if strategy.wants_peers else strategy.compute
+            return replace(
+                strategy, compute=compute, wants_own=strategy.wants_own or not self._shown, wants_peers=False
+            )
         lies = slot.exchange == TRAINING and any(name in self._attacks for name in (*_BEYOND, "false-seeds"))
         return _OWN if lies else None
 
@@ -101,6 +106,12 @@ class FalseMaskedUpdates(FalseUpdates):
     @property
     def _body_bytes(self) -> int:
         return self._masked.nbytes
+
+    def _up_to_the_bound(self, attack: VectorAttack, context: AttackContext) -> torch.Tensor:
+        """The bound replaces the peers' lengths. Their noise may make it far longer than any multiple tried blindly."""
+        vector, bound = attack(context), float(self._masked.bound[0])
+        length = float(vector.norm())
+        return vector * (bound / length) if 0 < length < bound else vector
 
     def _own(self) -> Vector:
         return self._member.last[0] if self._member.last else np.ones(self._member.scheme.length, np.float32)

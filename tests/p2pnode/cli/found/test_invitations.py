@@ -219,3 +219,10 @@ def test_mistakes_are_refused_before_anything_is_written(rejected, tmp_path, mon
     assert "--site St_Anna: " in rejected("invite", "a", "--site=St_Anna", "--address=127.0.0.1:1")
     assert "n ≥ 4f+1" in rejected("invite", "a", "--site=b", "--address=127.0.0.1:1", "--f=1")
     assert [path.name for path in tmp_path.rglob("*")] == ["src"]
+
+
+def test_founder_and_site_are_told_that_noise_helps_an_attacker(start, port):
+    sites = (f"--site={name}" for name in "bcd")
+    founder = start("invite", "a", *sites, port, "--task=digits", "--recipe=consensus", "--privacy=3", "--f=1")
+    asked = start("join", invitations(founder)["b"]).ends(2)
+    assert [one.err.count("[privacy.helps-attackers]") for one in (founder, asked)] == [1, 1]

@@ -6,7 +6,8 @@ import torch
 from p2pnode.node.runtime.build import build_node
 from p2pnode.node.runtime.process import run_node
 from p2pnode.testbed.attacks.byzantine_node import byzantine
-from p2pnode.testbed.attacks.label_flipping import flipped, poisoned
+from p2pnode.testbed.attacks.label_flipping import attackers_task, flipped, poisoned
+from p2pnode.testbed.attacks.registry import ATTACKS, ON_THE_PROTOCOL
 from p2pnode.training.task import build
 from tests.loopback import LogBook, found_network
 
@@ -56,3 +57,21 @@ def test_poisoned_data_make_no_node_byzantine(tmp_path, attacks, event):
     run_node(home, behaviour)
     first = json.loads(home.log.read_text().splitlines()[0])
     assert (first["event"], first["attacks"]) == (event, ",".join(attacks))
+
+
+@pytest.mark.parametrize("attack", sorted(ATTACKS.keys() - {"false-statistics"}))  # privacy has no such statistics
+def test_attacker_keeps_the_noise_only_if_its_updates_are_honest(attack):
+    is_honest = attack in ON_THE_PROTOCOL
+    assert attackers_task(build("digits", None), [attack, "withhold"]).adds_noise is is_honest
+
+
+@pytest.mark.parametrize(
+    ("attack", "liars", "noisy"),
+    [("label-flip", [], False), ("poison=0", ["node0"], False), ("poison=0", [], True), ("stall", ["node0"], True)],
+)
+def test_real_attacker_adds_no_noise_and_claims_no_privacy_but_a_victim_of_poisons_does(tmp_path, attack, liars, noisy):
+    _, (home,) = found_network(tmp_path, 1, training={"task": "digits", "privacy": 0.5, "clip_samples": 1.0})
+    runtime = build_node(home, LogBook(), prepare=byzantine(home, [attack], liars).prepare)
+    runtime._signer.close()
+    length = float(runtime.worker.trainer._computed(0).norm())
+    assert (length > 2, runtime.worker.privacy is not None) == (noisy, noisy)

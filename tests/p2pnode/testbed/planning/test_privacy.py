@@ -45,5 +45,20 @@ def test_slices_leave_only_constants_that_add_up():
 
 
 def test_unknown_limit_is_left_out_and_an_infinite_one_is_not():
-    assert planned("caf").keys() == {"noise", "ratio", "batch_undefended"}
+    assert planned("caf").keys() == {"noise", "ratio", "batch_undefended", "aimed"}
     assert planned("mean", f=0)["limit"] == math.inf
+
+
+def test_attacker_may_aim_the_length_of_a_noisy_update():
+    plan = planned()
+    assert plan["aimed"] == pytest.approx(math.hypot(1, plan["ratio"]))
+    assert planned(privacy=1.0)["aimed"] > plan["aimed"]
+    assert "aimed" not in planned("mean", f=0)
+
+
+def test_masked_rounds_have_no_limit_and_their_local_steps_average_the_noise():
+    committee, schedule = Committee(5, 1), Training(steps=6, local_batch=8, momentum=0.0, lr=0.1, privacy=3.0)
+    recipe = build_recipe("consensus", committee, secure_aggregation=True, local_steps=4)
+    plan = privacy_plan(schedule, recipe, committee, DIMENSION, SAMPLES)
+    assert "limit" not in plan
+    assert plan["aimed"].value == pytest.approx(math.hypot(1, plan["ratio"].value / 2))

@@ -5,6 +5,7 @@ import pytest
 import torch
 
 from p2pnode.testbed.attacks import line_search, vector_attacks
+from p2pnode.testbed.attacks.rounds import masks
 from p2pnode.testbed.attacks.strategies import VECTOR_ATTACKS
 from p2pnode.testbed.experiments.grid import Options, TrialSettings
 from p2pnode.testbed.simulation.trial import perform
@@ -67,3 +68,39 @@ def test_update_that_claims_no_steps_is_valid_and_the_model_still_moves(monkeypa
         TrialSettings(recipe="consensus", nodes=4, byzantine=1, attack="zero-steps", steps=1, options=options).trial()
     )
     assert claims == [([1, 1, 1, 0], True)] * 4
+
+
+def private_trial(attack, **options):
+    options = Options(local_steps=1, **options)
+    settings = TrialSettings(
+        recipe="consensus", nodes=NODES, byzantine=1, attack=attack, steps=STEPS, privacy=0.1, options=options
+    )
+    assert perform(settings.trial()).violations is None
+
+
+@pytest.mark.parametrize(("attack", "least", "most"), [("label-flip", 0, 0.1), ("false-labels", 0.5, 100)])
+def test_private_attacker_sends_no_noise_and_false_labels_take_its_length(attack, least, most, monkeypatch):
+    lengths, advance = [], CommonModel.advance
+
+    def record(model, step, updates):
+        lengths.append([np.linalg.norm(model.format.decode(updates[one])) for one in sorted(updates)])
+        return advance(model, step, updates)
+
+    monkeypatch.setattr(CommonModel, "advance", record)
+    private_trial(attack)
+    assert lengths
+    assert all(least < false / np.median(honest) < most for *honest, false in lengths)
+
+
+def test_masked_false_labels_fill_the_bound_however_long_the_noise_is(monkeypatch):
+    sent, rounded = [], masks.rounded
+
+    def record(scheme, vector, bound, random):
+        sent.append((np.linalg.norm(vector), bound))
+        return rounded(scheme, vector, bound, random)
+
+    monkeypatch.setattr(masks, "rounded", record)
+    monkeypatch.setattr(line_search, "BLIND_FACTOR", 1.0)
+    private_trial("false-labels", secure_aggregation=True)
+    assert len(sent) == STEPS
+    assert [length for length, _ in sent[1:]] == pytest.approx([bound for _, bound in sent[1:]], rel=1e-4)
