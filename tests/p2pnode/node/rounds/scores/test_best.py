@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from p2pnode.loop.evaluation import LoopExaminer
+from p2pnode.node.rounds.scores.best import BestRound
 from p2pnode.node.rounds.scores.claims import Score, change, decode
 from p2pnode.node.rounds.scores.scoreboard import Scoreboard, Terms
 from p2pnode.node.rounds.scores.verdicts import OTHER_DATA
@@ -20,10 +21,10 @@ class Site:
 
     length, personal, norm_layers = 1, None, ()
 
-    def __init__(self, me, data, steps, saved=None, *, measures=True, keep_best=True, samples=10, n=4, f=1):
+    def __init__(self, me, data, steps, saved=None, *, measures=True, keep_best=True, samples=10, n=4, f=1, **terms):
         self.data, self.model, self.own, self.measures, self.samples = data, 0.0, 0.0, measures, samples
         self.examiner = LoopExaminer(lambda work: work(), (lambda *_: self.score()) if measures else None)
-        terms = Terms(list("abcd"[:n]), "abcd"[me], f, 0, steps, 1, keep_best=keep_best)
+        terms = Terms(list("abcd"[:n]), "abcd"[me], f, 0, steps, 1, keep_best=keep_best, **terms)
         self.board = Scoreboard(terms, self, self.examiner, pools=False)
         if saved is not None:
             self.board.restore(dict(saved), same_network=True)
@@ -161,3 +162,26 @@ def test_without_a_best_round_only_other_data_end_the_comparison_with_earlier_sc
     play(sites, 2, 9), play(sites, 3, 9, CLOSING)
     board = sites[0].board
     assert [one.kind for one in board.verdicts(board.conclude(Slot(3, CLOSING + 1)))] == kinds
+
+
+@pytest.mark.parametrize("f", [1, 2, 3])
+@pytest.mark.parametrize("seed", range(5))
+def test_only_more_than_2f_comparisons_bring_a_stop_nearer(f, seed):
+    """So f liars stop nothing, alone or beside f honest sites that saw a gain. A score without a change is none."""
+    chance, model, best = random.Random(seed), np.zeros(1, np.float32), BestRound(1, f, stop_after=2)
+    assert best.challenge(0, model, [None] * (f + 1), counts=True)
+    for step in range(1, 50):
+        liars = [chance.randint(0, 2**20) for _ in range(chance.randint(0, f))]
+        honest = [-chance.randint(1, 2**10) for _ in range(chance.randint(0, f))]
+        best.challenge(step, model, [*liars, *honest, *[None] * chance.randint(0, f + 1)], counts=True)
+        assert best.stopped_after is None
+    for step, claims, stopped_after in ((50, 2 * f + 1, None), (51, 2 * f, None), (52, 2 * f + 1, 52)):
+        best.challenge(step, model, [1] * claims, counts=True)
+        assert best.stopped_after == stopped_after
+
+
+@pytest.mark.parametrize("shares", [True, False])
+def test_site_that_keeps_its_scores_sends_none_in_any_round(shares):
+    site = Site(0, 0, 2, shares=shares)
+    slots = Slot(0, TRAINING), Slot(1, TRAINING), Slot(2, CLOSING), Slot(2, CLOSING + 1)
+    assert [decode(site.propose(slot, np.float32([1]))) is not None for slot in slots] == [shares] * 4
