@@ -28,16 +28,6 @@ def disclosures(genesis: Genesis, config: NodeConfig | None = None) -> list[Disc
     return [Disclosure(topic, text) for topic, text in found]
 
 
-def repetition_note(earlier: Genesis, genesis: Genesis) -> str | None:
-    """A warning if a masked run may begin with the updates of an earlier run. Fresh masks do not hide a repetition."""
-    if not genesis.recipe.secure_aggregation or genesis.seed != earlier.seed:
-        return None
-    return (
-        "with the same seed, sites may repeat the first updates of an earlier run. If a site is missing from one of "
-        "the two sums, their difference shows its update. Remedy: let the proposer choose another seed with --seed"
-    )
-
-
 def noise_notes(privacy: float | None, f: int) -> Iterator[Finding]:
     """A warning if a network with this ε relies on its rule or bound against Byzantine members."""
     if privacy is not None and f:

@@ -7,7 +7,6 @@ needs no key, and imports no code that the genesis names.
 from collections.abc import Iterator, Mapping
 
 from p2pnode.config import policy
-from p2pnode.config.disclosure import repetition_note
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.config.node_config import NodeConfig
@@ -15,6 +14,7 @@ from p2pnode.config.recipe import require_own_local_steps
 from p2pnode.config.weakening import weakened
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding, unless_bad
+from p2pnode.node.repetition import repetitions
 from p2pnode.storage.run_files import genesis_in
 from p2pnode.storage.runs import Runs
 from p2pnode.storage.signer import signed_steps
@@ -67,13 +67,9 @@ def _of_history(home: Home, config: NodeConfig, genesis: Genesis) -> Iterator[Fi
     last = genesis_in(home.genesis), None if runs.present is None else runs.present.genesis
     yield from _of_new_keys(runs, last[0], genesis, used_steps)
     before = next((one for one in last if one is not None and one.first_network != genesis.first_network), None)
-    if before is None:
-        return
-    yield from weakened(before, genesis, config)
-    begun = (one.genesis for one in runs.all if one is not run and one.genesis is not None)
-    sent = (one for one in begun if used_steps.keys() & {one.network, one.first_network})
-    if note := next(filter(None, (repetition_note(one, genesis) for one in sent)), None):
-        yield Finding.of("masks.same-seed", "note", note)
+    if before is not None:
+        yield from weakened(before, genesis, config)
+    yield from repetitions(runs, genesis, used_steps)
 
 
 def _of_new_keys(

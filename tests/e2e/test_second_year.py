@@ -90,7 +90,6 @@ class Reader(Consortium):
         for command, shown in self._typed:
             output = command.out + command.err
             assert [line for line in shown if _form(line) not in _form(output)] == [], output
-            assert "masks.same-seed" not in output
             assert "previous.network" not in output
 
     def _next(self, beginning):

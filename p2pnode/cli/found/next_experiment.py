@@ -84,7 +84,7 @@ def propose(
     chosen |= {"given": given}
     if not fresh:
         chosen |= inherited(present.choices, chosen, dropped)
-    if chosen.secure_aggregation and "seed" not in given:  # two sums of the same updates would show a missing site's
+    if chosen.secure_aggregation and "seed" not in given:  # other batches and weights, where the seed draws them
         chosen |= {"seed": unused_seed(applicant.home, present.seed)}
     with applicant.held(), TemporaryDirectory(dir=applicant.home.founding) as folder:
         if same_task:

@@ -5,7 +5,7 @@ from typer.testing import CliRunner
 
 from p2pnode.cli import app
 from p2pnode.config.changes import ChangeDocument, expulsion, next_genesis
-from p2pnode.config.disclosure import disclosures, repetition_note
+from p2pnode.config.disclosure import disclosures
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.recipe import build_recipe
 from p2pnode.config.secure_aggregation import collusion_limit, collusion_note
@@ -83,5 +83,3 @@ def test_owner_learns_what_stays_readable(tmp_path):
     assert "Any 2 members together can read it" in told["updates"]
     assert "BatchNorm" in told["not masked"]
     assert "steps" not in told["counts"]
-    assert "another seed" in repetition_note(genesis, genesis)
-    assert repetition_note(genesis, genesis.model_copy(update={"seed": 1})) is None

@@ -119,16 +119,6 @@ def test_node_logs_once_what_a_copied_genesis_weakens(tmp_path):
         assert [one["code"] for one in log.of("other terms")] == expected
 
 
-def test_masked_run_warns_of_the_seed_of_any_run_that_sent_updates(tmp_path):
-    masked = {"name": "consensus", "secure_aggregation": True}
-    first, (home, *_) = found_network(tmp_path, 3, recipe=masked)
-    for genesis, steps in ((first, 1), (following(first, 1, masked), 0), (following(first, 2, masked), 1)):
-        replace_genesis(home, genesis, None)
-        take_steps(home, genesis, steps)
-    found = [codes(home, following(first, seed, masked, lr=0.01)) for seed in range(4)]
-    assert found == [["masks.same-seed"], [], ["masks.same-seed"], []]
-
-
 @pytest.mark.parametrize(("steps", "privacy", "noted"), [(1, 3.0, True), (0, 3.0, False), (1, None, False)])
 def test_peer_notes_that_a_new_key_forgets_the_budget(tmp_path, steps, privacy, noted):
     plain, (home, _) = found_network(tmp_path / "old", 2)

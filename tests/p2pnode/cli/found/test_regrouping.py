@@ -84,7 +84,7 @@ def test_site_that_returns_with_its_key_does_not_make_an_experiment_that_the_mem
     assert sites.keys("b") == {member.name: member.public_key for member in first.members}
 
 
-def test_masked_proposal_takes_a_seed_that_no_earlier_run_had(call, monkeypatch, tmp_path):
+def test_masked_proposal_takes_a_seed_that_no_earlier_run_had_and_still_warns(call, monkeypatch, tmp_path):
     def agree(applicant, terms, *_, **__):
         applicant.install(terms.draft, {})
         return terms.draft
@@ -92,15 +92,15 @@ def test_masked_proposal_takes_a_seed_that_no_earlier_run_had(call, monkeypatch,
     def proposed(*options):
         code, _, err = call("next", "propose", home.path, *options)
         assert code == 0, err
-        return Genesis.load(home.genesis).seed, "[masks.same-seed]" in err
+        return Genesis.load(home.genesis).seed, "[masks.same-start]" in err
 
     monkeypatch.setattr(founding, "serve_terms", agree)
     first, (home, *_) = found_network(tmp_path, 4, recipe={"name": "consensus", "secure_aggregation": True})
     replace_genesis(home, first, None)
     take_steps(home, first, 1)
-    assert proposed("--remove=node3") == (1, False)
-    assert proposed("--steps=7") == (1, False)  # no run has used it
+    assert proposed("--remove=node3") == (1, True)
+    assert proposed("--steps=7") == (1, True)  # no run has used it
     take_steps(home, Genesis.load(home.genesis), 1)
-    assert proposed("--fresh", "--secure-aggregation", "--recipe=consensus") == (2, False)
+    assert proposed("--fresh", "--secure-aggregation", "--recipe=consensus") == (2, True)
     assert proposed("--seed=0") == (0, True)
     assert proposed("--no-secure-aggregation") == (0, False)
