@@ -145,6 +145,7 @@ def next_genesis(genesis: Genesis, change: ChangeDocument, step: int) -> Genesis
     }
     changed = Genesis.checked(values, "the change")
     _require_noise(genesis, changed)
+    _require_same_trust(genesis, changed)
     _require_holders(changed, len(genesis.members) - len(change.remove) - _renewed(genesis, change))
     if not change.replace and changed.model_copy(update={"previous": genesis.previous}).network == genesis.network:
         raise ConfigError("the change changes nothing. Remedy: choose other values than those in force")
@@ -251,6 +252,19 @@ def _require_noise(genesis: Genesis, changed: Genesis) -> None:
                 f"{name} = {new}: the noise that hides the members' samples was chosen for {now}. Remedy: choose {now} "
                 f"or less; or {_next_run(genesis)}, with a larger --privacy"
             )
+
+
+def _require_same_trust(genesis: Genesis, changed: Genesis) -> None:
+    """With shared noise, each site's ε rests on the members that it agreed to. So a quorum can only remove some."""
+    if not genesis.recipe.shared_noise:
+        return
+    keys, kept = ({member.public_key for member in one.members} for one in (genesis, changed))
+    if kept - keys or changed.f < genesis.f - len(keys - kept):
+        what = "a new key could help to read gradients" if kept - keys else "a lower f would leave them less noise"
+        raise ConfigError(
+            f"the change: the sites share their noise, and {what}. Each site must agree to that. Remedy: "
+            + _next_run(genesis)
+        )
 
 
 def _require_holders(changed: Genesis, staying: int) -> None:

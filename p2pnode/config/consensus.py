@@ -55,6 +55,7 @@ class Consensus:
         revision: see `REVISION`.
         overlap: see `p2pnode.training.overlap`.
         collusion: t of secure aggregation, which replaces the codec; 0 without it.
+        shared_noise: whether the masked updates are gradients, each with a share of the noise of privacy.
     """
 
     codec: str = "int4"
@@ -63,6 +64,7 @@ class Consensus:
     revision: int = REVISION
     overlap: bool = False
     collusion: int = 0
+    shared_noise: bool = False
 
 
 def resolve_consensus(

@@ -10,6 +10,7 @@ from p2pnode.config.class_shares import AGREED
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import is_loopback
+from p2pnode.config.settings.declaration import Choices
 from p2pnode.findings import Finding
 
 
@@ -28,18 +29,49 @@ def disclosures(genesis: Genesis, config: NodeConfig | None = None) -> list[Disc
     return [Disclosure(topic, text) for topic, text in found]
 
 
-def noise_notes(privacy: float | None, f: int) -> Iterator[Finding]:
-    """A warning if a network with this ε relies on its rule or bound against Byzantine members."""
-    if privacy is not None and f:
+def noise_notes(chosen: Choices) -> Iterator[Finding]:
+    """What shared noise rests on, or a warning if each site's own noise helps the tolerated attackers."""
+    if chosen.shared_noise:
+        text = (
+            "with shared noise, ε rests on the masks, which have no outside audit, and on the other members. The keys "
+            "of t+1 members reveal a site's gradients without any noise, also years later. Attackers count, too"
+        )
+        yield Finding("privacy.shared-noise", "note", text, "take part only if you know that the members are distinct")
+    elif chosen.privacy is not None and (f := chosen.facts.f):
         text = (
             f"privacy weakens the defence of f = {f}: each site's noise lengthens its update, so long updates must "
             "pass. An attacker adds no noise, aims all of that length, and can ruin the model"
         )
         remedy = "measure the harm first, by `p2pnode testnet --attack false-labels` with this network's settings"
+        remedy += ", or consider --shared-noise"
         yield Finding("privacy.helps-attackers", "note", text, remedy)
 
 
 def _of_training(genesis: Genesis) -> Iterator[tuple[str, str]]:
+    recipe, training = genesis.resolved_recipe, genesis.training
+    if recipe.shares_noise:
+        yield from _of_shared_noise(genesis)
+    else:
+        yield from _of_updates(genesis)
+    if recipe.collusion:
+        yield "not masked", "All else in this list, such as statistics of columns and of BatchNorm layers, and scores."
+    if genesis.ends_certified:
+        rest = "the running statistics of any BatchNorm layers, digests of frozen weights and buffers, and "
+        yield "final model", f"At the end, {rest * (not training.is_of_tables)}a signature on the model."
+
+
+def _of_shared_noise(genesis: Genesis) -> Iterator[tuple[str, str]]:
+    t, training = genesis.resolved_recipe.collusion, genesis.training
+    yield (
+        "updates",
+        "In each round, a gradient on this site's data and a share of noise, both masked. Members see only the sum of "
+        f"{len(genesis.members) - genesis.f} or more sites. Its noise limits what it reveals about any one sample: "
+        f"ε = {training.privacy:g}, δ = {training.delta:g}. Any {t + 1} members together can read the gradient without "
+        "any noise. For a person with samples at several sites, their ε add up.",
+    )
+
+
+def _of_updates(genesis: Genesis) -> Iterator[tuple[str, str]]:
     recipe, training = genesis.resolved_recipe, genesis.training
     if recipe.consensus is not None:
         steps = f"up to {recipe.local_steps}" if training.loop_rounds is None else "its share of the script's"
@@ -63,16 +95,12 @@ def _of_training(genesis: Genesis) -> Iterator[tuple[str, str]]:
         yield "updates", f"{sent} Noise limits what they reveal about any one sample: {limit}."
     if t:
         yield "counts", "Whether this site trained in each round."
-        yield "not masked", "All else in this list, such as statistics of columns and of BatchNorm layers, and scores."
     elif recipe.consensus is not None:
         weighted = training.average_samples is not None
         counts = f"The number of local steps in each update{', and of training samples' * weighted}."
         yield "counts", counts + " With fixed epochs, it shows the size of the data." * bool(training.loop_rounds)
     elif training.average_samples is not None:
         yield "counts", "Roughly the number of training samples, since it scales this site's steps."
-    if genesis.ends_certified:
-        rest = "the running statistics of any BatchNorm layers, digests of frozen weights and buffers, and "
-        yield "final model", f"At the end, {rest * (not training.is_of_tables)}a signature on the model."
 
 
 def _of_scores(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[str, str]]:

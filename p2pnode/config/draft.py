@@ -50,7 +50,7 @@ def genesis_values(chosen: Choices, facts: Facts, schedule: Schedule) -> tuple[d
             chosen |= {name: facts.wishes[name]}
         elif chosen[name] is entry.open and entry.setting.default is not None:
             chosen |= {name: entry.setting.default(chosen, notes.append)}
-    notes += noise_notes(chosen.privacy, facts.f)
+    notes += noise_notes(chosen)
     chosen |= schedule(chosen.template, {name: chosen[name] for name in SCHEDULE})
     chosen |= {"average_samples": chosen.average_samples or None}
     if chosen.rule is not None and is_code_reference(chosen.rule):

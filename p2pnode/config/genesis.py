@@ -42,6 +42,7 @@ from p2pnode.config.settings.network import NetworkFields
 from p2pnode.config.settings.recipe import RecipeFields
 from p2pnode.config.settings.table import SETTINGS, choose, require_compatible
 from p2pnode.config.settings.training import WITH_PRIVACY, TrainingFields
+from p2pnode.config.shared_noise import Noise, Shares, require_sound, round_failure
 from p2pnode.errors import ConfigError
 from p2pnode.formats import CARD
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
@@ -259,6 +260,36 @@ class Training(TrainingFields):
         """The first γ of θ ← θ − γm, where m ← βm + (1−β)g."""
         return self.lr if self._lr_is_step_size else self.lr / (1 - self.momentum)
 
+    def step_size_at(self, number: int, local_steps: int, gradients: int) -> float:
+        """γ for the gradient with this number, in a run with so many in each step and in all."""
+        step_size = self.step_size
+        if self.lr_decay_every:
+            step_size /= 1 + number // local_steps // self.lr_decay_every
+        if self.lr_cooldown:
+            step_size *= min(1.0, max(0, gradients - number) / (self.lr_cooldown * gradients))
+        return step_size
+
+    @property
+    def noise(self) -> Noise:
+        """The terms of shared noise. Only a network that has it may ask."""
+        assert self.noise_multiplier and self.clip and self.clip_samples and self.delta  # noqa: PT018
+        reach = self.local_batch * self.clip / self.clip_samples
+        return Noise(self.noise_multiplier, reach, round_failure(self.delta, self.steps))
+
+    def require_shareable(self, recipe: Recipe, committee: Committee, parameters: int | None = None) -> None:
+        """Check that shared noise, if the recipe has it, is sound with these settings and a model of this size.
+
+        Raises:
+            ConfigError: if it is not.
+        """
+        if not recipe.shares_noise:
+            return
+        if self.privacy is None or self.noise_multiplier is None or self.clip is None:
+            raise ConfigError("shared_noise: it needs privacy, noise_multiplier and clip. Remedy: state all three")
+        require_sound(committee.n, committee.f, recipe.collusion, self.privacy, self.noise)
+        if parameters := parameters or (self.model and self.model.parameters):
+            Shares(committee.n, committee.f, recipe.collusion, parameters, self.noise).require_unit()
+
     @model_validator(mode="before")
     @classmethod
     def _privacy_has_defaults(cls, values: Any) -> Any:  # noqa: ANN401  as given
@@ -446,6 +477,7 @@ class Genesis(NetworkFields):
         require_compatible(genesis.choices)
         recipe = genesis.resolved_recipe
         recipe.gradient_steps(genesis.training.steps)  # raises if there are none
+        genesis.training.require_shareable(recipe, genesis.committee)
         if (steps := genesis.training.steps) < (taken := genesis.first_step):
             raise ConfigError(f"{source}: steps = {steps}: the network has taken {taken}. Remedy: choose more")
         if recipe.circle is not None and genesis.deal is None:

@@ -51,6 +51,7 @@ class NodeConfig(Settings):
         require_secure_aggregation: whether this home refuses every network without secure aggregation.
         epsilon_max: makes this home refuse every network without privacy, or with a larger ε.
         delta_max: the largest δ that goes with `epsilon_max`.
+        trust_shared_noise: whether shared noise meets `epsilon_max`, although it rests on the other members.
         readable_columns: makes this home refuse every network that would read another column of its table.
         table_header: the columns, in their order, of a table without a header row. With `readable_columns`, this home
             refuses a schema that names them otherwise.
@@ -105,6 +106,7 @@ class NodeConfig(Settings):
     require_secure_aggregation: bool = False
     epsilon_max: Annotated[float, Field(gt=0)] | None = None
     delta_max: Annotated[float, Field(gt=0, lt=1)] = 1e-5
+    trust_shared_noise: bool = False
     readable_columns: list[str] | None = None
     table_header: list[str] = Field([])
     checkpoint_every: Annotated[int, Field(ge=0)] = 50

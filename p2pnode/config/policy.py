@@ -26,6 +26,9 @@ def violations(config: NodeConfig, genesis: Genesis) -> Iterator[Finding]:
             yield refusal("epsilon", "epsilon_max", text, f"with ε ≤ {config.epsilon_max:g}")
         if training.delta is not None and training.delta > config.delta_max:
             yield refusal("delta", "delta_max", f"δ is {training.delta:g}", f"with δ ≤ {config.delta_max:g}")
+        if genesis.recipe.shared_noise and not config.trust_shared_noise:
+            text = "the noise is shared, so ε rests on the other members"
+            yield refusal("shared-noise", "trust_shared_noise", text, "in which each site adds its own noise")
     if config.readable_columns is not None and schema is not None:
         allowed = set(map(name_key, config.readable_columns))
         if others := [repr(name) for name in schema.columns_read if name_key(name) not in allowed]:
@@ -46,6 +49,8 @@ def policy_of(genesis: Genesis, config: NodeConfig) -> dict[str, Any]:
         entries["require_secure_aggregation"] = True
     if training.privacy is not None:
         entries |= {"epsilon_max": training.privacy, "delta_max": training.delta}
+    if genesis.recipe.shared_noise:
+        entries["trust_shared_noise"] = True
     if schema is not None and schema.columns_read:
         entries["readable_columns"] = list(schema.columns_read)
         entries |= {"table_header": list(schema.header)} if schema.header else {}

@@ -155,6 +155,11 @@ class Recipe:
         return 0 if self.consensus is None else self.consensus.collusion
 
     @property
+    def shares_noise(self) -> bool:
+        """Whether the members add the noise of privacy together, under their masks."""
+        return self.consensus is not None and self.consensus.shared_noise
+
+    @property
     def total(self) -> bool:
         """Whether any broadcast is total, so that a slow member may need any member's vector."""
         return any(BROADCASTS[exchange.broadcast].total for exchange in self.exchanges)
@@ -294,7 +299,7 @@ def build_recipe(
             local_steps=local_steps,
             patience_s=patience_s,
             patience_max_s=patience_max_s,
-            consensus=replace(consensus, collusion=t),
+            consensus=replace(consensus, collusion=t, shared_noise=chosen.shared_noise),
         )
     dealt = resolve_circle(committee, template.circle if chosen.circle is None else chosen.circle, guarded=guarded)
     committee = dealt or committee

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from functools import cache, partial, reduce
+from itertools import combinations_with_replacement
 from typing import Any
 
 import numpy as np
@@ -9,7 +10,7 @@ from llvmlite import ir
 from numpy.typing import NDArray
 
 from p2pnode.aggregation.kernels.llvm import Kernel, Value, at, load_at, loop, type_index
-from p2pnode.masking.scheme import ENTRY_BITS, HIGH_BYTES, LOW_BYTES, Scheme
+from p2pnode.masking.scheme import LOW_BYTES, Scheme
 from p2pnode.updates.kernels import compiled, for_each, padded, run, splat
 from p2pnode.vectors import Vector
 
@@ -19,8 +20,7 @@ CHUNK = 2**14
 CACHED_BYTES = 2**20
 """Chunks shrink until all their rows take about so much."""
 
-_LANES, _LIMB_BITS = 16, 24
-_LIMB_PAIRS = [(i, j) for i in range(3) for j in range(i, 3)]
+_LANES, _LIMB_BITS, _LIMB_BYTES = 16, 24, 3
 _I8, _I32, _I64 = ir.IntType(8), ir.IntType(32), ir.IntType(64)
 _WORDS, _LONGS = ir.VectorType(_I32, _LANES), ir.VectorType(_I64, _LANES)
 _DOUBLES = ir.VectorType(ir.DoubleType(), _LANES)
@@ -39,28 +39,30 @@ class Rows:
         self._count = 1 + masks
         self.size = min(CHUNK, scheme.entries, padded(max(CHUNK // 8, CACHED_BYTES // (8 * self._count))))
         self.low = np.empty((self._count, LOW_BYTES * self.size), np.uint8)
-        self.high = np.empty((self._count, HIGH_BYTES * self.size), np.uint8)
+        self.high = np.empty((self._count, scheme.high_bytes * self.size), np.uint8)
         self.x = np.empty(self.size, np.int64)
-        self._shape = np.array([self.size, *[ENTRY_BITS - scheme.mask_bits] * self._count], np.int64)
+        self._shape = np.array([self.size, *[scheme.entry_bits - scheme.mask_bits] * self._count], np.int64)
         self._shape[1] = 0  # each row's unused bits follow the size, and y has none
-        self._factors, self._sums = np.empty(self._count, np.int32), np.empty(len(_LIMB_PAIRS), np.int64)
-        self._subtract = self._bound(_subtract, self.x)
-        self._squares = self._bound(_squares, self._factors, self._sums)
+        digits = scheme.high_bytes // _LIMB_BYTES
+        self._pairs = _limb_pairs(digits)
+        self._factors, self._sums = np.empty(self._count, np.int32), np.empty(len(self._pairs), np.int64)
+        self._subtract = self._bound(_subtract(digits), self.x)
+        self._squares = self._bound(_squares(digits), self._factors, self._sums)
 
     def subtract(self, entries: int) -> None:
-        """y ← x − Σ masks, modulo 2⁵⁶."""
+        """y ← x − Σ masks, in the bits of an entry."""
         self._subtract(entries)
 
     def squared_length(self, factors: Sequence[int], entries: int) -> int:
         """‖Σ factor·row‖², for factors below 2¹³ in magnitude."""
         self._factors[:] = factors
         self._squares(entries)
-        sums = zip(_LIMB_PAIRS, self._sums.tolist(), strict=True)
+        sums = zip(self._pairs, self._sums.tolist(), strict=True)
         return sum(total << _LIMB_BITS * (i + j) + (i != j) for (i, j), total in sums)
 
-    def _bound(self, kernel: Callable[[], Kernel], *more: NDArray[Any]) -> Callable[[int], object]:
+    def _bound(self, kernel: Kernel, *more: NDArray[Any]) -> Callable[[int], object]:
         arrays: list[NDArray[Any]] = [self.low, self.high, self._shape, *more]
-        return partial(kernel().bind([array.ctypes.data for array in arrays], ()), self._count)
+        return partial(kernel.bind([array.ctypes.data for array in arrays], ()), self._count)
 
 
 def round_at_random(values: Vector, factor: float, dither: NDArray[np.uint8], out: NDArray[np.int32]) -> int:
@@ -71,16 +73,30 @@ def round_at_random(values: Vector, factor: float, dither: NDArray[np.uint8], ou
     return int(squares[0])
 
 
-def _row(builder: Value, planes: Sequence[Value], row: Value, position: Value) -> tuple[Value, Value]:
-    """The low and the high bits of a row's entries, as words."""
+def _limb_pairs(digits: int) -> list[tuple[int, int]]:
+    """The products in a square, for entries with so many digits of 24 bits above their low word."""
+    return list(combinations_with_replacement(range(2 + digits), 2))
+
+
+def _row(builder: Value, planes: Sequence[Value], digits: int, row: Value, position: Value) -> list[Value]:
+    """The low bits and each digit of a row's entries, as words. Only the last digit is signed."""
     low, high, shape = planes
+    width = _LIMB_BYTES * digits
     index = builder.add(builder.mul(row, load_at(builder, shape, 0, _I64)), position)
-    address = at(builder, high, builder.mul(index, type_index(HIGH_BYTES)), _I8)
-    triples = builder.load(address, typ=ir.VectorType(_I8, HIGH_BYTES * _LANES), align=1)
-    raised = _shuffled(builder, triples, [3 * lane + byte for lane in range(_LANES) for byte in (0, 0, 1, 2)])
+    address = at(builder, high, builder.mul(index, type_index(width)), _I8)
+    stored = builder.load(address, typ=ir.VectorType(_I8, width * _LANES), align=1)
+
+    def raised(start: int) -> Value:
+        order = [width * lane + start + byte for lane in range(_LANES) for byte in (0, 0, 1, 2)]
+        return builder.bitcast(_shuffled(builder, stored, order), _WORDS)
+
+    *middle, top = map(raised, range(0, width, _LIMB_BYTES))
     unused = builder.trunc(load_at(builder, shape, builder.add(row, type_index(1)), _I64), _I32)
-    top = builder.ashr(builder.bitcast(raised, _WORDS), splat(builder, builder.add(unused, _I32(8)), _LANES))
-    return builder.load(at(builder, low, index, _I32), typ=_WORDS, align=1), top
+    return [
+        builder.load(at(builder, low, index, _I32), typ=_WORDS, align=1),
+        *(builder.lshr(digit, _WORDS(8)) for digit in middle),
+        builder.ashr(top, splat(builder, builder.add(unused, _I32(8)), _LANES)),
+    ]
 
 
 def _shuffled(builder: Value, vector: Value, order: list[int]) -> Value:
@@ -99,21 +115,35 @@ def _halves(builder: Value, words: Value) -> list[Value]:
 
 
 @cache
-def _subtract() -> Kernel:
+def _subtract(digits: int) -> Kernel:
+    assert digits <= 2, "one shuffle joins two vectors"
+
     def write(builder: Value, rows: Value, entries: Value, low: Value, high: Value, shape: Value, x: Value) -> None:
+        def carried(values: list[Value]) -> list[Value]:
+            """The digits, with the overflow of each but the last in the next one."""
+            if len(values) == 1:
+                return values
+            above = builder.add(values[1], builder.ashr(values[0], _WORDS(_LIMB_BITS)))
+            return [builder.and_(values[0], _WORDS(2**_LIMB_BITS - 1)), *carried([above, *values[2:]])]
+
         def lanes(position: Value) -> None:
             def take(row: Value, rest: list[Value]) -> list[Value]:
-                bottom, top = _row(builder, (low, high, shape), row, position)
-                borrow = builder.sext(builder.icmp_unsigned("<", rest[0], bottom), _WORDS)
-                return [builder.sub(rest[0], bottom), builder.add(builder.sub(rest[1], top), borrow)]
+                mask = _row(builder, (low, high, shape), digits, row, position)
+                borrow = builder.sext(builder.icmp_unsigned("<", rest[0], mask[0]), _WORDS)
+                bottom, first, *others = map(builder.sub, rest, mask)
+                return [bottom, *carried([builder.add(first, borrow), *others])]
 
             whole = builder.load(at(builder, x, position, _I64), typ=_LONGS, align=1)
-            words = [builder.trunc(each, _WORDS) for each in (whole, builder.lshr(whole, _LONGS(32)))]
-            bottom, top = loop(builder, type_index(1), rows, 1, take, words)
+            bottom, top = (builder.trunc(each, _WORDS) for each in (whole, builder.lshr(whole, _LONGS(32))))
+            start = [bottom, *carried([top, *[_WORDS(0)] * (digits - 1)])]
+            bottom, *tops = loop(builder, type_index(1), rows, 1, take, start)
             builder.store(bottom, at(builder, low, position, _I32), align=1)
-            top = builder.bitcast(top, ir.VectorType(_I8, 4 * _LANES))
-            triples = _shuffled(builder, top, [4 * lane + byte for lane in range(_LANES) for byte in range(3)])
-            builder.store(triples, at(builder, high, builder.mul(position, type_index(HIGH_BYTES)), _I8), align=1)
+            first, last = (builder.bitcast(each, ir.VectorType(_I8, 4 * _LANES)) for each in (tops[0], tops[-1]))
+            starts = (4 * (digit * _LANES + lane) for lane in range(_LANES) for digit in range(digits))
+            order = [start + byte for start in starts for byte in range(_LIMB_BYTES)]
+            stored = builder.shuffle_vector(first, last, ir.VectorType(_I32, len(order))(order))
+            address = at(builder, high, builder.mul(position, type_index(_LIMB_BYTES * digits)), _I8)
+            builder.store(stored, address, align=1)
 
         for_each(builder, entries, _LANES, lanes)
 
@@ -121,15 +151,18 @@ def _subtract() -> Kernel:
 
 
 @cache
-def _squares() -> Kernel:
-    """v = 2³²·H + L is below 2⁶⁹ in magnitude. It is cut into three limbs, whose six products are added up."""
+def _squares(digits: int) -> Kernel:
+    """v is at most 13 bits longer than an entry. It is cut into limbs, whose products are added up."""
     kind, narrow = ir.VectorType(_I64, _LANES // 2), ir.VectorType(_I32, _LANES // 2)
+    pairs = _limb_pairs(digits)
 
-    def limbs(builder: Value, low: Value, high: Value) -> list[Value]:
+    def limbs(builder: Value, rest: Value, *higher: Value) -> list[Value]:
         bits, mask = kind(_LIMB_BITS), kind(2**_LIMB_BITS - 1)
-        rest = builder.add(builder.ashr(low, bits), builder.shl(high, kind(32 - _LIMB_BITS)))
-        top = builder.sext(builder.trunc(builder.lshr(rest, bits), narrow), kind)
-        return [builder.and_(low, mask), builder.and_(rest, mask), top]
+        cut = [builder.and_(rest, mask)]
+        for digit in higher:
+            rest = builder.add(builder.ashr(rest, bits), builder.shl(digit, kind(32 - _LIMB_BITS)))
+            cut.append(builder.and_(rest, mask))
+        return [*cut, builder.sext(builder.trunc(builder.lshr(rest, bits), narrow), kind)]
 
     def write(builder: Value, rows: Value, entries: Value, *arrays: Value) -> None:
         *planes, factors, out = arrays
@@ -143,20 +176,19 @@ def _squares() -> Kernel:
 
         def lanes(position: Value, sums: list[Value]) -> list[Value]:
             def add(row: Value, totals: list[Value]) -> list[Value]:
-                bottom, top = _row(builder, planes, row, position)
-                terms = _halves(builder, builder.xor(bottom, _WORDS(-(2**31)))) + _halves(builder, top)
+                bottom, *tops = _row(builder, planes, digits, row, position)
+                words = builder.xor(bottom, _WORDS(-(2**31))), *tops
+                terms = [half for each in words for half in _halves(builder, each)]
                 scale = factor(row)
                 return [builder.add(total, builder.mul(term, scale)) for total, term in zip(totals, terms, strict=True)]
 
-            totals = loop(builder, type_index(0), rows, 1, add, [lost, lost, kind(0), kind(0)])
+            totals = loop(builder, type_index(0), rows, 1, add, [lost, lost, *[kind(0)] * 2 * digits])
             for half in range(2):
-                cut = limbs(builder, totals[half], totals[2 + half])
-                sums = [
-                    builder.add(s, builder.mul(cut[i], cut[j])) for s, (i, j) in zip(sums, _LIMB_PAIRS, strict=True)
-                ]
+                cut = limbs(builder, *totals[half::2])
+                sums = [builder.add(s, builder.mul(cut[i], cut[j])) for s, (i, j) in zip(sums, pairs, strict=True)]
             return sums
 
-        for index, sums in enumerate(loop(builder, type_index(0), entries, _LANES, lanes, [kind(0)] * 6)):
+        for index, sums in enumerate(loop(builder, type_index(0), entries, _LANES, lanes, [kind(0)] * len(pairs))):
             builder.store(_total(builder, sums), at(builder, out, index, _I64))
 
     return compiled(write, 5)

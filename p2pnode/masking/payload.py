@@ -9,12 +9,11 @@ from p2pnode.masking.kernels import Rows
 from p2pnode.masking.scheme import (
     COEFFICIENT_BYTES,
     COMMITMENT_BYTES,
-    FORMAT,
-    HIGH_BYTES,
     KEY_BYTES,
     LOW_BYTES,
     SEED_BYTES,
     TAG_BYTES,
+    NoisyScheme,
     Place,
     Scheme,
 )
@@ -33,7 +32,8 @@ class Payload:
     @classmethod
     def parse(cls, scheme: Scheme, place: Place, data: Bytes) -> "Payload | None":
         """None if the bytes are malformed. All members get the same answer, and nothing is copied."""
-        if data.shape != (scheme.nbytes,) or data[0] != FORMAT or data[1] > 1:
+        statements = (1,) if isinstance(scheme, NoisyScheme) else (0, 1)
+        if data.shape != (scheme.nbytes,) or data[0] != scheme.format or data[1] not in statements:
             return None
         payload = cls(scheme, place, data)
         return payload if max(payload._coefficients()) < proof.PRIME else None
@@ -57,7 +57,7 @@ class Payload:
         low, high = self.data[scheme.layout.low], self.data[scheme.layout.high]
 
         def copy(rows: Rows, chunk: slice) -> None:
-            for row, plane, width in ((rows.low[0], low, LOW_BYTES), (rows.high[0], high, HIGH_BYTES)):
+            for row, plane, width in ((rows.low[0], low, LOW_BYTES), (rows.high[0], high, scheme.high_bytes)):
                 row[: width * (chunk.stop - chunk.start)] = plane[width * chunk.start : width * chunk.stop]
 
         computed = proof.evaluate(scheme, [Mask(seeds[index], self.place, index) for index in held], [me], copy)

@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Sequence
 
 from p2pnode.masking.kernels import Rows
-from p2pnode.masking.scheme import HIGH_BYTES, LOW_BYTES, Scheme, chunks
+from p2pnode.masking.scheme import LOW_BYTES, Scheme, chunks
 from p2pnode.masking.seeds import Mask
 
 PRIME = 2**255 - 19
@@ -37,7 +37,7 @@ def evaluate(
             entries = chunk.stop - chunk.start
             for row, (low, high) in enumerate(streams, 1):
                 low.fill(rows.low[row, : LOW_BYTES * entries])
-                high.fill(rows.high[row, : HIGH_BYTES * entries])
+                high.fill(rows.high[row, : scheme.high_bytes * entries])
             load_y(rows, chunk)
             for point, of_rows in enumerate(factors):
                 values[point] += rows.squared_length(of_rows, entries)

@@ -1,4 +1,4 @@
-"""Turns an update into the integers x: its vote, its clipped and rounded entries, and the slack."""
+"""Turns an update into the integers x: its clipped and rounded entries, its vote or its noise, and the slack."""
 
 import math
 import os
@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 
 from p2pnode.masking import votes
 from p2pnode.masking.kernels import CHUNK, round_at_random
-from p2pnode.masking.scheme import KEY_BYTES, USUAL_ENTRY, Scheme, chunks
+from p2pnode.masking.scheme import KEY_BYTES, USUAL_ENTRY, NoisyScheme, Scheme, chunks
 from p2pnode.masking.seeds import Random, Stream
 from p2pnode.updates.kernels import BLOCK, inner_products
 from p2pnode.vectors import Vector
@@ -39,6 +39,19 @@ def rounded(scheme: Scheme, vector: Vector, bound: float, random: Random = os.ur
         rest -= round_at_random(values, factor, dither, x[position : position + len(values)])
         position += len(values)
     _fill(x[scheme.update.stop :], rest)
+    return x
+
+
+def with_noise(scheme: NoisyScheme, gradient: Vector, noise: NDArray[np.int32]) -> NDArray[np.int32]:
+    """x, for a finite sum (d,) of gradients of length 1 at most, and a share (d,) of noise within its bound."""
+    exact = gradient.astype(np.float64)
+    excess = math.sqrt(np.square(exact).sum()) / scheme.terms.reach
+    x = np.zeros(scheme.entries, np.int32)
+    x[scheme.update] = exact * (scheme.shares.sample / max(1.0, excess))  # rounds towards zero
+    x[scheme.noise] = noise
+    for entries, squared_length in scheme.parts:
+        values = x[entries].astype(np.int64)
+        _fill(x[entries][scheme.length :], squared_length - int(values @ values))
     return x
 
 

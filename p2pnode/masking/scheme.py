@@ -6,17 +6,16 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import accumulate, combinations, pairwise
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
+from p2pnode.config import shared_noise
 from p2pnode.updates.kernels import padded
-
-FORMAT = 1
 
 SETS_MAX = 255
 """With more sets, a mask would be less than 40 bits longer than a usual entry."""
 
-ENTRY_BITS, LOW_BYTES, HIGH_BYTES = 56, 4, 3
-"""An entry of y or of a mask is stored as its low 32 and its high 24 bits."""
+LOW_BYTES = 4
+"""An entry of y or of a mask is stored as its low 32 bits, and the rest apart."""
 
 USUAL_ENTRY = 256
 """The root mean square of the entries of an update as long as the bound."""
@@ -76,6 +75,9 @@ class Scheme:
     t: int
     length: int
 
+    format: ClassVar[int] = 1
+    entry_bits: ClassVar[int] = 56
+
     def __post_init__(self) -> None:
         if self.t < 1 or self.f < 0 or self.n < 2 * self.f + self.t + max(self.t + 1, self.f):
             raise ValueError(f"{self}: masks need t ≥ 1, n ≥ 2f+2t+1 and n ≥ 3f+t")
@@ -103,9 +105,14 @@ class Scheme:
         return max(self.t + 2, self.f + 1)
 
     @property
+    def high_bytes(self) -> int:
+        """Of an entry: a multiple of three."""
+        return self.entry_bits // 8 - LOW_BYTES
+
+    @property
     def mask_bits(self) -> int:
         """b: as many as let every honest y fit."""
-        return ENTRY_BITS - len(self.sets).bit_length()
+        return self.entry_bits - len(self.sets).bit_length()
 
     @property
     def radius(self) -> int:
@@ -135,7 +142,7 @@ class Scheme:
     def layout(self) -> Layout:
         proofs = len(self.parts) * 2 * self.t * COEFFICIENT_BYTES
         head = 1, 1, KEY_BYTES, COMMITMENT_BYTES * len(self.sets), self.n * self.box_bytes, proofs
-        ends = accumulate((*head, LOW_BYTES * self.entries, HIGH_BYTES * self.entries), initial=0)
+        ends = accumulate((*head, LOW_BYTES * self.entries, self.high_bytes * self.entries), initial=0)
         return Layout(*(slice(*pair) for pair in pairwise(ends)))
 
     @property
@@ -145,12 +152,58 @@ class Scheme:
 
     @property
     def piece_bytes(self) -> int:
-        return LOW_BYTES * (VOTES + self.length)
+        return LOW_BYTES * int(self.update.stop)
 
     @property
     def sealed_bytes_max(self) -> int:
         """Of an answer to a request for seeds."""
         return KEY_BYTES + (1 + SEED_BYTES) * math.comb(self.n - 1, self.t) + TAG_BYTES
+
+
+@dataclass(frozen=True)
+class NoisyScheme(Scheme):
+    """With shared noise, x has a gradient and a share of noise, each with its slack, and no vote.
+
+    Raises:
+        ConfigError: if the model is too large.
+    """
+
+    terms: shared_noise.Noise
+
+    format: ClassVar[int] = 2
+    entry_bits: ClassVar[int] = shared_noise.ENTRY_BITS
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.t < self.f:
+            raise ValueError(f"{self}: shared noise needs t ≥ f")
+        self.shares.require_unit()
+
+    @cached_property
+    def shares(self) -> shared_noise.Shares:
+        return shared_noise.Shares(self.n, self.f, self.t, self.length, self.terms)
+
+    @property
+    def least_summed(self) -> int:
+        """A whole decision: fewer would lack noise."""
+        return self.n - self.f
+
+    @property
+    def update(self) -> slice:
+        return slice(0, self.length)
+
+    @property
+    def noise(self) -> slice:
+        return slice(self.entries // 2, self.entries // 2 + self.length)
+
+    @property
+    def entries(self) -> int:
+        return 2 * padded(self.length + SLACK_MIN)
+
+    @property
+    def parts(self) -> tuple[Part, Part]:
+        (gradient, noise), half = self.shares.radii, self.entries // 2
+        return Part(slice(0, half), gradient**2), Part(slice(half, self.entries), noise**2)
 
 
 def chunks(entries: slice, size: int) -> Iterator[slice]:

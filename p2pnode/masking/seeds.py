@@ -4,13 +4,14 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import TypeAlias
 
+import numpy as np
 from blake3 import blake3
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from nacl.exceptions import CryptoError
 from nacl.public import Box, PrivateKey, PublicKey
 from nacl.signing import SigningKey, VerifyKey
 
-from p2pnode.masking.scheme import COMMITMENT_BYTES, KEY_BYTES, SETS_MAX, TAG_BYTES, Place
+from p2pnode.masking.scheme import COMMITMENT_BYTES, KEY_BYTES, SETS_MAX, TAG_BYTES, Place, chunks
 from p2pnode.updates.codecs.codec import Bytes
 
 Random: TypeAlias = Callable[[int], bytes]
@@ -44,9 +45,17 @@ class Stream:
         self._cipher = Cipher(algorithms.AES(key), modes.CTR(bytes(16))).encryptor()
 
     def fill(self, out: Bytes) -> None:
-        """Write the next bytes, 64 KiB at most."""
-        assert len(out) <= len(_ZEROS)
-        self._cipher.update_into(_ZEROS[: len(out)], out.data)
+        """Write the next bytes."""
+        if len(out) <= len(_ZEROS):
+            self._cipher.update_into(_ZEROS[: len(out)], out.data)
+            return
+        for chunk in chunks(slice(0, len(out)), len(_ZEROS)):
+            self.fill(out[chunk])
+
+    def read(self, nbytes: int) -> Bytes:
+        """The next bytes."""
+        self.fill(out := np.empty(nbytes, np.uint8))
+        return out
 
 
 class Mask:
@@ -64,7 +73,7 @@ class Mask:
         return Stream(derive("low", self._material))
 
     def high(self) -> Stream:
-        """Three bytes for each entry of r_T: a signed number, whose top b−32 bits are the entry's."""
+        """`Scheme.high_bytes` for each entry of r_T: a signed number, whose top b−32 bits are the entry's."""
         return Stream(derive("high", self._material))
 
     def rho(self, part: int, t: int) -> list[int]:

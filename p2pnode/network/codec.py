@@ -61,6 +61,7 @@ from p2pnode.protocols.header import (
 from p2pnode.protocols.reconfiguration import Memory
 from p2pnode.protocols.rounds.messages import (
     Choice,
+    CoinShares,
     Fetch,
     Lacks,
     Listing,
@@ -309,6 +310,10 @@ def _integer(value: Any, most: int) -> int:  # noqa: ANN401
     return value
 
 
+def _digests(value: object) -> tuple[bytes, ...]:
+    return tuple(map(_digest, _tuple(value)))
+
+
 def _member(value: Any) -> PeerId:  # noqa: ANN401
     return PeerId(_integer(value, MEMBERS_MAX - 1))
 
@@ -422,11 +427,12 @@ _BODIES = {
     11: _Kind(ModelCertificate, "model certificate", (_digest, _signatures)),
     12: _Kind(WantSeeds, "want seeds", (_member, _digest)),
     13: _Kind(Seeds, "seeds", (_member, _document)),
-    14: _Kind(Pieces, "pieces", (lambda value: tuple(map(_digest, _tuple(value))),)),
+    14: _Kind(Pieces, "pieces", (_digests,)),
     16: _Kind(UnionOffer, "offer", (_ballot, _choice, _statements(_members))),
     17: _Kind(Renewal, "renewal", (_ballot, _prepared_choice)),
     19: _Kind(Commit, "commit", (_prepared_choice, _signature)),
     20: _Kind(Decision, "decision", (_ballot, _choice, _signatures)),
+    21: _Kind(CoinShares, "coin shares", (_digests,)),
 }
 """What a `RoundMessage` carries, by tag."""
 

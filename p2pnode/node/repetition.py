@@ -1,7 +1,7 @@
 """Finds masked runs whose first sum may differ from that of an earlier run by one site's update.
 
 Fresh masks do not hide a repetition, and neither does another seed: a small site takes all its rows in each batch,
-and the proposer chooses the batch. So two runs count as a repetition unless they are known to begin at different models.
+and the proposer chooses the batch. So two runs count as a repetition unless their first models are known to differ.
 """
 
 from collections.abc import Collection, Iterator

@@ -14,7 +14,7 @@ this one has in 0.02 s, and dp-accounting excludes today's attrs.
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
@@ -49,11 +49,13 @@ class Spending:
         sample_rate: q in (0, 1], the probability with which an example takes part.
         noise_multiplier: deviation of the noise, relative to the largest norm that an example adds to the sum; > 0.
         sums: how many.
+        failure: the chance that one of them reveals more, which δ must cover. Only shared noise has one.
     """
 
     sample_rate: float
     noise_multiplier: float
     sums: int
+    failure: float = 0.0
 
 
 def epsilon(spent: Sequence[Spending], delta: float, magnitude: float = 1.0) -> float:
@@ -82,8 +84,7 @@ def noise_multiplier(
     """
 
     def keeps(noise: float) -> bool:
-        spent = [*before, Spending(sample_rate, noise, sums)]
-        return all(_one_way(spent, delta, _EPSILON_ERROR * budget, added=way) <= budget for way in (False, True))
+        return _keeps([*before, Spending(sample_rate, noise, sums)], budget, delta)
 
     require_budget_left(budget, delta, before)
     high = _enough_for_all(budget, delta, sums)
@@ -96,6 +97,32 @@ def noise_multiplier(
         middle = math.sqrt(low * high)
         low, high = (low, middle) if keeps(middle) else (middle, high)
     return high
+
+
+def largest_rate(budget: float, delta: float, wanted: Spending, least: float, before: Sequence[Spending] = ()) -> float:
+    """The largest sample rate up to the wanted one, within 0.1 %, that keeps the budget. 0 if not even `least` does.
+
+    Raises:
+        ConfigError: if hardly anything is left of the budget.
+    """
+
+    def keeps(rate: float) -> bool:
+        return _keeps([*before, replace(wanted, sample_rate=rate)], budget, delta)
+
+    require_budget_left(budget, delta, before)
+    low = high = wanted.sample_rate
+    while not keeps(low):
+        if low <= least:
+            return 0.0
+        low, high = max(least, low / 2), low
+    while high > 1.001 * low:
+        middle = math.sqrt(low * high)
+        low, high = (middle, high) if keeps(middle) else (low, middle)
+    return low
+
+
+def _keeps(spent: Sequence[Spending], budget: float, delta: float) -> bool:
+    return all(_one_way(spent, delta, _EPSILON_ERROR * budget, added=way) <= budget for way in (False, True))
 
 
 def require_budget_left(budget: float, delta: float, before: Sequence[Spending]) -> None:
@@ -119,6 +146,8 @@ def _enough_for_all(budget: float, delta: float, sums: int) -> float:
 
 def _one_way(spent: Sequence[Spending], delta: float, error: float, *, added: bool) -> float:
     """ε of the distribution with the example against the one without it, or with `added` the other way round."""
+    if (delta := delta - sum(each.sums * each.failure for each in spent)) <= 0:
+        return math.inf
     cut = _DELTA_ERROR * delta
     sums = sum(each.sums for each in spent)
     step = error / math.sqrt(sums / 2 * math.log(12 / cut))

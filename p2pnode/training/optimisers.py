@@ -86,12 +86,7 @@ class PolyakMomentum:
 
     def descend(self, vector: Tensor, direction: Tensor, number: int, out: Tensor | None = None) -> Tensor:
         """θ − γ_t·direction."""
-        schedule = self._schedule
-        step_size = schedule.step_size
-        if schedule.lr_decay_every:
-            step_size /= 1 + number // self._local_steps // schedule.lr_decay_every
-        if schedule.lr_cooldown:
-            step_size *= min(1.0, max(0, self._gradients - number) / (schedule.lr_cooldown * self._gradients))
+        step_size = self._schedule.step_size_at(number, self._local_steps, self._gradients)
         return torch.sub(vector, direction, alpha=step_size, out=out)
 
     def reset(self) -> None:

@@ -17,7 +17,7 @@ counts neither error.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 
 import blake3
@@ -28,7 +28,7 @@ from torch import Tensor, nn
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import ConfigError
-from p2pnode.training.accountant import Spending, epsilon, noise_multiplier
+from p2pnode.training.accountant import Spending, epsilon, largest_rate, noise_multiplier
 from p2pnode.training.flat_model import FlatModel
 from p2pnode.training.gaussian import normals, words
 from p2pnode.training.partition import Stream, seed_sequence
@@ -63,6 +63,11 @@ class Budget:
     batch: int
     before: tuple[Spending, ...] = ()
 
+    @property
+    def is_shared(self) -> bool:
+        """Whether the members add the noise together, under their masks."""
+        return self.each.failure > 0
+
     def spent(self, sums: int) -> float:
         """ε of the other runs and the first sums of this one."""
         return _spent(self, min(sums, self.each.sums))
@@ -70,12 +75,14 @@ class Budget:
 
 @lru_cache(maxsize=1024)  # simulated nodes ask for the same
 def _spent(budget: Budget, sums: int) -> float:
-    so_far = Spending(budget.each.sample_rate, budget.each.noise_multiplier, sums)
+    so_far = replace(budget.each, sums=sums)
     return epsilon([*budget.before, so_far], budget.delta, budget.epsilon)
 
 
 def plan_budget(training: Training, sums: int, samples: int, before: Sequence[Spending] = ()) -> Budget:
     """The budget of a node with so many samples, with the least noise that keeps it.
+
+    Shared noise is the same at all nodes, so there the node draws fewer samples if it must.
 
     Args:
         sums: gradients of the whole run.
@@ -88,8 +95,19 @@ def plan_budget(training: Training, sums: int, samples: int, before: Sequence[Sp
     assert training.delta is not None, "it has a default"
     require_small_delta(training, samples)
     rate = sample_rate(training, samples)
-    noise = _noise_multiplier(training.privacy, training.delta, rate, sums, tuple(before))
-    return Budget(training.privacy, training.delta, Spending(rate, noise, sums), training.local_batch, tuple(before))
+    if training.noise_multiplier is None:
+        each = Spending(rate, _noise_multiplier(training.privacy, training.delta, rate, sums, tuple(before)), sums)
+    else:
+        each = Spending(rate, training.noise_multiplier, sums, training.noise.failure)
+        each = replace(
+            each, sample_rate=_largest_rate(training.privacy, training.delta, each, 1 / samples, tuple(before))
+        )
+        if not each.sample_rate:
+            raise ConfigError(
+                f"privacy = {training.privacy:g}: with the noise multiplier {training.noise_multiplier:g}, this node "
+                "could not draw one sample a round. Remedy: choose a larger --noise-multiplier, or fewer --steps"
+            )
+    return Budget(training.privacy, training.delta, each, training.local_batch, tuple(before))
 
 
 def require_small_delta(training: Training, samples: int) -> None:
@@ -107,6 +125,7 @@ def sample_rate(training: Training, samples: int) -> float:
 
 
 _noise_multiplier = lru_cache(maxsize=None)(noise_multiplier)
+_largest_rate = lru_cache(maxsize=None)(largest_rate)
 
 
 class PrivateSums:
@@ -151,6 +170,8 @@ class PrivateSums:
     def add_noise(self, number: int, total: Tensor, norm: float) -> None:
         """Add noise to a sum in place. A second sum of the same number, or a later one of an earlier number, becomes 0.
 
+        With shared noise it only counts the sum. Its masks bring the noise.
+
         Args:
             total: (d,) float32. Each example has added a vector of this norm at most.
         """
@@ -163,6 +184,8 @@ class PrivateSums:
             return
         self._latest = latest
         self._count(number + 1)
+        if self.budget.is_shared:
+            return
         unit = norm * self.budget.each.noise_multiplier * _GRID
         for begin in range(0, len(total), _BLOCK):
             part = total[begin : begin + _BLOCK]

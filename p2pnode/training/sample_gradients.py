@@ -201,7 +201,8 @@ class SampleGradients:
 
     def _scale(self, norms: Tensor) -> Tensor:
         """The factor of each gradient, from its norm. It is 0 for a gradient with NaN or infinity."""
-        return (self._norm / norms).clamp(max=1.0).nan_to_num(0)  # infinity for a zero gradient
+        lost = math.sqrt(len(self._model.vector) * torch.finfo(torch.float32).tiny)  # by squares that underflow
+        return (self._norm / (norms + lost)).clamp(max=1.0).nan_to_num(0)
 
     def _chunk(self, batch: Batch) -> int:
         """Samples computed at once. It depends on shapes alone, so that a restarted node adds in the same order."""

@@ -182,6 +182,11 @@ class Trainer:
         if self._copies:
             raise ConfigError("device: clip_samples computes gradients on one device. Remedy: name a single one")
         parts, private = self._micro_batches, self.private
+        if self._autocast and private is not None and private.budget.is_shared:
+            raise ConfigError(
+                "autocast: in bfloat16, one sample can change the others' gradients by more than shared noise hides. "
+                "Remedy: turn autocast off"
+            )
         return SampleGradients(self._model, self._batches.loss, norm, parts, private, autocast=self._autocast)
 
     def require_mean_loss(self) -> None:
@@ -303,6 +308,21 @@ class Trainer:
             else:
                 into.add_(to_host(model.exchanged.sub_(start)))
         return taken
+
+    def descent(self, t: int, base: Tensor) -> Tensor:
+        """For shared noise: minus the sum of the clipped gradients at `base`, in which a sample counts 1 at most.
+
+        It has no noise yet, and leaves no state behind.
+
+        Raises:
+            NonFinite: if a penalty has NaN or infinity. A sample with them counts as zero.
+        """
+        assert self.private is not None
+        assert self._schedule.clip_samples is not None
+        with self._new_step(), self._model_at(base), self.computing:
+            total = self._gradient(t).double() * (-self.private.budget.batch / self._schedule.clip_samples)
+            require_finite(total := total.float(), t)
+        return to_host(total)
 
     def overlap(self, overlap: Overlap | None) -> None:
         """See `Learner.overlap`."""

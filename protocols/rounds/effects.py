@@ -13,18 +13,20 @@ from p2pnode.protocols.rounds.messages import Choice, Members, ModelCertificate,
 
 @dataclass(frozen=True, slots=True)
 class MasksSummed:
-    """The answer to `SumMasks`. Without pieces and without a lack, the round has no sum to open.
+    """The answer to `SumMasks`. Without pieces, shares and a lack, the round has no sum to open.
 
     Args:
         pieces: as in `Pieces`.
         lacking: the origins and updates of which the member lacks seeds.
         record: the digest under which the disk has the seeds of those pieces.
+        shares: as in `CoinShares`. Without pieces, the job lacked the other shares.
     """
 
     slot: Slot
     pieces: tuple[Digest, ...] = ()
     lacking: tuple[tuple[PeerId, Digest], ...] = ()
     record: Digest | None = None
+    shares: tuple[Digest, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,11 +241,15 @@ class CheckUpdate:
 
 @dataclass(frozen=True, slots=True)
 class SumMasks:
-    """Compute the member's pieces of a round's decision. `seeds` has the origin and the bytes of each `Seeds`."""
+    """Compute the member's pieces of a round's decision. `seeds` has the origin and the bytes of each `Seeds`.
+
+    With shared noise, `shares` are those of the coin that the member cannot compute, once it has them all.
+    """
 
     slot: Slot
     choice: Choice
     seeds: tuple[tuple[PeerId, bytes], ...]
+    shares: tuple[Digest, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -157,7 +157,14 @@ class Pieces:
     digests: tuple[Digest, ...]
 
 
-Unmask: TypeAlias = WantSeeds | Seeds | Pieces
+@dataclass(frozen=True, slots=True)
+class CoinShares:
+    """member → all: the share of the coin of each set of members without me, in the order of the sets."""
+
+    shares: tuple[Digest, ...]
+
+
+Unmask: TypeAlias = WantSeeds | Seeds | CoinShares | Pieces
 Broadcasting: TypeAlias = Proposal | Echo | Certificate | UncertifiedHeader
 Choosing: TypeAlias = Listing | Missing | UnionOffer | Vote[Choice]
 Body: TypeAlias = Vouch | Broadcasting | Choosing | Fetch | Lacks | Seal | ModelCertificate | Unmask

@@ -72,7 +72,7 @@ class Consent:
         with _leaving(kept):
             self.require_named(terms.digest)
             notes = [*admit(home, config, draft), *told, *start_notes(home, terms)]
-        notes += noise_notes(draft.training.privacy, draft.f)
+        notes += noise_notes(draft.choices)
         if plugin := rules.plugin_in(draft.recipe.rule):
             print_status("[yellow]note[/]", f"the offer's rule is the installed plug-in {plugin!r}")
             self._require("Run its code, to check the offer?", kept)

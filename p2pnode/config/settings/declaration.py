@@ -98,7 +98,7 @@ class Choices(SimpleNamespace):
     @property
     def gradients(self) -> int:
         """Between two exchanges."""
-        return int(self.local_steps or self.template.local_steps)
+        return int(self.local_steps or (1 if self.shared_noise else self.template.local_steps))
 
     @property
     def exchanged(self) -> list[str]:

@@ -1,5 +1,6 @@
 """The settings in the table `recipe` of a genesis: what a step exchanges, and how."""
 
+from collections.abc import Callable
 from typing import Annotated
 
 from pydantic import Field
@@ -41,6 +42,16 @@ _ALL_MEMBERS = "it waits for all members until its patience is over"
 
 def _with_masks(old: Choices, new: Choices) -> bool:
     return with_recipe(old, new) and old.secure_aggregation == new.secure_aggregation
+
+
+def _trains(c: Choices) -> bool:
+    """Whether the settings of training are known. A recipe alone has none."""
+    return c.facts.members is not None or c.facts.source is not None
+
+
+def _stateless(code: str, holds: Callable[[Choices], object], option: str, flag: str) -> Need:
+    cause = f"with {option}, a site's next gradient would depend on its data in ways that no noise covers"
+    return Need(code, holds, cause, (f"leave {flag} out",))
 
 
 def _exchanges_one_model(c: Choices) -> bool:
@@ -477,6 +488,50 @@ class RecipeFields(Growing):
             planned=True,
         ),
     ] = None
+
+    shared_noise: Annotated[
+        bool,
+        Setting(
+            "With --privacy and --secure-aggregation, each site adds only a share of the noise, which no attacker can "
+            "aim. The keys of t+1 members then reveal gradients without any noise.",
+            Panel.PRIVACY,
+            example=True,
+            needs=(
+                COMMON_MODEL,
+                Need(
+                    "masks",
+                    lambda c: c.secure_aggregation,
+                    "a share of the noise protects nothing unless it is masked",
+                    ("add --secure-aggregation",),
+                ),
+                Need("privacy", lambda c: c.privacy or not _trains(c), "there is no noise", ("add --privacy EPSILON",)),
+                _stateless("local-steps", lambda c: c.gradients == 1, "--local-steps {c.local_steps}", "--local-steps"),
+                _stateless("momentum", lambda c: not c.momentum, "--momentum {c.momentum:g}", "--momentum"),
+                Need(
+                    "optimiser",
+                    lambda c: not c.facts.own_optimiser,
+                    "the members take each step together, so the optimiser of {c.task} would do nothing",
+                    ("let the task name no optimiser",),
+                ),
+                Need(
+                    "personal",
+                    lambda c: c.facts.personal is None,
+                    "personal layers would learn from a site's gradients without noise",
+                    ("let the task name no personal part",),
+                ),
+            ),
+            inherit=lambda old, new: _with_masks(old, new) and new.privacy,
+            weakens=(
+                Weakening(
+                    "shared-noise",
+                    lambda old, new: old.privacy and new.shared_noise and not old.shared_noise,
+                    "this site no longer adds the whole noise itself, so its ε now rests on the other members",
+                ),
+            ),
+            simulated=True,
+            planned=True,
+        ),
+    ] = False
 
     revision: Annotated[
         Annotated[int, Field(ge=1, le=consensus.REVISION)] | None,

@@ -21,6 +21,7 @@ from p2pnode.config.settings.needs import (
     effect,
     gradients,
 )
+from p2pnode.config.shared_noise import MULTIPLIER_MIN
 
 WITH_PRIVACY = {"delta": 1e-5, "clip_samples": 1.0}
 """Defaults of a run with privacy."""
@@ -255,6 +256,23 @@ class TrainingFields(Growing):
             needs=(Need("privacy", lambda c: c.privacy, "there is no privacy", ("add --privacy EPSILON",)),),
             inherit=lambda _, new: new.privacy,
             weakens=(_rises("delta", "δ", "delta"),),
+            simulated=True,
+            planned=True,
+        ),
+    ] = None
+
+    noise_multiplier: Annotated[
+        Annotated[float, Field(ge=MULTIPLIER_MIN, le=1e6)] | None,
+        Setting(
+            "σ of --shared-noise: the deviation of the noise that protects each sum, relative to --clip-samples. Each "
+            "site draws as many samples as its budget then allows. Default: the least for a whole --local-batch.",
+            Panel.PRIVACY,
+            example=20.0,
+            metavar="SIGMA",
+            needs=(
+                Need("shared", lambda c: c.shared_noise, "each site computes its own noise", ("add --shared-noise",)),
+            ),
+            inherit=never,
             simulated=True,
             planned=True,
         ),

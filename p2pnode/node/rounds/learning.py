@@ -11,7 +11,7 @@ from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import NonFinite
 from p2pnode.node.rounds.masked.member import MaskingMember
-from p2pnode.node.rounds.masked.updates import MaskedUpdates
+from p2pnode.node.rounds.masked.updates import NoisyUpdates, masked_updates
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.scores.scoreboard import Scoreboard
 from p2pnode.protocols.header import Digest, PeerId, Slot
@@ -21,6 +21,7 @@ from p2pnode.storage import scratch
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.training.learner import Learner
 from p2pnode.training.opening import Opening
+from p2pnode.training.trainer import Trainer
 from p2pnode.updates.common_model import CommonModel, Contribution
 from p2pnode.updates.payload import Claim
 from p2pnode.vectors import digest_of
@@ -77,7 +78,9 @@ class LearningReplica:
     ) -> None:
         self.learner = learner
         self.model = CommonModel(learner.vector.numpy(), recipe, training, f)
-        self.masked = None if masking is None else MaskedUpdates(masking, training.average_samples)
+        self.masked = None if masking is None else masked_updates(masking, training)
+        self._shares_noise = isinstance(self.masked, NoisyUpdates)
+        assert self._shares_noise == (learner.private is not None and learner.private.budget.is_shared)
         self._format = self.masked or self.model.format
         self.contributions: dict[PeerId, Contribution] = {}
         self.steps_taken = 0
@@ -129,15 +132,8 @@ class LearningReplica:
             return np.frombuffer(
                 self._parts[slot.exchange].propose() if slot.exchange in self._parts else b"", np.uint8
             )
-        base, residual = torch.from_numpy(self.model.vector), torch.from_numpy(self._residual)
         try:
-            steps = (
-                0
-                if self._idles
-                else self.learner.add_update(
-                    slot.step, base, residual, lambda done: done >= self._local_steps or hurry()
-                )
-            )
+            steps = 0 if self._idles else self._train(slot.step, hurry)
         except NonFinite as error:
             steps = 0
             self._discarded(slot.step, str(error))
@@ -147,15 +143,24 @@ class LearningReplica:
             return self.masked.take(slot.step, self._residual, claim)
         return self.model.format.take(self._residual, claim) if steps else np.zeros(self._format.nbytes, np.uint8)
 
+    def _train(self, step: int, hurry: Callable[[], bool]) -> int:
+        """Add the node's update to the residual. Returns the number of local steps."""
+        base, residual = torch.from_numpy(self.model.vector), torch.from_numpy(self._residual)
+        if not self._shares_noise:
+            return self.learner.add_update(step, base, residual, lambda done: done >= self._local_steps or hurry())
+        assert isinstance(self.learner, Trainer), "a loop has no privacy"
+        residual.add_(self.learner.descent(step, base))
+        return 1
+
     def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
         assert slot == self.position
-        kind, must_save = slot.exchange, False
+        kind, must_save, only_noise = slot.exchange, False, self._shares_noise and self._idles
         if self._scores is not None and (length := self._trailers.get(kind)):
             trailers = {member: update[-length:].tobytes() for member, update in updates.items()}
             must_save = self._scores.apply(slot, trailers, self.model.vector)
             updates = {member: self._body(slot, update) for member, update in updates.items()}
         if kind == TRAINING and self.masked is not None:
-            self.contributions = self.masked.advance(slot.step, self.model)
+            self.contributions = {} if only_noise else self.masked.advance(slot.step, self.model)
         elif kind == TRAINING:
             self.contributions = self.model.advance(slot.step, updates)
         elif kind in self._parts:

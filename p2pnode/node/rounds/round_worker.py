@@ -143,17 +143,21 @@ class RoundWorker(Worker, LearningReplica):
                 "Remedy: let every site train for all steps of the network, or lower the learning rate",
             )
         self._end_step(self.model_step)
-        if self._on_step is not None and self.model_step == self._steps:
+        if self._on_step is not None and (self.model_step == self._steps or self._shares_noise):
             self._undo_changes()
 
     def _undo_changes(self) -> None:
-        """Members that signed different models would wait for each other. Earlier changes were part of an update."""
+        """Members that signed different models would wait for each other. Earlier changes were part of an update.
+
+        With shared noise none is, as the gradient must be at the common model.
+        """
         before = [tensor_digest(parameter) for parameter in self.learner.exchanged]
         self.learner.adopt(torch.from_numpy(self.model.vector))
         if before != [tensor_digest(parameter) for parameter in self.learner.exchanged]:
+            when = "" if self._shares_noise else " after the last round"
             self._warn_once(
                 "changes undone",
-                "on_step changed the weights after the last round, and the members' final model replaces them. "
+                f"on_step changed the weights{when}, and the members' {'final ' * bool(when)}model replaces them. "
                 "Remedy: repeat the change after fit",
             )
 

@@ -5,6 +5,7 @@ noise of each run. A step counts once the node has signed anything for it, or sa
 restart spends nothing twice, and a lost file ends the home's private runs instead of renewing its budget.
 """
 
+import os
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Annotated
@@ -21,7 +22,7 @@ from p2pnode.findings import Finding, unless_bad
 from p2pnode.formats import PRIVACY
 from p2pnode.json_text import dump_json
 from p2pnode.training.accountant import Spending, epsilon, require_budget_left
-from p2pnode.training.privacy import Budget, PrivateSums, plan_budget, sample_rate
+from p2pnode.training.privacy import SECRET_BYTES, Budget, PrivateSums, plan_budget, sample_rate
 
 _PURPOSE = "p2pnode 2026 samples and noise of a private run"
 
@@ -41,6 +42,7 @@ class PrivateRun(Settings):
         local_steps: gradients of a step.
         steps: of the run that take gradients.
         first_step: with which the run begins.
+        shared: with shared noise, what each step takes from δ. The home's ε then rests on that run's other members.
     """
 
     key: str
@@ -49,11 +51,12 @@ class PrivateRun(Settings):
     local_steps: Annotated[int, Field(ge=1)]
     steps: Annotated[int, Field(ge=1)]
     first_step: Annotated[int, Field(ge=0)] = 0
+    shared: Annotated[float, Field(ge=0, lt=1, exclude_if=lambda failure: not failure)] = 0.0
 
     def spending(self, until: int) -> Spending:
         """What the steps before this one spent."""
         steps = max(0, min(until - self.first_step, self.steps))
-        return Spending(self.sample_rate, self.noise_multiplier, steps * self.local_steps)
+        return Spending(self.sample_rate, self.noise_multiplier, steps * self.local_steps, self.shared)
 
     @property
     def whole(self) -> Spending:
@@ -129,10 +132,13 @@ def private_sums(
             local_steps=local_steps,
             steps=planned_steps,
             first_step=first_step,
+            shared=budget.each.failure,
         )
         _write(home, runs | {network: run})
     used = max(first_step, used_steps.get(network, 0))
-    return PrivateSums(budget, key.secret(_PURPOSE, network), used * local_steps, first_step * local_steps)
+    # Shared noise is fresh for each payload, so a home from a backup must not repeat the samples either.
+    secret = os.urandom(SECRET_BYTES) if budget.is_shared else key.secret(_PURPOSE, network)
+    return PrivateSums(budget, secret, used * local_steps, first_step * local_steps)
 
 
 def _gradient_steps(genesis: Genesis) -> int:
@@ -154,7 +160,7 @@ def _spent_elsewhere(
 
 def _resumed(run: PrivateRun, training: Training, samples: int, before: tuple[Spending, ...]) -> Budget:
     rate = sample_rate(training, samples)
-    if run.sample_rate != rate:
+    if run.sample_rate != rate and not run.shared:  # shared noise and its rate suit any number of samples
         raise ConfigError(
             f"privacy: this run began with {run.sample_rate:.4g} of the node's data in a batch, and now it would be "
             f"{rate:.4g}. Remedy: restore the node's data and its local_batch"

@@ -150,7 +150,10 @@ class Worker(ABC):
         private = self.trainer.private
         if private is None or not private.adds_noise:
             return None
-        return {"epsilon": private.spent, "delta": private.budget.delta, "budget": private.budget.epsilon}
+        budget = private.budget
+        shared = any(each.failure for each in (budget.each, *budget.before))
+        spent = {"epsilon": private.spent, "delta": budget.delta, "budget": budget.epsilon}
+        return spent | ({"rests_on_shared_noise": True} if shared else {})
 
     def _write_checkpoint(self, checkpoint: Checkpoint) -> None:
         if (privacy := self.privacy) is not None:

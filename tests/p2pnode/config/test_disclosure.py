@@ -2,6 +2,8 @@ import pytest
 
 from p2pnode.config.disclosure import disclosures, noise_notes
 from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.settings.declaration import Facts
+from p2pnode.config.settings.table import choose
 from p2pnode.network.codec import KINDS
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis
 
@@ -59,4 +61,6 @@ def test_running_statistics_leave_only_a_certified_run_of_a_model_that_may_have_
 
 @pytest.mark.parametrize(("privacy", "f", "noted"), [(3.0, 1, True), (3.0, 0, False), (None, 1, False)])
 def test_noise_is_noted_where_it_weakens_a_defence(privacy, f, noted):
-    assert [one.code for one in noise_notes(privacy, f)] == ["privacy.helps-attackers"] * noted
+    assert [one.code for one in noise_notes(choose(privacy=privacy, facts=Facts(f=f)))] == [
+        "privacy.helps-attackers"
+    ] * noted

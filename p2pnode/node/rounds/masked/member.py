@@ -5,23 +5,39 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Self
 
-from p2pnode.config.genesis import Genesis
+import numpy as np
+from blake3 import blake3
+from numpy.typing import NDArray
+
+from p2pnode.config.genesis import Genesis, Training
 from p2pnode.config.keys import NodeKey
 from p2pnode.config.recipe import Recipe
+from p2pnode.config.shared_noise import ENTRY_DEVIATIONS, Noise
 from p2pnode.masking.origin import mask
 from p2pnode.masking.payload import Payload
-from p2pnode.masking.rounding import rounded
-from p2pnode.masking.scheme import Place, Scheme
+from p2pnode.masking.rounding import rounded, with_noise
+from p2pnode.masking.scheme import KEY_BYTES, NoisyScheme, Place, Scheme
 from p2pnode.masking.seeds import Random
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
+from p2pnode.training.gaussian import normals
 from p2pnode.updates.codecs.codec import Bytes
 from p2pnode.vectors import Vector
 
+_UNTRAINED = Noise(multiplier=1.0, reach=4.0, failure=1.0)
+"""For plans and simulations that train nothing. No number of bytes depends on it."""
 
-def scheme_of(recipe: Recipe, committee: Committee, length: int) -> Scheme | None:
-    """For a model of `length` exchanged parameters. None if the recipe has no masks."""
-    return Scheme(committee.n, committee.f, recipe.collusion, length) if recipe.collusion else None
+
+def scheme_of(recipe: Recipe, committee: Committee, length: int, training: Training | None = None) -> Scheme | None:
+    """For a model of `length` exchanged parameters. None if the recipe has no masks.
+
+    Raises:
+        ConfigError: if the model is too large for shared noise.
+    """
+    sizes = committee.n, committee.f, recipe.collusion, length
+    if recipe.shares_noise:
+        return NoisyScheme(*sizes, _UNTRAINED if training is None else training.noise)
+    return Scheme(*sizes) if recipe.collusion else None
 
 
 @dataclass(frozen=True)
@@ -43,7 +59,7 @@ class MaskingMember:
     @classmethod
     def of(cls, genesis: Genesis, me: PeerId, key: NodeKey, length: int) -> Self | None:
         """None if the network has no masks."""
-        if (scheme := scheme_of(genesis.resolved_recipe, genesis.committee, length)) is None:
+        if (scheme := scheme_of(genesis.resolved_recipe, genesis.committee, length, genesis.training)) is None:
             return None
         keys = [bytes.fromhex(member.public_key) for member in genesis.members]
         return cls(scheme, genesis.network, me, key.private_bytes, keys)
@@ -53,8 +69,14 @@ class MaskingMember:
 
     def masked(self, step: int, update: Vector, bound: float) -> Bytes:
         """The member's payload for a finite update, under fresh masks. With an update of zeros it abstains."""
-        x = rounded(self.scheme, update, bound, self.random)
+        x = self.integers(update, bound)
         return mask(self.scheme, self.place(step, self.me), x, self.public_keys, random=self.random)
+
+    def integers(self, update: Vector, bound: float) -> NDArray[np.int32]:
+        """x. With shared noise it has a fresh share, also if the update is zero."""
+        if isinstance(self.scheme, NoisyScheme):
+            return with_noise(self.scheme, update, _share_of_noise(self.scheme, self.random))
+        return rounded(self.scheme, update, bound, self.random)
 
     def parse(self, step: int, origin: PeerId, update: Bytes) -> Payload | None:
         """The payload with which an update begins; None if it is malformed."""
@@ -63,3 +85,11 @@ class MaskingMember:
     def is_well_formed(self, update: Bytes) -> bool:
         """The answer is the same for every member, round and origin."""
         return self.parse(0, self.me, update) is not None
+
+
+def _share_of_noise(scheme: NoisyScheme, random: Random) -> NDArray[np.int32]:
+    deviation, (_, radius) = scheme.shares.deviation, scheme.shares.radii
+    while True:  # once, but for a chance of e⁻⁴⁹
+        drawn = np.rint(deviation * normals(blake3(key=random(KEY_BYTES)), 0, scheme.length)).astype(np.int64)
+        if abs(drawn).max() <= ENTRY_DEVIATIONS * deviation and drawn @ drawn <= radius**2:
+            return drawn.astype(np.int32)

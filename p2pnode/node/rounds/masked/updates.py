@@ -6,7 +6,9 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from p2pnode.config.genesis import Training
 from p2pnode.masking.opening import Sum
+from p2pnode.masking.scheme import NoisyScheme
 from p2pnode.node.rounds.masked.member import MaskingMember
 from p2pnode.protocols.header import PeerId
 from p2pnode.protocols.rounds.plan import Plan
@@ -74,6 +76,32 @@ class MaskedUpdates:
         model.move(step, Chunks(mean), opened.total.median)
         self.bound[0] = opened.total.next_bound
         return dict.fromkeys(opened.members, UNKNOWN)
+
+
+class NoisyUpdates(MaskedUpdates):
+    """With shared noise, an update is a `Trainer.descent`, and the members apply the learning rate. β is constant."""
+
+    def __init__(self, member: MaskingMember, training: Training) -> None:
+        assert isinstance(member.scheme, NoisyScheme)
+        assert training.clip_samples is not None
+        super().__init__(member)
+        self.bound[0] = member.scheme.terms.reach
+        self._training, self._sample = training, member.scheme.shares.sample
+        self._of_a_sample = training.clip_samples / training.local_batch
+
+    def advance(self, step: int, model: CommonModel) -> dict[PeerId, Contribution]:
+        opened = self.opened
+        assert opened is not None, "every decision has a sum"
+        rate = self._training.step_size_at(step, 1, self._training.steps) * self._of_a_sample
+        factor = rate / (self._sample * opened.total.count)
+        model.move(step, Chunks(opened.total.times(factor)), rate * float(self.bound[0]))
+        return dict.fromkeys(opened.members, UNKNOWN)
+
+
+def masked_updates(member: MaskingMember, training: Training) -> MaskedUpdates:
+    if isinstance(member.scheme, NoisyScheme):
+        return NoisyUpdates(member, training)
+    return MaskedUpdates(member, training.average_samples)
 
 
 @dataclass(frozen=True)

@@ -6,12 +6,14 @@ from typing import TypeAlias
 
 import numpy as np
 
+from p2pnode.masking import coin
 from p2pnode.masking.opening import Opening, piece, summed
 from p2pnode.masking.payload import Payload
+from p2pnode.masking.scheme import NoisyScheme
 from p2pnode.masking.seeds import Seeds
 from p2pnode.node.events import VectorSend
 from p2pnode.node.rounds import replica
-from p2pnode.node.rounds.masked.record import Head, heads_in, pack
+from p2pnode.node.rounds.masked.record import Head, Toss, heads_in, pack, toss_in
 from p2pnode.node.rounds.masked.updates import MaskedUpdates, Opened
 from p2pnode.node.rounds.payloads import PIECE, SUMMED, Outcome, Records, RoundWork, sending
 from p2pnode.protocols.header import Digest, PeerId, Slot
@@ -77,7 +79,8 @@ class MaskedWork(RoundWork):
         if own is None or action.digest not in own.pieces:
             return super().sending(action)
         index = self.member.scheme.held_by(self.member.me)[own.pieces.index(action.digest)]
-        return sending(action, piece(*self._recorded(own), index))
+        payloads, seeds, toss = self._recorded(own)
+        return sending(action, piece(payloads, seeds, index, toss.coin))
 
     def forget(self, step: int) -> None:
         self._summed = {slot: own for slot, own in self._summed.items() if slot.step >= step}
@@ -134,29 +137,45 @@ class MaskedWork(RoundWork):
             seeds[origin] |= payloads[origin].unseal(sealed, me, self.member.secret)
         if lacking := [PeerId(origin) for origin in payloads if len(seeds[origin]) < len(held)]:
             return MasksSummed(slot, lacking=tuple((origin, updates[origin]) for origin in lacking))
-        opening = Opening(payloads)
+        toss = self._toss(job, payloads, seeds)
+        if toss.shares and not toss.coin:
+            return MasksSummed(slot, shares=toss.shares)
+        opening = Opening(payloads, toss.coin)
         pieces = tuple(opening.add_own(seeds, held).values())
-        data = pack(pieces, [self._head(one, seeds[origin], given[origin]) for origin, one in payloads.items()])
+        data = pack(pieces, [self._head(one, seeds[origin], given[origin]) for origin, one in payloads.items()], toss)
         record = Record(SUMMED, slot, digest_of(data), data)
-        return _OwnPieces(
-            MasksSummed(slot, pieces, record=record.digest), tuple(map(PeerId, payloads)), opening, record
-        )
+        own = MasksSummed(slot, pieces, record=record.digest, shares=toss.shares)
+        return _OwnPieces(own, tuple(map(PeerId, payloads)), opening, record)
+
+    def _toss(self, job: SumMasks, payloads: dict[int, Payload], seeds: dict[int, Seeds]) -> Toss:
+        """With shared noise, the member's shares, and the coin if the job has the others."""
+        me, scheme = self.member.me, self.member.scheme
+        if not isinstance(scheme, NoisyScheme):
+            return Toss()
+        if job.slot in self._summed:  # before a restart
+            return self._recorded(self._summed[job.slot])[2]
+        own = {index: coin.share(payloads, seeds, index) for index in scheme.held_by(me)}
+        if not job.shares:
+            return Toss(tuple(own.values()))
+        shares = own | dict(zip(scheme.lacked_by(me), job.shares, strict=True))
+        updates = (digest for _, digest in job.choice.updates)
+        return Toss(tuple(own.values()), coin.toss((shares[index] for index in sorted(shares)), updates))
 
     def _head(self, payload: Payload, seeds: Seeds, given: Seeds) -> Head:
         sealed = b"" if seeds == given else self._seal(payload, seeds, self.member.me)
         return Head(PeerId(payload.place.origin), payload.data[: payload.scheme.layout.low.start].tobytes(), sealed)
 
-    def _recorded(self, own: MasksSummed) -> tuple[dict[int, Payload], dict[int, Seeds]]:
-        """The summed payloads without their y, and the member's seeds of each."""
+    def _recorded(self, own: MasksSummed) -> tuple[dict[int, Payload], dict[int, Seeds], Toss]:
+        """The summed payloads without their y, the member's seeds of each, and the coin."""
         assert own.record is not None
-        member = self.member
+        member, record = self.member, self.log.read(own.slot, own.record)
         payloads: dict[int, Payload] = {}
         seeds: dict[int, Seeds] = {}
-        for origin, head, sealed in heads_in(self.log.read(own.slot, own.record)):
+        for origin, head, sealed in heads_in(record):
             payload = Payload(member.scheme, member.place(own.slot.step, origin), np.frombuffer(head, np.uint8))
             payloads[origin] = payload
             seeds[origin] = self._seeds(payload) | payload.unseal(sealed, member.me, member.secret)
-        return payloads, seeds
+        return payloads, seeds, toss_in(record)
 
     def _read(self, slot: Slot, origin: PeerId, digest: Digest) -> Payload:
         payload = self.member.parse(slot.step, origin, self.log.read(slot, digest)[PREFIX_BYTES:])

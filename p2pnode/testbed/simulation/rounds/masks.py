@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from p2pnode.config.keys import NodeKey
 from p2pnode.masking.payload import Payload
-from p2pnode.masking.scheme import ENTRY_BITS, KEY_BYTES, SEED_BYTES, VOTES, Scheme, chunks
+from p2pnode.masking.scheme import KEY_BYTES, SEED_BYTES, VOTES, Scheme, chunks
 from p2pnode.masking.seeds import Mask, Seeds, Stream, unbox
 from p2pnode.node.rounds.masked.member import MaskingMember
 from p2pnode.node.rounds.masked.updates import Opened
@@ -155,7 +155,7 @@ class MaskChecker:
     def _masks(self, payload: Payload) -> list[Integers]:
         scheme, seeds = self.scheme, self._all_seeds(payload)
         masks = (Mask(seeds[index], payload.place, index) for index in range(len(self._sets)))
-        unused = ENTRY_BITS - scheme.mask_bits
+        unused = scheme.entry_bits - scheme.mask_bits
         return [
             _joined(_read(one.low(), 4 * scheme.entries), _read(one.high(), 3 * scheme.entries), unused)
             for one in masks

@@ -170,7 +170,7 @@ class RoundNetwork(PacedNetwork):
         self._learners[disk] = learner
         if member in self._honest:
             self.round_checks.logs[member] = disk.log
-        scheme = scheme_of(self.scenario.recipe, self.scenario.committee, learner.length)
+        scheme = scheme_of(self.scenario.recipe, self.scenario.committee, learner.length, self.scenario.train)
         if scheme is not None and self.mask_checks is None:
             self.mask_checks = MaskChecker(scheme, self._network, self.round_checks, self._stream("masks"))
         return Process(member, disk, learner, self._core(member, disk, learner.length))
