@@ -19,8 +19,9 @@ from p2pnode.training.privacy import plan_budget
 _NOISE = "z by the budget's accountant, for samples that take part with probability batch/samples"
 _RATIO = "√d·z/batch·√((1−β)/(1+β)) at least: for gradients of norm C, and noise that momentum averages"
 _AIMED = (
-    "times that of an honest update without noise, at least: the noise lengthens every update, and an attacker aims "
-    "all of that length. √(1+r²), for the noise to gradient r of a whole update"
+    "times an honest update without noise, at least: noise lengthens every update, and an attacker aims all of that "
+    "length. √(1+r²), for an update's noise to gradient r. Gradients shorter than C make it larger, so even a value "
+    "near 1 is no guarantee"
 )
 
 
