@@ -72,7 +72,10 @@ class Receiver(Protocol):
         """Request the whole vector again: the received rest does not complete it."""
 
     def lost(self, reason: BaseException | None) -> None:
-        """Handle the end of a channel. `reason` is None if the peer or the network closed it."""
+        """Handle the end of a channel. `reason` is None if the peer or the network closed it.
+
+        The control channel reports its end again when it has handled the messages that back-pressure held back.
+        """
 
 
 class Channel(asyncio.BaseProtocol):
@@ -88,27 +91,35 @@ class Channel(asyncio.BaseProtocol):
         self.failure: P2PNodeError | None = None
         """Why this node closed the channel, if it did."""
         self._throttled: asyncio.TimerHandle | None = None
+        self._halted = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)  # uvloop's TLS transport lacks the base class only
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.transport = None
-        if self._throttled is not None:
-            self._throttled.cancel()
         self.closed.set()
         self.receiver.lost(self.failure)
 
     @property
     def open(self) -> bool:
-        return self.transport is not None and not self.transport.is_closing()
+        return self.transport is not None and not self.transport.is_closing() and not self._halted
 
     def resume(self) -> None:
         """Read on, unless the channel is throttled."""
         if self.transport is not None and self.open and self._throttled is None and not self.transport.is_reading():
             self.transport.resume_reading()
 
+    def halt(self) -> None:
+        """Handle and send nothing more, but leave the connection open."""
+        self._stop_reading()
+        self._halted = True
+
     def close(self) -> None:
+        """End the connection at once. Bytes on their way in either direction are lost."""
+        self._halted = True
+        if self._throttled is not None:
+            self._throttled.cancel()
         if self.transport is not None:
             self.transport.abort()
 
@@ -146,12 +157,23 @@ class ControlChannel(Channel, asyncio.Protocol):
 
     def send(self, message: bytes) -> None:
         """Queue a message. Messages arrive in order."""
-        if self.transport is None or self.transport.is_closing():
+        if self.transport is None or not self.open:
             return
         self.transport.write(_LENGTH.pack(len(message)) + message)
         self.bytes_sent += _LENGTH.size + len(message)
         if self.transport.get_write_buffer_size() > self._backlog_bytes_max:
             self._fail(LinkError(f"more than {self._backlog_bytes_max} bytes of messages wait for the peer"))
+
+    def finish(self) -> None:
+        """Send the end of the channel after all queued messages. It closes once the peer has read them, and answers."""
+        was_open, self._halted = self.open, True
+        if self.transport is not None and was_open:
+            self.transport.close()
+
+    @property
+    def exhausted(self) -> bool:
+        """Whether no further message will be handled: the connection has ended, and back-pressure holds none back."""
+        return self.closed.is_set() and (self._halted or self.reading or not self._buffer)
 
     def data_received(self, data: bytes) -> None:
         self.bytes_received += len(data)
@@ -193,11 +215,13 @@ class ControlChannel(Channel, asyncio.Protocol):
             self._fail(error)
         finally:
             self._in_frames = False
+        if self.exhausted:
+            self.receiver.lost(self.failure)
 
     def _frames(self) -> int:
         """Handle the buffered messages until one is incomplete or the channel pauses; return their bytes."""
         position = 0
-        while self.open and not self._paused and not self._throttled and len(self._buffer) - position >= _LENGTH.size:
+        while not self._halted and self.reading and len(self._buffer) - position >= _LENGTH.size:
             (length,) = _LENGTH.unpack_from(self._buffer, position)
             if length > MESSAGE_BYTES_MAX:
                 raise FrameTooLarge(f"a message of {length} bytes; the maximum is {MESSAGE_BYTES_MAX}")

@@ -1,4 +1,10 @@
-"""The link to one peer: a control channel for messages and a vector channel. It is up while both are open."""
+"""The link to one peer: a control channel for messages and a vector channel. It is up while both are open.
+
+A node's last messages must arrive, or its peers wait for it in vain. So it ends the control channel first, behind these
+messages, and the vector channel when the peer has answered. A peer of any release reads them before it sees an end.
+Earlier releases close both channels at once, so a link also outlives its vector channel until the messages are handled.
+Vectors on their way are dropped.
+"""
 
 import asyncio
 import re
@@ -34,6 +40,9 @@ _NETWORK = re.compile(rb"\r\nP2PNode-Network: ([0-9a-f]{64})\r\n")
 
 PAIR_DIGITS = 32
 """Hexadecimal digits of the secret that both channels of a link share."""
+
+LINGER_S = 2.0
+"""Seconds that the end of a link waits for its last messages, at most."""
 
 _RETRANSMISSIONS_MAX = 4
 """Unacknowledged TCP retransmissions in a row, 3 s or more, after which a link is dead. TCP itself waits up to two
@@ -96,7 +105,7 @@ class Delegate(Protocol):
 
 @dataclass(eq=False)
 class Link:
-    """The two channels to one peer. When one is lost, the link closes the other.
+    """The two channels to one peer. When one is lost, the link closes the other: see `lost`.
 
     The peer's rate limits and its interrupted vectors outlive the link. `version` is the wire version that both ends
     agreed on when the control channel was opened. `unlinked` is from the peer's last heartbeat. `relay` carries the
@@ -117,6 +126,7 @@ class Link:
     relay: RelayUrl | None = None
     up_since: float = 0.0
     watch: stalls.StallWatch = field(default_factory=stalls.StallWatch)
+    _deadline: asyncio.TimerHandle | None = field(default=None, init=False)
 
     def attach(self, name: str, transport: asyncio.Transport) -> Channel:
         """Make a connection the channel of this name. The channel reads nothing before `resume`."""
@@ -197,6 +207,12 @@ class Link:
         sent = {f"{name}_sent": channel.bytes_sent for name, channel in self.channels.items()}
         return sent | {f"{name}_received": channel.bytes_received for name, channel in self.channels.items()}
 
+    def leave(self) -> None:
+        """Begin an orderly end, and handle nothing more. The link is `down` within `LINGER_S`."""
+        self.vectors.halt()
+        self.control.finish()
+        self.lost(None)
+
     def close(self) -> None:
         for channel in self.channels.values():
             channel.close()
@@ -222,9 +238,19 @@ class Link:
         self.delegate.retransmission_needed(self.peer, digest)
 
     def lost(self, reason: BaseException | None) -> None:
+        """End the link. Without a `reason`, first wait for the end of its messages, for `LINGER_S` at most."""
+        has_failed = reason is not None or any(channel.failure is not None for channel in self.channels.values())
+        if has_failed or not self.up or self.control.exhausted:
+            self._end(reason)
+        elif self._deadline is None:
+            self._deadline = asyncio.get_running_loop().call_later(LINGER_S, self._end, None)
+
+    def _end(self, reason: BaseException | None) -> None:
         """Close both channels, and report the end of a link that was up, once."""
         if self.down.is_set():
             return
+        if self._deadline is not None:
+            self._deadline.cancel()
         was_up = self.up
         self.down.set()
         self.close()

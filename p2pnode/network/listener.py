@@ -15,7 +15,7 @@ import socket
 import ssl
 import time
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Container, Coroutine
 from contextlib import suppress
 from email.utils import formatdate
 from functools import partial
@@ -177,22 +177,23 @@ class Listener:
             self._serving.cancel()
             await asyncio.wait([self._serving])
 
-    def stop(self) -> None:
-        """Close every connection of the node's links."""
+    def stop(self, sparing: Container[asyncio.Transport | None] = ()) -> None:
+        """Close every connection, but for those of links that end by themselves."""
         self._stopped = True
         for task in self._handshakes:
             task.cancel()
         for peer in list(self._connections):
-            self.disconnect(peer)
+            self.disconnect(peer, sparing)
         for link in self._half_open.values():
             link.close()
         for connection in self._tarpit:
             connection.close()
 
-    def disconnect(self, peer: PeerId) -> None:
-        """Close all connections that this member opened."""
+    def disconnect(self, peer: PeerId, sparing: Container[asyncio.Transport | None] = ()) -> None:
+        """Close all connections that this member opened, except those in `sparing`."""
         for transport in self._connections.pop(peer, ()):
-            _abort(transport)
+            if transport not in sparing:
+                _abort(transport)
 
     def drop_half_open(self, peer: PeerId) -> None:
         """Close the link that this member has begun to open."""

@@ -9,7 +9,6 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Collection, Coroutine
-from contextlib import suppress
 from typing import Any
 
 from p2pnode.config.genesis import Genesis
@@ -46,9 +45,6 @@ _WARNINGS_MAX = 1024
 
 _STARTING_S = 30.0
 """Members start in any order. For so long, a peer that does not listen is no cause for a warning."""
-
-_SHUTDOWN_S = 0.5
-"""Seconds that a node waits for its links to close."""
 
 _DEAD_LINKS_EVERY_S = 1.0
 
@@ -129,17 +125,19 @@ class Mesh:
             self._spawn(self._seek_relays())
 
     async def stop(self) -> None:
-        """Close every link and stop listening."""
+        """Stop listening, and close every link once its peer has read all messages; see `Link.leave`."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         open_links = self._open_links(None)
-        for link in self._links.values():
-            link.close()
-        self._listener.stop()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_SHUTDOWN_S):
-                await asyncio.gather(*(link.down.wait() for link in open_links))
+        self._listener.stop(sparing=[channel.transport for link in open_links for channel in link.channels.values()])
+        try:
+            for link in open_links:
+                link.leave()
+            await asyncio.gather(*(link.down.wait() for link in open_links))
+        finally:
+            for link in open_links:
+                link.close()
         await self._discovery.stop()
         await self._listener.stop_relaying()
 

@@ -291,8 +291,19 @@ async def test_new_channel_refills_no_tokens_and_a_closed_one_leaves_no_timer():
         channel, receiver, _ = control(limiter)
         channel.data_received(framed(b"one", b"two"))
         channel.connection_lost(None)
+        channel.close()  # as its link does
         assert receiver.messages == messages
     assert [handle for handle in asyncio.get_running_loop()._scheduled if not handle.cancelled()] == []
+
+
+@in_event_loop
+async def test_throttled_messages_outlive_their_connection():
+    channel, receiver, _ = control(limited(messages=1e-9))
+    channel.data_received(framed(b"one", b"two"))
+    channel.connection_lost(None)
+    assert (receiver.messages, channel.exhausted) == ([b"one"], False)
+    channel._unthrottle()
+    assert (receiver.messages, channel.exhausted, receiver.ends) == ([b"one", b"two"], True, [None, None])
 
 
 # Vectors.
