@@ -79,6 +79,8 @@ def main() -> None:
 
     scripts/bench balance --data-dir data/fashion-mnist  accuracy with skewed labels, under attacks
 
+    scripts/bench private-tables --data-dir data/heart  four hospitals with --privacy, compared with none
+
     scripts/bench busy                         testnets beside busy processes, compared with an idle machine
 
     scripts/bench silence                      networks with f silent nodes, compared with none

@@ -24,7 +24,7 @@ class Disclosure:
 
 def disclosures(genesis: Genesis, config: NodeConfig | None = None) -> list[Disclosure]:
     """What a member of this network sends. With `config`, also what its own settings expose."""
-    learned = (*_of_training(genesis), *_of_scores(genesis, config), *_of_data(genesis))
+    learned = (*_of_training(genesis), *_of_scores(genesis, config), *_of_data(genesis), *_uncovered(genesis))
     found = (*learned, *_of_the_protocol(genesis), *_to_others(genesis, config))
     return [Disclosure(topic, text) for topic, text in found]
 
@@ -140,6 +140,19 @@ def _of_data(genesis: Genesis) -> Iterator[tuple[str, str]]:
         if training.privacy is None:
             text += " and classes, the features' order of magnitude, and a digest of data that the task marks as shared"
         yield "description", f"{text}."
+
+
+def _uncovered(genesis: Genesis) -> Iterator[tuple[str, str]]:
+    training, schema = genesis.training, genesis.training.data
+    if training.privacy is None:
+        return
+    text = "The privacy budget does not cover the number of samples, which the noise and the settings may show."
+    if schema is not None and (schema.columns or schema.classes):
+        text += (
+            " Nor does it cover the schema: its categories, centres and scales may come from the data of the site that "
+            "made the genesis, without noise. The other sites add nothing to it."
+        )
+    yield "not covered", text
 
 
 def _of_the_protocol(genesis: Genesis) -> Iterator[tuple[str, str]]:

@@ -7,6 +7,7 @@ from p2pnode.aggregation import registry as rules
 from p2pnode.config.disclosure import noise_notes
 from p2pnode.config.recipe import require_own_steps, require_preconditioner
 from p2pnode.config.recipe_templates import RecipeTemplate
+from p2pnode.config.settings import private_defaults
 from p2pnode.config.settings.declaration import Choices, Facts
 from p2pnode.config.settings.table import OPTIONS, SCHEDULE, prefers_rounds, require_compatible
 from p2pnode.findings import Finding
@@ -45,6 +46,8 @@ def genesis_values(chosen: Choices, facts: Facts, schedule: Schedule) -> tuple[d
     if chosen.template.preconditioned:
         require_preconditioner(facts.parameters, facts.personal)
     notes = [*_of_recipe(chosen), *require_compatible(chosen)]
+    if chosen.privacy is not None and facts.sites:
+        chosen |= private_defaults.fitted(chosen, schedule(chosen.template, {}), notes.append)
     for name, entry in OPTIONS.items():
         if chosen[name] is entry.open and name in facts.wishes:
             chosen |= {name: facts.wishes[name]}
@@ -60,7 +63,8 @@ def genesis_values(chosen: Choices, facts: Facts, schedule: Schedule) -> tuple[d
         return {entry.key: chosen[entry.name] for entry in OPTIONS.values() if entry.section == name}
 
     data = {} if facts.schema is None else {"data": facts.schema.model_dump()}
-    return {**section(""), "f": facts.f, "recipe": section("recipe"), "training": section("training") | data}, notes
+    training = section("training") | data | ({"pad_batch": True} if chosen.pad_batch else {})
+    return {**section(""), "f": facts.f, "recipe": section("recipe"), "training": training}, notes
 
 
 def _of_recipe(chosen: Choices) -> Iterator[Finding]:

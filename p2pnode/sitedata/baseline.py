@@ -24,11 +24,13 @@ def train_alone(
 ) -> nn.Module:
     """The model after as many gradient steps as a member takes, with its optimizer and the batches of so many sites.
 
-    The model stays at the site, so it gets no noise in a private network.
+    The model stays at the site, so it gets no noise in a private network. A rate that was chosen for clipped
+    gradients keeps the clipping.
     """
     training, recipe = genesis.training, genesis.resolved_recipe
     batch = min(len(rows), sites * (config.local_batch or training.local_batch))
-    unset = ("privacy", "delta", "average_samples", "proximal", *(("clip_samples",) if training.privacy else ()))
+    unclipped = training.privacy and not training.pad_batch
+    unset = ("privacy", "delta", "average_samples", "proximal", *(("clip_samples",) if unclipped else ()))
     trainer = Trainer(
         task,
         rows,

@@ -15,11 +15,13 @@ from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.config.settings import check
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.errors import ConfigError
+from p2pnode.findings import Finding
 from p2pnode.sitedata.schema_file import load_schema
 from p2pnode.sitedata.wording import counted, listed
 
 if TYPE_CHECKING:
     from p2pnode.node.runtime.task_setup import TaskSpec
+    from p2pnode.sitedata.statistics import Scaler
 
 Decimal = Annotated[
     Literal["point", "comma"] | None, typer.Option(help="Decimal mark of the tables; default: as each file shows.")
@@ -213,17 +215,13 @@ def plan_tables(data: Data, chosen: Choices, schema: DataSchema | None) -> DataP
     Raises:
         ConfigError: if options contradict each other, or a table does not fit.
     """
+    from p2pnode.sitedata.statistics import Scaler, combine
+
     _refuse(data, ("classes",), "the target of a table has the classes")
     if data.standardize:
         print_status("[yellow]note[/]", "--standardize: it has no effect, as the schema scales tables")
     if schema is not None and schema.target is None:
         raise ConfigError(f"{data.schema}: no [target]. Remedy: write the schema of tables with `p2pnode schema`")
-    is_public = data.schema and schema and (schema.statistics == "schema" or not schema.quantities)
-    if chosen.privacy is not None and not is_public:
-        raise ConfigError(
-            "--privacy: inferred categories and statistics would reveal single rows. Remedy: write a file for --schema "
-            'with `p2pnode schema`, and put in statistics = "schema" and public categories, centres and scales'
-        )
     schema = (schema or inferred_schema(data.table or [], data)).with_model(data.model)
     reports, sizes, class_counts = _checked_tables(schema, data)
     if data.schema is not None or chosen.start is not None:
@@ -231,8 +229,10 @@ def plan_tables(data: Data, chosen: Choices, schema: DataSchema | None) -> DataP
     values = schema.model_dump()
     if schema.statistics is None and schema.quantities and chosen.start is None:
         values["statistics"] = "agreed"
-        if reports and not chosen.rounds:
-            _fix_statistics(values, schema, reports)
+        if chosen.privacy is not None:
+            _fix_statistics(values, schema, _coarse_statistics(schema, reports))
+        elif reports and not chosen.rounds:
+            _fix_statistics(values, schema, Scaler.of_result(combine(reports, 0)))
     sites = [
         {
             "table": path.resolve(),
@@ -246,11 +246,34 @@ def plan_tables(data: Data, chosen: Choices, schema: DataSchema | None) -> DataP
     return DataPlan(checked, sites, sizes, class_counts)
 
 
-def _fix_statistics(values: dict[str, Any], schema: DataSchema, reports: Sequence[bytes]) -> None:
-    """Put the statistics of the tables at hand into a schema's values, for a recipe that cannot agree on any."""
-    from p2pnode.sitedata.statistics import Scaler, combine
+def _coarse_statistics(schema: DataSchema, reports: Sequence[bytes]) -> "Scaler":
+    """Those of the tables at hand, for a private network, whose other sites then send none.
 
-    scaler = Scaler.of_result(combine(reports, 0))
+    Raises:
+        ConfigError: if there is no table.
+    """
+    from p2pnode.sitedata.tables.sharing import coarse_statistics
+
+    stated = 'write statistics = "schema" into a --schema, with a centre and a scale for each column of numbers'
+    if not reports:
+        raise ConfigError(f"--privacy: the sites send no statistics of their columns. Remedy: add --table, or {stated}")
+    scaler, guessed = coarse_statistics(reports)
+    text = (
+        "rounded centres and scales, and any inferred categories, come from the tables here without noise. The privacy "
+        "budget does not cover them"
+    )
+    print_status("[yellow]note[/]", Finding("privacy.schema", "note", text, f"to use public values instead, {stated}"))
+    if guessed:
+        text = (
+            f"the numbers in {listed([schema.quantities[at].name for at in guessed])} are too few or all alike here, "
+            "so they get no scale. Large ones at another site would drown all other columns"
+        )
+        print_status("[yellow]note[/]", Finding("privacy.unscaled", "note", text, f"leave them out, or {stated}"))
+    return scaler
+
+
+def _fix_statistics(values: dict[str, Any], schema: DataSchema, scaler: "Scaler") -> None:
+    """Put the statistics of the tables at hand into a schema's values, for a network that cannot agree on any."""
     columns = {column["name"]: column for column in (*values["columns"], values["target"])}
     for column, centre, scale in zip(schema.quantities, scaler.centre, scaler.scale, strict=True):
         columns[column.name] |= {"centre": centre, "scale": scale}

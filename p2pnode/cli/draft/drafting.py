@@ -48,12 +48,20 @@ class Draft:
 
 
 def draft_network(
-    chosen: Choices, f: int, data: Data | None = None, script: Sequence[str] = (), trial: scripts.Trial | None = None
+    chosen: Choices,
+    f: int,
+    data: Data | None = None,
+    script: Sequence[str] = (),
+    trial: scripts.Trial | None = None,
+    *,
+    sites: int = 0,
+    spent: float = 0.0,
 ) -> Draft:
     """Draft the network of a script, a task or tables, and print what its owner should know.
 
     Args:
         trial: how a testnet or a forecast runs the script; None for real sites.
+        sites, spent: as in `Facts`. A trial has its own number of sites.
 
     Raises:
         ConfigError: if options conflict, the code fails, or a table does not fit.
@@ -90,6 +98,8 @@ def draft_network(
     if chosen.start is not None and chosen.privacy is not None:
         print_status("[yellow]note[/]", "this run's noise does not protect the data behind the initial weights")
     facts = replace(facts, schema=plan.schema, rows=plan.rows, class_counts=plan.class_counts)
+    if chosen.privacy is not None and (sites := sites if trial is None else trial.nodes):
+        facts = replace(facts, sites=sites, spent=spent, samples=_samples(chosen, plan, sites))
     return Draft(_values(chosen, facts, spec, plan), spec, plan, found)
 
 
@@ -102,6 +112,14 @@ def data_folder(task: str, data_dir: Path | None) -> str | None:
     if data_dir is None and not is_code_reference(task) and (found := registry.find(task)).needs_data_dir:
         raise ConfigError(f"--data-dir is missing: task {task} needs data files. Remedy: {found.remedy}")
     return None if data_dir is None else str(data_dir.resolve())
+
+
+def _samples(chosen: Choices, plan: DataPlan, sites: int) -> Sequence[int]:
+    if plan.is_of_tables or chosen.site_samples is not None:
+        return plan.rows
+    from p2pnode.node.runtime.task_setup import samples_at_hand
+
+    return samples_at_hand(chosen.task, chosen.data_dir, sites)
 
 
 def _keeps_statistics(spec: "TaskSpec | None") -> bool:

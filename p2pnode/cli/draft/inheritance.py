@@ -8,13 +8,18 @@ import typer
 from p2pnode.cli.console import print_status
 from p2pnode.cli.draft.scripts import TakesScript
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.settings.declaration import never
-from p2pnode.config.settings.table import OPTIONS
+from p2pnode.config.settings.declaration import Choices, never
+from p2pnode.config.settings.table import OPTIONS, SCHEDULE
+from p2pnode.config.settings.training import WITH_PRIVACY
 from p2pnode.errors import ConfigError
+from p2pnode.findings import Finding
+from p2pnode.sitedata.tables import schedule
 
 _INHERITED = {name for name, one in OPTIONS.items() if one.setting.inherit is not never} - {"recipe"} | {"standardize"}
 
 _OFF_AT_ZERO = {name for name, one in OPTIONS.items() if one.setting.off_at_zero}
+
+_FITTED = {*SCHEDULE, "local_steps", "clip_samples"}
 
 _KEY = "p2pnode.dropped"
 
@@ -51,6 +56,32 @@ def dropped_of(context: typer.Context) -> set[str]:
     for name in sorted(dropped & _OFF_AT_ZERO):
         raise ConfigError(f"{_flag(name, '--no-')}: it has a default. Remedy: to turn it off, give {_flag(name)} 0")
     return dropped
+
+
+def outdates_schedule(present: Genesis, chosen: Choices, dropped: set[str], *, same_training: bool) -> bool:
+    """Whether privacy calls for another schedule: the budget changes, or what its defaults were derived from.
+
+    Args:
+        chosen: with the inherited values.
+        same_training: whether task, model and recipe stay.
+    """
+    old = present.training
+    if chosen.privacy != old.privacy or (old.privacy and (chosen.delta or WITH_PRIVACY["delta"]) != old.delta):
+        return True
+    if "site_samples" in chosen.given:
+        return True
+    return old.pad_batch and bool(not same_training or chosen.given & {"steps", "local_steps"} or dropped & _FITTED)
+
+
+def without_schedule(present: Genesis, chosen: Choices) -> Choices:
+    """The choices without the inherited values that belong to the present schedule. It tells the user."""
+    old, names = present.training, {"local_steps", "outer_momentum"}
+    if old.data is not None and old.is_of_tables:
+        names |= {"clip_samples"} if old.pad_batch else set()
+        names |= {"clip"} if old.clip == schedule.clip(old.data, private=old.privacy is not None) else set()
+    text = "steps, batch and rates depend on --privacy, so those that you leave out take their defaults again"
+    print_status("[yellow]note[/]", Finding("default.private-anew", "note", text))
+    return chosen | dict.fromkeys(names - chosen.given)
 
 
 def note_shares(present: Genesis, draft: Genesis, given: Collection[str], *, script: bool) -> None:

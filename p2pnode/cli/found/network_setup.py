@@ -119,7 +119,7 @@ def new(
     """
     if out.exists():
         raise ConfigError(f"{out} exists. Remedy: choose another file; a genesis is never overwritten")
-    drafted = draft_network(chosen, f, data, scripts.script_of(context))
+    drafted = draft_network(chosen, f, data, scripts.script_of(context), sites=len(cards))
     genesis = genesis_from_cards(cards, drafted.values)
     try:
         if drafted.spec is not None:
@@ -201,7 +201,7 @@ def init(
     if genesis_file.exists():
         raise ConfigError(f"{out} already has a genesis. Remedy: choose another folder")
     script = scripts.script_of(context)
-    drafted = draft_network(chosen, f, data, script)
+    drafted = draft_network(chosen, f, data, script, sites=len(address))
     spec, plan, values = drafted.spec, drafted.plan, drafted.values
     source, weights = (None, None) if spec is None else (spec.source, spec.start)
     settings = {"data_dir": data_folder(chosen.task, chosen.data_dir), "task": source, "compare": compare}

@@ -60,8 +60,8 @@ def propose(
     """Propose the next experiment, and wait until every other site has approved it. Any member can propose.
 
     Options that you leave out stay as they are in the present experiment; --no-OPTION drops one, such as
-    --no-secure-aggregation or --no-clip. With a script, or another task, model or recipe, the steps, batch and rates
-    take their defaults again. With masks, each run gets a new seed. Each home keeps its earlier runs.
+    --no-secure-aggregation or --no-clip. With a script, or another task, model, recipe or --privacy, the steps, batch
+    and rates take their defaults again. With masks, each run gets a new seed. Each home keeps its earlier runs.
 
     --add prints an invitation for `p2pnode join`, also for a member that has lost its home.
 
@@ -84,18 +84,23 @@ def propose(
     chosen |= {"given": given}
     if not fresh:
         chosen |= inherited(present.choices, chosen, dropped)
+    keeps = same_task and chosen.recipe == present.recipe.name and "model" not in given
+    if not fresh and inheritance.outdates_schedule(present, chosen, dropped, same_training=keeps):
+        chosen, keeps = inheritance.without_schedule(present, chosen), False
     if chosen.secure_aggregation and "seed" not in given:  # other batches and weights, where the seed draws them
         chosen |= {"seed": unused_seed(applicant.home, present.seed)}
     with applicant.held(), TemporaryDirectory(dir=applicant.home.founding) as folder:
         if same_task:
             chosen, data = _present_task(applicant.home, present, config, chosen, data, Path(folder), dropped)
         chosen, data = _with_own_data(applicant.home, config, script, chosen, data)
-        make = partial(draft_network, f=present.f if f is None else f, data=data, script=script)
+        sites = 0 if keeps else len({one.name for one in present.members} - regrouping.lost) + len(regrouping.add)
+        spent = (present.training.privacy or 0.0) if applicant.home.privacy.exists() else 0.0
+        make = partial(draft_network, f=present.f if f is None else f, data=data, script=script, sites=sites, spent=spent)
         chosen, drafted = continuation.draft_next(
             applicant.home, present, chosen, script, Path(folder), make, continued=continued, same_task=same_task
         )
         spec, plan, values = drafted.spec, drafted.plan, drafted.values
-        if same_task and drafted.recipe == present.recipe.name and "model" not in given:
+        if keeps:
             values["training"] |= {key: one for key, one in _schedule(present).items() if key not in given | dropped}
         repeats = partial(founding.repeats, present, chosen=chosen)
         seating = Seating(applicant, present, regrouping, validity, values, repeats)
@@ -194,7 +199,7 @@ def _open(home: Home, passphrase_file: Path | None) -> tuple[Applicant, Genesis,
 def _schedule(genesis: Genesis) -> dict[str, Any]:
     training = genesis.training
     lr = training.lr * (1 - training.momentum) if training.lr_is_step_size else training.lr
-    return {key: getattr(training, key) for key in SCHEDULE} | {"lr": lr}
+    return {key: getattr(training, key) for key in (*SCHEDULE, "pad_batch")} | {"lr": lr}
 
 
 def _present_task(
@@ -205,7 +210,8 @@ def _present_task(
     if training.data is not None and not (data.columns or data.classes):
         data = replace(data, schema=folder / "schema.toml")
         schema = training.data
-        if "standardize" in dropped and schema.statistics == "agreed":
+        is_private = training.is_of_tables and chosen.privacy is not None
+        if ("standardize" in dropped or is_private) and schema.statistics == "agreed":
             schema = schema.model_copy(update={"statistics": None})
         (folder / "schema.toml").write_text(schema_text(schema), encoding="utf-8")
     if training.is_of_tables:

@@ -49,6 +49,9 @@ class Facts:
         parameters: of the model.
         own_optimiser, personal, opponents, balanced, splits: as in `p2pnode.node.runtime.task_setup.TaskSpec`.
         wishes: the values that the task, the script or the tables give to open settings.
+        sites: for how many `--privacy` chooses a schedule; 0 if it is to choose none.
+        samples: the training samples of each site that is at hand, in a private draft.
+        spent: the ε that earlier runs on these data may have used.
     """
 
     new: bool = False
@@ -68,6 +71,9 @@ class Facts:
     balanced: bool | None = None
     splits: bool = True
     wishes: Mapping[str, Any] = field(default_factory=dict)
+    sites: int = 0
+    samples: Sequence[int] = ()
+    spent: float = 0.0
 
 
 class Choices(SimpleNamespace):

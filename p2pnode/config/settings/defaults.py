@@ -31,7 +31,7 @@ def outer_momentum(c: Choices, tell: Tell) -> float | None:
 def average_samples(c: Choices, tell: Tell) -> float | None:
     """Unequal tables get weights where that is exact and weakens no defence, else a note."""
     rows, f = c.facts.rows, c.facts.f
-    if not rows or max(rows) <= _UNEQUAL * min(rows):
+    if not rows or max(rows) <= _UNEQUAL * min(rows) or (c.pad_batch and (c.local_batch or 0) > min(rows)):
         return None
     average = round(sum(rows) / len(rows))
     sizes = f"the sites train on {min(rows):,} to {max(rows):,} rows"

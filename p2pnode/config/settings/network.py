@@ -202,6 +202,18 @@ class Files(Settings):
         ),
     ] = None
 
+    site_samples: Annotated[
+        Annotated[int, Field(ge=1, le=10**12)] | None,
+        Setting(
+            "Training samples of a usual site, for the defaults of --privacy; default: those of the data at hand.",
+            Panel.PRIVACY,
+            metavar="N",
+            needs=(Need("privacy", lambda c: c.privacy, "there is no privacy", ("add --privacy EPSILON",)),),
+            inherit=never,
+            planned=True,
+        ),
+    ] = None
+
     start: Annotated[
         Path | None,
         Setting(

@@ -211,7 +211,7 @@ class TrainingFields(Growing):
         Annotated[float, Field(gt=0)] | None,
         Setting(
             "Largest norm of each sample's gradient, before their mean, so that no sample and no poison moves a step "
-            "far. Default: 1 with --privacy, else no limit.",
+            "far. Default: no limit; with --privacy 1, or for tables by their columns.",
             Panel.PRIVACY,
             example=0.5,
             needs=(gradients("clip the gradient of each sample"), NO_HESSIAN),
@@ -224,7 +224,7 @@ class TrainingFields(Growing):
         Annotated[float, Field(gt=0, le=1000)] | None,
         Setting(
             "Differential privacy: how much a member's vectors may reveal about any of its samples, in this run and "
-            "all earlier ones of its home. Default: no limit.",
+            "all earlier ones of its home. The defaults of steps, batch and rate follow it. Default: no limit.",
             Panel.PRIVACY,
             example=50.0,
             metavar="EPSILON",
@@ -277,6 +277,15 @@ class TrainingFields(Growing):
             planned=True,
         ),
     ] = None
+
+    pad_batch: Annotated[
+        bool,
+        Setting(
+            "With privacy, a site with fewer samples than `local_batch` takes all, and still divides their noisy sum by "
+            "`local_batch`. So it counts by its samples, and adds no more noise than a larger site. A new genesis has "
+            "it if --privacy chose its defaults."
+        ),
+    ] = False
 
     average_samples: Annotated[
         Annotated[float, Field(gt=0)] | None,

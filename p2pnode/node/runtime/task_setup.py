@@ -34,7 +34,7 @@ from p2pnode.training.privacy import PrivateSums, require_small_delta
 from p2pnode.training.registry import TaskDefaults
 from p2pnode.training.task import Task, build, initial
 from p2pnode.training.trainer import Trainer
-from p2pnode.training.user_task import built_own, defaults_of, own, same_task
+from p2pnode.training.user_task import built_own, defaults_of, load_task, own, same_task
 from p2pnode.user_code import absolute_reference, import_object, is_code_reference, user_code_errors
 
 
@@ -107,6 +107,16 @@ def describe_task(text: str, data_dir: Path | None, seed: int, start: Path | Non
         schema=None if data is None or callable(data) or chosen.personal else schema_of(data),
         splits=chosen.shared,
     )
+
+
+def samples_at_hand(text: str, data_dir: Path | None, sites: int) -> list[int]:
+    """The training samples of all sites if they split the task's data, else of this one; none if they do not load."""
+    try:
+        with user_code_errors():
+            task = load_task(text, data_dir)
+    except Exception:  # whatever the user's code raises: the data may be on the members' machines only
+        return []
+    return [max(1, len(task.train) // sites)] * sites if task.shared else [len(task.train)]
 
 
 def _loaded_base(module: nn.Module, with_other_seed: Callable[[], nn.Module]) -> set[str]:
@@ -216,6 +226,7 @@ def build_trainer(
     """
     task = given if isinstance(given, SiteTask) else site_task(home, genesis, config, given, me)
     training, indices = _own_training(genesis, config, task), task.rows
+    padded = training.pad_batch and (config.local_batch or genesis.training.local_batch)
     return trainer_class(genesis.resolved_recipe)(
         task if prepare is None else prepare(task),
         indices,
@@ -227,7 +238,7 @@ def build_trainer(
         home=home.path,
         autocast=config.autocast,
         micro_batches=config.micro_batches,
-        private=private(training.local_batch, len(indices)) if private else None,
+        private=private(padded or training.local_batch, len(indices)) if private else None,
     )
 
 
@@ -241,7 +252,7 @@ def require_trainable(genesis: Genesis, config: NodeConfig, task: SiteTask) -> S
 
 def _own_training(genesis: Genesis, config: NodeConfig, task: SiteTask) -> Training:
     batch = config.local_batch or genesis.training.local_batch
-    if task.is_table:  # a small site takes all its rows
+    if task.is_table or genesis.training.pad_batch:  # a small site takes all its rows
         batch = min(batch, len(task.rows))
     return genesis.training.model_copy(update={"local_batch": batch})
 

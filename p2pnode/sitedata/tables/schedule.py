@@ -15,7 +15,7 @@ _MLP_STEPS, _MLP_DECAY_EVERY = 1500, 1000
 
 
 def defaults(schema: DataSchema, local_steps: int, *, private: bool) -> TaskDefaults:
-    """For a recipe with so many gradients in a step. A private run stays short, as each step costs noise."""
+    """For a recipe with so many gradients in a step. A private run of unknown size stays short."""
     assert schema.target is not None
     if clip(schema, private=private):
         steps, decay_every = (max(1, count // local_steps) for count in (_MLP_STEPS, _MLP_DECAY_EVERY))
@@ -29,6 +29,23 @@ def defaults(schema: DataSchema, local_steps: int, *, private: bool) -> TaskDefa
 def clip(schema: DataSchema, *, private: bool) -> float | None:
     """The longest gradient. It lets an MLP take long steps without diverging."""
     return 1.0 if schema.hidden and not private else None
+
+
+def without_noise(genesis: Genesis) -> Genesis:
+    """The genesis for a baseline. A schedule that was chosen for noise would make that worse than it has to be."""
+    training = genesis.training
+    if not training.pad_batch:
+        return genesis
+    assert training.data is not None
+    usual = defaults(training.data, genesis.resolved_recipe.local_steps, private=False)
+    settings = {name: getattr(usual, name) for name in ("steps", "local_batch", "momentum", "lr")} | {
+        "lr_decay_every": usual.lr_decay_every if training.data.hidden else 0,
+        "lr_cooldown": 0.0,
+        "clip": clip(training.data, private=False),
+        "privacy": None,
+        "clip_samples": None,
+    }
+    return genesis.model_copy(update={"training": training.model_copy(update=settings)})
 
 
 def for_other_model(genesis: Genesis, other: DataSchema) -> Genesis:

@@ -7,13 +7,14 @@ Digits and the words of fixed lists, such as "yes" and "unknown", may always ent
 What still leaks: the names of the columns, and that at least so many patients have each listed value.
 """
 
+import math
 import re
 from collections.abc import Iterator, Sequence
 
 import numpy as np
 
 from p2pnode.config.data_schema import OTHER, DataSchema, value_key
-from p2pnode.sitedata.statistics import Numbers
+from p2pnode.sitedata.statistics import AGREED, Numbers, Scaler, combine
 from p2pnode.sitedata.tables.cells import NO_NUMBER
 from p2pnode.sitedata.tables.people import mentions_somebody
 from p2pnode.sitedata.tables.survey import Survey
@@ -47,6 +48,21 @@ def _is_label(text: str) -> bool:
 def of_enough_rows(cells: Numbers) -> Numbers:
     """A site's numbers for the centre and scale in a schema; none if they are too few to hide in a mean."""
     return cells if (~np.isnan(cells)).sum() >= PATIENTS_MIN else cells[:0]
+
+
+def coarse_statistics(reports: Sequence[bytes]) -> tuple[Scaler, list[int]]:
+    """Centres and scales that one row seldom changes, and the positions of the columns that show no scale.
+
+    A scale has two digits, of which the second is 0 or 5. A centre is a multiple of a twentieth to a half of it.
+    """
+    centres, scales, guessed = [], [], []
+    for at, column in enumerate(np.frombuffer(combine(reports, 0), AGREED)):
+        unit = 10.0 ** math.floor(math.log10(column["scale"])) / 2
+        for found, name in ((centres, "centre"), (scales, "scale")):
+            found.append(float(f"{round(column[name] / unit) * unit:.15g}"))
+        if column["scale"] == 1 and not column["deviation"]:
+            guessed.append(at)
+    return Scaler(tuple(centres), tuple(scales)), guessed
 
 
 def exceptions(schema: DataSchema, files: Sequence[Values]) -> Iterator[str]:

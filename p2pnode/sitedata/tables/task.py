@@ -11,8 +11,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pnode.config.data_schema import TABLE_TASK, DataSchema, Scaling
-from p2pnode.config.genesis import Genesis
+from p2pnode.config.data_schema import TABLE_TASK, DataSchema
+from p2pnode.config.genesis import Genesis, Training
 from p2pnode.config.home import Home
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError, NonFinite
@@ -122,7 +122,7 @@ class TableTask(SiteTask):
         Raises:
             NonFinite: if it diverges.
         """
-        genesis, schema = self.site.genesis, self.schema
+        genesis, schema = schedule.without_noise(self.site.genesis), self.schema
         if other:
             schema = schema.with_model("mlp" if schema.model == "linear" else "linear")
             genesis = schedule.for_other_model(genesis, schema)
@@ -179,7 +179,8 @@ class TableTask(SiteTask):
             return []
         mean, form = calibration.overall, ".1%" if self.classes else ".4g"
         genesis = self.site.genesis
-        alike = genesis.training.average_samples is None and len(genesis.members) > 1
+        training = genesis.training
+        alike = training.average_samples is None and training.privacy is None and len(genesis.members) > 1
         return [
             f"the model puts {calibration.of} at {mean.predicted:{form}} on average, but the test rows have "
             f"{mean.observed:{form}}. Remedy: adjust it to a site's patients by `p2pnode predict --calibrate TABLE`"
@@ -187,8 +188,9 @@ class TableTask(SiteTask):
         ]
 
 
-def _drift(rows: Numbers, schema: DataSchema, kept: Scaling | None) -> list[str]:
-    """A note if a site's numbers are unlike those of the initial model. No agreed statistics would show that."""
+def _drift(rows: Numbers, schema: DataSchema, training: Training) -> list[str]:
+    """A note if a site's numbers are unlike those of the initial model or a private schema. No round shows that."""
+    kept = training.scaling or (Scaler.of_schema(schema) if training.privacy is not None else None)
     if kept is None:
         return []
     far = [
@@ -200,6 +202,11 @@ def _drift(rows: Numbers, schema: DataSchema, kept: Scaling | None) -> list[str]
     ]
     if not far:
         return []
+    if training.scaling is None:
+        return [
+            f"most values of {listed(far)} lie far from the schema's centre, so they drown this site's other columns. "
+            "Remedy: check their unit; if they are right, ask for a schema with other scales, or without these columns"
+        ]
     return [
         f"most values of {listed(far)} lie far from those that the initial model was trained on. Remedy: check their "
         "unit; if they are right, let the next run begin without this model"
@@ -231,7 +238,7 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
 
     opening = scale(home, genesis, [one.name for one in schema.quantities], quantities(table.train, schema), use)
     digest = blake3.blake3(np.ascontiguousarray(table.train).view(np.uint8).data).hexdigest(16)
-    notes = (*table.notes, *_drift(table.train, schema, genesis.training.scaling))
+    notes = (*table.notes, *_drift(table.train, schema, genesis.training))
     site = Site(home, genesis, Counts(table.samples, len(table.train), len(table.test)), digest, notes, opening)
     task = Task(
         TABLE_TASK,

@@ -59,6 +59,7 @@ class Terms:
         shares: whether this site reveals its scores.
         on_the_way: whether it scores before the end.
         own_code: whether the model is the user's, and not of a table or a built-in task.
+        private: whether the network has privacy.
     """
 
     names: Sequence[str]
@@ -73,6 +74,7 @@ class Terms:
     on_the_way: bool = True
     revision: int = REVISION
     own_code: bool = False
+    private: bool = False
 
     @classmethod
     def of(cls, genesis: Genesis, config: NodeConfig) -> "Terms":
@@ -89,6 +91,7 @@ class Terms:
             config.evaluate_every > 0 or genesis.keep_best,
             genesis.revision,
             genesis.training.task not in (TABLE_TASK, *TASKS),
+            genesis.training.privacy is not None,
         )
 
 
@@ -253,7 +256,9 @@ class Scoreboard:
         claims = {name: score for name, score in self.final_claims.items() if name != self._terms.me}
         comparable, own_code = record.comparable(), self._terms.own_code
         if exported is not None:
-            found += verdicts.of_own_scores(comparable, exported, keep_best=self.best is not None, own_code=own_code)
+            found += verdicts.of_own_scores(
+                comparable, exported, keep_best=self.best is not None, own_code=own_code, private=self._terms.private
+            )
         found = found or list(verdicts.of_claims(comparable, claims, self._terms.f))
         if self.best is not None:
             step = None if self.best.round is None else self.exported_round

@@ -54,11 +54,14 @@ OTHER_DATA = Verdict(
 )
 
 
-def of_own_scores(record: Record, exported: Score, *, keep_best: bool, own_code: bool = True) -> Iterator[Verdict]:
+def of_own_scores(
+    record: Record, exported: Score, *, keep_best: bool, own_code: bool = True, private: bool = False
+) -> Iterator[Verdict]:
     """Compare this site's score of the exported model with its earlier ones, on the same data.
 
     Args:
         own_code: whether the user can change the model. If not, no remedy names code.
+        private: whether the updates have noise. No remedy then names what privacy refuses.
     """
     rounds = {step: entry.own for step, entry in record.rounds.items() if entry.own is not None}
     initial, local, unpooled = rounds.pop(0, None), record.local, record.unpooled
@@ -76,6 +79,11 @@ def of_own_scores(record: Record, exported: Score, *, keep_best: bool, own_code:
     if fell and keep_best:
         remedy = "if your data differ from theirs, use personal=" if own_code else _COMPARE_DATA
         cause = f"The other sites found another round better. Remedy: {remedy}"
+    elif private:
+        cause = (
+            "The noise of --privacy probably outweighs the data. Remedy: leave steps, batch and rate to their "
+            "defaults, which follow ε; or choose a larger ε, a smaller model or more data"
+        )
     elif fell:
         cause = (
             f"Training probably diverged or overfitted after round {step}. Remedy: lower the learning rate, or create "

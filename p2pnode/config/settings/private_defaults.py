@@ -1,0 +1,106 @@
+"""The settings that `--privacy` chooses for a new network, by the formulas of `p2pnode.config.private_schedule`."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from p2pnode.config import private_schedule as formulas
+from p2pnode.config.private_schedule import Tolerance
+from p2pnode.config.settings.declaration import Choices, Tell
+from p2pnode.config.settings.table import OPTIONS
+from p2pnode.config.settings.training import WITH_PRIVACY
+from p2pnode.findings import Finding
+
+_TABLE_ROUNDS_MAX = 100
+
+_MOMENTUM_SPANS = 10
+"""A run lasts at least so many times as long as its momentum remembers."""
+
+
+def fitted(c: Choices, usual: Mapping[str, Any], tell: Tell) -> dict[str, Any]:
+    """Values for the settings that the user left open, each site adding its own noise.
+
+    Args:
+        usual: the task's schedule without privacy.
+    """
+    if not (samples := _samples(c)) or c.facts.parameters is None:
+        text = "the sites' numbers of samples are not known here, so steps, batch and rate do not follow --privacy"
+        tell(Finding("default.private-unsized", "note", text, "add --site-samples N, which may gain much accuracy"))
+        return {}
+    spent = c.facts.spent if c.facts.spent < c.privacy else 0.0
+    mu = formulas.gaussian_mu(c.privacy, c.delta or WITH_PRIVACY["delta"], spent)
+    model = _tolerance(c, usual, formulas.own_noise(mu, samples, max(samples)))
+    if c.facts.own_optimiser:
+        found = {"local_batch": _batch(c, usual, mu, samples, model, (c.steps or usual["steps"]) * c.gradients)}
+    else:
+        found = _schedule(c, usual, mu, samples, model)
+    found = {name: value for name, value in found.items() if c[name] is None}
+    if found:
+        least, most = min(samples), max(samples)
+        sizes = f"{least:,}" + f" to {most:,}" * (most > least)
+        left = f", less the {spent:g} of earlier runs," * (spent > 0)
+        words = " ".join(word for name, value in found.items() for word in OPTIONS[name].words(value))
+        text = f"for ε = {c.privacy:g}{left} and {len(samples)} sites of about {sizes} samples, the defaults are {words}"
+        is_guess = c.site_samples is None and not c.facts.shards and len(c.facts.samples) < len(samples)
+        tell(Finding("default.private", "note", text, "if the other sites differ, add --site-samples N" * is_guess))
+    return found | {"pad_batch": True}
+
+
+def _samples(c: Choices) -> list[int]:
+    """Of each site, to two digits. Sites that are not at hand count as the median of the others."""
+    known = sorted([c.site_samples] if c.site_samples else c.facts.samples)
+    known += known[(len(known) - 1) // 2 :][:1] * (c.facts.sites - len(known))
+    return [own - own % 10 ** max(0, len(str(own)) - 2) for own in known]
+
+
+def _tolerance(c: Choices, usual: Mapping[str, Any], noise: float) -> Tolerance:
+    schema = c.facts.schema
+    if c.facts.source == "table" and schema is not None and schema.target is not None:
+        classes = bool(schema.target.classes)
+        return formulas.of_table(len(schema.columns), noise, classes=classes, hidden=schema.model == "mlp")
+    assert c.facts.parameters is not None
+    step_size = usual["lr"] / (1 - usual["momentum"])
+    return formulas.of_task(c.facts.parameters, step_size, usual["steps"] * c.gradients, usual["local_batch"])
+
+
+def _batch(
+    c: Choices, usual: Mapping[str, Any], mu: float, samples: Sequence[int], model: Tolerance, gradients: int
+) -> int:
+    """Rows of tables are cheap, and with all of them in a batch, sites count by their rows."""
+    if c.local_batch is not None:
+        return int(c.local_batch)
+    most = max(samples)
+    wanted = most if c.facts.source == "table" else formulas.sampled_batch(mu, most, gradients)
+    return int(min(most, model.batch, max(wanted, usual["local_batch"])))
+
+
+def _schedule(
+    c: Choices, usual: Mapping[str, Any], mu: float, samples: Sequence[int], model: Tolerance
+) -> dict[str, Any]:
+    wanted = formulas.pace(formulas.own_noise(mu, samples, max(samples)), model).gradients
+    local_steps = c.gradients
+    if c.rounds and c.local_steps is None:  # as few as the rounds allow, since sites drift apart in long strides
+        rounds = c.steps or (_TABLE_ROUNDS_MAX if c.facts.source == "table" else usual["steps"])
+        local_steps = min(local_steps, max(-(-wanted // rounds), 2 if c.overlap or c.proximal else 1))
+    idle = c.slices if (c.slices or 1) > 1 else 0
+    steps = c.steps or max(-(-wanted // local_steps), idle) + idle
+    gradients = max(1, steps - idle) * local_steps
+    batch = _batch(c, usual, mu, samples, model, gradients)
+    stride = formulas.pace(formulas.own_noise(mu, samples, batch), model, gradients).stride
+    clip = c.clip_samples or _rounded(model.clip)
+    momentum = c.momentum
+    if momentum is None:
+        momentum = min(usual["momentum"], _rounded(max(0.0, 1 - _MOMENTUM_SPANS / gradients)))
+    return {
+        "steps": steps,
+        **({"local_steps": local_steps, "outer_momentum": 0.0} if c.rounds else {}),
+        "local_batch": batch,
+        "clip_samples": clip,
+        "lr": _rounded((1 - momentum) * stride / clip / formulas.filled(samples, batch)),
+        **({"momentum": momentum} if usual["momentum"] else {}),
+        **({"lr_decay_every": 0} if usual["lr_decay_every"] else {}),
+        **({} if c.lr_decay_every else {"lr_cooldown": formulas.COOLDOWN}),
+    }
+
+
+def _rounded(value: float) -> float:
+    return float(f"{value:.2g}")
