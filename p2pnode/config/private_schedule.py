@@ -94,7 +94,7 @@ def sampled_batch(mu: float, samples: int, gradients: int) -> int:
 def of_task(parameters: int, step_size: float, gradients: int, batch: int) -> Tolerance:
     """Of a neural network that trains well without noise by this step size, so many gradients and this batch.
 
-    Clipped gradients are short, so its steps may be much longer. A small step size still limits them, as in fine-tuning.
+    Clipped gradients are short, so its steps may be much longer. A small step size, as for fine-tuning, limits them.
     """
     size = parameters**0.25
     return Tolerance(min(0.2, 1.7 / size), min(4.0, size / 2, 40 * step_size), 1.0, gradients, 8 * batch)

@@ -34,7 +34,7 @@ def _is_finite(tensor: Tensor) -> bool:
     return not (tensor.is_floating_point() and tensor.numel()) or all(map(math.isfinite, tensor.detach().aminmax()))
 
 
-def require_finite(what: str, samples: Samples, columns: Sequence[str], task: Task) -> None:
+def require_finite(what: str, samples: Samples, columns: Sequence[str], task: Task, *, private: bool = False) -> None:
     """Refuse NaN and infinity, unless model and loss cope with them.
 
     Raises:
@@ -54,7 +54,7 @@ def require_finite(what: str, samples: Samples, columns: Sequence[str], task: Ta
             if _copes(task, *batch):
                 return
             remedy = "correct or drop such rows"
-            if part == "features":
+            if part == "features" and not private:
                 remedy += ", or create the network with --recipe consensus --standardize, which fills empty cells"
             place = first_not_finite(tensor, rows, columns if part == "features" else ())
             raise ConfigError(f"{what}: its {part} have {place}. Remedy: {remedy}")
@@ -103,7 +103,7 @@ def dtype_name(tensor: Tensor) -> str:
     return str(tensor.dtype).removeprefix("torch.")
 
 
-def require_common_scaling(parts: Sequence[Tensor]) -> None:
+def require_common_scaling(parts: Sequence[Tensor], *, private: bool = False) -> None:
     """Refuse features, (rows, columns), that were scaled by their own statistics, before or after the test split.
 
     Raises:
@@ -115,11 +115,13 @@ def require_common_scaling(parts: Sequence[Tensor]) -> None:
         signs = [_own_scaling(column) for column in columns if len(set(column[:1000].tolist())) > 10]
         for sign in set(filter(None, signs)):
             if signs.count(sign) > max(1, len(signs) / 2):
+                remedy = "give the raw features, and create the network with --recipe consensus --standardize"
+                if private:
+                    remedy = "scale them by public constants, the same at all sites"
                 raise ConfigError(
                     f"data: its columns have exactly {sign}, so this site scaled them by its own statistics, and the "
-                    "same number means something else at each site. Remedy: give the raw features, and create the "
-                    "network with --recipe consensus --standardize; or, if you mean it, set own_scaling = true in "
-                    "node.toml"
+                    f"same number means something else at each site. Remedy: {remedy}; or, if you mean it, set "
+                    "own_scaling = true in node.toml"
                 )
 
 

@@ -59,6 +59,7 @@ def at_site(task: Task, home: Home, genesis: Genesis, config: NodeConfig, me: in
     if genesis.training.data is None and (genesis.version == 1 or task.name in TASKS):
         return SiteTask.of(task, Site(home, genesis, counts, ""), rows)
     schema, notes = genesis.training.data or DataSchema(), []
+    private = genesis.training.privacy is not None
     columns = tuple(column.name for column in schema.columns) or column_names(task.train.source)
     classes = schema.classes or class_names(task.train.source)
     if column_names(task.train.source) not in ((), columns):
@@ -69,14 +70,15 @@ def at_site(task: Task, home: Home, genesis: Genesis, config: NodeConfig, me: in
         sets = {what: _matched(what, samples, columns, classes, schema) for what, samples in sets.items()}
         matrices = [matrix for samples in sets.values() if (matrix := feature_matrix(samples)) is not None]
         if matrices and len(genesis.members) > 1 and not (task.shared or config.own_scaling):
-            checks.require_common_scaling([one for one in matrices if one.shape[1] == matrices[0].shape[1]])
+            alike = [one for one in matrices if one.shape[1] == matrices[0].shape[1]]
+            checks.require_common_scaling(alike, private=private)
         digest, spots, opening = digest_of(sets["data"]), spot_check(sets["data"]), None
         if schema.statistics is not None:
             sets, opening = _scaled(sets, rows, columns, home, genesis)
         for what, samples in sets.items():
-            checks.require_finite(what, samples, columns, task)
+            checks.require_finite(what, samples, columns, task, private=private)
         description = Description(columns=None if schema.columns else Names.of([*map(name_key, columns)]))
-        if genesis.training.privacy is None:  # the rest depends on single samples
+        if not private:  # the rest depends on single samples
             description = Description(
                 columns=description.columns,
                 classes=None if schema.classes else Names.of([*map(value_key, classes)]),

@@ -39,7 +39,9 @@ def fitted(c: Choices, usual: Mapping[str, Any], tell: Tell) -> dict[str, Any]:
         sizes = f"{least:,}" + f" to {most:,}" * (most > least)
         left = f", less the {spent:g} of earlier runs," * (spent > 0)
         words = " ".join(word for name, value in found.items() for word in OPTIONS[name].words(value))
-        text = f"for ε = {c.privacy:g}{left} and {len(samples)} sites of about {sizes} samples, the defaults are {words}"
+        text = (
+            f"for ε = {c.privacy:g}{left} and {len(samples)} sites of about {sizes} samples, the defaults are {words}"
+        )
         is_guess = c.site_samples is None and not c.facts.shards and len(c.facts.samples) < len(samples)
         tell(Finding("default.private", "note", text, "if the other sites differ, add --site-samples N" * is_guess))
     return found | {"pad_batch": True}

@@ -281,7 +281,7 @@ class TrainingFields(Growing):
     pad_batch: Annotated[
         bool,
         Setting(
-            "With privacy, a site with fewer samples than `local_batch` takes all, and still divides their noisy sum by "
+            "With privacy, a site with fewer samples than `local_batch` takes all, and divides their noisy sum by "
             "`local_batch`. So it counts by its samples, and adds no more noise than a larger site. A new genesis has "
             "it if --privacy chose its defaults."
         ),

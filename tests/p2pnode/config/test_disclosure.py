@@ -39,6 +39,8 @@ def test_every_kind_of_message_is_disclosed():
         ({"average_samples": 100.0}, "counts", "training samples"),
         ({"recipe": "trimmed", "average_samples": 100.0}, "counts", "training samples"),
         ({"privacy": 2.0}, "updates", "ε = 2, δ = 1e-05"),
+        ({"privacy": 2.0}, "not covered", "number of samples"),
+        ({"privacy": 2.0, "task": "table", "data": TABLE | {"statistics": None}}, "not covered", "centres and scales"),
         ({"recipe": "resam"}, "updates", "gradient and model"),
         ({"recipe": "ipg"}, "updates", "Hessian"),
         ({"task": "table", "data": TABLE}, "statistics", "standard deviation"),

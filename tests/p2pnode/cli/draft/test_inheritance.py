@@ -92,3 +92,33 @@ def test_stated_shares_of_the_classes_stay_only_with_their_target(
     notes = []
     monkeypatch.setattr(inheritance, "print_status", lambda *words: notes.append(words))
     assert (propose("net/a", option).training.class_shares, bool(notes)) == (then, noted)
+
+
+@pytest.fixture
+def tables(tmp_path):
+    rows = [f"{i / 7},{i * 37 % 11 / 3},{'yes' if i % 3 else 'no'}" for i in range(200)]
+    (tmp_path / "rows.csv").write_text("\n".join(["x,z,ill", *rows]))
+    return [*["--table=rows.csv"] * 3, "--target=ill"]
+
+
+@pytest.mark.parametrize(
+    ("before", "option"),
+    [
+        ("--model=mlp", "--privacy=1"),
+        ("--privacy=1", "--privacy=30"),
+        ("--privacy=1", "--delta=1e-9"),
+        ("--privacy=1", "--steps=70"),
+        ("--privacy=1", "--model=mlp"),
+        ("--privacy=1", "--site-samples=9000"),
+    ],
+)
+def test_next_private_experiment_gets_the_schedule_of_a_new_network(init, propose, tables, before, option):
+    present, new = init("old", *tables, before), init("new", *tables, before, option)
+    assert present.training.lr != new.training.lr
+    assert changes(new, propose("old/a", option)) == []
+
+
+def test_next_experiment_keeps_a_private_schedule_only_with_privacy(init, propose, tables):
+    present, plain = init("net", *tables, "--privacy=1", "--lr=0.123"), init("plain", *tables)
+    assert changes(present, propose("net/a")) == []
+    assert all(one.startswith("training.data") for one in changes(plain, propose("net/a", "--no-privacy")))

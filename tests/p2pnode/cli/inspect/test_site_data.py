@@ -92,8 +92,9 @@ def test_doctor_and_start_check_the_table(tables, done, call, tmp_path):
 
 def test_private_network_takes_its_statistics_from_the_schema(tables, done, rejected, tmp_path):
     init = "init", "n", *addresses("a"), "--table=b.xlsx", "--privacy=8", "--steps=3"
-    assert "would reveal single rows" in rejected(*init, "--target=size")
     schema = done("schema", "b.xlsx", "--target=size", "--ignore=food")
+    (tmp_path / "s").write_text('statistics = "agreed"\n' + schema)
+    assert "reveal each site's exact means" in rejected(*init, "--schema=s")
     (tmp_path / "s").write_text(
         'statistics = "schema"\n' + schema.replace('"mass"', '"mass"\ncentre = 4000\nscale = 500')
     )

@@ -66,3 +66,9 @@ def test_record_is_bounded_and_keeps_the_first_the_best_and_the_last_round():
         record.add(step, Entry(), 7)
     assert len(record.rounds) <= ROUNDS_MAX
     assert {0, 7, 4 * ROUNDS_MAX - 1} <= record.rounds.keys()
+
+
+def test_private_run_is_not_told_to_keep_the_best_round():
+    record = Record({0: Entry(Score(2.3)), 1: Entry(Score(0.3))})
+    [verdict] = of_own_scores(record, Score(1.2), keep_best=False, private=True)
+    assert ("--privacy" in verdict.text, "--keep-best" in verdict.text) == (True, False)

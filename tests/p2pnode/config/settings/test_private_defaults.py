@@ -1,0 +1,72 @@
+import pytest
+
+from p2pnode.config.data_schema import Column, DataSchema
+from p2pnode.config.draft import genesis_values
+from p2pnode.config.settings.declaration import Facts
+from p2pnode.config.settings.table import OPTIONS, choose
+from p2pnode.sitedata.tables.schedule import TABLE_DEFAULTS
+from p2pnode.training.registry import TASKS
+
+SCHEMA = DataSchema(columns=[Column(name=name) for name in "abc"], target=Column(name="y", categories=("no", "yes")))
+TABLES = {"source": "table", "schema": SCHEMA, "parameters": 8, "samples": (400,)}
+TASK = {"source": "task", "parameters": 4810, "samples": (400,)}
+
+
+def draft(facts, **options):
+    defaults = TABLE_DEFAULTS if facts["source"] == "table" else TASKS["digits"]
+    chosen = choose(**{"privacy": 1.0, "recipe": "consensus", **options})
+    values, notes = genesis_values(chosen, Facts(**{"new": True, "sites": 4, **facts}), defaults.schedule)
+    return values["recipe"] | values["training"], {note.code: note for note in notes}
+
+
+def path(facts, **options):
+    found = draft(facts, **options)[0]
+    return found["steps"] * (found["local_steps"] or 1) * found["lr"] / (1 - found["momentum"]) * found["clip_samples"]
+
+
+@pytest.mark.parametrize("facts", [TABLES, TASK])
+def test_path_follows_the_noise_and_not_what_the_user_states(facts):
+    for more, options, factor in [
+        ({}, {"privacy": 3.0}, 2.68),
+        ({}, {"delta": 1e-9}, 0.68),
+        ({}, {"site_samples": 800}, 2),
+        ({"sites": 16}, {}, 2),
+        ({"spent": 0.8}, {}, 0.58),
+        ({}, {"steps": 77}, 1),
+        ({}, {"local_steps": 3}, 1),
+        ({}, {"clip_samples": 7.0}, 1),
+        ({}, {"momentum": 0.8}, 1),
+        ({}, {"recipe": "trimmed"}, 1),
+    ]:
+        assert path(facts | more, **options) / path(facts) == pytest.approx(factor, rel=0.1), (more, options)
+
+
+def test_stated_values_win_and_the_note_has_only_the_others():
+    stated = {"steps": 9, "local_batch": 5, "lr": 0.3, "lr_cooldown": 0.0, "outer_momentum": 0.5, "momentum": 0.1}
+    found, notes = draft(TASK, **stated)
+    assert {name: found[name] for name in stated} == stated
+    assert "--local-steps" in (text := notes["default.private"].text)
+    assert [name for name in stated if f"{OPTIONS[name].flag} " in text] == []
+
+
+def test_small_tables_pad_the_batch_of_the_largest_whose_size_is_rounded():
+    found, notes = draft(TABLES | {"samples": (95, 154, 220, 233), "rows": (95, 154, 220, 233)})
+    assert (found["local_batch"], found["pad_batch"], found["outer_momentum"]) == (230, True, 0)
+    assert [(code, note.remedy) for code, note in notes.items()] == [("default.private", "")]
+    assert "--site-samples" in draft(TABLES)[1]["default.private"].remedy
+
+
+def test_own_optimiser_gets_only_a_batch():
+    found = draft(TASK | {"own_optimiser": True, "samples": (50_000,)})[0]
+    assert (found["steps"], found["lr_cooldown"], found["local_batch"]) == (200, 0, 256)
+
+
+def test_unknown_sizes_keep_the_schedule_of_the_task_with_a_note():
+    found, notes = draft(TASK | {"samples": ()})
+    assert found == draft(TASK, privacy=None)[0] | {"privacy": 1.0}
+    assert list(notes) == ["default.private-unsized"]
+
+
+def test_defaults_leave_room_for_options_that_need_steps():
+    assert draft(TASK, overlap=True)[0]["local_steps"] == 2
+    assert draft(TASK, recipe="trimmed", slices=64)[0]["steps"] >= 128
