@@ -86,7 +86,7 @@ def _read(path: Path, *, ours: bool) -> tuple[bool, float, float | None]:
     before, began, refused = memory.forget_peak(), time.perf_counter(), False
     try:
         if ours:
-            table = load_table(SCHEMA, path, None, None)
+            table = load_table(SCHEMA, path, None, None, by_schema=True)
             scaler = Scaler.of_result(combine([statistics(quantities(table.train, SCHEMA))], 0))
             _ = features(table.train, SCHEMA, scaler), features(table.test, SCHEMA, scaler)
         else:

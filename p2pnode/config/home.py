@@ -80,7 +80,7 @@ class Home(_Folder):
     proposals = _RunFile("proposals.json", "The open changes of the network, as the node knows them, JSON.")
     privacy = _File(
         "privacy.json",
-        "How much noise protected the node's data in each private run, JSON. Keep it with the journal.",
+        "The noise of each private run, and hashes of the rows that it trained on, JSON. Keep it with the journal.",
     )
     checkpoint = _RunFile("checkpoint.safetensors", "Model, optimizer and step, from which the node resumes.")
     model = _RunFile("model.safetensors", "The weights by name of a script's or a certified run, for `p2pnode export`.")

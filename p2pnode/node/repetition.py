@@ -1,7 +1,7 @@
 """Finds masked runs whose first sum may differ from that of an earlier run by one site's update.
 
 Fresh masks do not hide a repetition, and neither does another seed: a small site takes all its rows in each batch,
-and the proposer chooses the batch. So two runs count as a repetition unless their first models are known to differ.
+and the proposer chooses the batch. So a run counts as a repetition unless its first model is known to differ.
 """
 
 from collections.abc import Collection, Iterator

@@ -203,6 +203,11 @@ class Site:
         """By which its data are scaled now."""
         return scaler_of(self.home, self.genesis) if self.opening is None else self.opening.scaler
 
+    @property
+    def is_unchanged(self) -> bool:
+        """Before `begin`: whether its training data are those of the run's previous start."""
+        return _recorded(self.home, self.genesis).digest == self._digest
+
     @contextmanager
     def scaled_as(self, *sites: "Site") -> Iterator[None]:
         """Inside, the data have the statistics of these sites alone. A baseline must owe nothing to the network."""

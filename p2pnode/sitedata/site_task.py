@@ -11,6 +11,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.sitedata.baseline import score, train_alone
 from p2pnode.sitedata.comparison import Comparison, Scores, compare_scores
 from p2pnode.sitedata.site import Site
+from p2pnode.sitedata.trained_rows import Split
 from p2pnode.training.flat_model import copied
 from p2pnode.training.opening import Opening
 from p2pnode.training.task import Task
@@ -41,6 +42,10 @@ class SiteTask(Task):
     @property
     def is_table(self) -> bool:
         return self.site.genesis.training.is_of_tables
+
+    def split(self) -> Split | None:
+        """The marks of the site's training and test data in a private run; None if they have none."""
+        return Split.of_samples(self.train, self.rows, self.test)
 
     def comparing(self, wanted: bool | None) -> "SiteTask":
         """The same task, ready to train alone as well if that is wanted; by default on a table.

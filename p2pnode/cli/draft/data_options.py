@@ -167,7 +167,7 @@ def check_tables(schema: DataSchema, data: Data) -> list[bytes]:
     return _checked_tables(schema, data)[0]
 
 
-def _checked_tables(schema: DataSchema, data: Data) -> tuple[list[bytes], list[int], list[int]]:
+def _checked_tables(schema: DataSchema, data: Data, *, private: bool) -> tuple[list[bytes], list[int], list[int]]:
     """The statistics and the number of training rows of each table, and the training rows of each class in all."""
     from p2pnode.sitedata.statistics import report
     from p2pnode.sitedata.tables.rows import load_table, quantities, target_of
@@ -180,7 +180,7 @@ def _checked_tables(schema: DataSchema, data: Data) -> tuple[list[bytes], list[i
         if found := [one.name for one in schema.columns if bool(one.categories) == having]:
             print_status(f"[bold]{kind}[/]", listed(found))
     for path, test in _files(data):
-        table = load_table(schema, path, test, data.decimal, data.encoding)
+        table = load_table(schema, path, test, data.decimal, data.encoding, by_schema=not private)
         counts = f"{table.samples:,} rows, trains on {len(table.train):,}, tests on {len(table.test):,}"
         empty = sum(int((rows != rows).sum()) for rows in (table.train, table.test))
         print_status("[bold]table[/]", f"{path}: {counts}; {counted(empty, 'empty cell')}")
@@ -223,7 +223,7 @@ def plan_tables(data: Data, chosen: Choices, schema: DataSchema | None) -> DataP
     if schema is not None and schema.target is None:
         raise ConfigError(f"{data.schema}: no [target]. Remedy: write the schema of tables with `p2pnode schema`")
     schema = (schema or inferred_schema(data.table or [], data)).with_model(data.model)
-    reports, sizes, class_counts = _checked_tables(schema, data)
+    reports, sizes, class_counts = _checked_tables(schema, data, private=chosen.privacy is not None)
     if data.schema is not None or chosen.start is not None:
         _note_rare_values(schema, data)
     values = schema.model_dump()

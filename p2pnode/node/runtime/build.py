@@ -35,7 +35,7 @@ from p2pnode.node.rounds.scores.examiner import Examiner
 from p2pnode.node.runtime.driver import Driver, Shell
 from p2pnode.node.runtime.event_loop import PHASES, NodeRuntime
 from p2pnode.node.runtime.fault_log import FaultLog
-from p2pnode.node.runtime.private_run import private_sums
+from p2pnode.node.runtime.private_run import private_sums, record_rows
 from p2pnode.node.runtime.recording import record
 from p2pnode.node.runtime.resume import Resumed, resume_rounds, resume_steps
 from p2pnode.node.runtime.task_setup import build_trainer, site_task
@@ -61,6 +61,7 @@ from p2pnode.training.opening import Opening, joined
 from p2pnode.training.privacy import PrivateSums
 from p2pnode.training.rehearsal import rehearse
 from p2pnode.training.task import Task
+from p2pnode.training.trainer import Trainer
 from p2pnode.user_code import user_code_errors
 from p2pnode.vectors import ARRAYS, wire_bytes
 
@@ -135,7 +136,8 @@ def build_node(
     kept = recover(round_log)
     signer = DurableSigner(key, home.journal, genesis.network)
     signer.paused = paused_networks(home)
-    private = partial(private_sums, home, genesis, key, _used_steps(signer, outbox, kept, genesis.network))
+    used_steps = _used_steps(signer, outbox, kept, genesis.network)
+    private = partial(private_sums, home, genesis, key, used_steps)
 
     stopped = asyncio.Event()
     stages = ["loads its task"]
@@ -152,6 +154,11 @@ def build_node(
         with reminding(lambda seconds: log.info("starting", doing=stages[-1], seconds=seconds)):
             trainer, site, opening = worker_thread.submit(build_and_rehearse).result()
         keep_inputs(home, genesis)
+        if isinstance(trainer, Trainer) and isinstance(trainer.task, SiteTask):
+            note = record_rows(home, genesis, key.public_key, used_steps, trainer.task)
+            if note is not None and genesis.score_every and config.share_scores:
+                log.warning("scores kept", code=note.code, reason=note.message)
+                config = config.model_copy(update={"share_scores": False})
         if site is not None:
             site.begin(log)
         length = recipe.vector_length(trainer.length)

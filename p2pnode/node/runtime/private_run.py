@@ -3,6 +3,8 @@
 The journal of signatures has the steps that the node took part in, in each network. The file `privacy.json` has the
 noise of each run. A step counts once the node has signed anything for it, or saved a vector that it will sign. So a
 restart spends nothing twice, and a lost file ends the home's private runs instead of renewing its budget.
+
+The file also has marks of the rows that these runs trained on, so that no score reveals them later.
 """
 
 import os
@@ -12,7 +14,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from p2pnode.config.genesis import Genesis, Training, read_json
+from p2pnode.config.genesis import Genesis, Training
 from p2pnode.config.home import Home
 from p2pnode.config.keys import NodeKey
 from p2pnode.config.settings import Settings, check
@@ -21,8 +23,11 @@ from p2pnode.files import replace_file, write_all
 from p2pnode.findings import Finding, unless_bad
 from p2pnode.formats import PRIVACY
 from p2pnode.json_text import dump_json
+from p2pnode.sitedata.site_task import SiteTask
+from p2pnode.sitedata.trained_rows import KEY, TrainedRows, read_privacy
 from p2pnode.training.accountant import Spending, epsilon, require_budget_left
 from p2pnode.training.privacy import SECRET_BYTES, Budget, PrivateSums, plan_budget, sample_rate
+from p2pnode.training.registry import TASKS
 
 _PURPOSE = "p2pnode 2026 samples and noise of a private run"
 
@@ -71,7 +76,7 @@ def conflicts(home: Home, genesis: Genesis, key: bytes, used_steps: Mapping[byte
         key: the node's public key.
         used_steps: as for `private_sums`.
     """
-    runs, network, training = _read(home), genesis.network, genesis.training
+    (_, runs), network, training = _read(home), genesis.network, genesis.training
     before = _spent_elsewhere(runs, network, key, used_steps)
     if training.privacy is None or training.delta is None:
         if before:
@@ -112,7 +117,7 @@ def private_sums(
     unless_bad(conflicts(home, genesis, key.public_key, used_steps))  # also with the steps that are saved, but unsigned
     if genesis.training.privacy is None:
         return None
-    runs, network = _read(home), genesis.network
+    (rows, runs), network = _read(home), genesis.network
     before = _spent_elsewhere(runs, network, key.public_key, used_steps)
     training, first_step, local_steps = genesis.training, genesis.first_step, genesis.resolved_recipe.local_steps
     gradient_steps = _gradient_steps(genesis)
@@ -134,11 +139,40 @@ def private_sums(
             first_step=first_step,
             shared=budget.each.failure,
         )
-        _write(home, runs | {network: run})
+        _write(home, rows, runs | {network: run})
     used = max(first_step, used_steps.get(network, 0))
     # Shared noise is fresh for each payload, so a home from a backup must not repeat the samples either.
     secret = os.urandom(SECRET_BYTES) if budget.is_shared else key.secret(_PURPOSE, network)
     return PrivateSums(budget, secret, used * local_steps, first_step * local_steps)
+
+
+def record_rows(
+    home: Home, genesis: Genesis, key: bytes, used_steps: Mapping[bytes, int], task: SiteTask
+) -> Finding | None:
+    """Before a private run trains, remember on which rows. Returns why the site must share no scores, if it must not.
+
+    Args:
+        key, used_steps: as for `conflicts`.
+
+    Raises:
+        DiskError: if the disk fails.
+    """
+    if genesis.training.privacy is None or task.name in TASKS:  # the test set of a built-in task is fixed
+        return None
+    (before, runs), split = _read(home), task.split()
+    spent = {network.hex() for network in _spending(runs, key, used_steps)}
+    own = {genesis.network.hex(), genesis.first_network.hex(), *(one for one in spent if (home.changes / one).exists())}
+    rows = before
+    if not (spent & own).issubset(rows.networks) and not task.site.is_unchanged:
+        rows = rows.model_copy(update={"lost": True})
+    doubt = rows.doubt(split, spent - own)
+    if (rows := rows.after(split, own, sure=doubt is None)) != before:
+        _write(home, rows, runs)
+    if doubt is None:
+        return None
+    return Finding(
+        "privacy.scores-kept", "note", f"this site shares no scores, which have no noise: {doubt[0]}", doubt[1]
+    )
 
 
 def _gradient_steps(genesis: Genesis) -> int:
@@ -150,12 +184,16 @@ def _spent_elsewhere(
     runs: Mapping[bytes, PrivateRun], network: bytes, key: bytes, used_steps: Mapping[bytes, int]
 ) -> tuple[Spending, ...]:
     """What the home spent in other networks, later ones included: it may return to an earlier one."""
-    spent = (
-        run.spending(used_steps.get(other, 0)) if run.key == key.hex() else run.whole
-        for other, run in runs.items()
-        if other != network
-    )
-    return tuple(each for each in spent if each.sums)
+    return tuple(each for other, each in _spending(runs, key, used_steps).items() if other != network)
+
+
+def _spending(runs: Mapping[bytes, PrivateRun], key: bytes, used_steps: Mapping[bytes, int]) -> dict[bytes, Spending]:
+    """Of the networks in which the home has spent anything."""
+    spent = {
+        network: run.spending(used_steps.get(network, 0)) if run.key == key.hex() else run.whole
+        for network, run in runs.items()
+    }
+    return {network: each for network, each in spent.items() if each.sums}
 
 
 def _resumed(run: PrivateRun, training: Training, samples: int, before: tuple[Spending, ...]) -> Budget:
@@ -170,16 +208,15 @@ def _resumed(run: PrivateRun, training: Training, samples: int, before: tuple[Sp
     return Budget(training.privacy, training.delta, run.whole, training.local_batch, before)
 
 
-def _read(home: Home) -> dict[bytes, PrivateRun]:
-    if not home.privacy.exists():
-        return {}
-    values = PRIVACY.content(read_json(home.privacy, damaged="restore it from a backup"), home.privacy)
+def _read(home: Home) -> tuple[TrainedRows, dict[bytes, PrivateRun]]:
+    rows, values = read_privacy(home)
     try:
-        return {bytes.fromhex(network): check(PrivateRun, run, home.privacy) for network, run in values.items()}
+        return rows, {bytes.fromhex(network): check(PrivateRun, run, home.privacy) for network, run in values.items()}
     except (TypeError, ValueError) as error:
         raise ConfigError(f"{home.privacy}: damaged ({error}). Remedy: restore it from a backup") from error
 
 
-def _write(home: Home, runs: Mapping[bytes, PrivateRun]) -> None:
-    content = dump_json({network.hex(): run.model_dump() for network, run in runs.items()}, indent=2)
+def _write(home: Home, rows: TrainedRows, runs: Mapping[bytes, PrivateRun]) -> None:
+    entries = {network.hex(): run.model_dump() for network, run in runs.items()}
+    content = dump_json({"version": PRIVACY.version, **entries, KEY: rows.model_dump()}, indent=2)
     replace_file(home.privacy, lambda fd: write_all(fd, content.encode() + b"\n"))

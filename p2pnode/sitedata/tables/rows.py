@@ -13,7 +13,9 @@ from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.sitedata.tables import site_notes
 from p2pnode.sitedata.tables.cells import NO_NUMBER
 from p2pnode.sitedata.tables.files import read_cells
+from p2pnode.sitedata.tables.marks import mixed, row_marks, told_apart
 from p2pnode.sitedata.tables.values import DecimalMark, Values, distinct
+from p2pnode.sitedata.trained_rows import Marks, Split
 from p2pnode.sitedata.wording import listed
 
 INPUTS_MAX = 250_000_000
@@ -34,6 +36,7 @@ class SiteTable:
         samples: rows in the files, with those that lack a target.
         notes: what the owner should know of them.
         patients: for each test row a number that the rows of one patient share; None if the schema has no group.
+        split: None if the rows have no marks.
     """
 
     train: Numbers
@@ -41,6 +44,26 @@ class SiteTable:
     samples: int
     notes: tuple[str, ...]
     patients: Numbers | None = None
+    split: Split | None = None
+
+
+@dataclass(frozen=True, eq=False)
+class _Labelled:
+    """The rows of one file that have a target.
+
+    Args:
+        lots, patients: a number in [0, 1] for each row, and for its patient if the schema has a group.
+        marks, idle: of these rows, and of those without a target; empty unless they are needed.
+        samples: all rows of the file.
+    """
+
+    rows: Numbers
+    lots: Numbers
+    patients: Numbers | None
+    marks: Marks
+    idle: Marks
+    samples: int
+    notes: tuple[str, ...]
 
 
 def target_of(schema: DataSchema) -> Column:
@@ -84,44 +107,60 @@ def matrix(values: Values, columns: tuple[Column, ...]) -> Numbers:
 
 
 def load_table(
-    schema: DataSchema, path: Path, test: Path | None, decimal: DecimalMark | None, encoding: str | None = None
+    schema: DataSchema,
+    path: Path,
+    test: Path | None,
+    decimal: DecimalMark | None,
+    encoding: str | None = None,
+    *,
+    by_schema: bool = False,
+    marked: bool = False,
 ) -> SiteTable:
     """Read a site's table. Without a file of test rows, a share of its rows or patients is kept for testing.
+
+    Args:
+        by_schema: whether only the schema's columns decide which rows these are. Then edits of other columns move no
+            row, but another schema moves many, which a private run must avoid. By default all of a row's cells decide.
+        marked: whether the table needs a `split`.
 
     Raises:
         ConfigError: if a file does not fit the schema, or has too few rows.
     """
-    rows, patients, samples, notes = _labelled(open_table(path, schema, decimal, encoding), schema)
-    lots = _lots(rows, schema)
-    order = np.argsort(lots)  # so the order of the file's rows changes nothing
+
+    def read(file: Path) -> _Labelled:
+        return _labelled(open_table(file, schema, decimal, encoding), schema, by_schema=by_schema, marked=marked)
+
+    own = read(path)
+    rows, patients = own.rows, own.patients
+    order = np.argsort(own.lots)  # so the order of the file's rows changes nothing
     if test is None:
         if patients is None:
-            tested = int((lots < schema.test_share).sum())
+            tested = int((own.lots < schema.test_share).sum())
         else:
-            order = np.lexsort((lots, patients))
+            order = np.lexsort((own.lots, patients))
             tested = int(((patients < schema.test_share) | (patients == patients.min())).sum())
             patients = patients[order[:tested]]
         if tested in (0, len(rows)):
             what = f"{len(rows)} rows" if patients is None else f"the patients in {schema.group!r}"
             raise ConfigError(f"{path}: {what} are too few to train and to test. Remedy: add rows")
-        return SiteTable(rows[order[tested:]], rows[order[:tested]], samples, tuple(notes), patients)
-    test_rows, tested_patients, test_samples, more = _labelled(open_table(test, schema, decimal, encoding), schema)
-    if np.isin(_lots(test_rows, schema), lots).all():
-        more.append(f"{test}: all its rows are also in {path}, so the test flatters the model")
+        split = Split(own.marks[order[tested:]], own.marks[order[:tested]], own.idle) if marked else None
+        return SiteTable(rows[order[tested:]], rows[order[:tested]], own.samples, own.notes, patients, split)
+    other = read(test)
+    notes, copies = [*own.notes, *other.notes], np.isin(_lots(other.rows, schema), _lots(rows, schema))
+    if copies.all():
+        notes.append(f"{test}: all its rows are also in {path}, so the test flatters the model")
     elif (
-        patients is not None
-        and tested_patients is not None
-        and (both := np.intersect1d(patients, tested_patients)).size
+        patients is not None and other.patients is not None and (both := np.intersect1d(patients, other.patients)).size
     ):
-        more.append(
+        notes.append(
             f"{test}: {both.size:,} of its patients in {schema.group!r} are also in {path}, so the test flatters the "
             "model. Remedy: keep all rows of a patient in one file, or leave out --test-table"
         )
-    return SiteTable(rows[order], test_rows, samples + test_samples, (*notes, *more), tested_patients)
+    split = Split(own.marks, other.marks, np.append(own.idle, other.idle), bool(copies.any())) if marked else None
+    return SiteTable(rows[order], other.rows, own.samples + other.samples, tuple(notes), other.patients, split)
 
 
-def _labelled(values: Values, schema: DataSchema) -> tuple[Numbers, Numbers | None, int, list[str]]:
-    """The rows that have a target, the lots of their patients, the number of all rows, and notes."""
+def _labelled(values: Values, schema: DataSchema, *, by_schema: bool, marked: bool) -> _Labelled:
     path, target = values.cells.path, target_of(schema)
     rows, notes = matrix(values, (*schema.columns, target)), list(values.cells.notes)
     unlabelled = np.isnan(rows[:, -1])
@@ -133,13 +172,17 @@ def _labelled(values: Values, schema: DataSchema) -> tuple[Numbers, Numbers | No
         site_notes.require_known_categories(values, column, cells)
     notes += site_notes.of_table(values, schema, rows)
     rows = rows[~unlabelled] if unlabelled.any() else rows
-    if schema.group is None:
-        return rows, None, len(unlabelled), notes
-    patients = _patients(values, schema.group)[~unlabelled]
-    if (unknown := np.isnan(patients)).any():
-        patients[unknown] = _lots(rows[unknown], schema)
-        notes.append(f"{path}: {unknown.sum():,} rows have no {schema.group!r}, so each counts as another patient")
-    return rows, patients, len(unlabelled), notes
+    marks = idle = np.empty(0, np.uint64)
+    if marked or not by_schema:
+        marks = row_marks(values.cells)
+        marks, idle = marks[~unlabelled], marks[unlabelled]
+    lots, patients = _lots(rows, schema) if by_schema else marks / 2.0**64, None
+    if schema.group is not None:
+        patients = _patients(values, schema.group)[~unlabelled]
+        if (unknown := np.isnan(patients)).any():
+            patients[unknown] = _lots(rows[unknown], schema) if by_schema else lots[unknown]
+            notes.append(f"{path}: {unknown.sum():,} rows have no {schema.group!r}, so each counts as another patient")
+    return _Labelled(rows, lots, patients, marks, idle, len(unlabelled), tuple(notes))
 
 
 def _patients(values: Values, group: str) -> Numbers:
@@ -159,20 +202,8 @@ def _lots(rows: Numbers, schema: DataSchema) -> Numbers:
     names = [name_key(column.name) for column in (*schema.columns, target_of(schema))]
     for index in np.argsort(names):
         cells = np.nan_to_num(rows[:, index] + 0.0, nan=2e38)  # one form of zero, and of NaN
-        hashes = _mixed(hashes ^ cells.astype(np.float32).view(np.uint32))
-    order = np.argsort(hashes)
-    ordered = hashes[order]
-    hashes[order] += (np.arange(len(rows)) - np.searchsorted(ordered, ordered)).astype(np.uint64)
-    return _mixed(hashes).astype(np.float64) / 2.0**64
-
-
-def _mixed(bits: NDArray[np.uint64]) -> NDArray[np.uint64]:
-    """One step of the generator SplitMix64."""
-    bits = bits + np.uint64(0x9E3779B97F4A7C15)
-    for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, 1)):
-        bits ^= bits >> np.uint64(shift)
-        bits *= np.uint64(factor)
-    return bits
+        hashes = mixed(hashes ^ cells.astype(np.float32).view(np.uint32))
+    return told_apart(hashes).astype(np.float64) / 2.0**64
 
 
 def quantities(rows: Numbers, schema: DataSchema) -> list[Numbers]:

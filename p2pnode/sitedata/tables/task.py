@@ -25,6 +25,7 @@ from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.sitedata.tables import schedule
 from p2pnode.sitedata.tables.model import TableModel, as_predictions, layer_sizes
 from p2pnode.sitedata.tables.rows import features, inputs_of, labels, load_table, quantities, target_of
+from p2pnode.sitedata.trained_rows import Split, read_privacy
 from p2pnode.sitedata.wording import listed
 from p2pnode.training import weights
 from p2pnode.training.samples import Samples
@@ -86,11 +87,16 @@ class TableTask(SiteTask):
 
     Attributes:
         truth, patients: of the test rows: the target, and as in `SiteTable`.
+        marks: of the rows in the files, in a private run.
     """
 
     schema: DataSchema
     truth: Numbers
     patients: Numbers | None
+    marks: Split | None = None
+
+    def split(self) -> Split | None:
+        return self.marks
 
     @property
     def _scaler(self) -> Scaler:
@@ -224,7 +230,9 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
     if config.table is None:
         raise ConfigError(f'{home.config}: the network trains on tables. Remedy: add table = "FILE" with this site\'s')
     test_file = None if config.test_table is None else home.path / Path(config.test_table).expanduser()
-    table = load_table(schema, home.path / Path(config.table).expanduser(), test_file, config.decimal, config.encoding)
+    file, private = home.path / Path(config.table).expanduser(), genesis.training.privacy is not None
+    by_schema = not private or read_privacy(home)[0].by_schema
+    table = load_table(schema, file, test_file, config.decimal, config.encoding, by_schema=by_schema, marked=private)
     classes, parts = target_of(schema).classes, (table.train, table.test)
     tensors = [
         (torch.empty(n, inputs_of(schema)), torch.empty(n, dtype=torch.int64) if classes else torch.empty(n, 1))
@@ -259,4 +267,5 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
         schema=schema,
         truth=table.test[:, -1].copy(),
         patients=table.patients,
+        marks=table.split,
     )

@@ -73,7 +73,7 @@ class Values:
         if column.zero:
             numbers[self._zeros(column)] = 0
         codes = pa.array(column.missing, pa.string())
-        numbers[np.isin(numbers, _parsed(codes.filter(are_numbers(codes, "point")), "point"))] = np.nan
+        numbers[np.isin(numbers, parsed(codes.filter(are_numbers(codes, "point")), "point"))] = np.nan
         if (huge := np.abs(numbers) > MAGNITUDE_MAX).any():
             place = self.cells.place(column.name, int(huge.argmax()))
             raise ConfigError(f"{place} is beyond ±{MAGNITUDE_MAX:g}. Remedy: correct it, or empty the cell")
@@ -121,7 +121,7 @@ class Values:
             elif has_types and decimal == "point" and (commas := either & matching(texts, ",")).any():
                 raise self._ambiguous(column.name, int(commas[rows].argmax()))
         numbers = np.full(len(texts), np.nan)
-        numbers[present] = _parsed(texts.filter(present), decimal)
+        numbers[present] = parsed(texts.filter(present), decimal)
         return numbers[rows]
 
     def _no_number(self, name: str, index: int, texts: pa.Array, decimal: DecimalMark) -> ConfigError:
@@ -168,7 +168,7 @@ class Values:
         return sorted(found)
 
 
-def _parsed(texts: pa.Array, decimal: DecimalMark) -> NDArray[np.float64]:
+def parsed(texts: pa.Array, decimal: DecimalMark) -> NDArray[np.float64]:
     mark, thousands = _MARKS[decimal]
     plain = pc.replace_substring_regex(texts, f"[+{thousands}{_SPACES}]", "")
     return np.asarray(pc.replace_substring(pc.replace_substring(plain, mark, "."), "−", "-").cast(pa.float64()))

@@ -39,7 +39,7 @@ def run(home, genesis, steps=1):
 
 
 def of_tables(first, seed, model="linear", names="xyz", trained=None):
-    """A genesis, and what its first model predicts. `trained` is the bias of given weights; 0 is the untrained model."""
+    """A genesis, and what its first model predicts. `trained` is the bias of given weights; 0 is untrained."""
     columns = [{"name": name, "centre": 0.0, "scale": 1.0} for name in names]
     values = {"statistics": "schema", "columns": columns, "target": {"name": "ill", "categories": ["n", "y"]}}
     schema = DataSchema.model_validate(values).with_model(model)

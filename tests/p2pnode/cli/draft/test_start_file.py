@@ -55,10 +55,10 @@ def init(call, tmp_path):
 )
 def test_network_begins_with_the_same_function_after_new_rows(exported, init, tmp_path, target, model, recipe):
     schema = exported(target, model)
-    old = load_table(schema, tmp_path / "t.csv", None, None)
+    old = load_table(schema, tmp_path / "t.csv", None, None, by_schema=True)
     add_rows(tmp_path / "t.csv", 2, 400, shift=2.0)
     home, said = init(f"--recipe={recipe}", f"--target={target}")
-    task, rows = task_of(home), load_table(schema, table_of(home), None, None).test
+    task, rows = task_of(home), load_table(schema, table_of(home), None, None, by_schema=True).test
     expected = TableModel.load(tmp_path / "m").predict(rows)
     assert np.isnan(rows).any()
     assert expected.std(0).min() > 0.01

@@ -1,0 +1,61 @@
+"""Hashes a table's rows, to split them and to recognise them in a later run."""
+
+from collections import Counter
+
+import blake3
+import numpy as np
+import pyarrow as pa
+from numpy.typing import NDArray
+
+from p2pnode.sitedata.tables.cells import MISSING, Cells
+from p2pnode.sitedata.tables.values import are_among, are_numbers, distinct, parsed
+
+
+def row_marks(cells: Cells) -> NDArray[np.uint64]:
+    """A hash of each row from all its cells, so no schema changes it.
+
+    Nor do the order of rows and columns, the file's format, or an empty column.
+    """
+    hashes, seen = np.zeros(len(cells.rows), np.uint64), Counter[str]()
+    for key, column in zip(cells.keys, cells.columns, strict=True):
+        seen[key] += 1
+        bits = _of_numbers(np.array(column)) if pa.types.is_floating(column.type) else _of_texts(column)
+        hashes += np.where(bits, mixed(bits ^ np.uint64(_of_text(f"{seen[key]} {key}"))), np.uint64(0))
+    return told_apart(hashes)
+
+
+def _of_numbers(numbers: NDArray[np.float64]) -> NDArray[np.uint64]:
+    """0 for an empty cell."""
+    return np.where(np.isnan(numbers), np.uint64(0), mixed((numbers + 0.0).view(np.uint64)))
+
+
+def _of_texts(column: pa.Array) -> NDArray[np.uint64]:
+    """Each cell counts by itself, so that a new row changes no other's mark."""
+    texts, rows = distinct(column)
+    bits, left = np.zeros(len(texts), np.uint64), ~are_among(texts, MISSING)
+    for decimal in ("point", "comma"):
+        fitting = left & are_numbers(texts, decimal)
+        bits[fitting], left = _of_numbers(parsed(texts.filter(fitting), decimal)), left & ~fitting
+    bits[left] = np.fromiter(map(_of_text, texts.filter(left).to_pylist()), np.uint64)
+    return bits[rows]
+
+
+def _of_text(text: str) -> int:
+    return int.from_bytes(blake3.blake3(text.casefold().encode()).digest(8))
+
+
+def told_apart(hashes: NDArray[np.uint64]) -> NDArray[np.uint64]:
+    """New hashes, in which equal rows differ by their number among each other."""
+    order = np.argsort(hashes)
+    ordered, numbered = hashes[order], hashes.copy()
+    numbered[order] += (np.arange(len(hashes)) - np.searchsorted(ordered, ordered)).astype(np.uint64)
+    return mixed(numbered)
+
+
+def mixed(bits: NDArray[np.uint64]) -> NDArray[np.uint64]:
+    """One step of the generator SplitMix64."""
+    bits = bits + np.uint64(0x9E3779B97F4A7C15)
+    for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, 1)):
+        bits ^= bits >> np.uint64(shift)
+        bits *= np.uint64(factor)
+    return bits

@@ -1,0 +1,143 @@
+"""Remembers which rows a home's private runs trained on. Scores have no noise, so they must be of other rows.
+
+A row is known by its mark, a hash of all its cells. An edited row has a new mark. So once a training row is gone, any
+new test row may be that row, and only the test rows of the previous start are sure to be unseen.
+"""
+
+import base64
+from dataclasses import dataclass
+from typing import Annotated, Any, Self, TypeAlias
+
+import blake3
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from pydantic import AfterValidator
+
+from p2pnode.config.home import Home
+from p2pnode.config.settings import Settings, check
+from p2pnode.errors import ConfigError
+from p2pnode.formats import PRIVACY
+from p2pnode.sitedata.checks import tensors_in
+from p2pnode.training.samples import Samples
+from p2pnode.user_files import RESULTS_BYTES_MAX, read_json
+
+Marks: TypeAlias = NDArray[np.uint64]
+
+KEY = "rows"
+"""Of `TrainedRows` in `privacy.json`. The other keys are networks."""
+
+_MARKS_MAX = 2**23
+"""That a home keeps: 90 MB."""
+
+
+@dataclass(frozen=True, eq=False)
+class Split:
+    """The marks of a site's data in one network.
+
+    Args:
+        idle: rows that it neither trains nor tests on.
+        copies: whether a test row with another mark equals a training row in all that the network reads.
+    """
+
+    trained: Marks
+    tested: Marks
+    idle: Marks
+    copies: bool = False
+
+    @classmethod
+    def of_samples(cls, train: Samples, rows: torch.Tensor, test: Samples) -> Self | None:
+        """None unless the data are dense tensors. Other samples may differ each time they are read."""
+        marks, tested = _marks_of(train), _marks_of(test)
+        if marks is None or tested is None:
+            return None
+        return cls(marks[rows.numpy()], tested, np.delete(marks, rows.numpy()))
+
+
+def _marks_of(samples: Samples) -> Marks | None:
+    tensors = list(tensors_in(samples.tensors))
+    if not tensors:
+        return None
+    parts = [one.detach().cpu().contiguous().flatten().view(torch.uint8).numpy() for one in tensors]
+    rows = zip(*(part.reshape(len(samples), -1) for part in parts), strict=True)
+    return np.frombuffer(b"".join(blake3.blake3(b"".join(row)).digest(8) for row in rows), "<u8")
+
+
+def _packed(marks: Marks) -> str:
+    return base64.b64encode(np.unique(marks).astype("<u8").tobytes()).decode()
+
+
+def _unpacked(text: str) -> Marks:
+    return np.frombuffer(base64.b64decode(text, validate=True), "<u8")
+
+
+def _require_packed(text: str) -> str:
+    _unpacked(text)
+    return text
+
+
+class TrainedRows(Settings):
+    """What a home knows of the rows of its private runs.
+
+    Args:
+        by_schema: whether an earlier release began these runs. The home then keeps that release's split.
+        networks: all of whose training rows are in `trained`.
+        lost: whether a run trained without marks, on data that have changed since.
+        trained: their marks, in base64.
+        unseen: the marks of the latest test rows, if the home was sure that no run had trained on them.
+    """
+
+    by_schema: bool = False
+    networks: list[str] = []  # noqa: RUF012  pydantic copies it
+    lost: bool = False
+    trained: Annotated[str, AfterValidator(_require_packed)] = ""
+    unseen: Annotated[str, AfterValidator(_require_packed)] = ""
+
+    def doubt(self, split: Split | None, others: set[str]) -> tuple[str, str] | None:
+        """Why a private run may have trained on a test row, and the remedy; None if the home is sure that none has.
+
+        Args:
+            split: None if the data have no marks.
+            others: the networks of other runs in which the home has spent privacy.
+        """
+        if self.lost or not others.issubset(self.networks) or (split is None and (others or self.trained)):
+            remedy = "to share scores, join by a new home, with data that no other run has seen"
+            return "the node cannot compare its test data with all that its private runs trained on", remedy
+        if split is None:
+            return None
+        if split.copies or np.isin(split.tested, split.trained).any():
+            return "some test rows equal training rows", "remove them from the test data, or leave out test_table"
+        earlier = _unpacked(self.trained)
+        if np.isin(split.tested, earlier).any():
+            remedy = "keep the test data, group and test_share of the earlier runs, or give new rows as test_table"
+            return "a private run has trained on some test rows", remedy
+        present = np.concatenate([split.trained, split.tested, split.idle])
+        if np.isin(earlier, present).all() or np.isin(split.tested, _unpacked(self.unseen)).all():
+            return None
+        remedy = "restore the earlier rows with all their columns; new rows may be added"
+        return "rows that a private run trained on are gone or changed, and may now be test rows", remedy
+
+    def after(self, split: Split | None, own: set[str], *, sure: bool) -> Self:
+        """The record with the rows of the run that has these networks. Without marks, later runs have a `doubt`."""
+        changes: dict[str, Any] = {"networks": sorted({*self.networks} - own), "unseen": ""}
+        if split is not None:
+            trained = np.union1d(_unpacked(self.trained), split.trained)
+            if len(trained) + len(split.tested) <= _MARKS_MAX:
+                unseen = _packed(split.tested) if sure else ""
+                changes = {"networks": sorted({*self.networks} | own), "trained": _packed(trained), "unseen": unseen}
+        return self.model_copy(update=changes)
+
+
+def read_privacy(home: Home) -> tuple[TrainedRows, dict[str, Any]]:
+    """The home's `privacy.json`: its rows, and the unchecked entries of its networks.
+
+    Raises:
+        ConfigError: if it is damaged, or a later release wrote it.
+    """
+    if not home.privacy.exists():
+        return TrainedRows(), {}
+    values = read_json(home.privacy, RESULTS_BYTES_MAX, "make it readable", "restore it from a backup")
+    values = PRIVACY.content(values, home.privacy)
+    if not isinstance(rows := values.pop(KEY, {"by_schema": True}), dict):
+        raise ConfigError(f"{home.privacy}: damaged ({KEY} is no table). Remedy: restore it from a backup")
+    return check(TrainedRows, rows, home.privacy), values
