@@ -108,6 +108,7 @@ def summary(result: dict[str, Any], width: int) -> Table:
     exchanges = ", then ".join(f"{one['what']} by {one['rule']} over {one['broadcast']}" for one in result["exchanges"])
     if t := result.get("collusion"):
         exchanges = f"mean of masked, bounded updates, hidden from t = {t}"
+        exchanges += ", with shared noise" * bool(result.get("shared_noise"))
     title = f"{result['recipe']} on {result['task']}: {result['nodes']} nodes, {byzantine}, f = {result['f']}"
     legend = "used, weight: how often and how much the peers counted a node"
     table = Table(
@@ -326,6 +327,9 @@ _PRIVATE = {
     "samples": "least samples per node",
     "batch_undefended": "least batch without Byzantine nodes",
     "aimed": "length that an attacker aims",
+    "drawn": "samples of a node in a round",
+    "surplus": "noise of the sum, times a curator's",
+    "false_noise": "noise of an attacker",
 }
 """Figures of `p2pnode.testbed.planning.privacy`."""
 
@@ -415,7 +419,7 @@ def _costs(plan: dict[str, Any]) -> Table:
     for name, figure in (plan["privacy"] or {}).items():
         value = "none" if figure["value"] in (None, math.inf) else f"{figure['value']:.3g}"
         rows[_PRIVATE[name]] = f"{value}\n{figure['formula']} ({figure['source']})"
-    if plan["privacy"] and "limit" not in plan["privacy"]:
+    if plan["privacy"] and "ratio" in plan["privacy"] and "limit" not in plan["privacy"]:
         rows[_PRIVATE["limit"]] = "unknown: the rule has no known constant"
     return _pairs(f"{plan['recipe']} on {plan['task']}: {plan['nodes']} nodes, f = {plan['f']}", rows)
 

@@ -22,6 +22,9 @@ COOLDOWN = 1.0
 _MULTIPLIER = 2.0
 """A Poisson sample with this noise multiplier needs about 7 % more noise than all samples do."""
 
+_USUAL_GRADIENT = 0.18
+"""The length of the mean of a skewed site's clipped gradients, in clipping norms. It is measured."""
+
 
 @dataclass(frozen=True, slots=True)
 class Tolerance:
@@ -71,6 +74,24 @@ def gaussian_mu(epsilon: float, delta: float, spent: float = 0.0) -> float:
 def own_noise(mu: float, samples: Sequence[int], batch: int) -> float:
     """The noise if each site adds its own. A site with fewer samples than `batch` pads it, and counts less."""
     return math.hypot(*(1 / max(own, batch) for own in samples)) / (mu * len(samples) * filled(samples, batch))
+
+
+def shared_noise(mu: float, samples: Sequence[int], hidden: int) -> float:
+    """The noise if each site adds a share, and `hidden` of these make a curator's. Sites count by their samples."""
+    return math.sqrt(len(samples) / hidden) / (mu * sum(samples))
+
+
+def shared_multiplier(mu: float, rate: float, gradients: int) -> float:
+    """σ for so many Poisson samples, by the central limit theorem of arXiv 1911.11607, and never above that for all.
+
+    It is an estimate: each site's accountant then finds the rate that really keeps its budget.
+    """
+    return min(math.log1p(mu**2 / (rate**2 * gradients)) ** -0.5, math.sqrt(gradients) / mu)
+
+
+def shared_clip(batch: int) -> float:
+    """The bound of a site's mean gradient, in clipping norms. A longer one gains little, and helps an attacker."""
+    return min(1.0, math.hypot(_USUAL_GRADIENT, batch**-0.5))
 
 
 def filled(samples: Sequence[int], batch: int) -> float:

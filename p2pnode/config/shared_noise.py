@@ -44,6 +44,11 @@ class Noise(NamedTuple):
     failure: float
 
 
+def hidden_shares(n: int, f: int, t: int) -> int:
+    """m, the shares in every sum that are honest, and unknown to the colluders."""
+    return n - 2 * f - t
+
+
 def round_failure(delta: float, rounds: int) -> float:
     """What each round takes from δ: half for masks near the edge of their range, and half for redrawn noise."""
     return _FAILURE_SHARE * delta / rounds
@@ -63,11 +68,6 @@ class Shares:
     t: int
     length: int
     noise: Noise
-
-    @property
-    def hidden(self) -> int:
-        """m, the shares in every sum that are honest, and unknown to the colluders."""
-        return self.n - 2 * self.f - self.t
 
     @cached_property
     def sample(self) -> int:
@@ -103,7 +103,7 @@ class Shares:
         return self.n * (gradient + noise) < 2**31 and deviation >= _DEVIATION_MIN and exposed <= self.noise.failure / 2
 
     def _deviation(self, sample: int) -> float:
-        return self.noise.multiplier * (sample + self._root) / math.sqrt(self.hidden)
+        return self.noise.multiplier * (sample + self._root) / math.sqrt(hidden_shares(self.n, self.f, self.t))
 
     def _radii(self, sample: int) -> tuple[int, int]:
         noise = math.ceil(self._deviation(sample) * (self._root + _LENGTH_DEVIATIONS)) + self._root

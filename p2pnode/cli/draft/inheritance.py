@@ -68,7 +68,7 @@ def outdates_schedule(present: Genesis, chosen: Choices, dropped: set[str], *, s
     old = present.training
     if chosen.privacy != old.privacy or (old.privacy and (chosen.delta or WITH_PRIVACY["delta"]) != old.delta):
         return True
-    if "site_samples" in chosen.given:
+    if "site_samples" in chosen.given or chosen.shared_noise or present.recipe.shared_noise:
         return True
     return old.pad_batch and bool(not same_training or chosen.given & {"steps", "local_steps"} or dropped & _FITTED)
 
@@ -76,6 +76,7 @@ def outdates_schedule(present: Genesis, chosen: Choices, dropped: set[str], *, s
 def without_schedule(present: Genesis, chosen: Choices) -> Choices:
     """The choices without the inherited values that belong to the present schedule. It tells the user."""
     old, names = present.training, {"local_steps", "outer_momentum"}
+    names |= {"clip"} if present.recipe.shared_noise else set()
     if old.data is not None and old.is_of_tables:
         names |= {"clip_samples"} if old.pad_batch else set()
         names |= {"clip"} if old.clip == schedule.clip(old.data, private=old.privacy is not None) else set()

@@ -75,6 +75,7 @@ def plan(
         chosen |= {
             "recipe": recipe,
             "secure_aggregation": chosen.secure_aggregation or network.recipe.secure_aggregation,
+            "shared_noise": chosen.shared_noise or (network.recipe.shared_noise and chosen.privacy is not None),
             "collusion": chosen.collusion or network.recipe.collusion,
             "overlap": chosen.overlap or (network.recipe.overlap and recipe == network.recipe.name),
         }

@@ -5,31 +5,44 @@ from typing import Any
 
 from p2pnode.config import private_schedule as formulas
 from p2pnode.config.private_schedule import Tolerance
+from p2pnode.config.secure_aggregation import resolve_collusion
 from p2pnode.config.settings.declaration import Choices, Tell
 from p2pnode.config.settings.table import OPTIONS
 from p2pnode.config.settings.training import WITH_PRIVACY
-from p2pnode.findings import Finding
+from p2pnode.config.shared_noise import MULTIPLIER_MIN, hidden_shares
+from p2pnode.findings import Finding, Refusal
+from p2pnode.protocols.committee import Committee
 
 _TABLE_ROUNDS_MAX = 100
+
+_SHARED_ROUNDS_MAX, _SHARED_BATCH_MIN = 200, 256
 
 _MOMENTUM_SPANS = 10
 """A run lasts at least so many times as long as its momentum remembers."""
 
 
 def fitted(c: Choices, usual: Mapping[str, Any], tell: Tell) -> dict[str, Any]:
-    """Values for the settings that the user left open, each site adding its own noise.
+    """Values for the settings that the user left open.
 
     Args:
         usual: the task's schedule without privacy.
+
+    Raises:
+        ConfigError: if shared noise is unsound for these sites, or their sizes are needed and unknown.
     """
     if not (samples := _samples(c)) or c.facts.parameters is None:
+        if c.shared_noise:
+            text = "--shared-noise: its noise depends on the sites' numbers of samples, which are not known here"
+            raise Refusal(Finding("conflict.shared-noise.samples", "bad", text, "add --site-samples N"))
         text = "the sites' numbers of samples are not known here, so steps, batch and rate do not follow --privacy"
         tell(Finding("default.private-unsized", "note", text, "add --site-samples N, which may gain much accuracy"))
         return {}
     spent = c.facts.spent if c.facts.spent < c.privacy else 0.0
     mu = formulas.gaussian_mu(c.privacy, c.delta or WITH_PRIVACY["delta"], spent)
-    model = _tolerance(c, usual, formulas.own_noise(mu, samples, max(samples)))
-    if c.facts.own_optimiser:
+    model = _tolerance(c, usual, _noise(c, mu, samples))
+    if c.shared_noise:
+        found = _shared_schedule(c, mu, samples, model)
+    elif c.facts.own_optimiser:
         found = {"local_batch": _batch(c, usual, mu, samples, model, (c.steps or usual["steps"]) * c.gradients)}
     else:
         found = _schedule(c, usual, mu, samples, model)
@@ -54,6 +67,14 @@ def _samples(c: Choices) -> list[int]:
     return [own - own % 10 ** max(0, len(str(own)) - 2) for own in known]
 
 
+def _noise(c: Choices, mu: float, samples: Sequence[int]) -> float:
+    if not c.shared_noise:
+        return formulas.own_noise(mu, samples, max(samples))
+    committee = Committee(len(samples), c.facts.f)
+    t = resolve_collusion(committee, c.secure_aggregation, c.collusion)
+    return formulas.shared_noise(mu, samples, hidden_shares(committee.n, committee.f, t))
+
+
 def _tolerance(c: Choices, usual: Mapping[str, Any], noise: float) -> Tolerance:
     schema = c.facts.schema
     if c.facts.source == "table" and schema is not None and schema.target is not None:
@@ -61,7 +82,8 @@ def _tolerance(c: Choices, usual: Mapping[str, Any], noise: float) -> Tolerance:
         return formulas.of_table(len(schema.columns), noise, classes=classes, hidden=schema.model == "mlp")
     assert c.facts.parameters is not None
     step_size = usual["lr"] / (1 - usual["momentum"])
-    return formulas.of_task(c.facts.parameters, step_size, usual["steps"] * c.gradients, usual["local_batch"])
+    gradients = usual["steps"] * (c.template.local_steps if c.shared_noise else c.gradients)
+    return formulas.of_task(c.facts.parameters, step_size, gradients, usual["local_batch"])
 
 
 def _batch(
@@ -100,6 +122,28 @@ def _schedule(
         "lr": _rounded((1 - momentum) * stride / clip / formulas.filled(samples, batch)),
         **({"momentum": momentum} if usual["momentum"] else {}),
         **({"lr_decay_every": 0} if usual["lr_decay_every"] else {}),
+        **({} if c.lr_decay_every else {"lr_cooldown": formulas.COOLDOWN}),
+    }
+
+
+def _shared_schedule(c: Choices, mu: float, samples: Sequence[int], model: Tolerance) -> dict[str, Any]:
+    """Each gradient takes a round. The batch is large, since its error would lengthen what an attacker may send."""
+    noise, most = _noise(c, mu, samples), max(samples)
+    steps = c.steps or min(_SHARED_ROUNDS_MAX, formulas.pace(noise, model).gradients)
+    wanted = min(most, model.batch) if c.facts.source == "table" else formulas.sampled_batch(mu, most, steps)
+    batch = c.local_batch or min(most, max(wanted, _SHARED_BATCH_MIN))
+    multiplier = max(MULTIPLIER_MIN, formulas.shared_multiplier(mu, min(1.0, batch / most), steps))
+    clip, filled = c.clip_samples or _rounded(model.clip), formulas.filled(samples, max(batch, most))
+    stride = formulas.pace(noise, model, steps).stride * (1 - (c.outer_momentum or 0))
+    return {
+        "steps": steps,
+        "local_batch": batch,
+        "noise_multiplier": float(f"{multiplier:.3g}"),
+        "clip_samples": clip,
+        "clip": _rounded(clip * (formulas.shared_clip(batch) if c.facts.f else 1.0)),
+        "lr": _rounded(stride / clip / filled),
+        "momentum": 0.0,
+        "lr_decay_every": 0,
         **({} if c.lr_decay_every else {"lr_cooldown": formulas.COOLDOWN}),
     }
 

@@ -28,6 +28,9 @@ CONVERGENCE = Claim("convergence", "training approaches a stationary point, up t
 SECRECY = Claim("secrecy", "t members learn only each round's sum, and the lengths of its updates without names")
 BOUNDED_UPDATES = Claim("bounded updates", "no update in a sum is longer than a bound that honest updates set")
 
+SHARED_PRIVACY = Claim("privacy", "t members learn only each round's sum, which has a curator's noise or more")
+UNAIMED_NOISE = Claim("bounded updates", "no gradient in a sum is longer than --clip, and nobody can aim its noise")
+
 FEW_COLLUDERS = Claim("at most t colluders", "no more members pool their keys; the scheme has no outside audit")
 FEW_FAULTS = Claim("at most f faults", "at most f members are Byzantine or offline; signatures and digests hold")
 NO_FAULTS = Claim("no faults", "all members are honest and online")
@@ -76,7 +79,8 @@ def guarantees(recipe: Recipe, committee: Committee, training: Training | None =
     if committee.f and all(BROADCASTS[one.broadcast].consistent for one in recipe.exchanges):
         has_proof[CONSISTENCY] = True
     if recipe.collusion:
-        has_proof |= {SECRECY: True, BOUNDED_UPDATES: True} | ({ROBUSTNESS: False} if committee.f else {})
+        masked = (SHARED_PRIVACY, UNAIMED_NOISE) if recipe.shares_noise else (SECRECY, BOUNDED_UPDATES)
+        has_proof |= dict.fromkeys(masked, True) | ({ROBUSTNESS: False} if committee.f else {})
     elif committee.f and not _is_undefended(recipe):
         has_proof[ROBUSTNESS] = not weighted and all(_has_error_bound(one) for one in recipe.exchanges)
     if recipe.consensus is not None:

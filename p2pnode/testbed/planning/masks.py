@@ -13,6 +13,8 @@ from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import NETWORK_BYTES, PeerId
 from p2pnode.vectors import Vector
 
+_COIN = bytes(32)
+
 
 def described(scheme: Scheme) -> dict[str, Any]:
     """The entry `secure_aggregation` of a plan."""
@@ -48,10 +50,10 @@ def masked_round(scheme: Scheme, update: Vector) -> Callable[[], Vector]:
             own.check(me, own.own_seeds(me, member.secret))
         payloads = {one: Payload(scheme, member.place(0, PeerId(one)), own.data) for one in range(scheme.n)}
         seeds = {one: own.own_seeds(me, member.secret) for one in payloads}
-        opening = Opening(payloads)
+        opening = Opening(payloads, _COIN)
         opening.add_own(seeds, held)
         for index in scheme.lacked_by(me):
-            opening.add(index, piece(payloads, seeds, held[0]))
-        return opening.result().mean(1.0)
+            opening.add(index, piece(payloads, seeds, held[0], _COIN))
+        return opening.result().times(1.0)
 
     return work

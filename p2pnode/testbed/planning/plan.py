@@ -74,6 +74,7 @@ def plan(
         subject = of_script(own, recipe)
     else:
         subject = of_task(load_task(own or training.task, data_dir), training, recipe, nodes)
+    training.require_shareable(recipe, committee, subject.parameters)
     private = None
     if training.privacy is not None:
         figures = privacy_plan(training, recipe, recipe.exchanging(committee), subject.parameters, subject.samples)

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from p2pnode.aggregation.registry import find
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
+from p2pnode.config.shared_noise import Shares, hidden_shares
 from p2pnode.protocols.committee import Committee
 from p2pnode.training.privacy import plan_budget
 
@@ -48,12 +49,15 @@ def privacy_plan(
         rule, perhaps infinite. `batch`: the least that meets it. `samples`: the least that a node needs for such a
         batch. These three are missing if the limit is unknown. `batch_undefended`: as `batch`, for a mean without
         Byzantine nodes. A batch is None if not even all samples meet the limit. `aimed`, if f > 0: the length of an
-        honest update, which an attacker may send too, relative to that without noise.
+        honest update, which an attacker may send too, relative to that without noise. Shared noise has `noise`,
+        `drawn`, `surplus` and `false_noise` instead.
 
     Raises:
         ConfigError: as in `plan_budget`.
     """
     sums = recipe.gradient_steps(training.steps) * recipe.local_steps
+    if recipe.shares_noise:
+        return _of_shared_noise(training, committee, recipe.collusion, dimension, samples)
     n, f = committee.gather_quorum, committee.f
 
     def noise(batch: int) -> float:
@@ -86,6 +90,25 @@ def privacy_plan(
         figures["limit"] = Figure(limit, formula, source)
         figures["batch"] = Figure(least(limit), "the least with ratio ≤ limit", "derived")
         figures["samples"] = Figure(needed, "the least with ratio ≤ limit if all are in each batch", "derived")
+    return figures
+
+
+def _of_shared_noise(
+    training: Training, committee: Committee, t: int, dimension: int, samples: int
+) -> dict[str, Figure]:
+    each, n = plan_budget(training, training.steps, samples).each, committee.n
+    hidden = hidden_shares(n, committee.f, t)
+    figures = {
+        "noise": Figure(each.noise_multiplier, "σ, which protects each sum whatever f and t members do", "the genesis"),
+        "drawn": Figure(each.sample_rate * samples, "the most that keep a new home's budget", "arXiv 2106.02848"),
+        "surplus": Figure(
+            math.sqrt(n / hidden), f"√(n/m) for m = {hidden}; own noise has {math.sqrt(n):.3g}", "derived"
+        ),
+    }
+    if committee.f:
+        shares = Shares(n, committee.f, t, dimension, training.noise)
+        text = "times an honest share, at most. A coin turns it, so the attacker aims only a gradient"
+        figures["false_noise"] = Figure(shares.radii[1] / shares.deviation / math.sqrt(dimension), text, "derived")
     return figures
 
 

@@ -385,6 +385,7 @@ class Testnet:
             "f": self.genesis.f,
             "recipe": self.genesis.recipe.name,
             "collusion": recipe.collusion,
+            **({"shared_noise": True} if recipe.shares_noise else {}),
             "exchanges": [
                 {
                     "what": exchange.what,
