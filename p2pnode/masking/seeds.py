@@ -73,7 +73,7 @@ class Mask:
         return Stream(derive("low", self._material))
 
     def high(self) -> Stream:
-        """`Scheme.high_bytes` for each entry of r_T: a signed number, whose top b−32 bits are the entry's."""
+        """`Scheme.high_bytes` for each entry of r_T: a signed number, whose top three bytes shrink to fit b bits."""
         return Stream(derive("high", self._material))
 
     def rho(self, part: int, t: int) -> list[int]:

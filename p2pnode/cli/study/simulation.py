@@ -139,6 +139,8 @@ def _sweep(committee: Committee, chosen: Choices, runs: Runs) -> "Sweep":
         ALL,
         ATTACKS_IN_TURN,
         MASK_ATTACKS_IN_TURN,
+        NOISE_ATTACKS_IN_TURN,
+        NOISE_PARAMETERS_IN_TURN,
         PARAMETERS_IN_TURN,
         PLACEMENTS_IN_TURN,
         ROUND_ATTACKS_IN_TURN,
@@ -160,16 +162,17 @@ def _sweep(committee: Committee, chosen: Choices, runs: Runs) -> "Sweep":
     rounds = recipe == "consensus"
     in_turn = ROUND_ATTACKS_IN_TURN if rounds else ATTACKS_IN_TURN
     in_turn = MASK_ATTACKS_IN_TURN if rounds and chosen.secure_aggregation else in_turn
+    in_turn = NOISE_ATTACKS_IN_TURN if rounds and chosen.shared_noise else in_turn
     schedules = ROUND_SCHEDULES_IN_TURN if rounds else tuple(SCHEDULES)
     placement = runs.colluders or (ALL if rounds and not train else ADJACENT)
-    sizes = PARAMETERS_IN_TURN if rounds and not train else (0,)
+    sizes = NOISE_PARAMETERS_IN_TURN if chosen.shared_noise else PARAMETERS_IN_TURN
+    sizes = sizes if rounds and not train else (0,)
     f = committee.byzantine if committee.f is None else committee.f
     changes: tuple[str, ...] = () if runs.change is None else (runs.change,)
     if runs.change == ALL and f < committee.nodes <= MEMBERS_MAX:
         t = resolve_collusion(Members(committee.nodes, f), chosen.secure_aggregation, chosen.collusion)
-        changes = possible_changes(committee.nodes, committee.byzantine, f, t) or tuple(
-            CHANGES
-        )  # `checked` says why not
+        possible = possible_changes(committee.nodes, committee.byzantine, f, t, shared_noise=chosen.shared_noise)
+        changes = possible or tuple(CHANGES)  # `checked` says why not
     if changes:
         in_turn = tuple(attacks for attacks in in_turn if "twins" not in attacks)
     return Sweep(

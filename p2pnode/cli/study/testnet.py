@@ -229,7 +229,7 @@ def _plan(
     if chosen.task == "regression" or (target is not None and not target.classes):
         _refuse_poisons(committee.poisoned_share, attacks if byzantine else ())
     require_rounds(attacks, drafted.recipe)
-    require_masks(attacks, masked=chosen.secure_aggregation)
+    require_masks(attacks, masked=chosen.secure_aggregation, shared_noise=chosen.shared_noise)
     if committee.attack is not None and not byzantine:
         text = f"--attack {committee.attack}: it has no effect, as no node starts Byzantine"
         print_status("[yellow]note[/]", Finding("conflict.attack.byzantine", "note", text, "add --byzantine 1"))

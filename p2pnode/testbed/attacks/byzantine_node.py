@@ -76,9 +76,9 @@ from p2pnode.testbed.attacks.forged_messages import (
 )
 from p2pnode.testbed.attacks.label_flipping import attackers_task, poisoned
 from p2pnode.testbed.attacks.registry import ON_THE_DATA, ON_THE_PROTOCOL, POISONS, check_attacks, parse, require_rounds
-from p2pnode.testbed.attacks.rounds.attacker import RoundAttacker
+from p2pnode.testbed.attacks.rounds.attacker import RoundAttacker, false_updates
 from p2pnode.testbed.attacks.rounds.links import LinkDriver
-from p2pnode.testbed.attacks.rounds.masks import Shown, false_updates
+from p2pnode.testbed.attacks.rounds.masks import Shown
 from p2pnode.testbed.attacks.strategies import AttackStrategy, strategy_of
 from p2pnode.testbed.attacks.vector_attacks import AttackContext
 from p2pnode.training.task import Task
@@ -510,9 +510,21 @@ class _Tamper:
 
     def prepare(self, task: Task) -> Task:
         """A node that only has poisons, and is not among the `names`, is their victim. It keeps its noise."""
+        return (poisoned if self._is_victim else attackers_task)(task, self.attacks)
+
+    @property
+    def is_needed(self) -> bool:
+        """Attacks on the data alone change nothing else, unless the attacker has a share of noise to aim."""
+        if any(parse(attack).name not in ON_THE_DATA for attack in self.attacks):
+            return True
+        return (
+            self.home.genesis.is_file() and Genesis.load(self.home.genesis).recipe.shared_noise and not self._is_victim
+        )
+
+    @property
+    def _is_victim(self) -> bool:
         only_poisons = all(parse(attack).name in POISONS for attack in self.attacks)
-        is_victim = only_poisons and NodeConfig.load(self.home.config).name not in self.names
-        return (poisoned if is_victim else attackers_task)(task, self.attacks)
+        return only_poisons and NodeConfig.load(self.home.config).name not in self.names
 
     def driver(self, shell: Shell) -> Driver:
         return LinkDriver(shell)
@@ -530,16 +542,15 @@ def byzantine(
 ) -> Byzantine:
     """The behaviour that makes the node of this home Byzantine, together with the members of these `names`.
 
-    The node runs all attacks; those on vectors take turns by step. If all are on its data, the node itself is honest.
-    `ask` returns the passphrase of an encrypted key.
+    The node runs all attacks; those on vectors take turns by step. If all are on its data, the node itself is honest,
+    but for its shared noise. `ask` returns the passphrase of an encrypted key.
 
     Raises:
         ConfigError: if an attack is unknown.
     """
     check_attacks(attacks)
     tamper = _Tamper(home, attacks, names, ask)
-    honest = all(parse(attack).name in ON_THE_DATA for attack in attacks)
-    return Byzantine(",".join(attacks), None if honest else tamper, tamper.prepare)
+    return Byzantine(",".join(attacks), tamper if tamper.is_needed else None, tamper.prepare)
 
 
 def _restrict(effect: Effect, proposal: FalseProposal) -> list[NodeEffect]:

@@ -69,12 +69,20 @@ ATTACKS: dict[str, str] = {
     "false-piece": "secure aggregation: names and serves a false piece of the sum",
     "withhold-piece": "secure aggregation: names the true pieces of the sum, and never sends them",
     "two-sums": "secure aggregation: as a leader, offers two sets of updates; asks for all seeds and pieces",
+    "no-noise": "shared noise: adds no share of the noise",
+    "aimed-noise": "shared noise: aims its whole share along its false gradient, or against its honest one",
+    "noise-spike": "shared noise: puts its whole share into one entry",
+    "foresee-coin": "shared noise: predicts the coin before the decision, and turns its aimed noise back beforehand",
+    "steer-coin": "shared noise: sends false, conflicting, early or no shares of the coin, and asks early for seeds",
 }
 """Name of each attack → what a Byzantine node does."""
 
 ON_SCORES = frozenset({"scores-better", "scores-worse", "scores-opposite"})
 
-ON_MASKS = frozenset({"false-length", "out-of-range", "false-seeds", "false-piece", "withhold-piece", "two-sums"})
+ON_NOISE = frozenset({"no-noise", "aimed-noise", "noise-spike", "foresee-coin", "steer-coin"})
+"""Attacks on shared noise."""
+
+ON_MASKS = ON_NOISE | {"false-length", "out-of-range", "false-seeds", "false-piece", "withhold-piece", "two-sums"}
 """Attacks on secure aggregation."""
 
 ON_ROUNDS = frozenset(
@@ -279,14 +287,18 @@ def require_rounds(names: Iterable[str], recipe: str) -> None:
             )
 
 
-def require_masks(names: Iterable[str], *, masked: bool) -> None:
-    """Check that updates are `masked` if the attacks aim at that.
+def require_masks(names: Iterable[str], *, masked: bool, shared_noise: bool) -> None:
+    """Check that updates are `masked`, and have `shared_noise`, if the attacks aim at that.
 
     Raises:
         ConfigError: if an attack would do nothing.
     """
-    for name in () if masked else names:
-        if parse(name).name in ON_MASKS:
+    for name in names:
+        if parse(name).name in ON_NOISE and not shared_noise:
+            raise ConfigError(
+                f"attack = {name!r}: the sites share no noise. Remedy: add --shared-noise, or choose another attack"
+            )
+        if parse(name).name in ON_MASKS and not masked:
             raise ConfigError(
                 f"attack = {name!r}: no update is masked. Remedy: add --secure-aggregation, or choose another attack"
             )

@@ -218,7 +218,7 @@ class TrialSettings(_Shared):
         named = [name for name in attack if name != "twins"]
         check_attacks(named)
         require_rounds(named, self.recipe)
-        require_masks(named, masked=chosen.secure_aggregation)
+        require_masks(named, masked=chosen.secure_aggregation, shared_noise=chosen.shared_noise)
 
 
 def _canonical_rule(text: str) -> str:

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from p2pnode.config.recipe import Exchange
-from p2pnode.masking.scheme import Scheme
+from p2pnode.masking.scheme import NoisyScheme, Scheme
 from p2pnode.network.codec import Done, Have, WireMessage, encode
 from p2pnode.node.rounds.masked.member import scheme_of
 from p2pnode.protocols.effects import (
@@ -23,6 +23,7 @@ from p2pnode.protocols.rounds.messages import (
     Body,
     Broadcasting,
     Choice,
+    CoinShares,
     Fetch,
     Listing,
     Pieces,
@@ -94,13 +95,13 @@ def _of_round(scenario: Scenario, update_bytes: int, slot: Slot) -> Cost:
 
 
 def _with_opening(cost: Cost, scheme: Scheme, slot: Slot) -> Cost:
-    """Each member names its pieces to all others, and fetches those that it lacks."""
+    """Each member names its pieces to all others, and fetches those that it lacks. A coin's shares come first."""
     n, digest, fetched = scheme.n, bytes(DIGEST_BYTES), len(scheme.lacked_by(0))
-    named, fetch = (
-        len(encode(RoundMessage(slot, one))) for one in (Pieces((digest,) * len(scheme.held_by(0))), Fetch(digest))
-    )
-    size = (n - 1) * named + fetched * (fetch + scheme.piece_bytes)
-    return Cost(cost.messages + n * (n - 1 + fetched), cost.bytes + n * size)
+    held = (digest,) * len(scheme.held_by(0))
+    to_all: list[Body] = [CoinShares(held), Pieces(held)] if isinstance(scheme, NoisyScheme) else [Pieces(held)]
+    fetch, *named = (len(encode(RoundMessage(slot, body))) for body in (Fetch(digest), *to_all))
+    size = (n - 1) * sum(named) + fetched * (fetch + scheme.piece_bytes)
+    return Cost(cost.messages + n * ((n - 1) * len(named) + fetched), cost.bytes + n * size)
 
 
 def _message_counts(scenario: Scenario, exchange: Exchange, slot: Slot) -> list[tuple[Message, int]]:

@@ -24,7 +24,9 @@ from p2pnode.config.recipe_templates import BROADCASTS, RECIPES
 from p2pnode.config.settings import require_known
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.config.settings.table import OPTIONS, choose, require_compatible
+from p2pnode.config.shared_noise import require_sound
 from p2pnode.errors import ConfigError
+from p2pnode.node.rounds.masked.member import UNTRAINED, scheme_of
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.attacks.registry import check_attacks, has_backdoor, require_masks, require_rounds
@@ -94,6 +96,21 @@ MASK_ATTACKS_IN_TURN = (
 )
 """The same with secure aggregation."""
 
+NOISE_ATTACKS_IN_TURN = (
+    ("steer-coin",),
+    ("foresee-coin",),
+    ("no-noise",),
+    ("aimed-noise",),
+    ("noise-spike",),
+    ("sign-flip", "foresee-coin", "steer-coin"),
+    ("steer-coin", "false-seeds", "false-piece"),
+    ("steer-coin", "two-sums", "selective"),
+    ("noise-spike", "foresee-coin", "equivocate"),
+    ("aimed-noise", "false-length"),
+    *MASK_ATTACKS_IN_TURN,
+)
+"""The same with shared noise."""
+
 ROUND_SCHEDULES_IN_TURN = tuple(
     name for index, faulty in enumerate(SCHEDULES) for name in (TIMELY_SCHEDULE, faulty)[bool(index % 3) :]
 )
@@ -104,6 +121,9 @@ PLACEMENTS_IN_TURN = (ADJACENT, *PLACEMENTS)
 
 PARAMETERS_IN_TURN = (0, 10**7, 10**7, 10**9)
 """Nominal sizes of the model in `consensus`. A member keeps fewer rounds of a larger one."""
+
+NOISE_PARAMETERS_IN_TURN = (0, 10**4, 10**6, 10**6)
+"""The same with shared noise, which refuses larger models."""
 
 DIAGRAM_DELIVERIES = 60
 """A diagram shows the last deliveries, up to this many."""
@@ -202,7 +222,8 @@ class Sweep:
         self.scenario(0).recipe.gradient_steps(self.steps)  # raises if there are none
         named = [name for attacks in self.attacks for name in attacks if name != "twins"]
         require_rounds(named, self.recipe)
-        require_masks(named, masked=self.plan().collusion > 0)
+        require_masks(named, masked=self.plan().collusion > 0, shared_noise=self.plan().shares_noise)
+        self._check_shared_noise()
         self._check_options_of_rounds()
         return self
 
@@ -219,6 +240,14 @@ class Sweep:
             training = {name: value for name, value in self.train or () if name in OPTIONS}
             require_compatible(simulated_choices(self.recipe, keep_best=self.keep_best, **options, **training))
 
+    def _check_shared_noise(self) -> None:
+        recipe, committee = self.plan(), Committee(self.nodes, self.f)
+        if self.train is not None:
+            self.train.require_shareable(recipe, committee)
+        elif recipe.shares_noise:
+            require_sound(self.nodes, self.f, recipe.collusion, 0.0, UNTRAINED)
+            scheme_of(recipe, committee, max(1, *self.parameters))  # raises if the model is too large
+
     def _check_options_of_rounds(self) -> None:
         nominal = "--parameters" if any(self.parameters) else "--change" if self.changes else None
         option = f"--schedule {TIMELY_SCHEDULE}" if TIMELY_SCHEDULE in self.schedules else nominal
@@ -228,12 +257,14 @@ class Sweep:
             raise ConfigError(f"{nominal}: it needs the simulator's own small model. Remedy: leave out --train")
         if self.changes and any("twins" in attacks for attacks in self.attacks):
             raise ConfigError("--change: twins cannot move to the next network. Remedy: choose another attack")
-        possible = possible_changes(self.nodes, self.byzantine, self.f, self.plan().collusion)
+        plan = self.plan()
+        possible = possible_changes(self.nodes, self.byzantine, self.f, plan.collusion, shared_noise=plan.shares_noise)
+        only_removals = ", where shared noise allows only removals" * plan.shares_noise
         for change in self.changes:
             if require_known("change", change, (ALL, *CHANGES)) not in possible:
                 raise ConfigError(
                     f"--change {change}: no guarantee covers it with {self.nodes} nodes, {self.byzantine} Byzantine "
-                    f"and f = {self.f}. Remedy: choose "
+                    f"and f = {self.f}{only_removals}. Remedy: choose "
                     + (f"one of {', '.join(possible)}, or " * bool(possible))
                     + "more nodes with at most f Byzantine ones"
                 )

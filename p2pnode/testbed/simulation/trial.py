@@ -70,6 +70,8 @@ class Trial:
     beyond_the_bound: bool = False
     balance: bool | None = None
     keep_best: bool | None = None
+    lr_cooldown: float | None = None
+    noise_multiplier: float | None = None
 
     def training(self) -> Training:
         """The training settings, with all defaults applied.
@@ -80,6 +82,7 @@ class Trial:
         chosen = {"alpha": self.alpha, "local_batch": self.local_batch, "momentum": self.momentum, "lr": self.lr}
         chosen |= {"lr_decay_every": self.lr_decay_every, "clip": self.clip, "clip_samples": self.clip_samples}
         chosen |= {"privacy": self.privacy, "delta": self.delta, "balance": self.balance}
+        chosen |= {"lr_cooldown": self.lr_cooldown, "noise_multiplier": self.noise_multiplier}
         return training_settings(self.task, self.recipe, self.steps, **chosen).for_new_network(self.recipe, self.f)
 
     def sweep(self) -> Sweep:

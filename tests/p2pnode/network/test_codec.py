@@ -62,6 +62,7 @@ from p2pnode.protocols.header import FLOAT32, LENGTH_MAX, STEP_MAX, Header, Sign
 from p2pnode.protocols.rounds.messages import (
     Body,
     Choice,
+    CoinShares,
     Fetch,
     Lacks,
     Listing,
@@ -126,6 +127,7 @@ IN_ROUNDS = [
         ModelCertificate(b"m" * 32, SIGNATURES),
         WantSeeds(200, b"d" * 32),
         Seeds(200, b"box" * 40),
+        CoinShares((b"d" * 32, b"e" * 32)),
         Pieces((b"d" * 32, b"e" * 32)),
         Wish(2),
         UnionOffer(1, CHOSEN.change, ((0, (0, 200), b"s" * 64),)),

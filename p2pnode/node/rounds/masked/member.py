@@ -24,7 +24,7 @@ from p2pnode.training.gaussian import normals
 from p2pnode.updates.codecs.codec import Bytes
 from p2pnode.vectors import Vector
 
-_UNTRAINED = Noise(multiplier=1.0, reach=4.0, failure=1.0)
+UNTRAINED = Noise(multiplier=1.0, reach=4.0, failure=1.0)
 """For plans and simulations that train nothing. No number of bytes depends on it."""
 
 
@@ -36,7 +36,7 @@ def scheme_of(recipe: Recipe, committee: Committee, length: int, training: Train
     """
     sizes = committee.n, committee.f, recipe.collusion, length
     if recipe.shares_noise:
-        return NoisyScheme(*sizes, _UNTRAINED if training is None else training.noise)
+        return NoisyScheme(*sizes, UNTRAINED if training is None else training.noise)
     return Scheme(*sizes) if recipe.collusion else None
 
 

@@ -8,7 +8,10 @@ from random import Random
 from typing import cast
 
 import numpy as np
+import torch
 
+from p2pnode.config.recipe import Recipe
+from p2pnode.node.rounds.masked.work import MaskedWork
 from p2pnode.node.rounds.payloads import PEER_UPDATE, RoundWork, own_update
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.protocols.effects import Certificate, Echo, Proposal, ReportFault, SendAll, UncertifiedHeader
@@ -29,15 +32,40 @@ from p2pnode.protocols.signed_echo import SignedEchoBroadcast
 from p2pnode.protocols.votes import Commit, Decision, Prepare, Renewal, Wish
 from p2pnode.testbed.attacks.false_scores import with_false_scores
 from p2pnode.testbed.attacks.forged_messages import Sign, UnrestrictedSigner, echo_of
-from p2pnode.testbed.attacks.registry import ON_SCORES
+from p2pnode.testbed.attacks.registry import ON_SCORES, require_masks
 from p2pnode.testbed.attacks.rounds.ballots import FalseVotes
+from p2pnode.testbed.attacks.rounds.coin import steered
 from p2pnode.testbed.attacks.rounds.delays import Delays
-from p2pnode.testbed.attacks.rounds.masks import FalseOpening
+from p2pnode.testbed.attacks.rounds.masks import FalseMaskedUpdates, FalseOpening, Shown
+from p2pnode.testbed.attacks.rounds.noise import FalseNoisyUpdates
 from p2pnode.testbed.attacks.rounds.updates import FalseUpdates
+from p2pnode.testbed.attacks.strategies import AttackStrategy
 
 _RECORDED_MAX = 128
 _REPLAYED = 8
 _CHANCE = 0.5
+
+
+def false_updates(
+    rounds: Rounds,
+    work: RoundWork,
+    recipe: Recipe,
+    strategies: Sequence[AttackStrategy | None],
+    colluders: Collection[PeerId],
+    generator: torch.Generator,
+    attacks: Collection[str],
+    shown: Shown | None,
+) -> FalseUpdates:
+    """Those of a node with or without masks and shared noise. `attacks` are the ones on the protocol.
+
+    Raises:
+        ConfigError: if one of them needs what the network lacks.
+    """
+    require_masks(attacks, masked=isinstance(work, MaskedWork), shared_noise=recipe.shares_noise)
+    if isinstance(work, MaskedWork):
+        make = FalseNoisyUpdates if recipe.shares_noise else FalseMaskedUpdates
+        return make(rounds, work, recipe, strategies, colluders, generator, attacks, shown)
+    return FalseUpdates(rounds, work, recipe, strategies, colluders, generator)
 
 
 class RoundAttacker:
@@ -138,6 +166,8 @@ class RoundAttacker:
 
     def _tamper(self, effects: list[RoundEffect]) -> None:
         attacks = self._attacks
+        if "steer-coin" in attacks:
+            effects = steered(effects, self._rounds, self._random)
         for effect in self._opening.tamper(effects):
             match effect:
                 case ReportFault():

@@ -16,9 +16,9 @@ from p2pnode.masking.origin import mask
 from p2pnode.masking.payload import Payload as Masked
 from p2pnode.masking.rounding import rounded
 from p2pnode.masking.scheme import USUAL_ENTRY, VOTES
+from p2pnode.masking.seeds import Random as RandomBytes
 from p2pnode.node.rounds.masked.member import MaskingMember
 from p2pnode.node.rounds.masked.work import MaskedWork
-from p2pnode.node.rounds.payloads import RoundWork
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.protocols.effects import Certificate, Echo, Proposal
 from p2pnode.protocols.header import Digest, PeerId, Signature, SignedHeader, Slot
@@ -30,10 +30,9 @@ from p2pnode.protocols.rounds.effects import (
     SendUpdate,
     UpdateChecked,
 )
-from p2pnode.protocols.rounds.messages import PREFIX_BYTES, Body, Fetch, Listing, Pieces, RoundMessage, Seeds, WantSeeds
+from p2pnode.protocols.rounds.messages import Body, Fetch, Listing, Pieces, RoundMessage, Seeds, WantSeeds
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.protocols.rounds.sequence import Rounds
-from p2pnode.testbed.attacks.registry import require_masks
 from p2pnode.testbed.attacks.rounds.updates import FalseUpdates
 from p2pnode.testbed.attacks.strategies import AttackStrategy
 from p2pnode.testbed.attacks.vector_attacks import AttackContext, VectorAttack
@@ -49,7 +48,8 @@ _FALSE_FACTOR = -64
 _WRAPPING = (2**32, 2**54, 1 - 2**55)
 """Entries whose squares vanish in 64 bits, and one that takes y out of its range."""
 
-_OWN = AttackStrategy(lambda context: context.honest[0], wants_own=True)
+OWN = AttackStrategy(lambda context: context.honest[0], wants_own=True)
+"""Keeps the node's own update, for the attacks that change only how it is masked."""
 
 
 @dataclass(frozen=True)
@@ -92,7 +92,7 @@ class FalseMaskedUpdates(FalseUpdates):
                 strategy, compute=compute, wants_own=strategy.wants_own or not self._shown, wants_peers=False
             )
         lies = slot.exchange == TRAINING and any(name in self._attacks for name in (*_BEYOND, "false-seeds"))
-        return _OWN if lies else None
+        return OWN if lies else None
 
     def opposite(self, slot: Slot, update: Payload) -> Payload:
         return self._encoded(slot, -self._own(), {}) if slot.exchange == TRAINING else super().opposite(slot, update)
@@ -127,20 +127,34 @@ class FalseMaskedUpdates(FalseUpdates):
         assert self._shown is not None
         assert payload is not None
         x = self._shown(payload)
+        return (x[scheme.update] * self._unit(x)).astype(np.float32)
+
+    def _unit(self, x: NDArray[np.int64]) -> float:
+        radius = self._member.scheme.radius
         scale = max(votes.length_of(int(x[:VOTES].argmax())), float(self._masked.bound[0]))
-        return (x[scheme.update] * (scale / (scheme.radius - scheme.radius // USUAL_ENTRY))).astype(np.float32)
+        return scale / (radius - radius // USUAL_ENTRY)
 
     def _encoded(self, slot: Slot, vector: Vector, updates: dict[PeerId, Digest]) -> Payload:
-        """A false proof passes at 2t honest members. False seeds go to as many as leave a certificate possible."""
-        member, scheme, attacks = self._member, self._member.scheme, self._attacks
+        scheme = self._member.scheme
         if len(vector) != scheme.length or not np.isfinite(vector).all():
             return np.full(scheme.nbytes + len(vector) - scheme.length, 255, np.uint8)
-        vector = vector.clip(-MAGNITUDE_MAX, MAGNITUDE_MAX)
-        x = rounded(scheme, vector, float(self._masked.bound[0]), member.random).astype(np.int64)
+        return self._payload(slot, vector.clip(-MAGNITUDE_MAX, MAGNITUDE_MAX), updates)
+
+    def _payload(self, slot: Slot, vector: Vector, updates: dict[PeerId, Digest]) -> Payload:
+        member = self._member
+        x = rounded(member.scheme, vector, float(self._masked.bound[0]), member.random)
+        return self._mask(slot, x, member.scheme.update, member.random)
+
+    def _mask(self, slot: Slot, bounded: NDArray[np.int32], part: slice, random: RandomBytes) -> Payload:
+        """The attacks on the bound change this part of x.
+
+        A false proof passes at 2t honest members. False seeds go to as many as leave a certificate possible.
+        """
+        member, scheme, attacks, x = self._member, self._member.scheme, self._attacks, bounded.astype(np.int64)
         if "false-length" in attacks:
-            x[scheme.update] *= _FALSE_FACTOR
+            x[part] *= _FALSE_FACTOR
         if "out-of-range" in attacks:
-            x[scheme.update] += _WRAPPING[slot.step % len(_WRAPPING)]
+            x[part] += _WRAPPING[slot.step % len(_WRAPPING)]
         turn = slot.step % len(self._honest)
         honest = self._honest[turn:] + self._honest[:turn]
         spare = scheme.n - self._rounds.party.committee.masked_echo_quorum(scheme.t)
@@ -149,31 +163,10 @@ class FalseMaskedUpdates(FalseUpdates):
             member.place(slot.step, member.me),
             x,
             member.public_keys,
-            random=member.random,
+            random=random,
             convinces=[*honest, *sorted(self._colluders)][: 2 * scheme.t],
             false_seeds_for=honest[::-1][:spare] if "false-seeds" in attacks else (),
         )
-
-
-def false_updates(
-    rounds: Rounds,
-    work: RoundWork,
-    recipe: Recipe,
-    strategies: Sequence[AttackStrategy | None],
-    colluders: Collection[PeerId],
-    generator: torch.Generator,
-    attacks: Collection[str],
-    shown: Shown | None,
-) -> FalseUpdates:
-    """Those of a node with or without masks. `attacks` are the ones on the protocol.
-
-    Raises:
-        ConfigError: if one of them needs masks, and the network has none.
-    """
-    require_masks(attacks, masked=isinstance(work, MaskedWork))
-    if isinstance(work, MaskedWork):
-        return FalseMaskedUpdates(rounds, work, recipe, strategies, colluders, generator, attacks, shown)
-    return FalseUpdates(rounds, work, recipe, strategies, colluders, generator)
 
 
 class FalseOpening:
@@ -224,13 +217,13 @@ class FalseOpening:
         match body:
             case Proposal(signed) if signed != self._proposed:
                 self._proposed, self._echoes = signed, {}
-            case Listing() if "two-sums" in self._attacks:
+            case Listing() if self._attacks & {"two-sums", "steer-coin"}:
                 self._ask_for_seeds(slot)
             case Seeds(origin, sealed) if "false-seeds" in self._attacks:
                 return Seeds(origin, self._random.randbytes(len(sealed)))
             case Pieces(digests) if "false-piece" in self._attacks and slot == self._rounds.position:
-                zeros = np.zeros(self._piece_bytes - PREFIX_BYTES, np.uint8)  # the same for all colluders
-                return Pieces((self._hold(bytes(PREFIX_BYTES), zeros),) * len(digests))
+                zeros = np.zeros(self._piece_bytes, np.uint8)  # the same for all colluders
+                return Pieces((self._hold(b"", zeros),) * len(digests))
         return body
 
     def _certify_early(self, sender: PeerId, slot: Slot, echo: Echo) -> None:

@@ -82,13 +82,20 @@ def _shortfall(shift: Shift, n: int, collusion: int) -> int:
     return needed - (n - shift.honest - shift.liars + shift.joining) if collusion else 0
 
 
-def possible_changes(n: int, byzantine: int, f: int, collusion: int = 0) -> tuple[str, ...]:
-    """The changes after which enough members stay for the guarantees."""
+def possible_changes(
+    n: int, byzantine: int, f: int, collusion: int = 0, *, shared_noise: bool = False
+) -> tuple[str, ...]:
+    """The changes after which enough members stay for the guarantees.
+
+    With shared noise, no member may join, and f may fall only by as many as leave.
+    """
 
     def is_covered(shift: Shift) -> bool:
         staying = n - shift.honest - shift.liars
         enough = staying >= staying_min(f, shift.f) and staying + shift.joining > 3 * shift.f
         enough &= _shortfall(shift, n, collusion) <= 0
+        if shared_noise and (shift.joining or shift.f < f - (n - staying)):
+            return False
         return enough and byzantine <= f and 0 <= byzantine - shift.liars <= shift.f
 
     return tuple(name for name in CHANGES if is_covered(shift_of(name, n, byzantine, f, collusion)))

@@ -6,6 +6,7 @@ from random import Random
 
 import numpy as np
 
+from p2pnode.masking.scheme import NoisyScheme
 from p2pnode.node.rounds.masked.updates import MaskedUpdates
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.protocols.header import STEP_MAX, Digest, PeerId, Signature, SigningRequest, Slot
@@ -46,6 +47,9 @@ class SimulatedLog:
         if not unwritten and (slot, digest) not in self.durable:
             raise Forgotten(slot)
         return unwritten[0] if unwritten else self.durable[slot, digest]
+
+    def flushed(self, slot: Slot, kind: int) -> list[Payload]:
+        return [one.data for one in self._records if (one.slot, one.kind) == (slot, kind)]
 
     def release(self, before: Slot) -> None:
         """All is in memory anyway."""
@@ -90,7 +94,7 @@ class HashReplica:
         first: its position without a checkpoint.
         random: draws its updates, other ones after each restart.
         errs_in: a round whose result it computes wrongly, as with faulty hardware.
-        masked: replaces the `form`. Its bound stays 0.
+        masked: replaces the `form`. Its bound stays 0. With shared noise, some updates are idle, and some too long.
     """
 
     is_all_common = True
@@ -124,7 +128,8 @@ class HashReplica:
             return np.frombuffer(self._random.randbytes(self.plan.update_bytes[slot.exchange]), np.uint8)
         vector = np.array([self._random.random() for _ in range(self._format.length)], np.float32)
         if self.masked is not None:
-            return self.masked.take(slot.step, vector, Claim())
+            steps = self._random.choice((0, 1, 1, 9)) if isinstance(self.masked.member.scheme, NoisyScheme) else 1
+            return self.masked.take(slot.step, vector * np.float32(steps), Claim(steps))
         return self._format.encode(vector, Claim())
 
     def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:

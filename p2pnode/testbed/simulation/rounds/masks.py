@@ -39,6 +39,13 @@ class _Sum(NamedTuple):
     total: Integers
 
 
+class Unmasked(NamedTuple):
+    """A payload's x, cut off at about ±2⁶², and the low 32 bits of each set's mask."""
+
+    x: Integers
+    masks: list[Integers]
+
+
 class MaskChecker:
     """Checks one run. Its methods take what honest nodes do. `random` stands in for the operating system's."""
 
@@ -61,14 +68,14 @@ class MaskChecker:
 
     def shown(self, payload: Payload) -> Integers:
         """x, for attackers."""
-        return _y(payload) + sum(self._masks(payload))
+        return self._unmasked(payload).x
 
     def said(self, me: PeerId, message: RoundMessage, to: tuple[PeerId, ...]) -> None:
         slot, scheme = message.slot, self.scheme
         match message.body:
             case Proposal(signed) if slot.exchange == TRAINING and signed.header.digest not in self._proposed:
                 self._proposed.add(signed.header.digest)
-                self._check_boxes(me, self._payload(slot, me, signed.header.digest))
+                self._check_proposed(me, self._payload(slot, me, signed.header.digest))
             case Certificate(_, echoes) if slot.exchange == TRAINING and len(echoes) < scheme.f + 2 * scheme.t:
                 raise Violation("quorum", f"{me} takes {len(echoes) + 1} signatures for a masked update's certificate")
             case messages.Seeds(origin, sealed):
@@ -94,33 +101,42 @@ class MaskChecker:
             raise Violation("one sum", f"{me} does not open the sum of {list(true.origins)} in {slot}")
         if opened is not None:
             total = np.concatenate([opened.total.histogram, opened.total.integers])
-            if not np.array_equal(total, true.total[: self.scheme.update.stop]):
+            if not np.array_equal(total, true.total):
                 raise Violation("exact sum", f"{me} opens another sum than that of the rounded updates in {slot}")
 
-    def _sum(self, me: PeerId, slot: Slot) -> _Sum:
+    def _decided(self, me: PeerId, slot: Slot) -> dict[PeerId, Payload]:
         if (choice := self._rounds.choices.get(slot)) is None:
             raise Violation("one sum", f"{me} opens a sum of {slot} before any decision")
+        return {origin: self._payload(slot, origin, digest) for origin, digest in sorted(choice.updates)}
+
+    def _sum(self, me: PeerId, slot: Slot) -> _Sum:
         if slot not in self._sums:
-            payloads = {origin: self._payload(slot, origin, digest) for origin, digest in choice.updates}
-            self._sums[slot] = self._added(slot, {origin: one for origin, one in payloads.items() if one.trained})
+            self._sums[slot] = self._added(me, slot, self._summed(self._decided(me, slot)))
         return self._sums[slot]
 
-    def _added(self, slot: Slot, trained: Mapping[PeerId, Payload]) -> _Sum:
-        scheme = self.scheme
-        total, pieces = np.zeros(scheme.entries, np.int64), np.zeros((len(self._sets), scheme.update.stop), np.uint32)
-        if len(trained) < max(scheme.t + 2, scheme.f + 1):
-            return _Sum((), {}, total)
-        for origin, payload in trained.items():
-            masks = self._masks(payload)
-            x = _y(payload) + sum(masks)
-            if abs(x).max() > scheme.radius or x[:VOTES] @ x[:VOTES] != 1 or x[VOTES:] @ x[VOTES:] > scheme.radius**2:
+    def _added(self, me: PeerId, slot: Slot, summed: Mapping[PeerId, Payload]) -> _Sum:
+        totals = np.zeros((1 + len(self._sets), self.scheme.update.stop), np.int64)
+        for origin, payload in summed.items():
+            unmasked = self._unmasked(payload)
+            if not self._is_bounded(unmasked.x):
                 raise Violation("bound", f"the update of {origin} counts in {slot}, and is beyond the bound")
-            total += x
-            pieces += np.stack(masks)[:, : scheme.update.stop].astype(np.uint32)
-        digests = (digest_of(piece.view(np.uint8)) for piece in pieces)
-        return _Sum(tuple(trained), dict(zip(self._sets, digests, strict=True)), total)
+            totals += self._terms(me, slot, payload, unmasked)
+        digests = (digest_of(piece.view(np.uint8)) for piece in totals[1:].astype(np.uint32))
+        return _Sum(tuple(summed), dict(zip(self._sets, digests, strict=True)) if summed else {}, totals[0])
 
-    def _check_boxes(self, me: PeerId, payload: Payload) -> None:
+    def _summed(self, decided: Mapping[PeerId, Payload]) -> Mapping[PeerId, Payload]:
+        trained = {origin: payload for origin, payload in decided.items() if payload.trained}
+        return trained if len(trained) >= max(self.scheme.t + 2, self.scheme.f + 1) else {}
+
+    def _is_bounded(self, x: Integers) -> bool:
+        radius = self.scheme.radius
+        return bool(abs(x).max() <= radius and x[:VOTES] @ x[:VOTES] == 1 and x[VOTES:] @ x[VOTES:] <= radius**2)
+
+    def _terms(self, me: PeerId, slot: Slot, payload: Payload, unmasked: Unmasked) -> Integers:
+        """What a payload adds to the sum, and in further rows to each piece."""
+        return np.stack([unmasked.x, *unmasked.masks])[:, : self.scheme.update.stop]
+
+    def _check_proposed(self, me: PeerId, payload: Payload) -> None:
         layout, data = self.scheme.layout, payload.data
         for index, seed in self._all_seeds(payload).items():
             if any(seed in known for known in self._forbidden):
@@ -152,18 +168,16 @@ class MaskChecker:
             raise Violation("no veto", f"no member has one of the seeds of {payload.place.origin}")
         return seeds
 
-    def _masks(self, payload: Payload) -> list[Integers]:
-        scheme, seeds = self.scheme, self._all_seeds(payload)
-        masks = (Mask(seeds[index], payload.place, index) for index in range(len(self._sets)))
-        unused = scheme.entry_bits - scheme.mask_bits
-        return [
-            _joined(_read(one.low(), 4 * scheme.entries), _read(one.high(), 3 * scheme.entries), unused)
-            for one in masks
-        ]
-
-
-def _y(payload: Payload) -> Integers:
-    return _joined(payload.data[payload.scheme.layout.low], payload.data[payload.scheme.layout.high], 0)
+    def _unmasked(self, payload: Payload) -> Unmasked:
+        """Entries may have more than 64 bits, so their low words and the rest are added up apart."""
+        scheme, seeds, width = self.scheme, self._all_seeds(payload), self.scheme.high_bytes
+        masks = [Mask(seeds[index], payload.place, index) for index in range(len(self._sets))]
+        lows = [_read(one.low(), 4 * scheme.entries).view("<u4").astype(np.int64) for one in masks]
+        low = payload.data[scheme.layout.low].view("<u4") + sum(lows)
+        high = _high(payload.data[scheme.layout.high], width, 0) + (low >> 32)
+        for one in masks:
+            high += _high(_read(one.high(), width * scheme.entries), width, scheme.entry_bits - scheme.mask_bits)
+        return Unmasked((high.clip(-(2**30), 2**30) << 32) + low % 2**32, lows)
 
 
 def _read(stream: Stream, nbytes: int) -> NDArray[np.uint8]:
@@ -173,10 +187,10 @@ def _read(stream: Stream, nbytes: int) -> NDArray[np.uint8]:
     return out
 
 
-def _joined(low: NDArray[np.uint8], high: NDArray[np.uint8], unused_bits: int) -> Integers:
-    """Entries from their low four bytes, and their high three, which are signed."""
-    words = np.zeros((len(high) // 3, 4), np.uint8)
-    words[:, 1:] = high.reshape(-1, 3)
-    top = words.view("<i4")[:, 0].astype(np.int64) >> (8 + unused_bits)
-    entries: Integers = (top << 32) + low.view("<u4")
+def _high(data: NDArray[np.uint8], width: int, unused_bits: int) -> Integers:
+    """Signed numbers of so many bytes each, with their top three bytes shifted right by the unused bits."""
+    words = np.zeros((len(data) // width, 8), np.uint8)
+    words[:, -width:] = data.reshape(-1, width)
+    numbers, below = words.view("<i8")[:, 0] >> (64 - 8 * width), 8 * (width - 3)
+    entries: Integers = (numbers >> (below + unused_bits) << below) + numbers % 2**below
     return entries

@@ -15,6 +15,7 @@ from p2pnode.node.core import NodeCore
 from p2pnode.node.events import Action, VectorSend
 from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.node.rounds.masked.member import scheme_of
+from p2pnode.node.rounds.masked.record import toss_in
 from p2pnode.node.rounds.masked.updates import MaskedUpdates
 from p2pnode.node.rounds.masked.work import MaskedWork
 from p2pnode.node.rounds.payloads import Outcome, RoundWork, recover
@@ -33,6 +34,7 @@ from p2pnode.protocols.rounds.effects import (
     Keep,
     MakeUpdate,
     MaskJob,
+    MasksSummed,
     RoundJob,
     RoundReceived,
     SendRound,
@@ -57,6 +59,7 @@ from p2pnode.testbed.simulation.process import SCORE_HALF_LIFE_S, Disk, Learner,
 from p2pnode.testbed.simulation.rounds.invariants import RoundChecker
 from p2pnode.testbed.simulation.rounds.machine import STATE_BYTES, HashReplica, RoundDisk
 from p2pnode.testbed.simulation.rounds.masks import MaskChecker
+from p2pnode.testbed.simulation.rounds.noise import NoiseChecker
 from p2pnode.testbed.simulation.rounds.timing import CostChecker
 from p2pnode.testbed.simulation.rounds.transfers import PacedNetwork
 from p2pnode.testbed.simulation.scenario import Scenario
@@ -172,7 +175,8 @@ class RoundNetwork(PacedNetwork):
             self.round_checks.logs[member] = disk.log
         scheme = scheme_of(self.scenario.recipe, self.scenario.committee, learner.length, self.scenario.train)
         if scheme is not None and self.mask_checks is None:
-            self.mask_checks = MaskChecker(scheme, self._network, self.round_checks, self._stream("masks"))
+            checker = NoiseChecker if self.scenario.recipe.shares_noise else MaskChecker
+            self.mask_checks = checker(scheme, self._network, self.round_checks, self._stream("masks"))
         return Process(member, disk, learner, self._core(member, disk, learner.length))
 
     def _restore(self, process: Process) -> None:
@@ -331,8 +335,12 @@ class RoundNetwork(PacedNetwork):
         assert isinstance(work, MaskedWork)
         if process.epoch != epoch or self._has_dropped(process, job.slot):
             return
-        if (event := work.computed(work.compute(job))) is not None:
-            self._enqueue(process, event)
+        if (event := work.computed(work.compute(job))) is None:
+            return
+        checks, me = self.mask_checks, process.member
+        if isinstance(checks, NoiseChecker) and me in self._honest and isinstance(event, MasksSummed) and event.record:
+            checks.tossed(me, event.slot, toss_in(work.log.read(event.slot, event.record)).coin)
+        self._enqueue(process, event)
 
     def _check_state(self, process: Process, job: RoundJob, ready: StateReady) -> None:
         me, checks, work = process.member, self.round_checks, self._work[process.disk]

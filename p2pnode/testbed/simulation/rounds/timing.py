@@ -20,6 +20,9 @@ MESSAGES = 24
 OPENING_MESSAGES = 12
 """Further ones with masks: the checks, the seeds that were false, and the pieces."""
 
+COIN_MESSAGES = 3
+"""Further ones with shared noise: the shares of the coin, and the second job that waits for them."""
+
 LEADER_S = 2.0
 """Seconds that a Byzantine leader may cost."""
 
@@ -77,6 +80,7 @@ class CostChecker:
         plan, liars = self._plan, self._scenario.byzantine
         calm = max(speeds.gradient_s.values(), default=0.0) + 2 * speeds.vector_s + MESSAGES * speeds.message_s
         calm += self._pieces * speeds.vector_s + bool(self._pieces) * OPENING_MESSAGES * speeds.message_s
+        calm += self._scenario.recipe.shares_noise * COIN_MESSAGES * speeds.message_s
         state_s = speeds.vector_s * plan.state_bytes / plan.update_bytes[TRAINING]
         quorum_s = calm + (2 if self._pieces else 1) * liars.bit_length() * (WAVE_S + 2 * speeds.vector_s)
         if fetches_state:
