@@ -30,6 +30,7 @@ from benchmarks import (  # noqa: F401  registers its commands
     scale,
     scores,
     secure_aggregation,
+    shared_noise,
     slow_links,
     sorted_labels,
     step_cost,

@@ -80,6 +80,7 @@ def main() -> None:
     scripts/bench balance --data-dir data/fashion-mnist  accuracy with skewed labels, under attacks
 
     scripts/bench private-tables --data-dir data/heart  four hospitals with --privacy, compared with none
+    scripts/bench shared-noise --data-dir data/fashion-mnist  private sites under attack, beside Opacus
 
     scripts/bench busy                         testnets beside busy processes, compared with an idle machine
 

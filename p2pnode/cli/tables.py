@@ -435,7 +435,8 @@ def _cost(plan: dict[str, Any]) -> str:
 def _overlap(plan: dict[str, Any]) -> str | None:
     """See `p2pnode.testbed.planning.hiding.Hiding`."""
     if (found := plan.get("overlap")) is None:
-        return plan["link"] and "only consensus can train during an exchange; plan it with --recipe consensus"
+        advice = "only consensus can train during an exchange; plan it with --recipe consensus"
+        return advice if plan["link"] and plan["recipe"] != "consensus" else None
     state = "on" if found["planned"] else "off"
     if found["local_steps"] is None:
         return f"{state}; it saves time only between machines, so plan it with --link"

@@ -2,19 +2,19 @@
 
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from p2pnode.cli import options, tables
 from p2pnode.cli.console import answer, people, print_result
-from p2pnode.cli.draft.drafting import data_folder
+from p2pnode.cli.draft.drafting import data_folder, draft_network
 from p2pnode.cli.flags import Only, flatten_options
 from p2pnode.cli.options import names
 from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.config.secure_aggregation import resolve_collusion
 from p2pnode.config.settings.declaration import Choices
-from p2pnode.config.settings.table import OPTIONS, needs_rounds
+from p2pnode.config.settings.table import OPTIONS, SCHEDULE, needs_rounds
 from p2pnode.errors import EXIT_FAILED, ConfigError
 from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.protocols.committee import Committee as Members
@@ -157,6 +157,8 @@ def _sweep(committee: Committee, chosen: Choices, runs: Runs) -> "Sweep":
     if train:
         data_folder(chosen.task, chosen.data_dir)
     settings = {one.name: chosen[one.name] for one in used if one.section == "training" and one.name != "task"}
+    if train and chosen.shared_noise:
+        settings |= _shared_schedule(chosen | {"recipe": recipe, "steps": runs.steps}, committee)
     recipe_options = {one.name: chosen[one.name] for one in OPTIONS.values() if one.section == "recipe"}
     rule, broadcast, sub_rounds, _ = map(recipe_options.pop, ("rule", "broadcast", "sub_rounds", "recipe"))
     rounds = recipe == "consensus"
@@ -198,6 +200,13 @@ def _sweep(committee: Committee, chosen: Choices, runs: Runs) -> "Sweep":
         changes,
         keep_best=chosen.keep_best,
     )
+
+
+def _shared_schedule(chosen: Choices, committee: Committee) -> dict[str, Any]:
+    """That of a new network with so many steps. A task has no usual schedule for shared noise."""
+    f = committee.byzantine if committee.f is None else committee.f
+    training = draft_network(chosen, f, sites=committee.nodes).values["training"]
+    return {name: training[name] for name in (*SCHEDULE, "clip", "clip_samples", "noise_multiplier") if name != "steps"}
 
 
 def _simulate(sweep: "Sweep", seeds: range, *, show: bool, as_json: bool) -> None:

@@ -89,7 +89,10 @@ def plan(
     tls = values["vectors"] == "tls"
     machine = calibrate(subject, recipe, nodes, network.exchanging.f, aggregations, here=link is None, tls=tls)
     seconds, without = (step_seconds(one, machine, link) for one in (network, undefended))
-    proposal = propose(network, training, machine, link) or propose_overlap(network, training, machine, link)
+    proposal, hidden = None, None
+    if not recipe.shares_noise:  # it has one gradient a round
+        proposal = propose(network, training, machine, link) or propose_overlap(network, training, machine, link)
+        hidden = hiding(network, machine, link)
     counts, (level, ahead) = tally(network), memory(network)
     needs = footprint(
         recipe,
@@ -121,7 +124,7 @@ def plan(
         "seconds_undefended": without,
         "slowdown": seconds / without,
         "proposal": None if proposal is None else asdict(proposal),
-        "overlap": (hidden := hiding(network, machine, link)) and asdict(hidden),
+        "overlap": hidden and asdict(hidden),
         "recipes": recipes_for(committee),
         "cores": machine.cores,
         "share": asdict(share(network, machine)),
