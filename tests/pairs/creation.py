@@ -33,9 +33,9 @@ _SLOW = (
 def _remembering(function):
     known = {}
 
-    def call(*arguments):
-        if (key := repr(arguments)) not in known:
-            known[key] = function(*arguments)
+    def call(*arguments, **named):
+        if (key := repr((arguments, named))) not in known:
+            known[key] = function(*arguments, **named)
         return known[key]
 
     return call

@@ -164,7 +164,7 @@ def inferred_schema(tables: Sequence[Path], layout: Layout) -> DataSchema:
 
 def check_tables(schema: DataSchema, data: Data) -> list[bytes]:
     """Read each table as its node will, and print what is there. Returns the statistics of each."""
-    return _checked_tables(schema, data)[0]
+    return _checked_tables(schema, data, private=False)[0]
 
 
 def _checked_tables(schema: DataSchema, data: Data, *, private: bool) -> tuple[list[bytes], list[int], list[int]]:
