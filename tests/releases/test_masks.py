@@ -5,6 +5,7 @@ import json
 import pytest
 import uvloop
 
+from p2pnode.sitedata.trained_rows import read_privacy
 from tests.running_nodes import make, run_all
 
 pytestmark = pytest.mark.parametrize("release", ["e53cc0b"])
@@ -38,4 +39,6 @@ def test_private_network_resumes_within_the_budget_that_it_began(homes):
     for result in resume(homes):
         assert result.accuracy == pytest.approx(0.9733, abs=0.02)  # the noise is secret
         assert 7.9 < result.privacy["epsilon"] <= 8
-    assert [json.loads(home.privacy.read_text()) for home in homes] == budgets
+    for (rows, runs), budget in zip(map(read_privacy, homes), budgets, strict=True):
+        assert runs == budget
+        assert (rows.by_schema, rows.lost, rows.networks) == (True, False, list(budget)), "the same rows, now recorded"

@@ -104,3 +104,18 @@ def test_masked_proposal_takes_a_seed_that_no_earlier_run_had_and_still_warns(ca
     assert proposed("--fresh", "--secure-aggregation", "--recipe=consensus") == (2, True)
     assert proposed("--seed=0") == (0, True)
     assert proposed("--no-secure-aggregation") == (0, False)
+
+
+def test_every_way_into_a_second_masked_run_warns_although_its_seed_is_new(sites):
+    _, url = sites.open_relay()
+    sites.found("abcd", f"--relay={url}", "--secure-aggregation")
+    for name in "abcd":
+        replace_genesis(sites.home(name), sites.genesis(name), None)
+        take_steps(sites.home(name), sites.genesis(name), 1)
+    commands = [sites.start("next", "propose", "a", "--seed=1"), *sites.approve_next("bcd")]
+    short_names(*commands)
+    options = f"--relay={url}", "--secure-aggregation", "--seed=2", sites._table("a"), "--target=ill"
+    founder = sites.start("invite", "a", "--site=b,c", *options)
+    joining = [sites.join(name, text, f"--home={name}") for name, text in invitations(founder).items()]
+    short_names(founder, *joining)
+    assert ["[masks.same-start]" in one.err for one in (*commands, founder, *joining)] == [True] * 7
