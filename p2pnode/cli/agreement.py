@@ -153,7 +153,8 @@ def _terms(genesis: Genesis) -> Iterator[Row]:
     steps += f" of {recipe.local_steps} local steps" * (recipe.local_steps > 1)
     yield "steps", steps + f", from {genesis.first_step:,} on" * (genesis.first_step > 0)
     decay = f", divided by 2, 3, … every {training.lr_decay_every:,} steps" * (training.lr_decay_every > 0)
-    decay += f", falling to 0 in the last {100 * training.lr_cooldown:g} % of the run" * (training.lr_cooldown > 0)
+    if cooldown := training.lr_cooldown:
+        decay += ", falling to 0" + f" in the last {100 * cooldown:g} % of the run" * (cooldown < 1)
     rate = f"{training.lr:g}"
     if training.lr_is_step_size:
         rate += f" of the first release, as --lr {training.lr * (1 - training.momentum):g} now"

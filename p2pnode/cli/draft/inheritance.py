@@ -70,7 +70,8 @@ def outdates_schedule(present: Genesis, chosen: Choices, dropped: set[str], *, s
         return True
     if "site_samples" in chosen.given or chosen.shared_noise or present.recipe.shared_noise:
         return True
-    return old.pad_batch and bool(not same_training or chosen.given & {"steps", "local_steps"} or dropped & _FITTED)
+    is_resized = chosen.steps not in (None, old.steps) or chosen.local_steps != present.recipe.local_steps
+    return old.pad_batch and bool(not same_training or is_resized or dropped & _FITTED)
 
 
 def without_schedule(present: Genesis, chosen: Choices) -> Choices:
