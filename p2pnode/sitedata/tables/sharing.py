@@ -55,7 +55,7 @@ def coarse_statistics(reports: Sequence[bytes]) -> tuple[Scaler, list[int]]:
 
     A scale has two digits, of which the second is 0 or 5. A centre is a multiple of a twentieth to a half of it.
     """
-    centres, scales, guessed = [], [], []
+    centres, scales, guessed = list[float](), list[float](), []
     for at, column in enumerate(np.frombuffer(combine(reports, 0), AGREED)):
         unit = 10.0 ** math.floor(math.log10(column["scale"])) / 2
         for found, name in ((centres, "centre"), (scales, "scale")):
