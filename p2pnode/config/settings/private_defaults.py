@@ -15,6 +15,9 @@ from p2pnode.protocols.committee import Committee
 
 _TABLE_ROUNDS_MAX = 100
 
+_TASK_GRADIENTS_MIN = 100
+"""A neural network needs so many for its momentum, without which an attacker moves a robust rule further."""
+
 _SHARED_ROUNDS_MAX, _SHARED_BATCH_MIN = 200, 256
 
 _MOMENTUM_SPANS = 10
@@ -101,6 +104,8 @@ def _schedule(
     c: Choices, usual: Mapping[str, Any], mu: float, samples: Sequence[int], model: Tolerance
 ) -> dict[str, Any]:
     wanted = formulas.pace(formulas.own_noise(mu, samples, max(samples)), model).gradients
+    if c.facts.source != "table":
+        wanted = max(wanted, min(_TASK_GRADIENTS_MIN, model.gradients))
     local_steps = c.gradients
     if c.rounds and c.local_steps is None:  # as few as the rounds allow, since sites drift apart in long strides
         rounds = c.steps or (_TABLE_ROUNDS_MAX if c.facts.source == "table" else usual["steps"])

@@ -105,6 +105,13 @@ def test_scaling_must_fit_the_schema(exported, init):
         Genesis.checked(values, "offer")
 
 
+def test_private_run_keeps_the_models_statistics_and_says_that_its_budget_lacks_them(exported, call, tmp_path):
+    exported()
+    code, _, err = call("init", "net", *places(), "--table=t.csv", "--start=m", "--privacy=3")
+    assert (code, "does not protect the data behind the initial weights" in " ".join(err.split())) == (0, True)
+    assert not Genesis.load(tmp_path / "net/genesis.json").training.opens
+
+
 def test_column_far_from_the_models_statistics_gets_a_note(exported, init, tmp_path):
     exported()
     add_rows(tmp_path / "t.csv", 2, 400, shift=6.0)
@@ -118,7 +125,6 @@ def test_column_far_from_the_models_statistics_gets_a_note(exported, init, tmp_p
         ("--target=days", "it predicts 'ill'"),
         ("--ignore=y", "it reads 'y'"),
         ("--categories=x", "it has no categories of 'x'"),
-        ("--privacy=3", "would reveal single rows"),
     ],
 )
 def test_option_for_another_model_is_refused(exported, rejected, option, cause):

@@ -68,5 +68,6 @@ def test_unknown_sizes_keep_the_schedule_of_the_task_with_a_note():
 
 
 def test_defaults_leave_room_for_options_that_need_steps():
-    assert draft(TASK, overlap=True)[0]["local_steps"] == 2
+    assert draft(TABLES, overlap=True)[0]["local_steps"] == 2
+    assert draft(TASK)[0]["steps"] == 100
     assert draft(TASK, recipe="trimmed", slices=64)[0]["steps"] >= 128
