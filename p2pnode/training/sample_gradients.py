@@ -25,6 +25,9 @@ from p2pnode.training.scoring import BatchLoss
 CHUNK_NUMBERS_MAX = 2**26
 """Numbers held at once for the samples' gradients and activations: 256 MiB."""
 
+_PRIVATE_NORM_MIN = 1e-30
+"""Far below it, float32 rounds a clipped gradient up by more than the noise covers."""
+
 _SAME_LOSS = 1e-3
 """Largest relative difference between equal losses, with room for mixed precision."""
 
@@ -51,7 +54,7 @@ class SampleGradients:
         autocast: whether to compute gradients in mixed precision with bfloat16.
 
     Raises:
-        ConfigError: if a layer normalises over the batch.
+        ConfigError: if a layer normalises over the batch, or a private norm is too small.
     """
 
     def __init__(
@@ -65,6 +68,11 @@ class SampleGradients:
         autocast: bool = False,
     ) -> None:
         _require_independent_samples(model)
+        if private is not None and norm < _PRIVATE_NORM_MIN:
+            raise ConfigError(
+                f"clip_samples = {norm:g}: float32 cannot clip a private gradient to so small a norm. "
+                f"Remedy: choose {_PRIVATE_NORM_MIN:g} or more"
+            )
         self._autocast = autocast
         self._model = model
         self._loss = loss
@@ -201,8 +209,10 @@ class SampleGradients:
 
     def _scale(self, norms: Tensor) -> Tensor:
         """The factor of each gradient, from its norm. It is 0 for a gradient with NaN or infinity."""
-        lost = math.sqrt(len(self._model.vector) * torch.finfo(torch.float32).tiny)  # by squares that underflow
-        return (self._norm / (norms + lost)).clamp(max=1.0).nan_to_num(0)
+        tiny = torch.finfo(torch.float32).tiny
+        lost = math.sqrt(len(self._model.vector) * tiny)  # by squares that underflow
+        scale = (self._norm / (norms + lost)).clamp(max=1.0)
+        return scale.where(scale >= tiny, 0)  # rounding may have doubled a smaller one
 
     def _chunk(self, batch: Batch) -> int:
         """Samples computed at once. It depends on shapes alone, so that a restarted node adds in the same order."""

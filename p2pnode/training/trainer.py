@@ -320,7 +320,9 @@ class Trainer:
         assert self.private is not None
         assert self._schedule.clip_samples is not None
         with self._new_step(), self._model_at(base), self.computing:
-            total = self._gradient(t).double() * (-self.private.budget.batch / self._schedule.clip_samples)
+            # In float32, the squares of a tiny mean underflow, and one sample could decide whether `clip` applies.
+            mean = self._penalised(self._clipped(self._computed(t).double()))
+            total = mean * (-self.private.budget.batch / self._schedule.clip_samples)
             require_finite(total := total.float(), t)
         return to_host(total)
 
@@ -580,7 +582,9 @@ class Trainer:
 
     def _gradient(self, t: int) -> Tensor:
         """The gradient of step t's batch at θ: a supplied one, or the model's live vector."""
-        gradient = self._clipped(self._supplied.pop(t) if t in self._supplied else self._computed(t))
+        return self._penalised(self._clipped(self._supplied.pop(t) if t in self._supplied else self._computed(t)))
+
+    def _penalised(self, gradient: Tensor) -> Tensor:
         return gradient if self._task.penalty is None else gradient + self._task.penalty(self._model.vector)
 
     def losses(self, t: int, features: Batch, labels: Batch) -> tuple[Tensor, Tensor]:

@@ -1,7 +1,9 @@
+import math
+
 import pytest
 
 from p2pnode.errors import ConfigError
-from p2pnode.training.accountant import Spending, epsilon, noise_multiplier
+from p2pnode.training.accountant import Spending, epsilon, largest_rate, noise_multiplier
 
 DELTA = 1e-5
 
@@ -49,3 +51,25 @@ def test_spent_budget_is_refused():
     before = [Spending(0.3, 1.0, 60)]
     with pytest.raises(ConfigError, match=r"privacy = 4: earlier runs on this node's data have spent .* Remedy"):
         noise_multiplier(4.0, DELTA, 0.3, 60, before)
+
+
+def test_failures_of_all_sums_are_taken_from_delta():
+    earlier, now = Spending(0.5, 10.0, 30, failure=2e-7), Spending(0.2, 4.0, 10, failure=3e-7)
+    certain = [Spending(0.5, 10.0, 30), Spending(0.2, 4.0, 10)]
+    assert epsilon([earlier, now], DELTA) == pytest.approx(epsilon(certain, 1e-6), rel=1e-3)
+    assert epsilon([earlier, now], DELTA) > 1.1 * epsilon(certain, DELTA)
+    assert epsilon([earlier, now, now], DELTA) == math.inf
+
+
+@pytest.mark.parametrize("before", [(), (Spending(1.0, 20.0, 10, 1e-7),)])
+def test_largest_rate_keeps_the_budget_and_a_larger_one_does_not(before):
+    rate = largest_rate(1.0, DELTA, Spending(1.0, 5.0, 25, 1e-7), 1e-3, before)
+    kept, larger = (epsilon([*before, Spending(each, 5.0, 25, 1e-7)], DELTA) for each in (rate, 1.003 * rate))
+    assert kept <= 1 < larger
+
+
+def test_largest_rate_lies_between_the_least_and_the_wanted_one_or_is_zero():
+    assert largest_rate(1.0, DELTA, Spending(0.1, 5.0, 25), 1e-3) == 0.1
+    assert largest_rate(1.0, DELTA, Spending(1.0, 5.0, 25), 0.26) == 0
+    with pytest.raises(ConfigError, match="earlier runs"):
+        largest_rate(1.0, DELTA, Spending(0.1, 5.0, 25), 1e-3, [Spending(1.0, 1.0, 1)])

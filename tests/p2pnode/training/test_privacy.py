@@ -1,4 +1,5 @@
 import math
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -252,3 +253,94 @@ def test_seeded_draws_differ_by_node():
     one, other = (seeded_sums(SCHEDULE, Recipe("", ()), 40, 3, node) for node in range(2))
     assert not one.sample(0, 40).equal(other.sample(0, 40))
     assert seeded_sums(SCHEDULE.model_copy(update={"privacy": None}), Recipe("", ()), 40, 3, 0) is None
+
+
+def sharing(**changes):
+    values = {"steps": 25, "local_batch": 100, "momentum": 0.0, "lr": 0.1, "privacy": 1.0, "clip": 1.0}
+    return Training(**values | {"noise_multiplier": 5.0} | changes)
+
+
+def test_with_shared_noise_a_site_draws_fewer_samples_to_keep_its_budget():
+    small, large = (plan_budget(sharing(), 25, samples) for samples in (100, 1000))
+    assert large.each == Spending(0.1, 5.0, 25, pytest.approx(DELTA / 100 / 25))
+    assert small.each.sample_rate == pytest.approx(0.251, abs=1e-3)
+    assert 0.99 < small.spent(25) <= 1
+    assert plan_budget(sharing(), 25, 100, [Spending(1.0, 20.0, 10)]).each.sample_rate < 0.22
+    with pytest.raises(ConfigError, match="could not draw one sample"):
+        plan_budget(sharing(noise_multiplier=0.8), 25, 4)
+
+
+def test_with_shared_noise_a_sum_is_counted_and_gets_no_noise_of_its_own():
+    private, total = draws(budget=plan_budget(sharing(), 25, 1000)), torch.ones(5)
+    private.add_noise(24, total, 1.0)
+    assert total.equal(torch.ones(5))
+    assert private.spent == private.budget.spent(25) > 0
+    private.add_noise(24, other := torch.full((5,), 2.0), 1.0)
+    assert not other.any(), "a second gradient of a round was not paid for"
+
+
+SHARED = Spending(1.0, 50.0, 2, 1e-9)
+
+
+def site(gradients, own_batch=None, penalty=None, autocast=False, **changes):
+    """Its samples have these gradients at the model 0, and it draws them all."""
+    training, length = sharing(**{"local_batch": len(gradients)} | changes), gradients.shape[1]
+    data, test = (gradients, torch.arange(len(gradients))), (torch.ones(1, length), -torch.ones(1, dtype=torch.int64))
+    task = make_task(
+        "chosen", lambda: nn.Linear(length, 1, bias=False), data, lambda out, _: (out + out**2 / 2).mean(), test=test
+    )
+    private = draws(budget=Budget(1.0, DELTA, SHARED, own_batch or training.local_batch))
+    task, indices = replace(task, penalty=penalty), torch.arange(len(gradients))
+    return Trainer(task, indices, 0, 0, training, device="cpu", private=private, autocast=autocast)
+
+
+def descent(gradients, **options):
+    return site(gradients, **options).descent(0, torch.zeros(gradients.shape[1]))
+
+
+@pytest.mark.parametrize("own_batch", [None, 2, 1000])
+def test_descent_is_minus_the_sum_in_which_a_sample_counts_one_at_most(own_batch):
+    gradients = torch.tensor([[30.0, 40.0, 0.0], [0.0, 0.0, 0.1], [1.0, torch.nan, 1.0], [torch.inf, 1.0, 1.0]])
+    found = descent(gradients, own_batch=own_batch, clip_samples=0.5)
+    torch.testing.assert_close(found, -torch.tensor([0.6, 0.8, 0.2]))
+
+
+@pytest.mark.parametrize("own_batch", [None, 3, 1000])
+@pytest.mark.parametrize("penalty", [None, lambda vector: vector + 0.3])
+def test_one_sample_moves_a_descent_by_one_at_most(own_batch, penalty):
+    others = torch.randn(11, 3, generator=torch.Generator().manual_seed(0)) + 1
+    options = {"own_batch": own_batch, "penalty": penalty, "clip_samples": 0.5, "clip": 0.2}
+    without, *moved = (
+        descent(torch.cat([others, torch.tensor([sample])]), **options)
+        for sample in ([0.0, 0, 0], [-1e9, -1e9, -1e9], [9.0, -9, 0], [1e30, 0, 0], [torch.nan, 5, 5])
+    )
+    assert 0.1 < max((each - without).norm() for each in moved) <= 1 + 1e-3
+
+
+def test_one_sample_moves_a_descent_by_one_at_most_where_the_squares_of_the_mean_underflow():
+    """In float32, the norm of the mean leaps from 0 to 3.7e-23 between these two."""
+    options = {"clip_samples": 5.24e-23, "clip": 2.6e-23}
+    without, within = (
+        descent(torch.outer(torch.arange(100) < count, torch.eye(2)[0]), **options) for count in (50, 51)
+    )
+    assert (within - without).norm() <= 1
+
+
+def test_norm_too_small_for_float32_is_refused():
+    with pytest.raises(ConfigError, match=r"clip_samples = 1e-44: .* Remedy"):
+        site(torch.ones(2, 3), clip_samples=1e-44)
+
+
+def test_descent_is_taken_at_the_common_model_and_leaves_no_state():
+    gradients, base = torch.eye(3) / 2, torch.tensor([1.0, 0.0, -1.0])
+    trainer = site(gradients)
+    before = trainer.state()
+    trainer.descent(0, -base)
+    torch.testing.assert_close(trainer.descent(1, base), -torch.tensor([0.75, 0.5, 0.25]))
+    torch.testing.assert_close(trainer.state(), before, rtol=0, atol=0)
+    assert trainer.batch_loss is None
+
+
+def test_shared_noise_refuses_autocast():
+    with pytest.raises(ConfigError, match="autocast: in bfloat16"):
+        site(torch.ones(2, 3), autocast=True)

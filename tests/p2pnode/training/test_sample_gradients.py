@@ -206,3 +206,27 @@ def test_several_devices_are_refused():
             Training(steps=1, local_batch=8, momentum=0.0, lr=0.5, clip_samples=1.0),
             device="cpu,cpu",
         )
+
+
+def moved_by_one_sample(gradient, norm, *, vmapped):
+    """The length of a sample's clipped gradient, relative to the norm."""
+    module = nn.Sequential(nn.Linear(4, 1, bias=False), nn.Linear(1, 1, bias=False).requires_grad_(False))
+    nn.init.constant_(module[1].weight, gradient)
+    if not vmapped:
+        module[0].weight.register_hook(lambda same: same)
+    model = FlatModel(module, torch.device("cpu"))
+    gradients = SampleGradients(model, lambda outputs, _: outputs.mean(), norm)
+    gradients.mean(0, [(torch.ones(1, 4), torch.zeros(1))], nullcontext)
+    return model.gradient.double().norm().item() / norm
+
+
+@pytest.mark.parametrize("vmapped", [True, False])
+def test_tiny_norm_bounds_a_gradient_whose_squares_underflow(vmapped):
+    assert 0 < moved_by_one_sample(1e-23, 1e-30, vmapped=vmapped) <= 1
+    assert moved_by_one_sample(1.0, 1e-30, vmapped=vmapped) == pytest.approx(1)
+
+
+@pytest.mark.parametrize("vmapped", [True, False])
+def test_tiny_norm_bounds_a_gradient_whose_factor_is_subnormal(vmapped):
+    """The factor 7.7e-46 would be rounded up to 1.4e-45."""
+    assert moved_by_one_sample(6.5e14, 1e-30, vmapped=vmapped) <= 1
