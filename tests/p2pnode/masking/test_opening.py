@@ -6,6 +6,7 @@ from p2pnode.masking.rounding import rounded
 from p2pnode.masking.scheme import Scheme
 from p2pnode.vectors import digest_of
 from tests.masking import COMMITTEES, fetched, integers, masked, opened, seeds_of, update
+from tests.noisy_masking import noisy, noisy_integers, opened_under, plain_sum, tossed
 
 
 def round_of(scheme, updates, bound):
@@ -85,3 +86,23 @@ def test_without_byzantine_members_the_bound_clips_nobody():
     bound = opened(scheme, round_of(scheme, updates, 0.0)).next_bound
     mean, plain = opened(scheme, round_of(scheme, updates, bound)).mean(bound), np.mean(updates, 0)
     assert np.linalg.norm(mean - plain) < 0.01 * np.linalg.norm(plain)
+
+
+@pytest.mark.parametrize(("committee", "length"), [((3, 0, 1), 1), ((5, 1, 1), 113), ((9, 2, 2), 30)])
+def test_opened_sum_with_shared_noise_equals_the_plain_reference_bit_for_bit(committee, length):
+    scheme = noisy(committee, length)
+    payloads = {j: masked(scheme, j, noisy_integers(scheme, j)) for j in reversed(range(scheme.f, scheme.n))}
+    plain, coin = plain_sum(scheme, payloads), tossed(payloads)
+    for member in (0, scheme.n - 1):
+        assert opened_under(coin, scheme, payloads, member).integers.tolist() == plain
+
+
+def test_sum_with_shared_noise_needs_a_whole_decision_and_a_coin():
+    scheme = noisy((5, 1, 1), 10)
+    payloads = {j: masked(scheme, j, noisy_integers(scheme, j)) for j in range(4)}
+    assert piece(payloads, seeds_of(payloads, 4), 0, bytes(32)).shape == (4 * 10,), "no slack, and no part alone"
+    with pytest.raises(AssertionError):
+        piece(payloads, seeds_of(payloads, 4), 0)
+    del payloads[3]
+    with pytest.raises(ValueError, match="enough members"):
+        Opening(payloads, bytes(32))

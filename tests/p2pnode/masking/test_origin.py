@@ -1,13 +1,16 @@
+from itertools import chain
+
 import numpy as np
 import pytest
 
 from p2pnode.masking.origin import mask
 from p2pnode.masking.payload import Payload
-from p2pnode.masking.rounding import rounded
+from p2pnode.masking.rounding import rounded, with_noise
 from p2pnode.masking.scheme import Place, Scheme
 from p2pnode.vectors import digest_of
 from tests import masking
 from tests.masking import COMMITTEES, KEYS, NETWORK, all_seeds, convinced, integers, masked
+from tests.noisy_masking import noisy, opened_under, plain_coin, plain_parts, plain_sum, tossed
 
 
 @pytest.mark.parametrize(("committee", "length"), [*((each, 150) for each in COMMITTEES), ((3, 0, 1), 17_000)])
@@ -56,3 +59,18 @@ def test_member_with_an_unusable_key_stops_no_origin():
     scheme, place = Scheme(5, 1, 1, 30), Place(NETWORK, 0, 0)
     data = mask(scheme, place, integers(scheme, 0), [*KEYS[:4], bytes(32)])
     assert convinced(Payload.parse(scheme, place, data)) == [0, 1, 2, 3]
+
+
+def test_vector_of_the_specification_of_shared_noise():
+    scheme = noisy((3, 0, 1), 4)
+    x = with_noise(scheme, np.array([1, -2, 0, 5], np.float32), np.array([1000, -2000, 3, 0], np.int32))
+    places = [Place(NETWORK, 7, origin) for origin in range(3)]
+    sent = {at.origin: Payload(scheme, at, mask(scheme, at, x, KEYS[:3], random=bytes)) for at in places}
+    assert (scheme.shares.radii, x[:4].tolist()) == ((2050, 8725), [373, -747, 0, 1869])
+    assert list(chain(*plain_parts(sent[1]))) == x.tolist()
+    coin = tossed(sent)
+    total = opened_under(coin, scheme, sent).integers.tolist()
+    assert (coin, total) == (plain_coin(scheme, sent), plain_sum(scheme, sent))
+    assert digest_of(sent[1].data).hex() == "7bd7333d09aee0e2c763801ba5b84657076e7a0ddd4ef666474f9e0861c2bf57"
+    assert coin.hex() == "337f0480244ad7dc53c7d9cdff35eb60b05a95ddd35d21f2301c4c5c8113186b"
+    assert total == [122, -238, -997, 6607]

@@ -7,6 +7,7 @@ from p2pnode.masking.payload import Payload
 from p2pnode.masking.proof import PRIME
 from p2pnode.masking.scheme import Layout, Scheme
 from tests.masking import COMMITTEES, KEYS, SECRETS, all_seeds, convinced, integers, masked
+from tests.noisy_masking import noisy, noisy_integers
 
 SCHEME = Scheme(5, 1, 1, 30)
 
@@ -79,3 +80,25 @@ def test_false_seeds_in_an_answer_are_dropped(sent):
     seeds = all_seeds(sent)
     answer = sent.seal({0: seeds[1], 1: bytes(32), 2: seeds[2], 4: b"short"}, 3, KEYS[3])
     assert sent.unseal(answer, 3, SECRETS[3]) == {2: seeds[2]}
+
+
+NOISY = noisy((5, 1, 1), 30)
+
+
+def test_with_shared_noise_a_payload_of_an_origin_that_did_not_train_is_malformed():
+    sent = masked(NOISY, 2, noisy_integers(NOISY, 2), trained=False)
+    assert sent.data[:2].tolist() == [2, 1]
+    for head in ([2, 0], [2, 2], [1, 1]):
+        assert Payload.parse(NOISY, sent.place, np.concatenate([np.uint8(head), sent.data[2:]])) is None
+
+
+def test_with_shared_noise_no_bytes_make_parse_or_check_raise():
+    sent, random = masked(NOISY, 2, noisy_integers(NOISY, 2)), np.random.default_rng(0)
+    for length in (0, 1, 2, NOISY.nbytes - 1, NOISY.nbytes + 1):
+        assert Payload.parse(NOISY, sent.place, np.resize(sent.data, length)) is None
+    for field in NOISY.layout:
+        for content in (0, 0x80, 0xFF, random.integers(0, 256, field.stop - field.start)):
+            data = sent.data.copy()
+            data[field] = content
+            damaged = Payload.parse(NOISY, sent.place, data)
+            assert damaged is None or convinced(damaged) in ([], [0])

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 from p2pnode.masking.proof import PRIME, interpolate, value_at
 from p2pnode.masking.scheme import VOTES, Scheme
 from tests.masking import COMMITTEES, convinced, integers, masked
+from tests.noisy_masking import noisy, noisy_integers
 
 
 def lies(scheme):
@@ -37,3 +38,32 @@ def test_interpolation_finds_the_polynomial(coefficients, members):
     *lower, leading = coefficients
     points = members[: len(lower)]
     assert interpolate(points, [value_at(coefficients, z) for z in points], leading) == lower
+
+
+def noisy_lies(scheme):
+    """Each part too long, also so that sums of 32 or 64 bits would wrap; and length moved from one to the other."""
+    honest = noisy_integers(scheme, 0).astype(np.int64)
+    for entries, _ in scheme.parts:
+        for position, more in ((entries.stop - 1, 1), (entries.stop - 1, 2**32), (entries.start, -(2**62))):
+            x = honest.copy()
+            x[position] += more
+            yield x
+    yield np.roll(honest, scheme.entries // 2)
+
+
+@pytest.mark.parametrize("committee", COMMITTEES)
+def test_too_long_gradient_or_noise_passes_at_2t_members_and_no_more(committee):
+    scheme = noisy(committee, 30)
+    assert convinced(masked(scheme, 0, noisy_integers(scheme, 0))) == list(range(scheme.n))
+    for x in noisy_lies(scheme):
+        assert convinced(masked(scheme, 0, x)) == list(range(2 * scheme.t))
+
+
+@pytest.mark.parametrize("part", [0, 1])
+@pytest.mark.parametrize("bit", [64, 79])
+def test_top_bits_of_a_masked_entry_count_in_its_length(part, bit):
+    """They change no piece, and no square modulo 2⁶⁴."""
+    scheme = noisy((5, 1, 1), 30)
+    sent = masked(scheme, 0, noisy_integers(scheme, 0))
+    sent.data[scheme.layout.high.start + 6 * scheme.parts[part].entries.start + bit // 8 - 4] ^= 1 << bit % 8
+    assert convinced(sent) in ([], [0]), "y has the factor 0 at the first member"

@@ -7,10 +7,10 @@ import pytest
 
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
-from p2pnode.masking.opening import summed
-from p2pnode.masking.scheme import Scheme
+from p2pnode.masking.opening import Sum, summed
+from p2pnode.masking.scheme import NoisyScheme, Scheme
 from p2pnode.node.rounds.masked.member import MaskingMember
-from p2pnode.node.rounds.masked.updates import MaskedUpdates, Opened
+from p2pnode.node.rounds.masked.updates import MaskedUpdates, Opened, masked_updates
 from p2pnode.protocols.committee import Committee
 from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.payload import Claim
@@ -68,3 +68,16 @@ def test_round_with_too_few_updates_changes_nothing_and_one_abstainer_has_no_vet
     assert sites.move([UNIT] * 5, [Claim()] * 3 + [idle] * 2) @ UNIT == pytest.approx(1, rel=0.04)
     assert not sites.move([9 * UNIT] * 5, [Claim()] * 2 + [idle] * 3).any()
     assert sites.sites[0].bound[0] == 1
+
+
+def test_with_shared_noise_the_model_takes_one_step_along_the_mean_gradient():
+    """W·u/(L·|S|), at the rate of the round."""
+    values = {"steps": 9, "local_batch": 8, "momentum": 0.0, "lr": 0.6, "lr_decay_every": 3, "privacy": 3.0}
+    training = Training(**values, noise_multiplier=2.0, clip_samples=0.5, clip=0.25)
+    scheme = NoisyScheme(5, 1, 1, 4, training.noise)
+    site = masked_updates(MaskingMember(scheme, NETWORK, 0, SECRETS[0], KEYS[:5]), training)
+    total = np.array([512, -1024, 0, 99_999], np.int32)
+    site.opened = Opened((0, 1, 2, 4), Sum(scheme, 4, [], total))
+    model = CommonModel(np.zeros(4, np.float32), Sites(5, 1).recipe, training, 1)
+    assert list(site.advance(7, model)) == [0, 1, 2, 4]
+    assert model.vector == pytest.approx(0.6 / 3 * total * (0.5 / 512) / (8 * 4))

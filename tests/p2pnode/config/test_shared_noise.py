@@ -1,0 +1,60 @@
+import math
+from itertools import product
+
+import pytest
+
+from p2pnode.config.genesis import Training
+from p2pnode.config.shared_noise import Noise, Shares, require_sound, round_failure
+from p2pnode.errors import ConfigError
+
+DELTA, ROUNDS = 1e-5, 100
+FAILURE = round_failure(DELTA, ROUNDS)
+
+
+def specified(n, f, t, d, sigma, reach):
+    """κ, s, B_g and B_z by the table of symbols; None if no κ fits."""
+    r, b = math.ceil(math.sqrt(d)), 80 - math.comb(n, t).bit_length()
+    for kappa in (256, 128, 64, 32, 16, 8):
+        s = sigma * ((kappa + 1) * r) / math.sqrt(n - 2 * f - t)
+        gradient, noise = math.floor(reach * kappa * r) + 2, math.ceil(s * (r + 10)) + r
+        eta = 2 * n * (d * (gradient + 12 * s) + 144 * (gradient + noise)) / 2**b
+        if n * (gradient + noise) < 2**31 and s >= 16 and eta <= DELTA / (200 * ROUNDS):
+            return kappa, s, gradient, noise
+    return None
+
+
+def test_sizes_follow_the_table_of_symbols():
+    seen = set()
+    for committee, d, sigma, reach in product(
+        [(3, 0, 1), (5, 1, 1), (13, 2, 2), (255, 0, 1)],
+        [1, 12, 100, 101, 10**4, 10**5, 10**6, 10**7],
+        [0.5, 3.0, 40.0, 3000.0],
+        [0.3, 50.0, 2000.0],
+    ):
+        shares, expected = Shares(*committee, d, Noise(sigma, reach, FAILURE)), specified(*committee, d, sigma, reach)
+        seen.add(expected and expected[0])
+        if expected is None:
+            with pytest.raises(ConfigError, match="too many for its integers and masks"):
+                shares.require_unit()
+        else:
+            assert (shares.sample / math.ceil(math.sqrt(d)), shares.deviation, *shares.radii) == expected
+    assert seen == {None, 8, 16, 32, 64, 128, 256}
+
+
+def test_terms_follow_from_the_genesis():
+    values = {"steps": ROUNDS, "local_batch": 40, "momentum": 0.0, "lr": 0.1, "privacy": 1.0}
+    training = Training(**values, noise_multiplier=7.0, clip=0.25, clip_samples=2.0)
+    assert training.noise == pytest.approx((7.0, 5.0, 1e-9))
+
+
+def test_attackers_must_be_among_the_colluders():
+    require_sound(9, 2, 2, 1.0, Noise(2.0, 4.0, FAILURE))
+    with pytest.raises(ConfigError, match="--collusion 2"):
+        require_sound(9, 2, 1, 1.0, Noise(2.0, 4.0, FAILURE))
+
+
+def test_epsilon_is_refused_before_a_second_draw_takes_more_than_its_part_of_delta():
+    require_sound(5, 1, 1, 25.2, Noise(2.0, 4.0, FAILURE))
+    assert (1 + math.exp(25.3)) * 5 * math.exp(-49) <= DELTA / (200 * ROUNDS)
+    with pytest.raises(ConfigError, match="choose a smaller --privacy"):
+        require_sound(5, 1, 1, 25.3, Noise(2.0, 4.0, FAILURE))
