@@ -23,6 +23,7 @@ from benchmarks import (  # noqa: F401  registers its commands
     own_optimizer,
     poisons,
     pretrained,
+    privacy_audit,
     private_tables,
     relay,
     rounds,

@@ -100,6 +100,8 @@ def main() -> None:
 
     scripts/bench secure-aggregation           a member's time for masks; with --flower, beside Flower's SecAgg+
 
+    scripts/bench privacy-audit                a lower bound on ε of shared noise, compared with the claimed ε
+
     scripts/bench marks-in-sums                how often masked sums show which site has a word
 
     scripts/bench taggants                     audits of models that were trained on signed data
