@@ -99,3 +99,13 @@ def test_site_that_shares_no_scores_is_not_told_of_them(first):
 def test_delta_alone_would_limit_nothing():
     with pytest.raises(ConfigError, match="delta_max needs epsilon_max"):
         check(NodeConfig, SITE | {"delta_max": 1e-6}, "node.toml")
+
+
+def test_shared_noise_weakens_own_noise_and_meets_a_policy_only_if_the_owner_trusts_it(first, policy):
+    values = first.model_dump()
+    values["recipe"] |= {"shared_noise": True}
+    values["training"] |= {"noise_multiplier": 3.0, "clip": 0.2}
+    shared = genesis_of(values, CARDS[:7])
+    assert codes(weakened(first, shared, NO_POLICY)) == codes(violations(policy, shared)) == {"shared-noise"}
+    trusting = NodeConfig(**SITE, **policy_of(shared, NO_POLICY))
+    assert [*violations(trusting, shared), *violations(trusting, first), *weakened(shared, first, NO_POLICY)] == []

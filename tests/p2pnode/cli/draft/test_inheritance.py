@@ -122,3 +122,12 @@ def test_next_experiment_keeps_a_private_schedule_only_with_privacy(init, propos
     present, plain = init("net", *tables, "--privacy=1", "--lr=0.123"), init("plain", *tables)
     assert changes(present, propose("net/a")) == []
     assert all(one.startswith("training.data") for one in changes(plain, propose("net/a", "--no-privacy")))
+
+
+def test_next_experiment_gets_the_schedule_that_suits_its_kind_of_noise(init, propose, tables):
+    options = *tables, "--secure-aggregation", "--privacy=2"
+    own, shared = init("own", *options), init("shared", *options, "--shared-noise")
+    assert changes(shared, propose("own/a", "--shared-noise", "--seed=0")) == []
+    assert changes(own, propose("shared/a", "--no-shared-noise", "--seed=0")) == []
+    assert changes(shared, propose("shared/a", "--seed=0")) == []
+    assert not propose("shared/a", "--no-privacy").recipe.shared_noise

@@ -2,9 +2,12 @@ import pytest
 
 from p2pnode.config.data_schema import Column, DataSchema
 from p2pnode.config.draft import genesis_values
+from p2pnode.config.genesis import Training
 from p2pnode.config.settings.declaration import Facts
 from p2pnode.config.settings.table import OPTIONS, choose
+from p2pnode.findings import Refusal
 from p2pnode.sitedata.tables.schedule import TABLE_DEFAULTS
+from p2pnode.training.privacy import plan_budget
 from p2pnode.training.registry import TASKS
 
 SCHEMA = DataSchema(columns=[Column(name=name) for name in "abc"], target=Column(name="y", categories=("no", "yes")))
@@ -71,3 +74,35 @@ def test_defaults_leave_room_for_options_that_need_steps():
     assert draft(TABLES, overlap=True)[0]["local_steps"] == 2
     assert draft(TASK)[0]["steps"] == 100
     assert draft(TASK, recipe="trimmed", slices=64)[0]["steps"] >= 128
+
+
+SHARED = {"secure_aggregation": True, "shared_noise": True}
+
+
+@pytest.mark.parametrize("facts", [TABLES, TASK])
+@pytest.mark.parametrize("options", [{}, {"privacy": 8.0}, {"steps": 300}, {"local_batch": 40}, {"delta": 1e-8}])
+def test_shared_noise_lets_a_site_draw_nearly_the_whole_batch_and_no_more(facts, options):
+    found = draft(facts | {"sites": 5, "f": 1}, **SHARED, **options)[0]
+    training = Training(**{name: found[name] for name in Training.model_fields if found.get(name) is not None})
+    budget = plan_budget(training, training.steps, 400)
+    assert budget.each.sample_rate * 400 > 0.8 * training.local_batch
+    assert 0.85 < budget.spent(training.steps) / training.privacy <= 1
+    assert (training.momentum, training.clip < 0.3 * training.clip_samples) == (0, True)
+
+
+@pytest.mark.parametrize(
+    ("facts", "options", "code"),
+    [
+        ({}, {"secure_aggregation": False}, "masks"),
+        ({}, {"privacy": None}, "privacy"),
+        ({}, {"local_steps": 2}, "local-steps"),
+        ({}, {"momentum": 0.9}, "momentum"),
+        ({"own_optimiser": True}, {}, "optimiser"),
+        ({"personal": "head"}, {}, "personal"),
+        ({"samples": ()}, {}, "samples"),
+    ],
+)
+def test_shared_noise_refuses_what_would_make_it_unsound(facts, options, code):
+    with pytest.raises(Refusal) as caught:
+        draft(TASK | facts, **SHARED | options)
+    assert f"conflict.shared-noise.{code}" in [one.code for one in caught.value.findings]
