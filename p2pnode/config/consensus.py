@@ -26,13 +26,14 @@ PATIENCE_S, GROWN_PATIENCE_S = 5.0, 600.0
 UNSTATED_RULE = "huber-mean"
 """The rule of a genesis that names none. A new genesis names the recipe's default."""
 
-REVISION = 4
+REVISION = 5
 """Of what all members compute in rounds. A new genesis states it, and one that does not has revision 1.
 
 Since revision 2, f members can neither stop a round by abstaining (`p2pnode.updates.rule.counted`), nor shrink the
 scale of a column or a running variance, nor take a constant buffer out of the certificate. Since revision 3,
 the outer step is plain averaging where momentum would do harm (`p2pnode.updates.outer_step`). Since revision 4, f+1
-honest claims that agree decide on the best round (`p2pnode.node.rounds.scores.claims`).
+honest claims that agree decide on the best round (`p2pnode.node.rounds.scores.claims`). Since revision 5, momentum
+makes no outer step longer than a usual update.
 """
 
 PATIENCE_MAX_S = 86400.0

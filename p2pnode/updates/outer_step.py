@@ -6,8 +6,11 @@ For the aggregate g, the step is Nesterov's, as in DiLoCo (arXiv 2311.08105):
 
 Where sites differ, or a member pulls against them, their updates nearly cancel. Only a long momentum then makes
 progress. Where sites agree, the same momentum would multiply the user's learning rate by 1/(1−β), and diverge. So the
-momentum is shortened to a share of a usual update's length: by default, the model moves less than twice as far as a
-site did alone.
+momentum is shortened to a share of a usual update's length.
+
+That still nearly doubles a learning rate that the user has tuned. So since revision 5, momentum only makes up for what
+cancels: the step is mixed with the plain aggregate until it is no longer than a usual update, or than the aggregate.
+The momentum itself is kept. The usual length lies between two honest ones, so f members cannot cut a step below them.
 
 Momentum takes every change for a gradient step, but solvers converge, and scripts prune, clamp, freeze and load
 weights. So since revision 3 the step is plain averaging, θ ← θ + g, in these cases:
@@ -42,7 +45,7 @@ ZEROED = 1 / 64
 
 Direction: TypeAlias = Iterable[tuple[slice, Vector]]
 """A round's aggregate: each of `kernels.chunks`, and its numbers in a new float32 array of whole blocks, zero beyond
-the model. The outer step overwrites these arrays, and may iterate twice."""
+the model. The outer step overwrites these arrays, and may iterate several times."""
 
 
 class OuterStep:
@@ -77,6 +80,11 @@ class OuterStep:
             inherited *= reach / length
         left = min(1.0, 2 * (self._steps - step) / self._steps)
         rate = settings.outer_lr * (LAST_RATE + (1 - LAST_RATE) * left)
+        if settings.revision >= 5:
+            longest = usual_length * max(1.0, settings.outer_lr / Consensus().outer_lr)  # a raised rate is meant
+            share = self._share(direction, rate * (1 + beta) - 1, rate * beta * inherited, longest)
+            mixed = 1 - share + share * rate
+            beta, rate = beta * (share * rate / mixed), mixed
         heeds_writes = settings.revision >= 3
         # The sparse codec sends a zero for most weights that changed.
         keeps_unchanged = heeds_writes and settings.codec != "sparse"
@@ -85,6 +93,14 @@ class OuterStep:
         )
         for chunk, padded in direction:
             move(vector[chunk], self.momentum[chunk.start :][: len(padded)], padded)
+
+    def _share(self, direction: Direction, x: float, y: float, longest: float) -> float:
+        """The largest s ≤ 1 for which g + s·e is no longer than `longest` or g. Nesterov's step adds e = x·g + y·m."""
+        pairs = (np.stack([padded, self.momentum[chunk.start :][: len(padded)]]) for chunk, padded in direction)
+        gg, gm, _, mm = map(math.fsum, zip(*(kernels.inner_products(pair).flat for pair in pairs), strict=True))
+        ge, ee = x * gg + y * gm, x * x * gg + 2 * x * y * gm + y * y * mm
+        room = max(0.0, longest * longest - gg)
+        return min(1.0, (math.sqrt(ge * ge + ee * room) - ge) / ee) if ee > 0 else 1.0
 
 
 def _add(vector: Vector, direction: Direction, rate: float) -> None:

@@ -100,14 +100,14 @@ def test_new_genesis_names_its_rule_and_one_without_keeps_the_huber_mean(tmp_pat
 def test_only_a_new_genesis_with_rounds_states_the_revision(tmp_path):
     new = found_network(tmp_path / "new", 1, recipe={"name": "consensus"})[0]
     values = json.loads(new.text)
-    assert values["recipe"].pop("revision") == new.revision == new.resolved_recipe.consensus.revision == 4
+    assert values["recipe"].pop("revision") == new.revision == new.resolved_recipe.consensus.revision == 5
     old = Genesis.checked(values, "genesis")
     assert (old.revision, old.resolved_recipe.consensus.revision, json.loads(old.text)) == (1, 1, values)
     assert old.network != new.network
     plain = found_network(tmp_path / "plain", 1)[0]
     assert "revision" not in plain.text
-    assert plain.recipe.for_new_network(certify=True).revision == 4
-    values["recipe"]["revision"] = 5
+    assert plain.recipe.for_new_network(certify=True).revision == 5
+    values["recipe"]["revision"] = 6
     with pytest.raises(ConfigError, match="upgrade p2pnode"):
         Genesis.checked(values, "genesis")
 

@@ -119,8 +119,20 @@ def test_updates_that_agree_are_less_than_doubled_whatever_one_member_sends(mome
     assert 50 < model.vector[0] < 50 * most
 
 
-def test_largest_updates_leave_even_the_undefended_model_finite():
-    model = common(3, rule="mean", outer_lr=10.0, outer_momentum=0.99)
+@pytest.mark.parametrize("attack", [0, 1, -10, 10, 1e30, -1e30])
+def test_one_member_can_neither_stop_the_momentum_nor_lengthen_a_step(attack):
+    model = common(3, revision=5, codec="float32")
+    for step in range(40):
+        before = model.vector.copy()
+        rows = np.float32([[1, 10, 0], [1, -10, 0], [1, 0, 10], [1, 0, -10], [0, attack, 0]])
+        model.advance(step, {member: model.format.encode(row, Claim()) for member, row in enumerate(rows)})
+        assert np.linalg.norm(model.vector - before) < 10.06
+    assert model.vector[0] - before[0] > 2
+
+
+@pytest.mark.parametrize("revision", [2, 5])
+def test_largest_updates_leave_even_the_undefended_model_finite(revision):
+    model = common(3, revision=revision, rule="mean", outer_lr=10.0, outer_momentum=0.99)
     for step in range(50):
         advance(model, step, [3e38] * 5)
     assert 1e12 < model.vector[0] < 3e38 / 1e9

@@ -47,7 +47,10 @@ def test_weights_that_are_pruned_one_by_one_stay_zero(codec):
 
 
 def test_frozen_weights_stay_while_the_others_keep_their_momentum():
-    seen = run(lambda step, model: [model + ((np.arange(LENGTH) > 0) | (step < 5))], 20)
+    def sites(step, model):
+        return [model + update * ((np.arange(LENGTH) > 0) | (step < 5)) for update in (4, -2)]
+
+    seen = run(sites, 20)
     assert len(set(seen[4:, 0])) == 1
     assert seen[9, 1] - seen[8, 1] > 1.5
 
@@ -69,8 +72,44 @@ def test_final_model_keeps_the_bounds_of_the_sites(rounds):
     assert seen[-1].max() == pytest.approx(1) != seen.max()
 
 
-def test_bits_of_revision_3_are_fixed():
+def test_sites_that_agree_move_the_model_as_far_as_they_moved():
+    def moves(**settings):
+        return np.diff(run(lambda _, model: [model + 1] * 2, 20, **settings)[:10, 0])
+
+    assert moves() == pytest.approx(1, rel=1e-5)
+    assert moves(revision=4)[-1] > 1.8
+    assert moves(outer_lr=1.4) == pytest.approx(2, rel=1e-5)
+
+
+@pytest.mark.parametrize("spread", [0.5, 1, 2])
+def test_momentum_makes_up_for_what_cancels_and_no_more(spread):
+    seen = run(lambda _, model: [model + 1 + spread * sign * (-1) ** np.arange(LENGTH) for sign in (1, -1)], 40)
+    assert seen[19] - seen[18] == pytest.approx(min(1 + spread, 0.7 * (1.95 + 0.95**2 * 0.8 * (1 + spread))), rel=1e-4)
+
+
+def test_updates_that_nearly_cancel_keep_the_bits_of_revision_4():
+    def sites(_, model):
+        return [model + 11, model - 9]
+
+    assert run(sites, 40).tobytes() == run(sites, 40, revision=4).tobytes()
+
+
+def test_aggregate_that_is_longer_than_the_usual_update_is_taken_as_it_is():
+    seen = run(lambda _, model: [model + 1, model + 1, model + 4], 20)
+    assert np.diff(seen[:10, 0]) == pytest.approx(2, rel=1e-5)
+
+
+@pytest.mark.parametrize("revision", [3, 4])
+def test_bits_of_revisions_3_and_4_are_fixed(revision):
     def sites(step, model):
         return [model * (np.arange(LENGTH) != step) + np.arange(LENGTH) % 3 * (100 if step == 4 else 0.25)]
 
-    assert blake3.blake3(run(sites, 8).tobytes()).hexdigest(8) == "1921483c034e2b91"
+    assert blake3.blake3(run(sites, 8, revision=revision).tobytes()).hexdigest(8) == "1921483c034e2b91"
+
+
+def test_bits_of_revision_5_are_fixed():
+    def sites(step, model):
+        return [model + np.where(np.arange(LENGTH) % period == step % period, -0.3, 0.3) for period in (7, 11)]
+
+    assert blake3.blake3(run(sites, 12, revision=5).tobytes()).hexdigest(8) == "d3c7a48a7b46d380"
+    assert run(sites, 12, revision=5).tobytes() != run(sites, 12, revision=4).tobytes()
