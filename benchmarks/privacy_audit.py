@@ -36,6 +36,7 @@ from p2pnode.masking.payload import Payload
 from p2pnode.masking.rounding import with_noise
 from p2pnode.masking.scheme import NoisyScheme
 from p2pnode.node.rounds.masked.member import MaskingMember
+from p2pnode.protocols.header import PeerId
 from p2pnode.training.accountant import Spending
 from p2pnode.training.privacy import SECRET_BYTES, Budget, PrivateSums, plan_budget
 from p2pnode.training.trainer import Trainer
@@ -192,7 +193,9 @@ class _Network:
     def __init__(self, scheme: NoisyScheme, honest: type[MaskingMember], random: Random) -> None:
         network, *secrets = (random.randbytes(32) for _ in range(1 + scheme.n))
         keys = [NodeKey.of_seed(secret).public_key for secret in secrets]
-        members = [honest(scheme, network, me, secret, keys, random.randbytes) for me, secret in enumerate(secrets)]
+        members = [
+            honest(scheme, network, PeerId(me), secret, keys, random.randbytes) for me, secret in enumerate(secrets)
+        ]
         self._scheme, decided = scheme, members[: scheme.n - scheme.f]
         # Not by the scheme's own count of the hidden shares, which is under audit.
         self._honest, self._colluders = decided[: -scheme.f - scheme.t], decided[-scheme.t :]
@@ -209,7 +212,7 @@ class _Network:
             sent[each.me] = mask(scheme, place, known[each.me], each.public_keys, random=each.random)
 
         viewer, others = self._colluders[0], self._honest[: scheme.t + 1]
-        payloads = {origin: Payload(scheme, viewer.place(step, origin), data) for origin, data in sent.items()}
+        payloads = {int(origin): Payload(scheme, viewer.place(step, origin), data) for origin, data in sent.items()}
         own = {origin: each.own_seeds(viewer.me, viewer.secret) for origin, each in payloads.items()}
         seeds = {
             origin: {index: seed for other in others for index, seed in each.own_seeds(other.me, other.secret).items()}
