@@ -68,6 +68,7 @@ nav:
       - reference/rules.md
       - reference/models.md
       - reference/secure-aggregation.md
+      - reference/shared-noise.md
       - reference/wire.md
       - reference/files.md
       - reference/findings.md
