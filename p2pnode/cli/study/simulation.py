@@ -167,8 +167,8 @@ def _sweep(committee: Committee, chosen: Choices, runs: Runs) -> "Sweep":
     in_turn = NOISE_ATTACKS_IN_TURN if rounds and chosen.shared_noise else in_turn
     schedules = ROUND_SCHEDULES_IN_TURN if rounds else tuple(SCHEDULES)
     placement = runs.colluders or (ALL if rounds and not train else ADJACENT)
-    sizes = NOISE_PARAMETERS_IN_TURN if chosen.shared_noise else PARAMETERS_IN_TURN
-    sizes = sizes if rounds and not train else (0,)
+    nominal = NOISE_PARAMETERS_IN_TURN if chosen.shared_noise else PARAMETERS_IN_TURN
+    sizes = nominal if rounds and not train else (0,)
     f = committee.byzantine if committee.f is None else committee.f
     changes: tuple[str, ...] = () if runs.change is None else (runs.change,)
     if runs.change == ALL and f < committee.nodes <= MEMBERS_MAX:

@@ -10,7 +10,7 @@ from p2pnode.protocols.effects import ReportFault
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.rounds.effects import Kept, MasksSummed, PieceKept, SealSeeds, SeedsSealed, SumMasks
 from p2pnode.protocols.rounds.holdings import Holdings
-from p2pnode.protocols.rounds.messages import Choice, Pieces, Seeds, WantSeeds
+from p2pnode.protocols.rounds.messages import Choice, CoinShares, Pieces, Seeds, WantSeeds
 from p2pnode.protocols.rounds.plan import TRAINING, Plan
 from p2pnode.protocols.rounds.unmasking import Unmasking
 from tests.ideal import A, digest, party
@@ -18,15 +18,25 @@ from tests.ideal import A, digest, party
 SLOT, UPDATE = Slot(0, TRAINING), digest("update")
 CHOICE = Choice(A, ((4, UPDATE),))
 PIECES = [digest(member) for member in range(5)]
+SHARES = [digest(f"share {member}") for member in range(5)]
 
 
-def member(collusion=1):
-    plan, kept = Plan(0, 9, {TRAINING: 99}, 8, 5.0, collusion=collusion, piece_bytes=40), Kept({SLOT: {UPDATE: A}})
+def member(collusion=1, **on_disk):
+    plan = Plan(0, 9, {TRAINING: 99}, 8, 5.0, collusion=collusion, piece_bytes=40)
+    kept = Kept({SLOT: {UPDATE: A}}, **on_disk)
     return Unmasking(party(0, 5, 1), plan, kept, Holdings(kept), {1, 2, 3, 4})
 
 
-def without(peer):
-    return tuple(piece for other, piece in enumerate(PIECES) if other != peer)
+def without(peer, of_each_set=PIECES):
+    return tuple(one for other, one in enumerate(of_each_set) if other != peer)
+
+
+def shares_of(peer):
+    return CoinShares(without(peer, SHARES))
+
+
+def bodies(effects):
+    return [one.message.body for one in effects]
 
 
 def test_piece_is_fetched_once_two_members_name_it():
@@ -87,6 +97,79 @@ def test_each_peer_can_make_a_member_try_its_seeds_once():
     assert jobs == [SumMasks(SLOT, CHOICE, ((4, b"first"),))]
 
 
-def test_wrong_number_of_pieces_and_any_message_without_masks_is_reported_once():
-    for me, message in ((member(), Pieces(without(1)[1:])), (member(0), WantSeeds(4, UPDATE))):
+def test_wrong_number_of_pieces_or_shares_and_any_message_without_masks_is_reported_once():
+    short = [(member(), kind(without(1)[1:])) for kind in (Pieces, CoinShares)]
+    for me, message in (*short, (member(0), WantSeeds(4, UPDATE)), (member(0), CoinShares((A,)))):
         assert [type(one) for _ in range(2) for one in me.handle(1, SLOT, message)] == [ReportFault]
+
+
+TOSSING = MasksSummed(SLOT, shares=without(0, SHARES))
+TOSSED = MasksSummed(SLOT, without(0), shares=without(0, SHARES))
+
+
+def test_share_is_taken_from_two_members_and_each_counts_once():
+    me = member()
+    me.proceed(CHOICE)
+    assert bodies(me.take(TOSSING)) == [shares_of(0)]
+    for sender, shares in [(4, CoinShares((digest("false"),) * 4)), (1, shares_of(1))] * 2:
+        me.handle(sender, SLOT, shares)
+        assert me.proceed(CHOICE) == []
+    assert (me.missing, me.is_complete, me.wanted()) == ({2: "coin", 3: "coin"}, False, {})
+    me.handle(2, SLOT, shares_of(2))
+    assert [me.proceed(CHOICE) for _ in range(2)] == [[SumMasks(SLOT, CHOICE, (), (SHARES[0],))], []]
+    assert bodies(me.take(TOSSED)) == [Pieces(without(0))]
+    assert me.proceed(CHOICE) == []
+
+
+def test_shares_before_the_decision_are_kept_and_start_nothing():
+    me = member()
+    assert [me.handle(peer, SLOT, shares_of(peer)) for peer in (1, 2)] == [[], []]
+    assert me.retransmit(1, SLOT) == []
+    assert me.proceed(CHOICE) == [SumMasks(SLOT, CHOICE, (), (SHARES[0],))]
+    assert bodies(me.take(TOSSED)) == [shares_of(0), Pieces(without(0))]
+
+
+def test_shares_of_another_round_do_not_count():
+    me, later = member(), Slot(1, TRAINING)
+    me.handle(1, SLOT, shares_of(1))
+    me.enter(later)
+    me.handle(2, later, shares_of(2))
+    me.handle(3, SLOT, shares_of(3))
+    assert me.proceed(CHOICE) == [SumMasks(later, CHOICE, ())]
+
+
+def test_coin_waits_for_the_share_of_every_set_with_the_member():
+    me, sets = member(2), list(combinations(range(5), 2))
+
+    def shares(peer):
+        return tuple(digest(members) for members in sets if peer not in members)
+
+    me.proceed(CHOICE)
+    me.take(MasksSummed(SLOT, shares=shares(0)))
+    jobs = [me.handle(peer, SLOT, CoinShares(shares(peer))) + me.proceed(CHOICE) for peer in (1, 2, 3)]
+    assert jobs == [[], [], [SumMasks(SLOT, CHOICE, (), tuple(map(digest, sets[:4])))]]
+
+
+def test_member_that_lacks_seeds_sends_no_shares_and_waits_for_the_seeds():
+    me = member()
+    me.proceed(CHOICE)
+    assert bodies(me.take(MasksSummed(SLOT, lacking=((4, UPDATE),)))) == [WantSeeds(4, UPDATE)]
+    for peer in (1, 2):
+        me.handle(peer, SLOT, shares_of(peer))
+    assert me.proceed(CHOICE) == []
+    me.handle(1, SLOT, Seeds(4, b"box"))
+    assert me.proceed(CHOICE) == [SumMasks(SLOT, CHOICE, ((4, b"box"),), (SHARES[0],))]
+
+
+def test_shares_are_repeated_before_the_coin_and_until_the_round_is_forgotten():
+    me = member()
+    me.take(TOSSING)
+    assert bodies(me.retransmit(3, SLOT)) == [shares_of(0)]
+    me.enter(Slot(1, TRAINING))
+    assert (bodies(me.retransmit(3, SLOT)), me.slots) == ([shares_of(0)], {SLOT})
+    me.forget(1)
+    assert (me.retransmit(3, SLOT), me.slots) == ([], set())
+
+
+def test_shares_are_repeated_after_a_restart():
+    assert bodies(member(summed={SLOT: TOSSED}).retransmit(3, SLOT)) == [shares_of(0), Pieces(without(0))]

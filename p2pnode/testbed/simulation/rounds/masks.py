@@ -173,7 +173,7 @@ class MaskChecker:
         scheme, seeds, width = self.scheme, self._all_seeds(payload), self.scheme.high_bytes
         masks = [Mask(seeds[index], payload.place, index) for index in range(len(self._sets))]
         lows = [_read(one.low(), 4 * scheme.entries).view("<u4").astype(np.int64) for one in masks]
-        low = payload.data[scheme.layout.low].view("<u4") + sum(lows)
+        low: Integers = np.sum([payload.data[scheme.layout.low].view("<u4"), *lows], axis=0, dtype=np.int64)
         high = _high(payload.data[scheme.layout.high], width, 0) + (low >> 32)
         for one in masks:
             high += _high(_read(one.high(), width * scheme.entries), width, scheme.entry_bits - scheme.mask_bits)

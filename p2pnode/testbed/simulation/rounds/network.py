@@ -15,7 +15,6 @@ from p2pnode.node.core import NodeCore
 from p2pnode.node.events import Action, VectorSend
 from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.node.rounds.masked.member import scheme_of
-from p2pnode.node.rounds.masked.record import toss_in
 from p2pnode.node.rounds.masked.updates import MaskedUpdates
 from p2pnode.node.rounds.masked.work import MaskedWork
 from p2pnode.node.rounds.payloads import Outcome, RoundWork, recover
@@ -34,7 +33,6 @@ from p2pnode.protocols.rounds.effects import (
     Keep,
     MakeUpdate,
     MaskJob,
-    MasksSummed,
     RoundJob,
     RoundReceived,
     SendRound,
@@ -181,6 +179,8 @@ class RoundNetwork(PacedNetwork):
 
     def _restore(self, process: Process) -> None:
         process.disk.cut_power()
+        if isinstance(self.mask_checks, NoiseChecker):
+            self.mask_checks.restarted(process.member)
 
     def _core(self, member: PeerId, disk: Disk, length: int) -> NodeCore:
         assert isinstance(disk, RoundDisk)
@@ -335,12 +335,8 @@ class RoundNetwork(PacedNetwork):
         assert isinstance(work, MaskedWork)
         if process.epoch != epoch or self._has_dropped(process, job.slot):
             return
-        if (event := work.computed(work.compute(job))) is None:
-            return
-        checks, me = self.mask_checks, process.member
-        if isinstance(checks, NoiseChecker) and me in self._honest and isinstance(event, MasksSummed) and event.record:
-            checks.tossed(me, event.slot, toss_in(work.log.read(event.slot, event.record)).coin)
-        self._enqueue(process, event)
+        if (event := work.computed(work.compute(job))) is not None:
+            self._enqueue(process, event)
 
     def _check_state(self, process: Process, job: RoundJob, ready: StateReady) -> None:
         me, checks, work = process.member, self.round_checks, self._work[process.disk]

@@ -4,21 +4,25 @@ The bounds, the coin and the turns are written from `docs/reference/shared-noise
 """
 
 import math
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
+from random import Random
 
 import numpy as np
 from blake3 import blake3
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from p2pnode.masking.payload import Payload
-from p2pnode.masking.scheme import NoisyScheme
+from p2pnode.masking.scheme import NoisyScheme, Scheme
 from p2pnode.network.codec import decode_kept
-from p2pnode.node.rounds.payloads import VOTES
+from p2pnode.node.rounds.masked.record import toss_in
+from p2pnode.node.rounds.payloads import SUMMED, VOTES
 from p2pnode.protocols.ballots import Votes
 from p2pnode.protocols.header import PeerId, Slot
-from p2pnode.protocols.rounds.messages import CoinShares, RoundMessage
+from p2pnode.protocols.rounds.messages import CoinShares, Pieces, RoundMessage
 from p2pnode.testbed.simulation.invariants import Violation
+from p2pnode.testbed.simulation.rounds.invariants import RoundChecker
 from p2pnode.testbed.simulation.rounds.masks import Integers, MaskChecker, Unmasked
 
 _LOG_CHANCE = -25
@@ -30,29 +34,34 @@ class NoiseChecker(MaskChecker):
 
     scheme: NoisyScheme
 
-    def said(self, me: PeerId, message: RoundMessage, to: tuple[PeerId, ...]) -> None:
-        super().said(me, message, to)
-        if isinstance(message.body, CoinShares):
-            slot = message.slot
-            kept = (decode_kept(data.tobytes()) for data in self._rounds.logs[me].flushed(slot, VOTES))
-            if not any(isinstance(votes, Votes) and votes.decision is not None for votes in kept):
-                raise Violation("late coin", f"{me} sends its shares before the decision of {slot} is on its disk")
-            true = zip(self._sets, self._toss(me, slot)[0], strict=True)
-            if list(message.body.shares) != [share for members, share in true if me not in members]:
-                raise Violation("one coin", f"{me} sends other shares than those of the decided updates in {slot}")
-
-    def tossed(self, me: PeerId, slot: Slot, coin: bytes) -> None:
-        if coin != self._toss(me, slot)[1]:
-            raise Violation("one coin", f"{me} has another coin than that of the decided updates in {slot}")
-
-    @cached_property
-    def _tosses(self) -> dict[Slot, tuple[list[bytes], bytes]]:
-        return {}
-
-    @cached_property
-    def _drawn(self) -> dict[bytes, float]:
+    def __init__(self, scheme: Scheme, network: bytes, rounds: RoundChecker, random: Random) -> None:
+        super().__init__(scheme, network, rounds, random)
+        self._tosses: dict[Slot, tuple[list[bytes], bytes]] = {}
+        self._drawn: dict[bytes, float] = {}
         """The hash of each honest share of noise, and its mean square in s²."""
-        return {}
+        self._informed: dict[PeerId, dict[Slot, set[PeerId]]] = defaultdict(lambda: defaultdict(set))
+        """The peers to which each member has sent its shares since it started."""
+
+    def restarted(self, me: PeerId) -> None:
+        self._informed.pop(me, None)
+
+    def said(self, me: PeerId, message: RoundMessage, to: tuple[PeerId, ...]) -> None:
+        slot, log = message.slot, self._rounds.logs[me]
+        match message.body:
+            case CoinShares(shares):
+                kept = (decode_kept(data.tobytes()) for data in log.flushed(slot, VOTES))
+                if not any(isinstance(votes, Votes) and votes.decision is not None for votes in kept):
+                    raise Violation("late coin", f"{me} sends its shares before the decision of {slot} is on its disk")
+                true = zip(self._sets, self._toss(me, slot)[0], strict=True)
+                if list(shares) != [share for members, share in true if me not in members]:
+                    raise Violation("one coin", f"{me} sends other shares than those of the decided updates in {slot}")
+                self._informed[me][slot].update(to)
+            case Pieces():
+                if {toss_in(record).coin for record in log.flushed(slot, SUMMED)} != {self._toss(me, slot)[1]}:
+                    raise Violation("one coin", f"{me} has not stored the coin of the decided updates in {slot}")
+                if left_out := sorted(set(to) - self._informed[me][slot]):
+                    raise Violation("no veto", f"{me} names its pieces to {left_out} without its shares in {slot}")
+        super().said(me, message, to)
 
     @cached_property
     def _sizes(self) -> tuple[float, int, int]:
