@@ -113,6 +113,10 @@ class ChangeDocument(CanonicalSettings):
         return document_digest(self.encoded)
 
 
+CHANGEABLE = tuple(name for name in SCHEDULE if name in ChangeDocument.model_fields)
+"""The settings of training that a change can carry."""
+
+
 def next_genesis(genesis: Genesis, change: ChangeDocument, step: int) -> Genesis:
     """The genesis of the network that follows if a change takes effect after so many steps.
 
@@ -139,7 +143,7 @@ def next_genesis(genesis: Genesis, change: ChangeDocument, step: int) -> Genesis
     values |= {
         "f": genesis.f if change.f is None else change.f,
         "recipe": genesis.recipe.with_stated_collusion(genesis.committee).model_dump(),
-        "training": values["training"] | change.model_dump(include=set(SCHEDULE), exclude_none=True),
+        "training": values["training"] | change.model_dump(include=set(CHANGEABLE), exclude_none=True),
         "previous": previous.model_dump(),
         "members": _members(genesis, change),
     }
@@ -346,7 +350,7 @@ def describe(genesis: Genesis, change: ChangeDocument) -> list[str]:
     for card in change.replace:
         new_key = card.public_key != present[card.name].public_key
         told.append(f"{card.name} " + "gets a new key, " * new_key + f"is at {_with_tokens(genesis, card).where}")
-    now = {"f": genesis.f, **{name: getattr(genesis.training, name) for name in SCHEDULE}}
+    now = {"f": genesis.f, **{name: getattr(genesis.training, name) for name in CHANGEABLE}}
     chosen = {name: getattr(change, name) for name in now}
     if genesis.training.lr_is_step_size:
         now["lr/(1−momentum)"], chosen["lr/(1−momentum)"] = now.pop("lr"), chosen.pop("lr")

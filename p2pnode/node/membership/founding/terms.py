@@ -9,8 +9,8 @@ from typing import Any
 
 import blake3
 
+from p2pnode.config.changes import CHANGEABLE
 from p2pnode.config.genesis import Genesis, Member
-from p2pnode.config.settings.table import SCHEDULE
 from p2pnode.errors import ConfigError
 from p2pnode.node.membership.founding.draw import Ticket
 
@@ -123,7 +123,7 @@ def _without_cards(genesis: Genesis) -> dict[str, Any]:
 def _unchangeable(genesis: Genesis) -> dict[str, Any]:
     values = genesis.model_dump(mode="json", exclude={"members", "f", "previous"})
     recipe = genesis.recipe.model_copy(update={"collusion": genesis.outline.collusion or None})
-    training = {key: value for key, value in values["training"].items() if key not in SCHEDULE}
+    training = {key: value for key, value in values["training"].items() if key not in CHANGEABLE}
     return values | {"recipe": recipe.model_dump(), "training": training}
 
 
