@@ -11,10 +11,10 @@ from random import Random
 
 import numpy as np
 from blake3 import blake3
-from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from p2pnode.masking.payload import Payload
 from p2pnode.masking.scheme import NoisyScheme, Scheme
+from p2pnode.masking.seeds import Stream
 from p2pnode.network.codec import decode_kept
 from p2pnode.node.rounds.masked.record import toss_in
 from p2pnode.node.rounds.payloads import SUMMED, VOTES
@@ -93,9 +93,9 @@ class NoiseChecker(MaskChecker):
 
     def _terms(self, me: PeerId, slot: Slot, payload: Payload, unmasked: Unmasked) -> Integers:
         d, material = self.scheme.length, (self._toss(me, slot)[1], bytes(payload.place))
-        stream = Cipher(algorithms.AES(_hash("signs", material)), modes.CTR(bytes(16))).encryptor().update(bytes(d))
+        stream = Stream(_hash("signs", material)).read(d)
         k = np.arange(d)
-        negated = np.frombuffer(stream, np.uint8)[k // 8] >> k % 8 & 1
+        negated = stream[k // 8] >> k % 8 & 1
         rotation = int.from_bytes(_hash("rotation", material)[:16], "little") % d
         first, second = np.split(np.stack([unmasked.x, *unmasked.masks]), 2, axis=1)
         terms = first[:, :d].copy()
