@@ -139,7 +139,7 @@ def _shared_schedule(c: Choices, mu: float, samples: Sequence[int], model: Toler
     batch = c.local_batch or min(most, max(wanted, _SHARED_BATCH_MIN))
     multiplier = max(MULTIPLIER_MIN, formulas.shared_multiplier(mu, min(1.0, batch / most), steps))
     clip, filled = c.clip_samples or _rounded(model.clip), formulas.filled(samples, max(batch, most))
-    stride = formulas.pace(noise, model, steps).stride * (1 - (c.outer_momentum or 0))
+    stride = formulas.pace(noise, model, steps).stride
     return {
         "steps": steps,
         "local_batch": batch,

@@ -106,3 +106,12 @@ def test_shared_noise_refuses_what_would_make_it_unsound(facts, options, code):
     with pytest.raises(Refusal) as caught:
         draft(TASK | facts, **SHARED | options)
     assert f"conflict.shared-noise.{code}" in [one.code for one in caught.value.findings]
+
+
+def shared(facts, **options):
+    found = draft(facts | {"sites": 5, "f": 1}, **SHARED, **options)[0]
+    return Training(**{name: found[name] for name in Training.model_fields if found.get(name) is not None})
+
+
+def test_outer_momentum_leaves_the_rate_of_shared_noise_since_it_lengthens_no_step():
+    assert shared(TASK, outer_momentum=0.9).lr == shared(TASK).lr
