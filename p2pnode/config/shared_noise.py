@@ -119,6 +119,9 @@ def require_sound(n: int, f: int, t: int, epsilon: float, noise: Noise) -> None:
     if t < f:
         text = f"the {f} tolerated attackers must not be able to read updates, and the masks resist only {t}"
         raise _refusal("collusion", text, f"choose --collusion {f} if the members allow it, or f = {t}")
+    if not 0 < noise.reach < 2**31:
+        text = f"a site's sum may be {noise.reach:g} clipped gradients long, which its integers cannot express"
+        raise _refusal("clip", text, "choose a --clip nearer to --clip-samples, or a smaller --local-batch")
     if not noise.failure or math.log(4 * n) + epsilon + _LOG_REDRAWN > math.log(noise.failure):
         text = f"at ε = {epsilon:g}, δ has no room for the chance that noise is beyond its bound"
         raise _refusal("epsilon", text, "choose a smaller --privacy, or a larger --delta")

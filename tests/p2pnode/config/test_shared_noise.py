@@ -58,3 +58,11 @@ def test_epsilon_is_refused_before_a_second_draw_takes_more_than_its_part_of_del
     assert (1 + math.exp(25.3)) * 5 * math.exp(-49) <= DELTA / (200 * ROUNDS)
     with pytest.raises(ConfigError, match="choose a smaller --privacy"):
         require_sound(5, 1, 1, 25.3, Noise(2.0, 4.0, FAILURE))
+
+
+@pytest.mark.parametrize(("clip", "clip_samples"), [(1e308, 1.0), (1e305, 1.0), (5e-324, 1e6)])
+def test_clip_that_no_integer_can_express_is_refused(clip, clip_samples):
+    values = {"steps": ROUNDS, "local_batch": 40, "momentum": 0.0, "lr": 0.1, "privacy": 1.0}
+    training = Training(**values, noise_multiplier=7.0, clip=clip, clip_samples=clip_samples)
+    with pytest.raises(ConfigError, match="--clip"):
+        require_sound(5, 1, 1, 1.0, training.noise)
