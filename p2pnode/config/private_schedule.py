@@ -22,6 +22,9 @@ COOLDOWN = 1.0
 _MULTIPLIER = 2.0
 """A Poisson sample with this noise multiplier needs about 7 % more noise than all samples do."""
 
+_ONE_DRAW = 0.7
+"""The share of ε that a single draw of a sample may take. It is fitted to the accountant."""
+
 _USUAL_GRADIENT = 0.18
 """The length of the mean of a skewed site's clipped gradients, in clipping norms. It is measured."""
 
@@ -81,12 +84,15 @@ def shared_noise(mu: float, samples: Sequence[int], hidden: int) -> float:
     return math.sqrt(len(samples) / hidden) / (mu * sum(samples))
 
 
-def shared_multiplier(mu: float, rate: float, gradients: int) -> float:
+def shared_multiplier(mu: float, epsilon: float, delta: float, rate: float, gradients: int) -> float:
     """σ for so many Poisson samples, by the central limit theorem of arXiv 1911.11607, and never above that for all.
 
+    That theorem fails at a small rate, where one draw of a sample could exceed the budget. So σ must also hide that.
     It is an estimate: each site's accountant then finds the rate that really keeps its budget.
     """
-    return min(math.log1p(mu**2 / (rate**2 * gradients)) ** -0.5, math.sqrt(gradients) / mu)
+    of_many = math.log1p(mu**2 / (rate**2 * gradients)) ** -0.5
+    of_one = 1 / gaussian_mu(math.log1p(math.expm1(_ONE_DRAW * epsilon) / rate), delta / (rate * gradients))
+    return min(max(of_many, of_one), math.sqrt(gradients) / mu)
 
 
 def shared_clip(batch: int) -> float:

@@ -1,5 +1,6 @@
 """The settings that `--privacy` chooses for a new network, by the formulas of `p2pnode.config.private_schedule`."""
 
+from bisect import bisect
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -18,7 +19,7 @@ _TABLE_ROUNDS_MAX = 100
 _TASK_GRADIENTS_MIN = 100
 """A neural network needs so many for its momentum, without which an attacker moves a robust rule further."""
 
-_SHARED_ROUNDS_MAX, _SHARED_BATCH_MIN = 200, 256
+_SHARED_ROUNDS_MAX, _SHARED_BATCH_MIN, _SHARED_BATCH_MAX = 200, 256, 4096
 
 _MOMENTUM_SPANS = 10
 """A run lasts at least so many times as long as its momentum remembers."""
@@ -41,7 +42,7 @@ def fitted(c: Choices, usual: Mapping[str, Any], tell: Tell) -> dict[str, Any]:
         tell(Finding("default.private-unsized", "note", text, "add --site-samples N, which may gain much accuracy"))
         return {}
     spent = c.facts.spent if c.facts.spent < c.privacy else 0.0
-    mu = formulas.gaussian_mu(c.privacy, c.delta or WITH_PRIVACY["delta"], spent)
+    mu = formulas.gaussian_mu(c.privacy, _delta(c), spent)
     model = _tolerance(c, usual, _noise(c, mu, samples))
     if c.shared_noise:
         found = _shared_schedule(c, mu, samples, model)
@@ -61,6 +62,10 @@ def fitted(c: Choices, usual: Mapping[str, Any], tell: Tell) -> dict[str, Any]:
         is_guess = c.site_samples is None and not c.facts.shards and len(c.facts.samples) < len(samples)
         tell(Finding("default.private", "note", text, "if the other sites differ, add --site-samples N" * is_guess))
     return found | {"pad_batch": True}
+
+
+def _delta(c: Choices) -> float:
+    return float(c.delta or WITH_PRIVACY["delta"])
 
 
 def _samples(c: Choices) -> list[int]:
@@ -136,10 +141,17 @@ def _shared_schedule(c: Choices, mu: float, samples: Sequence[int], model: Toler
     noise, most = _noise(c, mu, samples), max(samples)
     steps = c.steps or min(_SHARED_ROUNDS_MAX, formulas.pace(noise, model).gradients)
     wanted = min(most, model.batch) if c.facts.source == "table" else formulas.sampled_batch(mu, most, steps)
-    batch = c.local_batch or min(most, max(wanted, _SHARED_BATCH_MIN))
-    multiplier = max(MULTIPLIER_MIN, formulas.shared_multiplier(mu, min(1.0, batch / most), steps))
-    clip, filled = c.clip_samples or _rounded(model.clip), formulas.filled(samples, max(batch, most))
-    stride = formulas.pace(noise, model, steps).stride
+    drawn = min(most, c.local_batch or min(_SHARED_BATCH_MAX, max(wanted, _SHARED_BATCH_MIN)))
+    left = c.privacy * mu / formulas.gaussian_mu(c.privacy, _delta(c))  # about the ε that earlier runs leave
+
+    def needed(batch: int) -> float:
+        return max(MULTIPLIER_MIN, formulas.shared_multiplier(mu, left, _delta(c), batch / most, steps))
+
+    multiplier = c.noise_multiplier or needed(drawn)
+    drawn = max(1, bisect(range(1, drawn + 1), multiplier, key=needed))  # all that the budget allows
+    batch = c.local_batch or drawn
+    clip, filled = c.clip_samples or _rounded(model.clip), formulas.filled(samples, most) * drawn / batch
+    stride = formulas.pace(noise * max(1.0, multiplier / needed(drawn)), model, steps).stride
     return {
         "steps": steps,
         "local_batch": batch,

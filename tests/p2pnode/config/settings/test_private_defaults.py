@@ -82,8 +82,7 @@ SHARED = {"secure_aggregation": True, "shared_noise": True}
 @pytest.mark.parametrize("facts", [TABLES, TASK])
 @pytest.mark.parametrize("options", [{}, {"privacy": 8.0}, {"steps": 300}, {"local_batch": 40}, {"delta": 1e-8}])
 def test_shared_noise_lets_a_site_draw_nearly_the_whole_batch_and_no_more(facts, options):
-    found = draft(facts | {"sites": 5, "f": 1}, **SHARED, **options)[0]
-    training = Training(**{name: found[name] for name in Training.model_fields if found.get(name) is not None})
+    training = shared(facts, **options)
     budget = plan_budget(training, training.steps, 400)
     assert budget.each.sample_rate * 400 > 0.8 * training.local_batch
     assert 0.85 < budget.spent(training.steps) / training.privacy <= 1
@@ -115,3 +114,23 @@ def shared(facts, **options):
 
 def test_outer_momentum_leaves_the_rate_of_shared_noise_since_it_lengthens_no_step():
     assert shared(TASK, outer_momentum=0.9).lr == shared(TASK).lr
+
+
+@pytest.mark.parametrize(
+    ("facts", "samples", "privacy"), [(TABLES, 10**5, 3.0), (TABLES, 10**6, 1.0), (TASK, 10**7, 3.0)]
+)
+def test_large_site_can_afford_its_batch_with_shared_noise(facts, samples, privacy):
+    training = shared(facts, site_samples=samples, privacy=privacy, delta=0.1 / samples)
+    assert training.local_batch <= 4096
+    assert plan_budget(training, training.steps, samples).each.sample_rate * samples > 0.8 * training.local_batch
+
+
+@pytest.mark.parametrize("facts", [TABLES, TASK])
+def test_batch_and_rate_follow_a_stated_noise_multiplier(facts):
+    usual = shared(facts, steps=100)
+    more, less = (shared(facts, steps=100, noise_multiplier=usual.noise_multiplier * factor) for factor in (10, 0.25))
+    assert (more.local_batch, more.lr < usual.lr / 4) == (usual.local_batch, True)
+    drawn = plan_budget(less, 100, 400).each.sample_rate * 400
+    assert drawn == pytest.approx(less.local_batch, rel=0.1)
+    padded = shared(facts, steps=100, noise_multiplier=less.noise_multiplier, local_batch=usual.local_batch)
+    assert padded.lr / padded.local_batch == pytest.approx(less.lr / less.local_batch, rel=0.1)
