@@ -25,12 +25,12 @@ def add_rows(file, seed, rows, *, shift=0.0, cause="x"):
     return file
 
 
-def places():
-    return [f"--address={name}=127.0.0.1:{port}" for name, port in zip("ab", free_ports(2), strict=True)]
+def places(names="ab"):
+    return [f"--address={name}=127.0.0.1:{port}" for name, port in zip(names, free_ports(len(names)), strict=True)]
 
 
-def homes_in(folder):
-    return [Home(folder / name) for name in "ab"]
+def homes_in(folder, names="ab"):
+    return [Home(folder / name) for name in names]
 
 
 def train(homes):

@@ -6,6 +6,7 @@ site can make the same bytes, and compare their digest with an offer before it d
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import islice
 from pathlib import Path
 from typing import Annotated
 
@@ -21,9 +22,12 @@ from p2pnode.config.home import Home
 from p2pnode.config.settings import check
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.errors import ConfigError, P2PNodeError, disk_errors
+from p2pnode.export.best_round import best_round
 from p2pnode.findings import Finding
 from p2pnode.node.membership.founding.terms import Terms
+from p2pnode.node.repetition import has_only_masks, later_round
 from p2pnode.sitedata.statistics import Scaler
+from p2pnode.storage import run_files
 from p2pnode.storage.runs import Runs
 from p2pnode.training import registry
 
@@ -39,11 +43,19 @@ _WITHOUT = "leave out --continue"
 
 @dataclass(frozen=True)
 class Certified:
-    """A model that a run has ended with. `files` has it, and its certificate."""
+    """A model that a run has ended with. `files` has it, and its certificate. `extended`: the run then went on."""
 
     number: int
     files: Home
     genesis: Genesis
+    extended: bool = False
+
+    @property
+    def began_a_round(self) -> bool:
+        """Whether the sites may have sent updates from this model."""
+        if self.extended or not self.genesis.keep_best:
+            return self.extended
+        return (best_round(run_files.about(self.files.result)) or 0) < self.genesis.training.steps
 
     def start(self, *, marked: bool = True, with_data: bool = False) -> bytes:
         """The initial weights of a run that continues it.
@@ -101,7 +113,7 @@ def certified_models(home: Home) -> Iterator[Certified]:
         for files in () if run.entry.deleted else (run.files, *reversed(run.earlier_ends().values())):
             genesis = run.genesis if files is run.files else Genesis.load(files.genesis)
             if genesis is not None and files.model.exists() and files.model_certificate.exists():
-                yield Certified(run.number, files, genesis)
+                yield Certified(run.number, files, genesis, extended=files is not run.files)
 
 
 def draft_next(
@@ -161,7 +173,8 @@ def start_notes(home: Home, terms: Terms) -> list[Finding]:
     models = list(certified_models(home)) if home.key.exists() else []
     if (own := next((model for model in models if _is_offered(model, terms)), None)) is not None:
         later = f", though run {models[0].number} has a later one" * (own is not models[0])
-        return [Finding("start.certified", "good", f"this continues the certified model of run {own.number}{later}")]
+        text = f"this continues the certified model of run {own.number}{later}"
+        return [Finding("start.certified", "good", text), *repetition_notes(home, terms)]
     if not draft.recipe.secure_aggregation:
         return []
     return [
@@ -173,6 +186,14 @@ def start_notes(home: Home, terms: Terms) -> list[Finding]:
             "agree only if you trust where they come from",
         )
     ]
+
+
+def repetition_notes(home: Home, terms: Terms) -> list[Finding]:
+    """A note if a masked run begins with a certified model that was not the last of its run."""
+    if terms.draft.training.model is None or not has_only_masks(terms.draft):
+        return []
+    repeated = (model for model in certified_models(home) if model.began_a_round and _is_offered(model, terms))
+    return [later_round(model.number) for model in islice(repeated, 1)]
 
 
 def _is_offered(model: Certified, terms: Terms) -> bool:

@@ -1,3 +1,4 @@
+import json
 import shutil
 from dataclasses import replace
 
@@ -166,3 +167,21 @@ def test_personal_layers_do_not_leave_the_site(trained, rejected, tmp_path):
     (tmp_path / "own.py").write_text(TASK.replace("PERSONAL", 'personal="head"'), encoding="utf-8")
     a, _ = trained("--task=own.py:task", "--standardize", "--lr=0.001")
     assert "each site has its own head." in rejected("next", "propose", a.path, "--continue")
+
+
+@pytest.mark.parametrize(("best", "noted"), [(1, True), (2, False), (None, True)])
+def test_masked_run_gets_a_note_if_the_earlier_one_trained_on_from_its_start(
+    call, tmp_path, monkeypatch, propose, capsys, best, noted
+):
+    monkeypatch.chdir(tmp_path)
+    files = [f"--table={add_rows(tmp_path / f'{seed}.csv', seed, 200)}" for seed in (1, 2, 3)]
+    options = "--target=ill", "--ignore=days", "--keep-best", "--steps=2", "--no-compare", "--secure-aggregation"
+    assert call("init", "net", *places("abc"), *files, *options)[0] == 0
+    train(homes := homes_in(tmp_path / "net", "abc"))
+    for home in homes:
+        result = json.loads(home.result.read_bytes())
+        result["scores"]["best"]["round"] = best
+        home.result.write_text(json.dumps(result), encoding="utf-8")
+    terms = propose(homes[0], "--continue")
+    assert ("masks.same-start" in capsys.readouterr().err) == noted
+    assert codes(homes[1], terms) == ["start.certified", *["masks.same-start"] * noted]
