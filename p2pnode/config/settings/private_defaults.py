@@ -7,9 +7,11 @@ from typing import Any
 from p2pnode.config import private_schedule as formulas
 from p2pnode.config.private_schedule import Tolerance
 from p2pnode.config.secure_aggregation import resolve_collusion
+from p2pnode.config.settings import check
 from p2pnode.config.settings.declaration import Choices, Tell
-from p2pnode.config.settings.table import OPTIONS
-from p2pnode.config.settings.training import WITH_PRIVACY
+from p2pnode.config.settings.network import Files
+from p2pnode.config.settings.table import OPTIONS, require_limits
+from p2pnode.config.settings.training import WITH_PRIVACY, TrainingFields
 from p2pnode.config.shared_noise import MULTIPLIER_MIN, hidden_shares
 from p2pnode.findings import Finding, Refusal
 from p2pnode.protocols.committee import Committee
@@ -32,8 +34,9 @@ def fitted(c: Choices, usual: Mapping[str, Any], tell: Tell) -> dict[str, Any]:
         usual: the task's schedule without privacy.
 
     Raises:
-        ConfigError: if shared noise is unsound for these sites, or their sizes are needed and unknown.
+        ConfigError: if a number is wrong, shared noise is unsound for these sites, or it lacks their sizes.
     """
+    _require_numbers(c, usual)
     if not (samples := _samples(c)) or c.facts.parameters is None:
         if c.shared_noise:
             text = "--shared-noise: its noise depends on the sites' numbers of samples, which are not known here"
@@ -62,6 +65,14 @@ def fitted(c: Choices, usual: Mapping[str, Any], tell: Tell) -> dict[str, Any]:
         is_guess = c.site_samples is None and not c.facts.shards and len(c.facts.samples) < len(samples)
         tell(Finding("default.private", "note", text, "if the other sites differ, add --site-samples N" * is_guess))
     return found | {"pad_batch": True}
+
+
+def _require_numbers(c: Choices, usual: Mapping[str, Any]) -> None:
+    """Check the limits of all that the formulas read. The genesis would do so too late."""
+    names = *usual, "privacy", "delta", "clip_samples", "noise_multiplier"
+    check(TrainingFields, {**usual, **{name: c[name] for name in names if c[name] is not None}}, "settings")
+    check(Files, {"site_samples": c.site_samples}, "settings")
+    require_limits(c)
 
 
 def _delta(c: Choices) -> float:

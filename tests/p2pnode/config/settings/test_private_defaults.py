@@ -5,6 +5,7 @@ from p2pnode.config.draft import genesis_values
 from p2pnode.config.genesis import Training
 from p2pnode.config.settings.declaration import Facts
 from p2pnode.config.settings.table import OPTIONS, choose
+from p2pnode.errors import ConfigError
 from p2pnode.findings import Refusal
 from p2pnode.sitedata.tables.schedule import TABLE_DEFAULTS
 from p2pnode.training.privacy import plan_budget
@@ -134,3 +135,13 @@ def test_batch_and_rate_follow_a_stated_noise_multiplier(facts):
     assert drawn == pytest.approx(less.local_batch, rel=0.1)
     padded = shared(facts, steps=100, noise_multiplier=less.noise_multiplier, local_batch=usual.local_batch)
     assert padded.lr / padded.local_batch == pytest.approx(less.lr / less.local_batch, rel=0.1)
+
+
+@pytest.mark.parametrize("kind", [{}, SHARED])
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("local_batch", 0), ("steps", -1), ("local_steps", 0), ("site_samples", -5), ("privacy", 5000.0), ("delta", 2.0)],
+)
+def test_number_beyond_its_limits_is_refused_before_any_default_follows_it(kind, name, value):
+    with pytest.raises(ConfigError, match=f"{name} = '{value}'"):
+        draft(TASK, **kind, **{name: value})
