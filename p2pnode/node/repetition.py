@@ -11,8 +11,6 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.findings import Finding
 from p2pnode.storage.runs import Run, Runs
 
-_CODE = "masks.same-start"
-
 
 def repetitions(runs: Runs, genesis: Genesis, used: Collection[bytes]) -> Iterator[Finding]:
     """A note if the first round is still to come, and may repeat that of another run.
@@ -25,7 +23,7 @@ def repetitions(runs: Runs, genesis: Genesis, used: Collection[bytes]) -> Iterat
     others = (run for run in runs.all if not run.entry.is_of(genesis) and _has_sent(run, used))
     if run := next((run for run in reversed([*others]) if may_repeat(run.genesis, genesis)), None):
         yield Finding(
-            _CODE,
+            "masks.same-start",
             "note",
             f"this run may begin with the model of run {run.number}. If a site is missing from one of their first "
             "sums, the difference shows its update, whatever the seed. Only --privacy, from a home's first run on, "
@@ -38,7 +36,7 @@ def repetitions(runs: Runs, genesis: Genesis, used: Collection[bytes]) -> Iterat
 def later_round(number: int) -> Finding:
     """The note for a run that begins with the model of a later round of the run with this number."""
     return Finding(
-        _CODE,
+        "masks.same-start",
         "note",
         f"run {number} may have trained on from this model, as after its best round. If a site is missing from that "
         "sum or from this run's first, the difference shows its update, whatever the seed",
