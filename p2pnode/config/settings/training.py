@@ -211,7 +211,7 @@ class TrainingFields(Growing):
         Annotated[float, Field(gt=0)] | None,
         Setting(
             "Largest norm of each sample's gradient, before their mean, so that no sample and no poison moves a step "
-            "far. Default: no limit; with --privacy 1, or for tables by their columns.",
+            "far. Default: no limit. With --privacy it is 1, or follows a table's columns.",
             Panel.PRIVACY,
             example=0.5,
             needs=(gradients("clip the gradient of each sample"), NO_HESSIAN),
