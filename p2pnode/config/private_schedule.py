@@ -90,7 +90,7 @@ def shared_multiplier(mu: float, epsilon: float, delta: float, rate: float, grad
     That theorem fails at a small rate, where one draw of a sample could exceed the budget. So σ must also hide that.
     It is an estimate: each site's accountant then finds the rate that really keeps its budget.
     """
-    of_many = math.log1p(mu**2 / (rate**2 * gradients)) ** -0.5
+    of_many = 1 / math.sqrt(math.log1p(mu**2 / (rate**2 * gradients)))
     of_one = 1 / gaussian_mu(math.log1p(math.expm1(_ONE_DRAW * epsilon) / rate), delta / (rate * gradients))
     return min(max(of_many, of_one), math.sqrt(gradients) / mu)
 
