@@ -122,9 +122,11 @@ def require_sound(n: int, f: int, t: int, epsilon: float, noise: Noise) -> None:
     if not 0 < noise.reach < 2**31:
         text = f"a site's sum may be {noise.reach:g} clipped gradients long, which its integers cannot express"
         raise _refusal("clip", text, "choose a --clip nearer to --clip-samples, or a smaller --local-batch")
-    if not noise.failure or math.log(4 * n) + epsilon + _LOG_REDRAWN > math.log(noise.failure):
+    if epsilon > (most := math.log(max(noise.failure, 1e-300) / (4 * n)) - _LOG_REDRAWN):
         text = f"at ε = {epsilon:g}, δ has no room for the chance that noise is beyond its bound"
-        raise _refusal("epsilon", text, "choose a smaller --privacy, or a larger --delta")
+        raise _refusal(
+            "epsilon", text, f"choose --privacy {int(most)} or less" if most >= 1 else "choose a larger --delta"
+        )
 
 
 def _refusal(code: str, text: str, remedy: str) -> Refusal:

@@ -16,7 +16,7 @@ deviations, the probability of each multiple is that of exact normal noise, up t
 counts neither error.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 
@@ -67,6 +67,14 @@ class Budget:
     def is_shared(self) -> bool:
         """Whether the members add the noise together, under their masks."""
         return self.each.failure > 0
+
+    def shortfall(self, samples: int) -> Iterator[str]:
+        """A notice if shared noise lets a node with so many samples draw less than half of what it would."""
+        if 2 * (drawn := self.each.sample_rate * samples) < (wanted := min(self.batch, samples)):
+            yield (
+                f"local_batch: what is left of this site's budget allows {drawn:.0f} samples a round, not {wanted}, so "
+                "it counts less. Remedy: in the next network, choose a larger --privacy or --noise-multiplier"
+            )
 
     def spent(self, sums: int) -> float:
         """ε of the other runs and the first sums of this one."""

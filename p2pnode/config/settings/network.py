@@ -207,6 +207,7 @@ class Files(Settings):
         Setting(
             "Training samples of a usual site, for the defaults of --privacy; default: those of the data at hand.",
             Panel.PRIVACY,
+            example=900,
             metavar="N",
             needs=(Need("privacy", lambda c: c.privacy, "there is no privacy", ("add --privacy EPSILON",)),),
             inherit=never,

@@ -35,6 +35,7 @@ NETWORKS = (
     network({"name": "consensus", "secure_aggregation": True}, task="table", data=TABLE),
     network({"name": "consensus", "rule": "mean"}, task="own", model=MODEL, privacy=3.0),
     network({"name": "consensus"}, task="table", data=TABLE, model=MODEL | {"scaling": SCALING}),
+    network({"name": "consensus", "secure_aggregation": True}, privacy=2.0),
     *(network({"name": name}) for name in ("trimmed", "resam", "circles")),
 )
 

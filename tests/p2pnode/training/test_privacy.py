@@ -344,3 +344,10 @@ def test_descent_is_taken_at_the_common_model_and_leaves_no_state():
 def test_shared_noise_refuses_autocast():
     with pytest.raises(ConfigError, match="autocast: in bfloat16"):
         site(torch.ones(2, 3), autocast=True)
+
+
+@pytest.mark.parametrize(("multiplier", "told"), [(1.0, True), (30.0, False)])
+def test_site_is_told_if_shared_noise_leaves_it_few_samples(multiplier, told):
+    values = {"steps": 50, "local_batch": 200, "momentum": 0.0, "lr": 1.0, "privacy": 1.0, "clip": 0.2}
+    budget = plan_budget(Training(**values, noise_multiplier=multiplier), 50, 1000)
+    assert bool([*budget.shortfall(1000)]) == told
