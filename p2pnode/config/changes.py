@@ -266,8 +266,9 @@ def _require_same_trust(genesis: Genesis, changed: Genesis) -> None:
     if kept - keys or changed.f < genesis.f - len(keys - kept):
         what = "a new key could help to read gradients" if kept - keys else "a lower f would leave them less noise"
         raise ConfigError(
-            f"the change: the sites share their noise, and {what}. Each site must agree to that. Remedy: "
-            + _next_run(genesis)
+            f"the change: the sites share their noise, and {what}. Each site must agree to that. Remedy: let the run "
+            "finish, and make the change in the next one, as by `p2pnode next propose HOME --continue --add NAME`. "
+            "That run needs a larger --privacy, since the budget is for all runs"
         )
 
 

@@ -32,11 +32,13 @@ def disclosures(genesis: Genesis, config: NodeConfig | None = None) -> list[Disc
 def noise_notes(chosen: Choices) -> Iterator[Finding]:
     """What shared noise rests on, or a warning if each site's own noise helps the tolerated attackers."""
     if chosen.shared_noise:
+        t = chosen.collusion or max(1, chosen.facts.f)
         text = (
-            "with shared noise, ε rests on the masks, which have no outside audit, and on the other members. The keys "
-            "of t+1 members reveal a site's gradients without any noise, also years later. Attackers count, too"
+            "with shared noise, ε rests on the other members, and on masks that have no outside audit. The keys of any "
+            f"{t + 1} members, hostile ones included, reveal a site's gradients without any noise, also years later"
         )
-        yield Finding("privacy.shared-noise", "note", text, "take part only if you know that the members are distinct")
+        remedy = "take part only if the members are distinct institutions that will not pool or lose their keys"
+        yield Finding("privacy.shared-noise", "note", text, remedy)
     elif chosen.privacy is not None and (f := chosen.facts.f):
         text = (
             f"privacy weakens the defence of f = {f}: each site's noise lengthens its update, so long updates must "
@@ -54,7 +56,7 @@ def _of_training(genesis: Genesis) -> Iterator[tuple[str, str]]:
     else:
         yield from _of_updates(genesis)
     if recipe.collusion:
-        yield "not masked", "All else in this list, such as statistics of columns and of BatchNorm layers, and scores."
+        yield "not masked", "All else in this list, such as any statistics of columns or BatchNorm layers, and scores."
     if genesis.ends_certified:
         rest = "the running statistics of any BatchNorm layers, digests of frozen weights and buffers, and "
         yield "final model", f"At the end, {rest * (not training.is_of_tables)}a signature on the model."
@@ -67,7 +69,7 @@ def _of_shared_noise(genesis: Genesis) -> Iterator[tuple[str, str]]:
         "In each round, a gradient on this site's data and a share of noise, both masked. Members see only the sum of "
         f"{len(genesis.members) - genesis.f} or more sites. Its noise limits what it reveals about any one sample: "
         f"ε = {training.privacy:g}, δ = {training.delta:g}. Any {t + 1} members together can read the gradient without "
-        "any noise. For a person with samples at several sites, their ε add up.",
+        "any noise. A person with samples at several sites is protected less than by each site's own noise.",
     )
 
 

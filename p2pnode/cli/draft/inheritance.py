@@ -81,7 +81,7 @@ def without_schedule(present: Genesis, chosen: Choices) -> Choices:
     if old.data is not None and old.is_of_tables:
         names |= {"clip_samples"} if old.pad_batch else set()
         names |= {"clip"} if old.clip == schedule.clip(old.data, private=old.privacy is not None) else set()
-    text = "steps, batch and rates depend on --privacy, so those that you leave out take their defaults again"
+    text = "steps, batch and rates follow the privacy budget, so those that you leave out take new defaults"
     print_status("[yellow]note[/]", Finding("default.private-anew", "note", text))
     return chosen | dict.fromkeys(names - chosen.given)
 

@@ -124,6 +124,8 @@ class Consent:
             return {}
         print_status("[bold]policy[/]", "with these lines in node.toml, this home refuses a network that protects less")
         people.print(toml_entries(entries), end="", highlight=False, soft_wrap=True)
+        if "trust_shared_noise" in entries:
+            print_status("[yellow]note[/]", "trust_shared_noise also lets later networks share their noise")
         return entries if self.policy or _answers_yes("Write them?") else {}
 
     def require_named(self, digest: str) -> None:

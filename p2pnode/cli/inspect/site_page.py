@@ -46,7 +46,7 @@ def _result(site: Json, joining: Json | None) -> Html:
         "recipe and rule": f"{site['recipe']}, {site['rule']}",
         "began": site["began"],
         "ended": site["ended"],
-        "privacy spent": privacy and f"ε = {_number(privacy['epsilon'])}, δ = {privacy['delta']}",
+        "privacy spent": privacy and _spent(privacy),
     }
     pairs = (_tag("div", _tag("dt", term), _tag("dd", text)) for term, text in facts.items() if text)
     words, state = _outcome(site)
@@ -249,6 +249,11 @@ def _sentence(text: str) -> str:
 
 def _figure(measure: str, value: float | None) -> str:
     return _percent(value, 1) if measure == "accuracy" else _number(value)
+
+
+def _spent(privacy: dict[str, Any]) -> str:
+    caveat = "; with shared noise, which rests on the other members and has no outside audit"
+    return f"ε = {_number(privacy['epsilon'])}, δ = {privacy['delta']}" + caveat * ("rests_on_shared_noise" in privacy)
 
 
 def _number(value: float | None) -> str:

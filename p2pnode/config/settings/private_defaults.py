@@ -45,6 +45,9 @@ def fitted(c: Choices, usual: Mapping[str, Any], tell: Tell) -> dict[str, Any]:
         tell(Finding("default.private-unsized", "note", text, "add --site-samples N, which may gain much accuracy"))
         return {}
     spent = c.facts.spent if c.facts.spent < c.privacy else 0.0
+    if c.facts.spent >= c.privacy:
+        text = f"ε is for all runs of a home, and earlier ones may have used {c.facts.spent:g} of the {c.privacy:g}"
+        tell(Finding("default.private-spent", "note", text, "unless they ended early, choose a larger --privacy"))
     mu = formulas.gaussian_mu(c.privacy, _delta(c), spent)
     model = _tolerance(c, usual, _noise(c, mu, samples))
     if c.shared_noise:
@@ -57,7 +60,7 @@ def fitted(c: Choices, usual: Mapping[str, Any], tell: Tell) -> dict[str, Any]:
     if found:
         least, most = min(samples), max(samples)
         sizes = f"{least:,}" + f" to {most:,}" * (most > least)
-        left = f", less the {spent:g} of earlier runs," * (spent > 0)
+        left = f" in all, after runs that had {spent:g}," * (spent > 0)
         words = " ".join(word for name, value in found.items() for word in OPTIONS[name].words(value))
         text = (
             f"for ε = {c.privacy:g}{left} and {len(samples)} sites of about {sizes} samples, the defaults are {words}"

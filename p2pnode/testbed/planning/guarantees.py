@@ -29,7 +29,7 @@ SECRECY = Claim("secrecy", "t members learn only each round's sum, and the lengt
 BOUNDED_UPDATES = Claim("bounded updates", "no update in a sum is longer than a bound that honest updates set")
 
 SHARED_PRIVACY = Claim("privacy", "t members learn only each round's sum, which has a curator's noise or more")
-UNAIMED_NOISE = Claim("bounded updates", "no gradient in a sum is longer than --clip, and nobody can aim its noise")
+UNAIMED_NOISE = Claim("bounded updates", "no site's mean gradient is longer than --clip, and none can aim its noise")
 
 FEW_COLLUDERS = Claim("at most t colluders", "no more members pool their keys; the scheme has no outside audit")
 FEW_FAULTS = Claim("at most f faults", "at most f members are Byzantine or offline; signatures and digests hold")

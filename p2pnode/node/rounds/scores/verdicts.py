@@ -81,8 +81,8 @@ def of_own_scores(
         cause = f"The other sites found another round better. Remedy: {remedy}"
     elif private:
         cause = (
-            "The noise of --privacy probably outweighs the data. Remedy: leave steps, batch and rate to their "
-            "defaults, which follow ε; or choose a larger ε, a smaller model or more data"
+            "The noise of --privacy probably outweighs the data. Remedy: choose a larger ε, a smaller model or more "
+            "data. If you set steps, batch or rate, try their defaults, which follow ε"
         )
     elif fell:
         cause = (

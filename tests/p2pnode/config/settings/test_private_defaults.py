@@ -145,3 +145,8 @@ def test_batch_and_rate_follow_a_stated_noise_multiplier(facts):
 def test_number_beyond_its_limits_is_refused_before_any_default_follows_it(kind, name, value):
     with pytest.raises(ConfigError, match=f"{name} = '{value}'"):
         draft(TASK, **kind, **{name: value})
+
+
+@pytest.mark.parametrize(("spent", "told"), [(0.9, False), (1.0, True)])
+def test_proposer_is_told_if_earlier_runs_may_have_used_the_whole_budget(spent, told):
+    assert ("default.private-spent" in draft(TASK | {"spent": spent})[1]) == told
