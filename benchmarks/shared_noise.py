@@ -92,7 +92,7 @@ def _simulated(trial: Trial) -> float:
 def _pooled(trial: Trial) -> float:
     """A trusted curator with all sites' samples in one batch. With less noise, it can afford a longer run."""
     try:
-        from opacus import PrivacyEngine
+        from opacus import PrivacyEngine  # type: ignore[import-not-found, unused-ignore]
     except ImportError as error:
         raise BenchFailed("opacus is missing. Remedy: pip install opacus, or leave that case out") from error
 
@@ -114,7 +114,7 @@ def _pooled(trial: Trial) -> float:
     for _ in range(epochs):
         for features, labels in loader:
             optimizer.zero_grad()
-            task.loss(model(features), labels).backward()
+            torch.autograd.backward(task.loss(model(features), labels))
             optimizer.step()
             cooldown.step()
     features, labels = task.test.take(torch.arange(len(task.test)))

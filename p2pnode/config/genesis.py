@@ -287,7 +287,9 @@ class Training(TrainingFields):
         if self.privacy is None or self.noise_multiplier is None or self.clip is None:
             raise ConfigError("shared_noise: it needs privacy, noise_multiplier and clip. Remedy: state all three")
         require_sound(committee.n, committee.f, recipe.collusion, self.privacy, self.noise)
-        if parameters := parameters or (self.model and self.model.parameters):
+        if parameters is None and self.model is not None:
+            parameters = self.model.parameters
+        if parameters is not None:
             Shares(committee.n, committee.f, recipe.collusion, parameters, self.noise).require_unit()
 
     @model_validator(mode="before")

@@ -56,7 +56,7 @@ def test_attackers_must_be_among_the_colluders():
 def test_epsilon_is_refused_before_a_second_draw_takes_more_than_its_part_of_delta():
     require_sound(5, 1, 1, 25.2, Noise(2.0, 4.0, FAILURE))
     assert (1 + math.exp(25.3)) * 5 * math.exp(-49) <= DELTA / (200 * ROUNDS)
-    with pytest.raises(ConfigError, match="choose a smaller --privacy"):
+    with pytest.raises(ConfigError, match="choose --privacy 25 or less"):
         require_sound(5, 1, 1, 25.3, Noise(2.0, 4.0, FAILURE))
 
 
