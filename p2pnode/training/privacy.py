@@ -73,7 +73,8 @@ class Budget:
         if 2 * (drawn := self.each.sample_rate * samples) < (wanted := min(self.batch, samples)):
             yield (
                 f"local_batch: what is left of this site's budget allows {drawn:.0f} samples a round, not {wanted}, so "
-                "it counts less. Remedy: in the next network, choose a larger --privacy or --noise-multiplier"
+                "it counts less. Remedy: none if another site has far more samples. Otherwise, choose a larger "
+                "--privacy or --noise-multiplier in the next network"
             )
 
     def spent(self, sums: int) -> float:

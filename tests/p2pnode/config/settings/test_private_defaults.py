@@ -113,7 +113,7 @@ def shared(facts, **options):
     return Training(**{name: found[name] for name in Training.model_fields if found.get(name) is not None})
 
 
-def test_outer_momentum_leaves_the_rate_of_shared_noise_since_it_lengthens_no_step():
+def test_outer_momentum_leaves_the_default_rate_of_shared_noise():
     assert shared(TASK, outer_momentum=0.9).lr == shared(TASK).lr
 
 
@@ -150,3 +150,10 @@ def test_number_beyond_its_limits_is_refused_before_any_default_follows_it(kind,
 @pytest.mark.parametrize(("spent", "told"), [(0.9, False), (1.0, True)])
 def test_proposer_is_told_if_earlier_runs_may_have_used_the_whole_budget(spent, told):
     assert ("default.private-spent" in draft(TASK | {"spent": spent})[1]) == told
+
+
+@pytest.mark.parametrize("privacy", [1.0, 3.0])
+def test_small_site_draws_few_samples_at_any_budget_and_is_told_that_this_needs_no_remedy(privacy):
+    training = shared(TASK | {"samples": (2000, 2000, 2000, 2000, 500)}, privacy=privacy)
+    [notice] = plan_budget(training, training.steps, 500).shortfall(500)
+    assert "Remedy: none if" in notice
