@@ -34,6 +34,9 @@ MOMENTUM_REACH = 0.8
 """The longest momentum that a round inherits, in median lengths of its updates. It is less where the local momentum
 outlasts a round, as the two together make the model oscillate."""
 
+USUAL_RATE = 0.7
+"""A user who chooses a higher outer rate wants longer steps, so their limit grows in proportion."""
+
 LAST_RATE = 0.3
 """With momentum, the rate falls linearly towards this share of itself in the second half of a run."""
 
@@ -81,7 +84,7 @@ class OuterStep:
         left = min(1.0, 2 * (self._steps - step) / self._steps)
         rate = settings.outer_lr * (LAST_RATE + (1 - LAST_RATE) * left)
         if settings.revision >= 5:
-            longest = usual_length * max(1.0, settings.outer_lr / Consensus().outer_lr)  # a raised rate is meant
+            longest = usual_length * max(1.0, settings.outer_lr / USUAL_RATE)
             share = self._share(direction, rate * (1 + beta) - 1, rate * beta * inherited, longest)
             mixed = 1 - share + share * rate
             beta, rate = beta * (share * rate / mixed), mixed

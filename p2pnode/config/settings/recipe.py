@@ -508,6 +508,12 @@ class RecipeFields(Growing):
                 _stateless("local-steps", lambda c: c.gradients == 1, "--local-steps {c.local_steps}", "--local-steps"),
                 _stateless("momentum", lambda c: not c.momentum, "--momentum {c.momentum:g}", "--momentum"),
                 Need(
+                    "outer-momentum",
+                    lambda c: not c.outer_momentum,
+                    "--outer-momentum {c.outer_momentum:g} would multiply the noise in the weights",
+                    ("leave --outer-momentum out",),
+                ),
+                Need(
                     "optimiser",
                     lambda c: not c.facts.own_optimiser,
                     "the members take each step together, so the optimiser of {c.task} would do nothing",

@@ -97,6 +97,7 @@ def test_shared_noise_lets_a_site_draw_nearly_the_whole_batch_and_no_more(facts,
         ({}, {"privacy": None}, "privacy"),
         ({}, {"local_steps": 2}, "local-steps"),
         ({}, {"momentum": 0.9}, "momentum"),
+        ({}, {"outer_momentum": 0.9}, "outer-momentum"),
         ({"own_optimiser": True}, {}, "optimiser"),
         ({"personal": "head"}, {}, "personal"),
         ({"samples": ()}, {}, "samples"),
@@ -111,10 +112,6 @@ def test_shared_noise_refuses_what_would_make_it_unsound(facts, options, code):
 def shared(facts, **options):
     found = draft(facts | {"sites": 5, "f": 1}, **SHARED, **options)[0]
     return Training(**{name: found[name] for name in Training.model_fields if found.get(name) is not None})
-
-
-def test_outer_momentum_leaves_the_default_rate_of_shared_noise():
-    assert shared(TASK, outer_momentum=0.9).lr == shared(TASK).lr
 
 
 @pytest.mark.parametrize(
