@@ -4,16 +4,21 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, fields, replace
 
+import blake3
+import numpy as np
+import torch
 from torch import Tensor, nn
 
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.baseline import score, train_alone
+from p2pnode.sitedata.checks import tensors_in
 from p2pnode.sitedata.comparison import Comparison, Scores, compare_scores
 from p2pnode.sitedata.site import Site
-from p2pnode.sitedata.trained_rows import Split
+from p2pnode.sitedata.trained_rows import Marks, Split
 from p2pnode.training.flat_model import copied
 from p2pnode.training.opening import Opening
+from p2pnode.training.samples import Samples
 from p2pnode.training.task import Task
 
 
@@ -44,8 +49,14 @@ class SiteTask(Task):
         return self.site.genesis.training.is_of_tables
 
     def split(self) -> Split | None:
-        """The marks of the site's training and test data in a private run; None if they have none."""
-        return Split.of_samples(self.train, self.rows, self.test)
+        """The marks of the site's training and test data in a private run.
+
+        None unless the data are dense tensors. Other samples may differ each time they are read.
+        """
+        marks, tested, rows = _marks_of(self.train), _marks_of(self.test), self.rows.numpy()
+        if marks is None or tested is None:
+            return None
+        return Split(marks[rows], tested, np.delete(marks, rows))
 
     def comparing(self, wanted: bool | None) -> "SiteTask":
         """The same task, ready to train alone as well if that is wanted; by default on a table.
@@ -87,3 +98,12 @@ def scaled_as(tasks: Sequence[SiteTask], those: Sequence[SiteTask]) -> Iterator[
         for task in tasks:
             stack.enter_context(task.site.scaled_as(*(other.site for other in those)))
         yield
+
+
+def _marks_of(samples: Samples) -> Marks | None:
+    tensors = list(tensors_in(samples.tensors))
+    if not tensors:
+        return None
+    parts = [one.detach().cpu().contiguous().flatten().view(torch.uint8).numpy() for one in tensors]
+    rows = zip(*(part.reshape(len(samples), -1) for part in parts), strict=True)
+    return np.frombuffer(b"".join(blake3.blake3(b"".join(row)).digest(8) for row in rows), "<u8")

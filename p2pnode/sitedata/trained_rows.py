@@ -8,9 +8,7 @@ import base64
 from dataclasses import dataclass
 from typing import Annotated, Any, Self, TypeAlias
 
-import blake3
 import numpy as np
-import torch
 from numpy.typing import NDArray
 from pydantic import AfterValidator
 
@@ -18,8 +16,6 @@ from p2pnode.config.home import Home
 from p2pnode.config.settings import Settings, check
 from p2pnode.errors import ConfigError
 from p2pnode.formats import PRIVACY
-from p2pnode.sitedata.checks import tensors_in
-from p2pnode.training.samples import Samples
 from p2pnode.user_files import RESULTS_BYTES_MAX, read_json
 
 Marks: TypeAlias = NDArray[np.uint64]
@@ -44,23 +40,6 @@ class Split:
     tested: Marks
     idle: Marks
     copies: bool = False
-
-    @classmethod
-    def of_samples(cls, train: Samples, rows: torch.Tensor, test: Samples) -> Self | None:
-        """None unless the data are dense tensors. Other samples may differ each time they are read."""
-        marks, tested = _marks_of(train), _marks_of(test)
-        if marks is None or tested is None:
-            return None
-        return cls(marks[rows.numpy()], tested, np.delete(marks, rows.numpy()))
-
-
-def _marks_of(samples: Samples) -> Marks | None:
-    tensors = list(tensors_in(samples.tensors))
-    if not tensors:
-        return None
-    parts = [one.detach().cpu().contiguous().flatten().view(torch.uint8).numpy() for one in tensors]
-    rows = zip(*(part.reshape(len(samples), -1) for part in parts), strict=True)
-    return np.frombuffer(b"".join(blake3.blake3(b"".join(row)).digest(8) for row in rows), "<u8")
 
 
 def _packed(marks: Marks) -> str:

@@ -83,10 +83,11 @@ def test_doctor_reports_what_the_node_would_refuse(tmp_path, call):
 
 
 @pytest.mark.parametrize(
-    ("option", "reason"), [("--delta=0.01", "it allows to publish one"), ("--local-batch=1000", "cannot be drawn")]
+    ("option", "reason"),
+    [("--privacy=3 --delta=0.01", "it allows to publish one"), ("--local-batch=1000", "cannot be drawn")],
 )
 def test_what_the_number_of_samples_forbids_is_found_before_the_run(tmp_path, call, option, reason):
-    options = ("--task=digits", "--privacy=3", option)
+    options = ("--task=digits", *option.split())
     code, _, error = call("invite", tmp_path / "a", "--site=b", "--address=127.0.0.1:1", *options)
     assert (code, reason in error, (tmp_path / "a").exists()) == (2, True, False)
     assert call("init", tmp_path, "--address=a=127.0.0.1:1", "--address=b=127.0.0.1:2", *options)[0] == 0
