@@ -48,6 +48,16 @@ def test_member_with_false_seeds_opens_the_sum_and_no_file_holds_a_seed(tmp_path
     assert not [seed for seed in seeds if seed in stored or seed.hex().encode() in stored]
 
 
+async def until_a_disk_fails(homes):
+    nodes = [make(home) for home in homes]
+    runs = [asyncio.create_task(node.run()) for node in nodes]
+    await asyncio.wait(runs, return_when=asyncio.FIRST_COMPLETED)
+    for node, run in zip(nodes, runs, strict=True):
+        node.stop()
+        with suppress(DiskError):
+            await run
+
+
 def test_all_members_fail_at_once_and_open_the_same_sums_again_from_their_logs(tmp_path, monkeypatch):
     genesis, homes = found_network(tmp_path, 3, 0, steps=4, recipe=MASKED)
     sums, open_sum, powered = [], MaskedWork._open, [False]
@@ -59,17 +69,8 @@ def test_all_members_fail_at_once_and_open_the_same_sums_again_from_their_logs(t
             raise DiskError("no power")
         return opened
 
-    async def fail():
-        nodes = [make(home) for home in homes]
-        runs = [asyncio.create_task(node.run()) for node in nodes]
-        await asyncio.wait(runs, return_when=asyncio.FIRST_COMPLETED)
-        for node, run in zip(nodes, runs, strict=True):
-            node.stop()
-            with suppress(DiskError):
-                await run
-
     monkeypatch.setattr(MaskedWork, "_open", watched)
-    uvloop.run(fail())
+    uvloop.run(until_a_disk_fails(homes))
     assert len(recover(RoundLog(homes[0].rounds, genesis.network)).pieces) >= 2
     powered[0] = True
     for home in homes[:2]:

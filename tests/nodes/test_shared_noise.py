@@ -5,16 +5,20 @@ import json
 from contextlib import suppress
 
 import pytest
+import torch
 import uvloop
 
 from p2pnode.config.changes import ChangeDocument, next_genesis
 from p2pnode.errors import ConfigError, DiskError
 from p2pnode.node.rounds.masked.work import MaskedWork
+from p2pnode.node.runtime.build import build_node
 from p2pnode.testbed.attacks.byzantine_node import byzantine
-from tests.loopback import found_network
+from p2pnode.updates.common_model import CommonModel
+from tests.loopback import LogBook, found_network
 from tests.nodes.test_reconfiguration import Member, change
 from tests.nodes.test_rounds import assert_one_certified_model, run_beside
-from tests.running_nodes import make, run_homes
+from tests.nodes.test_secure_aggregation import until_a_disk_fails
+from tests.running_nodes import RUN_S, make, run_all, run_homes
 
 SHARED = {"name": "consensus", "patience": 30.0, "secure_aggregation": True, "shared_noise": True}
 TRAINING = {"task": "digits", "privacy": 8.0, "noise_multiplier": 2.0, "local_batch": 100, "momentum": 0.0}
@@ -65,18 +69,9 @@ def test_all_members_fail_at_once_and_open_each_sum_under_one_coin(tmp_path, mon
 
         return call
 
-    async def fail():
-        nodes = [make(home) for home in homes]
-        runs = [asyncio.create_task(node.run()) for node in nodes]
-        await asyncio.wait(runs, return_when=asyncio.FIRST_COMPLETED)
-        for node, run in zip(nodes, runs, strict=True):
-            node.stop()
-            with suppress(DiskError):
-                await run
-
     for name in real:
         monkeypatch.setattr(MaskedWork, name, watched(name))
-    uvloop.run(fail())
+    uvloop.run(until_a_disk_fails(homes))
     before, powered[0] = runs_of(homes[0]), True
     homes[0].checkpoint.unlink()
     uvloop.run(run_homes(homes))
@@ -105,3 +100,39 @@ def test_shares_grow_when_a_member_leaves_and_no_key_can_join(tmp_path):
     for refused, cause in (({"add": genesis.members[:1]}, "a new key"), ({"f": 0}, "a lower f")):
         with pytest.raises(ConfigError, match=f"share their noise, and {cause}"):
             next_genesis(smaller, ChangeDocument(network=smaller.network.hex(), **refused), smaller.first_step)
+
+
+def test_noise_alone_does_not_move_the_model_after_an_early_stop(tmp_path, monkeypatch):
+    moved, move = set(), CommonModel.move
+    monkeypatch.setattr(CommonModel, "move", lambda model, step, *more: moved.add(step) or move(model, step, *more))
+    scoring = {"score_every": 1, "keep_best": True, "stop_after": 1}
+    _, homes = found(tmp_path, 3, 0, 40, training={"lr": 1000.0}, scoring=scoring)
+    members = [Member(home) for home in homes]
+
+    async def work():
+        for member in members:
+            member.start()
+        await asyncio.wait_for(asyncio.gather(*(member.life for member in members)), RUN_S)
+
+    uvloop.run(work())
+    for result in (member.result for member in members):
+        assert (result.certified, max(moved)) == (True, result.scores["stopped_after"])
+
+
+def test_weights_that_on_step_changes_are_replaced_in_each_round(tmp_path):
+    genesis, (first, *others) = found(tmp_path, 3, 0, 3)
+
+    def erase(step):
+        if step.step == 1:
+            with torch.no_grad():
+                node.worker.learner.exchanged[0].zero_()
+
+    async def work():
+        nonlocal node
+        node = build_node(first, log, on_step=erase)
+        await run_all(node, *map(make, others))
+
+    log, node = LogBook(), None
+    uvloop.run(work())
+    assert [details["step"] for details in log.of("changes undone")] == [1]
+    assert_one_certified_model(genesis, [first, *others])
