@@ -22,6 +22,7 @@ from p2pnode.files import replace_file, write_all
 from p2pnode.formats import Format
 from p2pnode.training import weights
 from p2pnode.training.pretrained_files import made_here
+from p2pnode.training.sharded import own_class
 
 _FORMAT = Format("model description", 1)
 
@@ -88,7 +89,7 @@ def write_folder(folder: Path, description: Description, tensors: Mapping[str, T
 
 def _of_model(model: Any, prefix: str) -> Description:  # noqa: ANN401  of transformers
     config = json.loads(model.config.to_json_string())
-    config |= {"architectures": [type(model).__name__], "dtype": str(model.dtype).removeprefix("torch.")}
+    config |= {"architectures": [own_class(model).__name__], "dtype": str(model.dtype).removeprefix("torch.")}
     configs: dict[Any, Any] = {"config": config}
     if model.can_generate():
         configs["generation_config"] = json.loads(model.generation_config.to_json_string())
@@ -109,9 +110,9 @@ def _of_adapter(model: Any, prefix: str) -> Description | None:  # noqa: ANN401 
         return None
     wrapper = "" if isinstance(model, peft.PeftModel) else "base_model.model."  # after transformers' add_adapter
     settings = json.loads(json.dumps(config.to_dict(), default=_as_json)) | {"inference_mode": True}
-    base = model if wrapper else model.get_base_model()
+    base = own_class(model if wrapper else model.get_base_model())
     if config.task_type is None:  # AutoPeftModel needs one of the two
-        settings["auto_mapping"] = {"base_model_class": type(base).__name__, "parent_library": type(base).__module__}
+        settings["auto_mapping"] = {"base_model_class": base.__name__, "parent_library": base.__module__}
     names = {wrapper + name: own[id(tensor)] for name, tensor in saved.items()}
     # Nobody can load resized embeddings or a new pooler again, so the adapter brings them.
     random = {id(parameter) for parameter in made_here(model)} - set(map(id, saved.values()))

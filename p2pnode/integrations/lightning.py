@@ -16,6 +16,7 @@ import torch
 import p2pnode
 from p2pnode.integrations import options as rules
 from p2pnode.integrations.options import Run, Wish
+from p2pnode.training.sharded import OTHER_SHARDS
 
 
 def _packages() -> list[ModuleType]:
@@ -42,7 +43,11 @@ else:
 _STAGES = {"val": "val(?:id|idation)?", "test": "test"}
 """How scripts name the metrics of a stage, before or after a separator."""
 
-_REFUSED = {".*(DeepSpeed|FSDP).*": rules.SHARDS, ".*WeightAveraging": rules.OWN_WEIGHTS, "ModelPruning": rules.PRUNES}
+_REFUSED = {
+    ".*(DeepSpeed|FSDP(?!2)).*": f"{OTHER_SHARDS}; Lightning has it in ModelParallelStrategy",
+    ".*WeightAveraging": rules.OWN_WEIGHTS,
+    "ModelPruning": rules.PRUNES,
+}
 """Strategies and callbacks, by the name of their class or of one of its bases."""
 
 

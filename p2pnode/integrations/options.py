@@ -15,7 +15,6 @@ import p2pnode
 from p2pnode.errors import ConfigError
 from p2pnode.loop.wishes import Wishes
 
-SHARDS = "it shards what the node needs whole. Remedy: use DDP within a site"
 OWN_WEIGHTS = "it keeps weights of its own, which the node cannot set. Remedy: train without it"
 PRUNES = "it changes the layers, which the genesis fixes. Remedy: prune before or after the training"
 TRIALS = "each trial would continue the same network. Remedy: search without P2PNodeCallback, or start a network each"

@@ -22,6 +22,7 @@ import p2pnode
 from p2pnode.errors import ConfigError
 from p2pnode.integrations import options as rules
 from p2pnode.integrations.options import Run, Wish
+from p2pnode.training.sharded import OTHER_SHARDS, is_gathering
 
 _training: dict[Path | None, "P2PNodeCallback"] = {}
 """The attached callback of each home."""
@@ -54,7 +55,8 @@ class P2PNodeCallback(TrainerCallback):
     ) -> None:
         rules.refuse(
             {
-                "deepspeed, fsdp": bool(args.deepspeed or args.fsdp) and rules.SHARDS,
+                "deepspeed": bool(args.deepspeed) and OTHER_SHARDS,
+                "fsdp": bool(args.fsdp) and not any(map(is_gathering, given["model"].modules())) and OTHER_SHARDS,
                 "optim": "schedule_free" in args.optim and rules.OWN_WEIGHTS,
                 "hyperparameter_search": state.is_hyper_param_search and rules.TRIALS,
             }

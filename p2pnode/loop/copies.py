@@ -19,6 +19,7 @@ from p2pnode.loop.ranks import Ranks
 from p2pnode.loop.site import Site
 from p2pnode.training import weights
 from p2pnode.training.custom.notices import seem_trained
+from p2pnode.training.sharded import is_sharded, local
 from p2pnode.training.tensors import is_dense
 
 Copies: TypeAlias = Sequence[nn.Module | Iterable[Tensor]] | None
@@ -63,11 +64,13 @@ def _paired(module: nn.Module, named: Copies) -> Iterator[tuple[Tensor, Tensor]]
     for copy in [named] if isinstance(named, nn.Module) else named or ():
         parts = copy.parameters() if isinstance(copy, nn.Module) else copy if isinstance(copy, Iterable) else ()
         tensors = [each for each in parts if isinstance(each, Tensor)]
-        sources = own if len(tensors) == len(own) else [each for each in own if each.requires_grad]
+        sources: Sequence[Tensor] = own if len(tensors) == len(own) else [each for each in own if each.requires_grad]
+        tensors, sources = ([local(each) if is_sharded(each) else each for each in side] for side in (tensors, sources))
         if [each.shape for each in tensors] != [each.shape for each in sources]:
             raise ConfigError(
                 f"copies: a {type(copy).__name__} has other shapes than the model's parameters. Remedy: give a list of "
-                "copies, each a module like the model, or a list of tensors in the order of model.parameters()"
+                "copies, each a module that is built and sharded like the model, or a list of tensors in the order of "
+                "model.parameters()"
             )
         yield from zip(tensors, sources, strict=True)
         for name, tensor in copy.named_buffers() if isinstance(copy, nn.Module) else ():

@@ -12,9 +12,10 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
-from p2pnode.loop.live_model import LiveModel, Snapshot, marks_of
+from p2pnode.loop.live_model import LiveModel, marks_of
 from p2pnode.loop.ranks import Ranks
 from p2pnode.loop.site import Position, State
+from p2pnode.loop.snapshot import Snapshot
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.training.normalisation import set_modes
 from p2pnode.training.tensors import is_dense
@@ -121,7 +122,7 @@ class Evaluator:
         if error is not None and self.entered:
             self._warn(f"{error}. The training goes on without this score")
         elif error is not None and position.common:
-            self._postponed = position, Snapshot(self._model.changing)
+            self._postponed = position, self._model.snapshot(self._model.changing)
         return score
 
     def catch_up(self) -> tuple[int, Score] | None:
@@ -133,7 +134,7 @@ class Evaluator:
         if self._postponed is None:
             return None
         (position, earlier), self._postponed = self._postponed, None
-        present = Snapshot(self._model.changing)
+        present = self._model.snapshot(self._model.changing)
         earlier.restore()
         try:
             score, error = self._call(position)
@@ -150,13 +151,14 @@ class Evaluator:
         if self._evaluate is None:
             raise ConfigError("evaluate: only rank 0 has this function. Remedy: give it to attach at every rank")
         self.running, score, error, exchanged = position, None, None, self._model.exchanged
-        before, marks = Snapshot(exchanged if self._may_write else []), marks_of(exchanged)
+        before, marks = self._model.snapshot(exchanged if self._may_write else []), marks_of(exchanged)
         try:
             score = measure(self._evaluate, self._model.module)
         except ConfigError as failure:
             error = failure
         finally:
             self.running, self.latest = None, score
+            self._model.shards.reshard()
             self._may_write = error is not None or marks != marks_of(exchanged)  # as a constraint in `forward` does
             before.restore()
         if score is not None and position.common and not position.round and not math.isfinite(score.loss):

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -15,7 +15,7 @@ from p2pnode.loop.checks import CHECKS, repeats
 from p2pnode.loop.evaluation import Evaluate, Evaluator
 from p2pnode.loop.live_model import LiveModel, checksum
 from p2pnode.loop.looks import Looks
-from p2pnode.loop.ranks import Ranks
+from p2pnode.loop.ranks import RankEnded, Ranks
 from p2pnode.loop.signals import Termination
 from p2pnode.loop.site import Position, Site, State
 from p2pnode.loop.steps import Attached, Steps, checked
@@ -50,10 +50,9 @@ class Exchange:
     ) -> None:
         self.model, self.attached, self._home, self._options = model, attached, home, options
         self.site, self._make_site, self._termination = Site(), make_site, Termination()
-        self.position, self.view = Position(State.STOPPED), View(model, lambda text: self.site.warn(text))
+        self.position, self.view = Position(State.STOPPED), View(model, lambda: self.site, keeps=options.show_common)
         self.scaler: Scaler | None = None
         self.inside = self.will_ask = self.scaler_used = self._stepped = False
-        self._keeps_common = options.show_common
         self._first_step, self._refusal, self._advanced_at = True, "", 0.0
 
     def enter(self) -> None:
@@ -61,6 +60,7 @@ class Exchange:
         model, options, home = self.model, self._options, self._home
         with ExitStack() as cleanup:
             self._ranks = ranks = cleanup.enter_context(closing(Ranks()))
+            model.shards.connect(ranks)
             cleanup.callback(self._termination.close)
             cleanup.callback(self._stop_unless_finished)
             with thawed(model, options.unfreeze, home, ranks):
@@ -87,6 +87,7 @@ class Exchange:
         if self.position.state != State.TRAINS:
             return self._undo_step()
         self.view.hide()
+        self.model.shards.reshard()
         self._looks.note_step()
         self.model.require_even_ranks()
         if self._first_step:
@@ -123,13 +124,8 @@ class Exchange:
 
     @contextmanager
     def common_model(self) -> Iterator[None]:
-        """With `show_common=False`, the copy of the common model is made at the first call."""
-        if not self.model.common:
-            self._keeps_common = True
-            if (vector := self.site.common()) is not None or self.view.at_outcome:
-                self.model.remember(vector)
-            else:
-                self.site.warn(f"{script_line()}: until the next round, common_model() has the site's own weights")
+        if self.position.state != State.FINISHED:
+            self.view.keep()
         with self._looks.following(explicit=True), self.view.holding(script_line()):
             yield
 
@@ -145,15 +141,16 @@ class Exchange:
         ranks, position = self._ranks, Position(State.STOPPED)
         with self.view.holding(None):
             try:
-                with self._termination.waiting():
+                with self._termination.waiting(), self.model.shards.opened():
                     position = work()
             except BaseException as error:
                 self._stop_unless_finished()
                 if isinstance(error, Exception):  # a signal ends the other ranks, too
-                    ranks.numbers(*position)
+                    with suppress(RankEnded):
+                        ranks.numbers(*position)
                 raise
-            while (shared := Position(*ranks.numbers(*position))).state == State.SCORES:
-                self.evaluator.follow(shared)
+            while (shared := Position(*ranks.numbers(*position))).state in (State.SCORES, State.SHARDS):
+                self.evaluator.follow(shared) if shared.state == State.SCORES else self.model.shards.serve()
         self.position = shared
         if shared.state == State.STOPPED:
             raise P2PNodeError("the node of this site failed. Remedy: see the error of rank 0")
@@ -164,9 +161,8 @@ class Exchange:
             ranks.tensors(self.model.everything if whole else self.model.changing)
 
     def _take_outcome(self, *, last: bool = False) -> None:
-        if self._keeps_common and not (self.model.common and self._ranks.leads):  # else the node's write has done it
-            self.model.remember()
-        self.view.at_outcome, self._looks.local_steps = True, self.position.local_steps
+        self.view.note_outcome(final=self.position.state == State.FINISHED)
+        self._looks.local_steps = self.position.local_steps
         self._stepped, self._advanced_at = False, time.monotonic()
         self.watch.note_outcome(final=self.position.state == State.FINISHED and not last)
         if self.position.state == State.FINISHED and not self._first_step:
@@ -179,6 +175,9 @@ class Exchange:
         return Position(State.TRAINS, written=False)
 
     def _other(self, optimizer: Optimizer) -> None:
+        if self.model.shards and hooks.in_backward():  # a look at the model would free what that pass needs
+            return
+        self.model.shards.reshard()
         for check in self._checks if self.position.state == State.TRAINS else ():
             self._refusing(partial(check.other_step, optimizer))
 

@@ -20,6 +20,12 @@ from torch.optim.swa_utils import AveragedModel
 in_transform: Callable[[], bool] = torch._C._are_functorch_transforms_active
 """Whether this thread is inside `vmap`, `grad` or another transform of `torch.func`."""
 
+
+def in_backward() -> bool:
+    """Whether this thread is inside a backward pass."""
+    return torch._C._current_graph_task_id() != -1
+
+
 outside_transforms = torch._C._DisableFuncTorch
 """A context in which tensors can be written, which those transforms forbid."""
 

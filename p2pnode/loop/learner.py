@@ -21,6 +21,8 @@ from p2pnode.loop.watch import COUNT_STEPS
 from p2pnode.training.normalisation import load_statistics, running_statistics
 from p2pnode.training.overlap import NO_OVERLAP, RUNNING, Overlap, Phase, Progress
 from p2pnode.training.scoring import Evaluation
+from p2pnode.training.sharded import pieces
+from p2pnode.training.tensors import assign
 
 Answer = TypeVar("Answer")
 
@@ -67,6 +69,11 @@ class LoopLearner:
     def ahead(self) -> bool:
         """Whether the loop trains while its last update is exchanged."""
         return self._progress.phase in RUNNING
+
+    @property
+    def overlaps(self) -> bool:
+        """Whether the loop may ever be `ahead` in this network."""
+        return self._overlap is not NO_OVERLAP
 
     def count_step(self) -> bool:
         """Count an optimizer step. Returns whether the loop must `serve` the node now."""
@@ -132,6 +139,8 @@ class LoopLearner:
             self._write(self._progress.outcome)
 
     def _write(self, vector: Tensor) -> None:
+        if self._model.shards and not self._model.shards.is_open:  # the loop has left, and the ranks no longer listen
+            return
         self._progress.adopt(vector)
         self._progress.set_aside(self.exchanged)
         self._model.write(vector)
@@ -161,7 +170,12 @@ class LoopLearner:
         return self.ask(self._model.read)
 
     def overlap(self, overlap: Overlap | None) -> None:
-        self._overlap = overlap or NO_OVERLAP
+        if overlap is not None and self._model.shards:
+            self._warn(
+                "the network has --overlap, but the ranks of a sharded model wait for each round. Remedy: none, the "
+                "site's updates count all the same; DDP overlaps"
+            )
+        self._overlap = NO_OVERLAP if overlap is None or self._model.shards else overlap
 
     def add_update(self, t: int, base: Tensor, into: Tensor, enough: Callable[[int], bool] = lambda _: False) -> int:
         def hand_over() -> int:
@@ -215,13 +229,13 @@ class LoopLearner:
                 raise ShapeMismatch("the checkpoint has other personal layers or running statistics than the model")
             self._write(state["model"])
             for tensor, values in zip(tensors, own.split_with_sizes([each.numel() for each in tensors]), strict=True):
-                tensor.copy_(values.view(tensor.shape))
+                assign(tensor, values.view(tensor.shape))
             self._own = self._copy_own()
 
         self.ask(take)
 
     def _copy_own(self) -> Tensor:
-        parts = [tensor.to("cpu", torch.float32).flatten() for tensor in self._model.own]
+        parts = [piece.to("cpu", torch.float32).flatten() for tensor in self._model.own for piece in pieces(tensor)]
         return torch.cat(parts) if parts else torch.empty(0)
 
     def ask(self, work: Callable[[], Answer], enough: Callable[[int], bool] | None = None) -> Answer:

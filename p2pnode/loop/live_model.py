@@ -6,14 +6,18 @@ Unlike `FlatModel` it moves nothing, so optimizers, DDP's buckets and compiled g
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from pathlib import Path
 
 import torch
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError, ShapeMismatch
+from p2pnode.loop.gathering import ShardedTransfers, Shards
+from p2pnode.loop.snapshot import Snapshot
 from p2pnode.training.flat_model import exchanged_parameters, trainable_parameters
 from p2pnode.training.normalisation import norm_layers
 from p2pnode.training.personal import Personal, is_personal, personal_part
+from p2pnode.training.sharded import OTHER_SHARDS, local, pieces
 from p2pnode.training.tensors import is_dense, parts, raw
 from p2pnode.training.transfers import Transfers, chunks
 from p2pnode.training.weights import content, plain_names
@@ -25,25 +29,28 @@ _SAMPLED = 2**12
 class LiveModel:
     """A module, seen as a (d,) float32 vector on the CPU with the layout of `FlatModel.exchanged`.
 
+    Args:
+        folder: where large snapshots wait.
+
     Attributes:
         module: without the wrappers of DDP and torch.compile.
         wrappers: those of torch.compile and DataParallel, which the script calls.
         length: d.
-        common: the exchanged parameters as `write` last set them, on the CPU; empty before `remember`.
+        shards: its sharded weights, if any. Only rank 0 can then `read`, `write` and `add_difference`.
         own: the tensors that training changes and rounds do not exchange: personal parameters and running statistics.
 
     Raises:
-        ConfigError: if it is no module, is sharded, or has no such personal part.
+        ConfigError: if it is no module, is sharded otherwise than by FSDP2, or has no such personal part.
         TrainingError: if it has no trainable floating-point parameters.
     """
 
-    def __init__(self, model: nn.Module, personal: Personal = None) -> None:
-        self.module = _unwrapped(model)
+    def __init__(self, model: nn.Module, personal: Personal = None, folder: Path | None = None) -> None:
+        self.module, self._folder = _unwrapped(model), folder
+        self.shards = Shards(self.module)
         self.personal = personal = personal_part(personal)
         self.wrappers = [
             each for each in model.modules() if hasattr(each, "_orig_mod") or type(each) is nn.DataParallel
         ]
-        self.common: list[Tensor] = []
         self.thawed_numbers = 0
         self._parallel = [each for each in model.modules() if isinstance(each, nn.parallel.DistributedDataParallel)]
         self._trainable = trainable_parameters(self.module)
@@ -51,7 +58,7 @@ class LiveModel:
         self.length = sum(parameter.numel() for parameter in self._exchanged.values())
         self.norm_layers = list(norm_layers(self.module).values())
         self._layout = self._present_layout()
-        self._transfers = Transfers()
+        self._transfers = ShardedTransfers(self.shards) if self.shards else Transfers()
 
     @contextmanager
     def thawed(self, frozen: Sequence[nn.Parameter]) -> Iterator[None]:
@@ -74,24 +81,24 @@ class LiveModel:
 
     @property
     def own(self) -> list[Tensor]:
-        personal = [each.detach() for name, each in self._trainable.items() if name not in self._exchanged]
+        personal = [each for name, each in self._trainable.items() if name not in self._exchanged]
         return personal + [buffer for layer in self.norm_layers for buffer in layer.buffers()]
 
     @property
     def changing(self) -> list[Tensor]:
         """The exchanged parameters, and `own`."""
-        return [parameter.detach() for parameter in self._exchanged.values()] + self.own
+        return [*self._exchanged.values(), *self.own]
 
     @property
     def everything(self) -> list[Tensor]:
-        """All dense weights. Each rank keeps its own sparse or quantized ones, as under DDP."""
+        """All dense weights. Each rank keeps its own sparse or quantized ones, as under DDP, and its shards."""
         return [each for each in (*self.module.parameters(), *self.module.buffers()) if is_dense(each)]
 
     @property
     def constants(self) -> dict[str, Tensor]:
         """All other weights by name: frozen parameters, and buffers."""
         known = {*self._trainable.values(), *(buffer for layer in self.norm_layers for buffer in layer.buffers())}
-        return {name: tensor.detach() for name, tensor in self._weights().items() if tensor not in known}
+        return {name: local(tensor) for name, tensor in self._weights().items() if tensor not in known}
 
     def is_personal(self, name: str) -> bool:
         return is_personal(name, self.personal)
@@ -99,7 +106,7 @@ class LiveModel:
     def read(self) -> Tensor:
         """A copy of the exchanged parameters."""
         vector = torch.empty(self.length, dtype=torch.float32, device="cpu")
-        for values, place in chunks(self.exchanged):
+        for values, place in chunks(piece for each in self.exchanged for piece in pieces(each)):
             vector[place].view(values.shape).copy_(values)
         return vector
 
@@ -113,16 +120,16 @@ class LiveModel:
             raise ShapeMismatch(f"a vector has shape {tuple(vector.shape)} and {vector.dtype}, the model {self.length}")
         self._transfers.write(vector, self.exchanged)
         torch.clear_autocast_cache()  # inside torch.autocast, the next pass would use the old weights
-        if self.common:
-            self.remember()
 
-    def remember(self, vector: Tensor | None = None) -> None:
-        """Take this vector, or the present parameters, as the `common` ones; and from now on those of each `write`."""
-        with torch.inference_mode(False):
-            self.common = self.common or [torch.empty_like(each, device="cpu") for each in self._exchanged.values()]
-        sources = self.exchanged if vector is None else vector.split_with_sizes([each.numel() for each in self.common])
-        for kept, part in zip(self.common, sources, strict=True):
-            kept.copy_(part.detach().view(kept.shape))
+    def as_parameters(self, vector: Tensor) -> Snapshot:
+        """This rank's part of a vector, as values of the exchanged parameters. It shares the vector's memory."""
+        exchanged = self.exchanged
+        values = zip(exchanged, vector.split_with_sizes([each.numel() for each in exchanged]), strict=True)
+        return Snapshot(exchanged, [flat.view(each.shape)[self.shards.own_box(each)] for each, flat in values])
+
+    def snapshot(self, tensors: Sequence[Tensor]) -> Snapshot:
+        """A copy of this rank's part of some weights."""
+        return Snapshot.taken(tensors, self._folder)
 
     def add_difference(self, base: Tensor, into: Tensor, t: int) -> None:
         """Add how far the parameters have moved since `write(base)`. Its rounding is no part of that.
@@ -139,6 +146,7 @@ class LiveModel:
         Raises:
             ConfigError: if it has unfrozen, added or replaced one, or changed any weight's name, shape or dtype.
         """
+        self.shards.reshard()
         known = set(self._trainable.values())
         for name, parameter in self.module.named_parameters():
             if parameter.requires_grad and parameter not in known:
@@ -173,30 +181,17 @@ class LiveModel:
         return {(name, tensor.dtype, tensor.shape) for name, tensor in self._weights().items()}
 
 
-class Snapshot:
-    """Values for these tensors: by default a copy of them on the CPU."""
-
-    def __init__(self, tensors: Sequence[Tensor], values: Sequence[Tensor] | None = None) -> None:
-        with torch.inference_mode(False):
-            self.tensors, self.values = tensors, values or [each.detach().to("cpu", copy=True) for each in tensors]
-
-    def restore(self) -> None:
-        """Write them, unseen by autograd. A tensor that was resized stays; the end of the round refuses it."""
-        for tensor, values in zip(self.tensors, self.values, strict=True):
-            if tensor.shape == values.shape:
-                tensor.data.copy_(values)
-        torch.clear_autocast_cache()  # inside torch.autocast, the next pass would use the old weights
-
-
 def sample(tensor: Tensor) -> Tensor:
-    """Evenly spaced numbers of a tensor, on the CPU."""
-    spaced = tensor.detach().reshape(-1)[:: tensor.numel() // _SAMPLED | 1]
+    """Evenly spaced numbers of this rank's part of a tensor, on the CPU."""
+    held = local(tensor)
+    spaced = held.reshape(-1)[:: held.numel() // _SAMPLED | 1]
     return torch.empty(len(spaced), dtype=spaced.dtype, device="cpu").copy_(spaced)
 
 
 def checksum(tensors: Iterable[Tensor]) -> int:
     """Of a `sample` of each tensor."""
-    return zlib.crc32(b"".join(data for each in tensors for part in parts(each).values() for data in raw(sample(part))))
+    samples = (sample(part) for each in tensors for part in parts(local(each)).values() if part.numel())
+    return zlib.crc32(b"".join(data for each in samples for data in raw(each)))
 
 
 def marks_of(parameters: Sequence[Tensor], *, values: bool = True) -> list[int]:
@@ -212,8 +207,8 @@ def _unwrapped(model: object) -> nn.Module:
     if isinstance(inner := getattr(model, "_orig_mod", None), nn.Module):
         return _unwrapped(inner)
     kinds = {type(part).__name__ for part in (*model.modules(), *model.parameters())}
-    if kinds & {"FullyShardedDataParallel", "FlatParameter", "DTensor", "DeepSpeedEngine"}:
-        raise ConfigError("model: its parameters are sharded, but the node needs all. Remedy: use DDP within a site")
+    if kinds & {"FullyShardedDataParallel", "FlatParameter", "DeepSpeedEngine"}:
+        raise ConfigError(f"model: {OTHER_SHARDS}")
     if lazy := next((name for name, each in model.named_buffers() if nn.parameter.is_lazy(each)), None):
         raise ConfigError(f"model: {lazy} has no shape yet. Remedy: run the model once on a batch")
     if offloaded := next((name for name, each in model.named_parameters() if each.is_meta), None):

@@ -22,6 +22,7 @@ from p2pnode.loop import hooks
 from p2pnode.loop.live_model import LiveModel, marks_of
 from p2pnode.loop.site import Site
 from p2pnode.loop.view import View
+from p2pnode.training.sharded import local
 from p2pnode.user_code import script_line
 
 Place = tuple[tuple[str, int], ...]
@@ -54,7 +55,7 @@ class Looks:
             for layer in (*model.wrappers, *_entries(model.module))
             if not exchanged.isdisjoint(layer.parameters()) and not isinstance(layer, torch.jit.ScriptModule)
         }
-        """With one parameter of each, and its place. `functional_call` puts another tensor there."""
+        """With one parameter of each, and its place. `functional_call` puts another tensor there, as FSDP2 does."""
         trainable = [each for each in model.exchanged if each.requires_grad and each.numel()] or model.exchanged
         self._probe = max(reversed(trainable), key=lambda each: each.ndim > 1)
         self._spaced = torch.empty(0)
@@ -98,7 +99,7 @@ class Looks:
         """Surrounds an update of torch's `AveragedModel` from this module."""
         if not self._is_guessed(source) or self._view.at_outcome:
             return nullcontext()
-        if not self._is_rare(_place()) or self._is_replaced():
+        if not self._is_rare(_place()) or self._is_replaced() or self._model.shards:
             return self._view.holding(None)
         return self._view.holding(self._tell("averages the weights"))
 
@@ -106,9 +107,10 @@ class Looks:
         if is_compiling() or get_ident() != self._thread or layer not in self._layers:
             return
         view, (parameters, name, own) = self._view, self._layers[layer]
+        foreign = not self._model.shards and (name not in parameters or parameters[name] is not own)
         if view.held or self._in_pass or not self._guesses or (view.shown is not None and torch.jit.is_tracing()):
             pass
-        elif name not in parameters or parameters[name] is not own or hooks.in_transform():
+        elif foreign or hooks.in_transform():
             self._functional |= torch.is_grad_enabled()
             view.hide()
         elif torch.is_grad_enabled():
@@ -182,11 +184,12 @@ class Looks:
 
     def _obstacle(self, place: Place) -> str | None:
         """Why training might compute with the common weights, if the model took them now."""
+        if self._model.shards:  # ranks that guessed differently would compute with a mixture
+            return "the model is sharded"
+        if (outcome := self._view.outcome) is None:
+            return "the node does not run"
         followed = {each for layer in self._followed for each in layer.parameters()}
-        others = (
-            pair for pair in zip(self._model.exchanged, self._model.common, strict=True) if pair[0] not in followed
-        )
-        if not all(torch.equal(own.detach().cpu(), common) for own, common in others):
+        if not all(outcome.matches(index) for index, each in enumerate(outcome.tensors) if each not in followed):
             return "training uses weights outside the layers' calls, as torch.func, torch.compile and DataParallel do"
         if _OPTIMIZER in dict(place):
             return "an optimizer is in its step"
@@ -211,8 +214,9 @@ class Looks:
 
     def _sample(self) -> Tensor:
         """A view of some weights. Each step copies it, so it is kept."""
-        if self._spaced.data_ptr() != self._probe.data_ptr():
-            self._spaced = self._probe.detach().reshape(-1)[:: self._probe.numel() // 16 | 1]
+        probe = local(self._probe) if self._model.shards else self._probe
+        if self._spaced.data_ptr() != probe.data_ptr():
+            self._spaced = probe.detach().reshape(-1)[:: probe.numel() // 16 | 1]
         return self._spaced
 
     def _is_rare(self, place: Place) -> bool:

@@ -5,6 +5,7 @@ import weakref
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from pathlib import Path
+from tempfile import gettempdir
 from typing import Self, SupportsFloat
 
 from torch import Tensor, nn
@@ -19,6 +20,7 @@ from p2pnode.loop.exchange import Exchange, Options
 from p2pnode.loop.live_model import LiveModel
 from p2pnode.loop.node_thread import NodeThread
 from p2pnode.loop.probe import Probe
+from p2pnode.loop.ranks import explain_lost_rank
 from p2pnode.loop.site import Position, State
 from p2pnode.loop.steps import NOT_ENTERED, allow_steps, checked, refuse_next_step
 from p2pnode.loop.unfreezing import Unfreeze
@@ -59,7 +61,8 @@ def attach(
     Under `torchrun`, all ranks must attach and take equally many steps. They are one member.
 
     Args:
-        model: any module, also inside DDP or torch.compile. The members exchange its trainable parameters.
+        model: any module, also inside DDP or torch.compile, or sharded by FSDP2.
+            The members exchange its trainable parameters.
         optimizer: its steps are counted. Of several, give the one that steps last. None: call `Network.step` yourself.
         home: the node's folder, from `p2pnode init` or `keygen`. None: the variable P2PNODE_HOME.
         steps: the optimizer steps of your whole loop, if known. A new network then gets as many rounds as these need.
@@ -76,8 +79,8 @@ def attach(
             the start. None: all, if code in the block unfreezes a part of the model and they have at most 2²⁵ numbers.
         copies: modules or lists of tensors, such as a moving average, that take the network's weights with the model.
             None: those that were copied from the freshly initialised model.
-        show_common: whether a validation during a round, and the checkpoint after it, get the common model. This takes
-            a copy of the exchanged parameters on the CPU. A note says so once.
+        show_common: whether a validation during a round, and the checkpoint after it, get the common model. A note says
+            so once. A sharded model gets it only inside `Network.common_model`.
         console: format of the node's log on the terminal: "none", "people" or "json". None: warnings, and the
             progress of long starts and transfers.
 
@@ -103,7 +106,8 @@ def attach(
         raise ConfigError(
             f"evaluate: a {type(evaluate).__name__}. Remedy: give the function itself, without calling it"
         )
-    live, place = LiveModel(model, personal), Home(Path(folder).absolute())
+    place = Home(Path(folder).absolute())
+    live = LiveModel(model, personal, place.path if place.path.is_dir() else Path(gettempdir()))  # on another machine
     counted = None if optimizer is None else checked(optimizer, live.module)
     shown = None if data is None else LoopData(data)
     samples = samples or (None if shown is None else len(shown))
@@ -232,7 +236,8 @@ class Network:
     def common_model(self) -> AbstractContextManager[None]:
         """Inside `with network.common_model():`, the model has the last round's outcome instead of its own weights.
 
-        Validate and save inside it, and nothing needs to be guessed. It involves neither peers nor other ranks.
+        Validate and save inside it, and nothing needs to be guessed. It involves neither peers nor other ranks, but
+        each rank of a sharded model must enter it for its own part.
         """
         return self._exchange.common_model() if self._exchange.inside and self._evaluated is None else nullcontext()
 
@@ -287,5 +292,6 @@ class Network:
             self.warn(text)
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None = None, *_: object) -> None:
+        explain_lost_rank(error)
         self._exchange.leave(failed=kind is not None)

@@ -140,6 +140,10 @@ class NodeThread(Site):
     def scaler(self) -> Scaler | None:
         return scaler_of(self._home, self._genesis)
 
+    @property
+    def keeps_common(self) -> bool:  # type: ignore[override]
+        return not self._learner.overlaps
+
     def common(self) -> Tensor | None:
         return None if self._learner.ahead else self._learner.base
 

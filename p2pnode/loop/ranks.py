@@ -1,24 +1,39 @@
 """Lets the processes of a site under `torchrun` act as one member.
 
-DDP keeps their models equal during a round. Rank 0 runs the node, and broadcasts the outcome of each round.
+Rank 0 runs the node. DDP keeps the ranks' models equal during a round, and rank 0 broadcasts its outcome. Of a model
+that FSDP2 has sharded, each rank gets its part: see `gathering`.
 """
 
 import logging
 import os
+import re
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from datetime import timedelta
 
 import torch
 from torch import Tensor, distributed
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, P2PNodeError
+from p2pnode.training.sharded import is_sharded
 
 _WAIT = timedelta(days=365)
 """The other ranks wait as long as the network makes rank 0 wait. If its process ends, they fail at once."""
 
 LATE_S = 30.0
 """Time after which a rank says that it waits for the others to attach."""
+
+RANK_ENDED = (
+    "another rank of this site has ended, so the site stops. Remedy: see the output of that rank, which may have run "
+    "out of memory. Start all ranks again, and the site rejoins"
+)
+
+_LOST = re.compile("gloo.*Connection (closed|reset) by peer|gloo.*Broken pipe|ncclRemoteError", re.DOTALL)
+
+
+class RankEnded(P2PNodeError):
+    """A call of `Ranks` has lost its connection to another process."""
 
 
 class Ranks:
@@ -37,8 +52,9 @@ class Ranks:
                 f"attach: the script runs as {os.environ['WORLD_SIZE']} ranks, but has no process group. Remedy: call "
                 "torch.distributed.init_process_group before, and attach the DistributedDataParallel model"
             )
-        self.several: bool = grouped and distributed.get_world_size() > 1
-        self.leads: bool = not grouped or distributed.get_rank() == 0
+        self.rank: int = distributed.get_rank() if grouped else 0
+        self.count: int = distributed.get_world_size() if grouped else 1
+        self.several, self.leads = self.count > 1, self.rank == 0
         self._group = None
         if self.several:
             text = "attach: this rank waits for the others. Remedy: attach at every rank, not only at rank 0"
@@ -54,8 +70,17 @@ class Ranks:
         if not self.several:
             return list(values)
         shared = torch.tensor(values, dtype=torch.int64, device="cpu")
-        distributed.broadcast(shared, 0, self._group)
+        with _connected():
+            distributed.broadcast(shared, 0, self._group)
         return shared.tolist()
+
+    def all(self, holds: bool) -> bool:
+        """Whether it holds at every rank."""
+        shared = torch.tensor([holds], dtype=torch.int64, device="cpu")
+        if self.several:
+            with _connected():
+                distributed.all_reduce(shared, distributed.ReduceOp.MIN, self._group)
+        return bool(shared)
 
     def floats(self, values: Sequence[float]) -> tuple[float, ...]:
         """The values of rank 0, however many."""
@@ -66,16 +91,52 @@ class Ranks:
         return tuple(shared.tolist())
 
     def tensors(self, tensors: Iterable[Tensor]) -> None:
-        """Give these tensors the values that they have at rank 0, one at a time."""
-        for tensor in tensors if self.several else ():
+        """Give these tensors the values that they have at rank 0, one at a time. Sharded ones stay as they are."""
+        for tensor in (each for each in tensors if not is_sharded(each)) if self.several else ():
             shared = tensor.detach().cpu().contiguous()
-            distributed.broadcast(shared.view(-1).view(torch.uint8), 0, self._group)
+            with _connected():
+                distributed.broadcast(_bytes(shared), 0, self._group)
             if not self.leads:
                 tensor.detach().copy_(shared)
-                torch.clear_autocast_cache()
+        torch.clear_autocast_cache()
+
+    def send(self, tensor: Tensor, rank: int) -> None:
+        """Only that rank takes part, by `receive`."""
+        data = _bytes(tensor.cpu().contiguous())
+        with _connected():
+            distributed.send(data, rank, self._group)
+
+    def receive(self, tensor: Tensor, rank: int) -> None:
+        """Give a tensor the values that this rank sends."""
+        direct = tensor.is_cpu and tensor.is_contiguous()
+        arrived = tensor if direct else torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
+        with _connected():
+            distributed.recv(_bytes(arrived), rank, self._group)
+        if not direct:
+            tensor.copy_(arrived)
 
     def close(self) -> None:
         """Close the group, so that no rank waits for this one."""
         if self._group is not None and distributed.is_initialized():
             distributed.destroy_process_group(self._group)
         self._group = None
+
+
+def explain_lost_rank(error: BaseException | None) -> None:
+    """Mostly the script's own collective is the first to miss a rank, and its error names only a connection."""
+    if isinstance(error, RuntimeError) and _LOST.search(str(error)):
+        error.add_note(f"p2pnode: {RANK_ENDED}")
+
+
+def _bytes(contiguous: Tensor) -> Tensor:
+    """Gloo lacks some dtypes. A single number may have any stride."""
+    return contiguous.as_strided([contiguous.numel()], [1]).view(torch.uint8)
+
+
+@contextmanager
+def _connected() -> Iterator[None]:
+    """The node's group has no timeout that could pass, so a call fails only if it has lost a process."""
+    try:
+        yield
+    except RuntimeError as error:
+        raise RankEnded(RANK_ENDED) from error

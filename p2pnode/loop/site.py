@@ -19,6 +19,7 @@ class State(IntEnum):
     STOPPED = 2
     PROBED = 3
     SCORES = 4
+    SHARDS = 5
 
 
 class Position(NamedTuple):
@@ -49,6 +50,8 @@ class Site:
     """The loop's thread makes all calls. This base does nothing: it is the site of other ranks than 0."""
 
     result: Result | None = None
+    keeps_common = False
+    """Whether `common` stays at hand and unchanged until the next `exchange`."""
 
     def start(self, evaluate: Callable[[int, bool], Score | None] | None) -> Position:
         """Give the model its first weights. The function scores it, given its round and whether it is common."""

@@ -2,7 +2,8 @@
 
 from torch import Tensor
 
-from p2pnode.loop.live_model import LiveModel, Snapshot, checksum
+from p2pnode.loop.live_model import LiveModel, checksum
+from p2pnode.loop.snapshot import Snapshot
 
 COUNT_STEPS = "if the loop calls no optimizer's step(), write attach(model, None), and network.step() after each step"
 """The remedy for steps that nothing counts."""
@@ -16,7 +17,7 @@ class Watch:
     """
 
     def __init__(self, model: LiveModel) -> None:
-        self._model, self._final, self.outcome = model, Snapshot([]), 0
+        self._model, self._final, self.outcome = model, Snapshot([], []), 0
         self._constants = {name: checksum([tensor]) for name, tensor in model.constants.items()}
         self.drifting: dict[str, None] = {}
 
@@ -31,13 +32,14 @@ class Watch:
         constants = self._model.constants
         self.drifting |= {name: None for name, each in constants.items() if checksum([each]) != self._constants[name]}
         if final:
-            self._final = Snapshot(self._changing())
+            self._final = self._model.snapshot(self._changing())
 
     def undo(self, *, last: bool = False) -> None:
         """Return to the final model. The `last` call frees its copy."""
         if self._final.values:
-            Snapshot(self._changing(), self._final.values).restore()  # a pass may have replaced a buffer
-        self._final = Snapshot([]) if last else self._final
+            self._model.shards.reshard()
+            self._final.restore(self._changing())  # a pass may have replaced a buffer
+        self._final = Snapshot([], []) if last else self._final
 
     def _changing(self) -> list[Tensor]:
         constants = self._model.constants if self.drifting else {}

@@ -3,6 +3,7 @@
 | tensor | trainable | frozen parameter or buffer | outside the `state_dict` |
 | --- | --- | --- | --- |
 | dense, with any strides | exchanged if floating-point, else refused | stored | stored |
+| dense, and `sharded` over ranks | the same, whole | stored whole | stays at its site |
 | sparse or quantized | refused | stored as dense `parts` | stays at its site |
 | nested, meta, a wrapper subclass, a dtype that files lack | refused | refused | stays at its site |
 
@@ -15,10 +16,13 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from functools import cache
 
+import blake3
 import numpy as np
 import torch
 from safetensors.torch import save
 from torch import Tensor, nn
+
+from p2pnode.training.sharded import access_to, is_sharded, layout_obstacle, local, pieces
 
 _QUANTIZED = {"qint8": torch.qint8, "quint8": torch.quint8, "qint32": torch.qint32}
 
@@ -27,6 +31,8 @@ _PART = re.compile(rf"(.+):(sparse_(?:coo|csr|csc|bsr|bsc)|complex|{'|'.join(_QU
 
 def obstacle(tensor: Tensor) -> str | None:
     """Why no file can hold this tensor, and the remedy; None if one can."""
+    if is_sharded(tensor):
+        return layout_obstacle(tensor) or obstacle(local(tensor))
     if nn.parameter.is_lazy(tensor):
         return "has no shape yet. Remedy: run the model once on a batch"
     if tensor.is_meta:
@@ -61,8 +67,8 @@ def obstacle_to_exchange(parameter: Tensor) -> str | None:
 
 
 def is_dense(tensor: Tensor) -> bool:
-    """Whether it is an array of plain numbers that a file can hold."""
-    return obstacle(tensor) is None and _kind(tensor) is None
+    """Whether it is an array of plain numbers in this process that a file can hold."""
+    return not is_sharded(tensor) and obstacle(tensor) is None and _kind(tensor) is None
 
 
 def _kind(tensor: Tensor) -> str | None:
@@ -106,9 +112,19 @@ def parts(tensor: Tensor) -> dict[str, Tensor]:
 
 def raw(tensor: Tensor) -> Iterator[memoryview]:
     """The bytes of each part, on the CPU."""
-    for part in parts(tensor).values():
+    for part in (part for piece in pieces(tensor) for part in parts(piece).values()):
         flat = part.cpu().resolve_conj().resolve_neg().contiguous().reshape(-1)
         yield flat.as_strided(flat.shape, (1,)).view(torch.uint8).numpy().data  # one number may have any stride
+
+
+def head(tensor: Tensor, count: int) -> Tensor:
+    """The first numbers of a dense or sharded tensor, at most so many, in a flat copy on the CPU."""
+    found = torch.empty(0, dtype=tensor.dtype, device="cpu")
+    for piece in pieces(tensor):
+        rows = piece[: -(-count * len(piece) // piece.numel())] if piece.numel() > count else piece
+        if len(found := torch.cat([found, rows.cpu().flatten()])) >= count:
+            break
+    return found[:count]
 
 
 def split(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -186,7 +202,16 @@ def same(one: Tensor, other: Tensor) -> bool:
     """Whether two tensors have the same kind, dtype, shape and bits."""
     if (_kind(one), one.dtype, one.shape) != (_kind(other), other.dtype, other.shape):
         return False
+    if is_sharded(one) or is_sharded(other):
+        return _digest(one) == _digest(other)
     return all(map(np.array_equal, raw(one), raw(other)))
+
+
+def _digest(tensor: Tensor) -> bytes:
+    digest = blake3.blake3()
+    for data in raw(tensor):
+        digest.update(data)
+    return digest.digest()
 
 
 def assign(target: Tensor, source: Tensor) -> None:
@@ -196,7 +221,9 @@ def assign(target: Tensor, source: Tensor) -> None:
         RuntimeError: if torch cannot convert the source.
     """
     with torch.inference_mode(target.is_inference()), torch.no_grad():  # metrics may hold tensors of that mode
-        if target.layout != torch.strided:
+        if is_sharded(target):
+            access_to(target).write(target, source.dequantize() if source.is_quantized else source.to_dense())
+        elif target.layout != torch.strided:
             if source.layout != target.layout:
                 blocks = target.values().shape[-2:] if target.layout in (torch.sparse_bsr, torch.sparse_bsc) else None
                 source = source.to_sparse(layout=target.layout, blocksize=blocks)

@@ -9,6 +9,7 @@ from p2pnode.loop import balancing
 from p2pnode.loop.checks.check import Check
 from p2pnode.loop.live_model import checksum
 from p2pnode.training.custom import notices
+from p2pnode.training.tensors import is_dense
 
 
 class FirstRound(Check):
@@ -20,7 +21,7 @@ class FirstRound(Check):
         self._done = True
         for text in (*(text for each in optimizers for text in notices.of_optimizer(each)), *balancing.unused()):
             self.warn(text)
-        if self.ranks.numbers(own := checksum(self.model.exchanged)) != [own]:
+        if self.ranks.numbers(own := checksum(filter(is_dense, self.model.exchanged))) != [own]:
             logging.getLogger("p2pnode").warning(
                 "attach: this rank has other weights than rank 0, and only those count. Remedy: train through "
                 "DistributedDataParallel; or start each member as a script of its own, without torchrun"

@@ -10,6 +10,7 @@ from p2pnode.config.recipe import Recipe
 from p2pnode.protocols.header import INT8, Slot
 from p2pnode.training.flat_model import is_finite
 from p2pnode.training.learner import Learner
+from p2pnode.training.sharded import pieces
 from p2pnode.updates.kernels import BLOCK, chunks
 from p2pnode.vectors import Vector, from_wire, to_wire
 
@@ -66,7 +67,8 @@ def weights_failure(learner: Learner) -> str | None:
     running = (buffer for layer in learner.norm_layers for buffer in layer.buffers())
     changing = {id(tensor) for tensor in (*learner.exchanged, *running)}
     for name, tensor in (*module.named_parameters(), *module.named_buffers()):
-        if (tensor.requires_grad or id(tensor) in changing) and not tensor.is_meta and not is_finite(tensor):
+        trained = (tensor.requires_grad or id(tensor) in changing) and not tensor.is_meta
+        if trained and not all(map(is_finite, pieces(tensor))):
             return f"the final model has NaN or infinity in {name}. Remedy: {AGAINST_DIVERGENCE}"
     return None
 

@@ -10,7 +10,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from p2pnode.findings import Finding
-from p2pnode.training.tensors import is_dense, same
+from p2pnode.training.sharded import is_sharded, local
+from p2pnode.training.tensors import head, is_dense, same
 from p2pnode.training.weights import KEPT, constants, plain_names, read
 
 FINISHED = (
@@ -125,8 +126,8 @@ def of_optimizer(optimizer: Optimizer) -> Iterator[str]:
             continue
         for name, kept in state.items():
             if isinstance(kept, Tensor) and kept.shape == parameter.shape and not kept.is_sparse:
-                own, other = (each.detach().flatten()[:_COMPARED_MAX].cpu().float() for each in (parameter, kept))
-                if own.dist(other) < (own - own.mean()).norm() / 2:
+                own, other = (head(local(each), _COMPARED_MAX).float() for each in (parameter, kept))
+                if own.shape == other.shape and own.dist(other) < (own - own.mean()).norm() / 2:
                     yield (
                         f"optimizer: {type(optimizer).__name__} keeps a copy of the weights in {name!r}, which the "
                         "peers' updates do not reach. Steps from that copy undo them. Remedy: choose one without"
@@ -176,14 +177,14 @@ def seem_trained(module: nn.Module, start: Mapping[str, Tensor]) -> bool:
     return any(
         not _independent_draws(own, other) or (own not in adapters and _overwritten(own, other))
         for own, other in pairs
-        if not torch.equal(own.cpu(), other)
+        if not (same(own, other) if is_sharded(own) else torch.equal(own.cpu(), other))
     )
 
 
 def _is_real(weight: Tensor) -> bool:
     """Whether torch can compute statistics of it."""
     float8 = weight.is_floating_point() and weight.element_size() == 1
-    return is_dense(weight) and not weight.is_complex() and not float8
+    return is_dense(local(weight)) and not weight.is_complex() and not float8
 
 
 def _overwritten(own: Tensor, initial: Tensor) -> bool:
@@ -201,7 +202,7 @@ def _overwritten(own: Tensor, initial: Tensor) -> bool:
 
 def _independent_draws(*weights: Tensor) -> bool:
     """Whether two weights pass as independent draws from one distribution. Such draws fail once in a million."""
-    one, other = (each.detach().flatten()[:_COMPARED_MAX].cpu().double() for each in weights)
+    one, other = (head(each, _COMPARED_MAX).double() for each in weights)
     root = math.sqrt(len(one))
     correlation = torch.cosine_similarity(one - one.mean(), other - other.mean(), dim=0)
     beyond = (one.abs() > other.abs().max()).sum()  # k or more with a probability below 2^-k

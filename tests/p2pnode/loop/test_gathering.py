@@ -1,0 +1,89 @@
+"""Real ranks with FSDP2 on the CPU. How a site shards is its own affair, so the reference is a plain site."""
+
+import json
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+from tests.loopback import PATIENCE_S
+from tests.loops import homes_for, results, started, warnings_of
+from tests.ranks import ranks
+from tests.sharded_loops import Script, attach_unevenly, gather_random_layouts
+
+
+def network(folder, script, nodes=2, **settings):
+    model, personal = replace(script, mesh=(), checkpointed=False).model(), script.options.get("personal")
+    return homes_for(
+        model, folder, nodes, personal=personal, **{"codec": "float32", "patience": PATIENCE_S, **settings}
+    )
+
+
+def beside_a_plain_site(folder, script, **settings):
+    """The outcomes of the script's ranks. Its own weights are another draw than the network's."""
+    homes = network(folder, script, **settings)
+    peer = replace(script, mesh=(), checkpointed=False, seed=1)
+    with (
+        ranks(int(np.prod(script.mesh)), folder, replace(script, seed=2).run, homes[0]) as site,
+        ranks(1, folder, peer.run, homes[1]) as other,
+    ):
+        return homes[0], site.results() + other.results()
+
+
+def distance(one, other):
+    return max(float(abs(each - other[name]).max()) for name, each in one.items())
+
+
+@pytest.mark.parametrize(
+    ("script", "settings"),
+    [
+        pytest.param(Script(mesh=(2,)), {}, id="all weights"),
+        pytest.param(Script(mesh=(2,), lora=True, whole_layers=True), {}, id="lora"),
+        pytest.param(
+            Script(mesh=(2, 2), scores=True, options={"personal": "2"}),
+            {"scoring": {"score_every": 1, "keep_best": True}},
+            id="hsdp, personal layer, best round",
+        ),
+    ],
+)
+def test_sharded_site_gets_what_a_plain_one_gets(tmp_path, script, settings):
+    _, (expected, _) = beside_a_plain_site(tmp_path / "plain", replace(script, mesh=(), checkpointed=False), **settings)
+    home, (*found, _) = beside_a_plain_site(tmp_path / "sharded", script, **settings)
+    assert distance(load_file(home.start), expected["final"]) > 0.01
+    for rank in found:
+        assert distance(rank["final"], expected["final"]) < 1e-5
+        assert rank["seen"] == pytest.approx(expected["seen"], abs=1e-5)
+        assert distance(load_file(home.model), rank["final"]) == 0
+    assert json.loads(home.result.read_text())["certified"]
+    assert not warnings_of(home)
+
+
+def test_mixed_precision_learns_and_does_not_overlap(tmp_path):
+    home, (*found, peer) = beside_a_plain_site(tmp_path, Script(mesh=(2,), mixed=True), overlap=True, codec="int4")
+    assert [distance(rank["final"], peer["final"]) for rank in found] == [0, 0]
+    assert found[0]["seen"][-1] < found[0]["seen"][0] / 2
+    assert ["wait for each round" in text for text in warnings_of(home)] == [True]
+
+
+@pytest.mark.parametrize("victim", [0, 1])
+def test_site_that_loses_a_rank_says_so_and_rejoins(tmp_path, victim):
+    script = Script(mesh=(2,))
+    homes = network(tmp_path, script, rounds=4)
+    peer = started(Script(seed=1).run, homes[1])
+    with ranks(2, tmp_path, replace(script, dies=(victim, 10)).run, homes[0]) as site:
+        assert "another rank of this site has ended" in site.outcome(1 - victim)[1]
+    with ranks(2, tmp_path, script.run, homes[0]) as site:
+        found, [other] = site.results(), results([peer])
+    assert [(rank["first"], distance(rank["final"], other["final"])) for rank in found] == [(2, 0), (2, 0)]
+    assert json.loads(homes[0].result.read_text())["certified"]
+
+
+def test_ranks_that_do_not_share_their_weights_are_refused(tmp_path):
+    with ranks(2, tmp_path, attach_unevenly, network(tmp_path, Script())[0]) as site:
+        assert all("is not sharded over all 2 ranks" in site.outcome(rank)[1] for rank in (0, 1))
+
+
+def test_any_layout_is_read_and_written_whole(tmp_path):
+    with ranks(4, tmp_path, gather_random_layouts, range(25)) as site:
+        site.results()

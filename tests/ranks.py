@@ -1,0 +1,65 @@
+"""Sites of real ranks on the CPU. They are forked from a process that has imported torch, and meet in a file."""
+
+import multiprocessing
+import os
+import sys
+import traceback
+import uuid
+from contextlib import contextmanager
+from multiprocessing import forkserver
+from unittest.mock import patch
+
+import torch
+from torch import distributed
+
+from tests.loopback import PATIENCE_S
+
+_FORKS, _SERVER = multiprocessing.get_context("forkserver"), forkserver.ForkServer()  # not that of the simulations
+_SERVER.set_forkserver_preload([__name__, "tests.sharded_loops", "p2pnode.loop.network", "torch._dynamo"])
+
+
+def _as_rank(job, arguments, rank, count, store, answer, variables):
+    os.environ.clear()
+    os.environ.update(variables, GLOO_SOCKET_IFNAME="lo0" if sys.platform == "darwin" else "lo")
+    torch.set_num_threads(1)
+    distributed.init_process_group("gloo", f"file://{store}", rank=rank, world_size=count)
+    try:
+        answer.send((job(*arguments), None))
+    except BaseException as error:
+        answer.send((None, "".join(traceback.format_exception(error))))
+    os._exit(0)
+
+
+class Site:
+    def __init__(self, processes, answers):
+        self.processes, self._answers = processes, answers
+
+    def outcome(self, rank):
+        """What the job returned at this rank, and the traceback if it failed."""
+        assert self._answers[rank].poll(PATIENCE_S), f"rank {rank} hangs"
+        return self._answers[rank].recv()
+
+    def results(self):
+        outcomes = [self.outcome(rank) for rank in range(len(self.processes))]
+        assert not (errors := [error for _, error in outcomes if error]), "\n".join(errors)
+        return [result for result, _ in outcomes]
+
+
+@contextmanager
+def ranks(count, folder, job, *arguments):
+    """Run a function of a module in `tests` at so many ranks. It must not return tensors, which die with their rank."""
+    store, pipes = folder / f"store-{uuid.uuid4()}", [_FORKS.Pipe(duplex=False) for _ in range(count)]
+    processes = [
+        _FORKS.Process(target=_as_rank, args=(job, arguments, rank, count, store, answer, dict(os.environ)))
+        for rank, (_, answer) in enumerate(pipes)
+    ]
+    try:
+        for process, (_, answer) in zip(processes, pipes, strict=True):
+            with patch.object(forkserver, "connect_to_new_process", _SERVER.connect_to_new_process):
+                process.start()
+            answer.close()
+        yield Site(processes, [end for end, _ in pipes])
+    finally:
+        for process in (each for each in processes if each.pid):
+            process.kill()
+            process.join()
