@@ -74,6 +74,11 @@ _SPECIMEN = {
 _OPEN_LABELS = {"peer", "node", "network", "recipe"}
 """Labels whose values differ from network to network."""
 
+_FOUNDERS = tuple(f"p2pnode {name}" for name in ("testnet", "invite", "next propose", "init", "genesis new"))
+"""The commands that create a network. The options that all of them take are listed once."""
+
+_OF_A_RUN = " Each run has its own."
+
 
 def page() -> str:
     """Return the whole page as it must be committed."""
@@ -87,16 +92,21 @@ def _blocks() -> Iterator[str]:
         "Exit codes: 0 success, 1 the run failed, 2 a setting is wrong, 130 interrupted."
     )
     yield "## Commands"
-    yield from _commands(dict(_walk("p2pnode", typer.main.get_command(app))))
+    commands = dict(_walk("p2pnode", typer.main.get_command(app)))
+    yield from _commands(commands)
+    options = {one.name: _prose(one.help) for one in commands["p2pnode init"].params}
     described: set[tuple[str, str]] = set()
     for title, (purpose, tables) in FILES.items():
         yield f"## {title}"
         yield purpose
         for name, settings in tables.items():
-            yield from _settings(name, settings, described)
+            yield from _settings(name, settings, described, options)
     yield "## Files"
+    files = dict(_files(Home))
     yield "In a node's home:"
-    yield _list(_files(Home))
+    yield _list((name, text) for name, text in files.items() if not text.endswith(_OF_A_RUN))
+    yield "Each [run](../how-to/runs.md) has its own of these. They move to its folder when another run begins:"
+    yield _list((name, text.removesuffix(_OF_A_RUN)) for name, text in files.items() if text.endswith(_OF_A_RUN))
     yield "In the folder of a network, beside the homes:"
     yield _list(_files(NetworkFolder))
     yield "## Metrics"
@@ -120,6 +130,7 @@ def _commands(commands: Mapping[str, Any]) -> Iterator[str]:
     }
     uses = Counter(item for of_command in items.values() for item in of_command.items())
     shared = {key: item for (key, item), count in reversed(uses.most_common()) if count > 1}  # the most common wording
+    of_networks = {key: item for key, item in shared.items() if all(items[one].get(key) == item for one in _FOUNDERS)}
     for name, command in commands.items():
         text, _, examples = command.help.partition("\n\nExample")
         yield f"### {name}"
@@ -130,18 +141,23 @@ def _commands(commands: Mapping[str, Any]) -> Iterator[str]:
         own = [item for key, item in items[name].items() if shared.get(key) != item]
         if own:
             yield _list(own)
-        common = [item[0] for key, item in items[name].items() if shared.get(key) == item]
+        common = {key: item[0] for key, item in items[name].items() if shared.get(key) == item}
+        if name in _FOUNDERS:
+            yield "It takes all [options of a network](#options-of-a-network)."
+            common = {key: flag for key, flag in common.items() if key not in of_networks}
         if common:
-            yield f"[Shared](#shared-parameters): {' '.join(common)}"
+            yield f"[Shared](#shared-parameters): {' '.join(common.values())}"
     yield "### Shared parameters"
-    yield _list(sorted(shared.values()))
+    yield _list(sorted(item for key, item in shared.items() if key not in of_networks))
+    yield "#### Options of a network"
+    yield _list(sorted(of_networks.values()))
 
 
 def _parameter(one: Any) -> tuple[str, str]:  # noqa: ANN401  a typer.core.TyperArgument or TyperOption
     if one.param_type_name == "argument":
         return _code(str(one.metavar or one.name.upper()) + "…" * (one.nargs == -1)), _prose(one.help)
     default = "" if one.default in (None, "") or one.is_flag else f" Default: {_code(str(one.default))}."
-    notes = " Required." * one.required + " May be repeated." * one.multiple
+    notes = " Required." * one.required + " May be repeated." * (one.multiple and "repeat" not in one.help.lower())
     return _code(one.opts[0]), _prose(one.help) + default + notes
 
 
@@ -150,14 +166,16 @@ def _sentence(text: str) -> str:
     return f"{text[0].upper() if text[0].isascii() else text[0]}{text[1:]}."
 
 
-def _settings(name: str, settings: type[Settings], described: set[tuple[str, str]]) -> Iterator[str]:
-    """The keys of a settings class. A key that an earlier table describes in the same words is only named."""
+def _settings(
+    name: str, settings: type[Settings], described: set[tuple[str, str]], options: Mapping[str, str]
+) -> Iterator[str]:
+    """The keys of a settings class. It does not repeat the words of an earlier table, or of an option's help."""
     if name:
         yield f"### {' · '.join(f'`{table}`' for table in name.split(', '))}"
         yield _line(settings)
     meanings = {key: _sentence(text) for key, text in documented(settings).items()}
     required = {key for key, field in settings.model_fields.items() if field.is_required()}
-    items, known = [], []
+    items, known, flags = [], [], []
     for key, field in settings.model_json_schema()["properties"].items():
         if (key, meanings[key]) in described:
             known.append(_code(key))
@@ -165,9 +183,16 @@ def _settings(name: str, settings: type[Settings], described: set[tuple[str, str
         described.add((key, meanings[key]))
         notes = ["required" if key in required else _default(field), _values(field)]
         remark = ", ".join(filter(None, notes))
-        items.append((f"{_code(key)} ({remark})" if remark else _code(key), meanings[key]))
+        head = f"{_code(key)} ({remark})" if remark else _code(key)
+        if options.get(key, "").lower() == meanings[key].lower():
+            flags.append(head)
+        else:
+            items.append((head, meanings[key]))
     if items:
         yield _list(items)
+    if flags:
+        yield "These keys mean the same as the [options](#options-of-a-network) of their names:"
+        yield "\n".join(f"- {head}" for head in flags)
     if known:
         yield f"As above: {' '.join(known)}"
 
@@ -190,7 +215,7 @@ def _values(field: Mapping[str, Any]) -> str:
 
 
 def _number(value: float) -> str:
-    return f"{int(value) if value == int(value) else value:,}"
+    return f"{int(value):,}" if value == int(value) and abs(value) < 2**64 else f"{value:g}"
 
 
 def _metrics() -> Iterator[tuple[str, str]]:
