@@ -30,34 +30,31 @@ nav:
   - Tutorials:
       - tutorials/first-network.md
       - tutorials/own-loop.md
-      - tutorials/own-model.md
       - tutorials/hospitals.md
       - tutorials/consortium.md
+      - tutorials/own-model.md
       - tutorials/second-year.md
       - tutorials/five-machines.md
   - How to:
       - how-to/install.md
-      - how-to/choose-a-recipe.md
+      - how-to/attack.md
+      - how-to/own-rule.md
+      - how-to/taggants.md
       - how-to/unequal-sites.md
-      - how-to/skewed-labels.md
-      - how-to/site-data.md
       - how-to/speed.md
-      - how-to/privacy.md
-      - how-to/secure-aggregation.md
       - how-to/scores.md
-      - how-to/certify.md
+      - how-to/privacy.md
+      - how-to/runs.md
+      - how-to/membership.md
       - how-to/ports.md
       - how-to/operations.md
-      - how-to/containers.md
       - how-to/monitoring.md
-      - how-to/membership.md
-      - how-to/runs.md
+      - how-to/skewed-labels.md
+      - how-to/site-data.md
+      - how-to/secure-aggregation.md
+      - how-to/certify.md
+      - how-to/containers.md
       - how-to/upgrade.md
-      - how-to/attack.md
-      - how-to/own-attack.md
-      - how-to/own-rule.md
-      - how-to/experiments.md
-      - how-to/taggants.md
   - Reference:
       - reference/commands.md
       - reference/python.md
@@ -66,12 +63,13 @@ nav:
       - reference/recipes.md
       - reference/guarantees.md
       - reference/rules.md
+      - reference/testbed.md
       - reference/models.md
+      - reference/files.md
+      - reference/findings.md
       - reference/secure-aggregation.md
       - reference/shared-noise.md
       - reference/wire.md
-      - reference/files.md
-      - reference/findings.md
       - benchmarks.md
   - Explanation:
       - explanation/architecture.md
@@ -81,7 +79,6 @@ nav:
       - explanation/limits.md
       - explanation/cost.md
       - explanation/comparison.md
-      - seeds.md
   - Project:
       - changelog.md
       - contributing.md

@@ -47,7 +47,7 @@ FILES: dict[str, tuple[str, dict[str, type[Settings]]]] = {
         {"": Perturbations, "perturbation": Perturbation},
     ),
     "Experiments": (
-        "The file of `p2pnode experiment FILE` ([how](../how-to/experiments.md)).",
+        "The file of `p2pnode experiment FILE` ([how](../how-to/attack.md#run-a-grid-of-experiments)).",
         {"": ExperimentFile, "base, grid, also, reference": TrialSettings, "options": Options, "plot": Plot},
     ),
 }
