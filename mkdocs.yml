@@ -32,7 +32,6 @@ nav:
       - tutorials/own-loop.md
       - tutorials/hospitals.md
       - tutorials/consortium.md
-      - tutorials/own-model.md
       - tutorials/second-year.md
       - tutorials/five-machines.md
   - How to:
@@ -40,6 +39,7 @@ nav:
       - how-to/attack.md
       - how-to/own-rule.md
       - how-to/taggants.md
+      - how-to/own-model.md
       - how-to/unequal-sites.md
       - how-to/speed.md
       - how-to/scores.md
@@ -49,10 +49,7 @@ nav:
       - how-to/ports.md
       - how-to/operations.md
       - how-to/monitoring.md
-      - how-to/skewed-labels.md
-      - how-to/site-data.md
       - how-to/secure-aggregation.md
-      - how-to/certify.md
       - how-to/containers.md
       - how-to/upgrade.md
   - Reference:
@@ -60,6 +57,8 @@ nav:
       - reference/python.md
       - reference/attach.md
       - reference/fit.md
+      - reference/data.md
+      - reference/results.md
       - reference/recipes.md
       - reference/guarantees.md
       - reference/rules.md

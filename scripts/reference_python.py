@@ -14,8 +14,8 @@ _FIRST = ("attach", "Network", "shard", "fit", "fit_async", "Fitted", "Step", "E
 _HEAD = """\
 # Python API
 
-`scripts/docs reference` writes this page from the code. The tutorials show [`attach` and the callbacks for Trainer and
-Lightning](../tutorials/own-loop.md), and [`fit` and `task`](../tutorials/own-model.md). `p2pnode.aggregation` applies
+`scripts/docs reference` writes this page from the code. Other pages show [`attach` and the callbacks for Trainer and
+Lightning](../tutorials/own-loop.md), and [`fit` and `task`](../how-to/own-model.md). `p2pnode.aggregation` applies
 [rules](rules.md) to tensors. The exceptions are in `p2pnode.errors`."""
 
 _SECTION = re.compile(r"^(Args|Attributes|Raises|Returns):\n", re.MULTILINE)

@@ -73,7 +73,7 @@ def follow(steps, folder):
             process.kill()
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/tutorials/first-network.md", "docs/tutorials/own-model.md"])
+@pytest.mark.parametrize("page", ["README.md", "docs/tutorials/first-network.md", "docs/how-to/own-model.md"])
 def test_page_runs_as_written(page, tmp_path, warm):
     steps = commands(ROOT / page)
     assert sum(len(shown) for _, shown in steps) >= 2
