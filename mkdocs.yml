@@ -32,8 +32,6 @@ nav:
       - tutorials/own-loop.md
       - tutorials/hospitals.md
       - tutorials/consortium.md
-      - tutorials/second-year.md
-      - tutorials/five-machines.md
   - How to:
       - how-to/install.md
       - how-to/attack.md
@@ -47,11 +45,9 @@ nav:
       - how-to/runs.md
       - how-to/membership.md
       - how-to/ports.md
+      - how-to/five-machines.md
       - how-to/operations.md
       - how-to/monitoring.md
-      - how-to/secure-aggregation.md
-      - how-to/containers.md
-      - how-to/upgrade.md
   - Reference:
       - reference/commands.md
       - reference/python.md
@@ -59,11 +55,15 @@ nav:
       - reference/fit.md
       - reference/data.md
       - reference/results.md
+      - reference/membership.md
+      - reference/privacy.md
       - reference/recipes.md
       - reference/guarantees.md
       - reference/rules.md
       - reference/testbed.md
       - reference/models.md
+      - reference/platforms.md
+      - reference/releases.md
       - reference/files.md
       - reference/findings.md
       - reference/secure-aggregation.md

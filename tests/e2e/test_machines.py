@@ -1,4 +1,4 @@
-"""Every command of the tutorial for five machines, on three: each is a network namespace."""
+"""Every command of the page on five machines, on three: each is a network namespace."""
 
 import json
 import re
@@ -13,7 +13,7 @@ import pytest
 from p2pnode.testbed.testnet.netns import NetnsProvider
 from tests.machines import needs_hosts
 
-GUIDE = Path(__file__).parents[2] / "docs" / "tutorials" / "five-machines.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "how-to" / "five-machines.md"
 PATIENCE_S = 120
 NAMES = "abc"
 

@@ -1,4 +1,4 @@
-"""The tutorial of a consortium's second year runs as written, with every hospital behind NAT."""
+"""The page on changes of members runs as written, with every hospital behind NAT."""
 
 import json
 import re
@@ -16,7 +16,7 @@ from tests.e2e.test_tutorials import commands, form
 from tests.nat import Nat, needs_nat
 from tests.test_docs import ROOT
 
-PAGE = ROOT / "docs" / "tutorials" / "second-year.md"
+PAGE = ROOT / "docs" / "how-to" / "membership.md"
 
 SITES = {name: number for number, name in enumerate(("north", "south", "east", "west", "city", "lake", "hill"), 1)}
 
