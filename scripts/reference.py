@@ -88,11 +88,11 @@ def page() -> str:
 def _blocks() -> Iterator[str]:
     yield "# Commands, settings, files and metrics"
     yield (
-        "`scripts/docs reference` writes this page from the code. "
+        "`scripts/docs reference` writes this page from the code. Each command's `--help` adds examples. "
         "Exit codes: 0 success, 1 the run failed, 2 a setting is wrong, 130 interrupted."
     )
     yield "## Commands"
-    commands = dict(_walk("p2pnode", typer.main.get_command(app)))
+    commands = all_commands()
     yield from _commands(commands)
     options = {one.name: _prose(one.help) for one in commands["p2pnode init"].params}
     described: set[tuple[str, str]] = set()
@@ -114,6 +114,11 @@ def _blocks() -> Iterator[str]:
     yield _list(_metrics())
 
 
+def all_commands() -> dict[str, Any]:
+    """Each typer command by its whole name, such as "p2pnode genesis new"."""
+    return dict(_walk("p2pnode", typer.main.get_command(app)))
+
+
 def _walk(name: str, command: Any) -> Iterator[tuple[str, Any]]:  # noqa: ANN401  a typer.core.TyperCommand
     if not hasattr(command, "commands"):
         yield name, command
@@ -132,12 +137,9 @@ def _commands(commands: Mapping[str, Any]) -> Iterator[str]:
     shared = {key: item for (key, item), count in reversed(uses.most_common()) if count > 1}  # the most common wording
     of_networks = {key: item for key, item in shared.items() if all(items[one].get(key) == item for one in _FOUNDERS)}
     for name, command in commands.items():
-        text, _, examples = command.help.partition("\n\nExample")
+        text = command.help.partition("\n\nExample")[0]
         yield f"### {name}"
         yield from (_prose(paragraph) for paragraph in text.split("\n\n"))
-        if examples:
-            lines = examples.partition("\n\n")[2].splitlines()
-            yield "\n".join(f"    {line.removeprefix('  ')}" for line in lines if line)
         own = [item for key, item in items[name].items() if shared.get(key) != item]
         if own:
             yield _list(own)

@@ -157,6 +157,14 @@ def test_every_option_in_a_sentence_exists(page):
             assert command is None or not unknown, f"{token.content}: no such option: {unknown}"
 
 
+def test_every_example_in_the_help_parses():
+    examples = [command.help.partition("\n\nExample")[2] for command in reference.all_commands().values()]
+    lines = [words for text in examples for words in command_lines(text)]
+    assert len(lines) > 50
+    for words in lines:
+        parse(words)
+
+
 def test_command_lines_are_found():
     assert sum(len(list(command_lines(text))) for page in PAGES for text in blocks(page)) > 50
 
