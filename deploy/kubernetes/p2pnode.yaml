@@ -4,7 +4,7 @@
 #   for i in 0 1 2 3 4; do kubectl exec p2pnode-$i -c join -- cat /home/node/member/card.json > card-$i.json; done
 #   p2pnode genesis new card-*.json --f 1
 #   kubectl create configmap p2pnode-charter --from-file=genesis.json
-# To add a member later, scale by one, and let the others admit it: docs/how-to/containers.md.
+# To add a member later, scale by one, and let the others admit it: docs/reference/platforms.md.
 # Each volume holds its member's record of signatures. Never delete the volume of a member.
 apiVersion: v1
 kind: Service

@@ -1,6 +1,6 @@
-"""The commands of the README and the tutorials run as written, and print the lines that the pages show.
+"""The commands of the README and of two pages run as written, and print the lines that the pages show.
 
-`test_machines` runs the tutorial for five machines; `test_consortium` and `test_second_year` those for a consortium.
+`test_machines`, `test_consortium` and `test_second_year` run the pages that need several machines.
 """
 
 import os
