@@ -14,13 +14,13 @@ from typing import Protocol, cast
 import blake3
 import numpy as np
 
+from p2pnode import scratch
 from p2pnode.errors import FrameTooLarge, LinkError, Malformed, P2PNodeError, WireError
 from p2pnode.network.buffer_pool import BufferPool
 from p2pnode.network.codec import MESSAGE_BYTES_MAX
 from p2pnode.network.compression import PIECE_BYTES, Compressor, Frames
 from p2pnode.network.rate_limits import PeerRateLimiter
 from p2pnode.protocols.header import DIGEST_BYTES, Digest, PeerId, Slot
-from p2pnode.storage import scratch
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import Admission
 from p2pnode.vectors import WireVector

@@ -26,7 +26,7 @@ class PartialTransfers(Generic[P]):
     """Beginnings of vectors. Memory is bounded by one for each peer, from its last interrupted transfer.
 
     Args:
-        folders: by length, for vectors that arrive in a file instead of memory; see `p2pnode.storage.scratch`.
+        folders: by length, for vectors that arrive in a file instead of memory; see `p2pnode.scratch`.
     """
 
     def __init__(self, folders: Mapping[int, Path] | None = None) -> None:

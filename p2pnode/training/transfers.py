@@ -10,6 +10,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
+from p2pnode import scratch
 from p2pnode.training.flat_model import require_finite
 
 CHUNK = 2**18
@@ -101,6 +102,7 @@ class Transfers:
         for values, place in chunks(tensors):
             with (lane := self._lane(values.device)).taken():
                 lane.upload(vector[place], values)
+            _touched(vector[place])
         for lane in self._lanes.values():
             lane.precede()
 
@@ -116,11 +118,18 @@ class Transfers:
         for values, place in chunks(tensors):
             with (lane := self._lane(values.device)).taken():
                 into[place] += lane.download(values) - base[place].to(values.dtype).float()
+            _touched(base[place], into[place])
 
     def _lane(self, device: torch.device) -> Lane:
         if device not in self._lanes:
             self._lanes[device] = lane_to(device)
         return self._lanes[device]
+
+
+def _touched(*pieces: Tensor) -> None:
+    for piece in pieces:
+        if piece.is_cpu:
+            scratch.touched(piece.detach().numpy())
 
 
 def chunks(tensors: Iterable[Tensor]) -> Iterator[tuple[Tensor, slice]]:

@@ -24,6 +24,9 @@ BLOCK = 128
 CHUNK = 256 * BLOCK
 """Numbers of each update that are decoded at once. It fixes the order of sums, so all members need the same."""
 
+SPAN = 32 * CHUNK
+"""Numbers after which a pass reports to `scratch.touched` what it has used."""
+
 _LANES = 32
 _FLOAT, _DOUBLE = ir.FloatType(), ir.DoubleType()
 _FLOATS, _DOUBLES = ir.VectorType(_FLOAT, _LANES), ir.VectorType(_DOUBLE, _LANES)
@@ -39,9 +42,16 @@ def padded(length: int) -> int:
     return -(-length // BLOCK) * BLOCK
 
 
-def chunks(length: int) -> Iterator[slice]:
+def chunks(length: int, size: int = CHUNK) -> Iterator[slice]:
     """The chunks of a vector."""
-    return (slice(start, min(start + CHUNK, length)) for start in range(0, length, CHUNK))
+    return (slice(start, min(start + size, length)) for start in range(0, length, size))
+
+
+def span_ending_with(chunk: slice, length: int) -> slice | None:
+    """The span of a vector whose last chunk this is."""
+    return (
+        slice(chunk.start - chunk.start % SPAN, chunk.stop) if chunk.stop == length or not chunk.stop % SPAN else None
+    )
 
 
 @contextmanager
@@ -66,6 +76,19 @@ def inner_products(rows: Vector) -> Array:
     lanes = np.empty((q, q, _LANES))
     run(_inner_products(), length, rows, lanes, rows=q)
     return total(lanes.T)
+
+
+class SquaredLength:
+    """The `inner_products` of one row with itself, which comes in consecutive parts."""
+
+    def __init__(self) -> None:
+        self._lanes = np.zeros(_LANES)
+
+    def add(self, part: Vector) -> None:
+        run(_add_squares(), len(part), part, self._lanes)
+
+    def total(self) -> float:
+        return float(total(self._lanes[:, None])[0])
 
 
 def weighted_sum(rows: Vector, weights: Array, out: Vector) -> None:
@@ -165,6 +188,19 @@ def _inner_products() -> llvm.Kernel:
                 builder.store(sums, at(builder, out, builder.add(builder.mul(row, q), column), _DOUBLES), align=1)
 
         for_each(builder, q, 1, lambda i: for_each(builder, builder.add(i, type_index(1)), 1, lambda j: pair(i, j)))
+
+    return compiled(write, 2)
+
+
+@cache
+def _add_squares() -> llvm.Kernel:
+    def write(builder: Value, _: Value, length: Value, row: Value, lanes: Value) -> None:
+        def add(position: Value, sums: list[Value]) -> list[Value]:
+            numbers = _widened(builder, row, length, type_index(0), position)
+            return [builder.fadd(sums[0], builder.fmul(numbers, numbers))]
+
+        (sums,) = loop(builder, type_index(0), length, _LANES, add, [builder.load(lanes, typ=_DOUBLES, align=1)])
+        builder.store(sums, lanes, align=1)
 
     return compiled(write, 2)
 

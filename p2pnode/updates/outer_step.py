@@ -21,11 +21,12 @@ weights. So since revision 3 the step is plain averaging, θ ← θ + g, in thes
 """
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import TypeAlias
 
 import numpy as np
 
+from p2pnode import scratch
 from p2pnode.config.consensus import Consensus
 from p2pnode.updates import kernels
 from p2pnode.vectors import Vector
@@ -69,10 +70,12 @@ class OuterStep:
         if not settings.outer_momentum:
             _add(vector, direction, settings.outer_lr)
             return
-        length = _length([self.momentum])
+        length = _momentum_length(self.momentum)
         if settings.revision >= 3 and (step in (0, self._steps - 1) or _jumps(direction, length, usual_length)):
             _add(vector, direction, 1.0)
-            self.momentum.fill(0)
+            for span in kernels.chunks(len(self.momentum), kernels.SPAN):
+                self.momentum[span] = 0
+                scratch.touched(self.momentum[span])
         else:
             self._nesterov(vector, step, direction, length, usual_length)
 
@@ -94,12 +97,13 @@ class OuterStep:
         move = kernels.Nesterov(
             inherited, beta, rate, ZEROED if heeds_writes else None, keeps_unchanged=keeps_unchanged
         )
-        for chunk, padded in direction:
+        for chunk, padded in _reporting(direction, vector, self.momentum):
             move(vector[chunk], self.momentum[chunk.start :][: len(padded)], padded)
 
     def _share(self, direction: Direction, x: float, y: float, longest: float) -> float:
         """The largest s ≤ 1 for which g + s·e is no longer than `longest` or g. Nesterov's step adds e = x·g + y·m."""
-        pairs = (np.stack([padded, self.momentum[chunk.start :][: len(padded)]]) for chunk, padded in direction)
+        parts = _reporting(direction, self.momentum)
+        pairs = (np.stack([padded, self.momentum[chunk.start :][: len(padded)]]) for chunk, padded in parts)
         gg, gm, _, mm = map(math.fsum, zip(*(kernels.inner_products(pair).flat for pair in pairs), strict=True))
         ge, ee = x * gg + y * gm, x * x * gg + 2 * x * y * gm + y * y * mm
         room = max(0.0, longest * longest - gg)
@@ -107,8 +111,25 @@ class OuterStep:
 
 
 def _add(vector: Vector, direction: Direction, rate: float) -> None:
-    for chunk, padded in direction:
+    for chunk, padded in _reporting(direction, vector):
         vector[chunk] += np.multiply(padded, np.float32(rate), out=padded)[: chunk.stop - chunk.start]
+
+
+def _reporting(direction: Direction, *vectors: Vector) -> Iterator[tuple[slice, Vector]]:
+    """The direction, for a pass that uses these vectors."""
+    for chunk, padded in direction:
+        yield chunk, padded
+        if not chunk.stop % kernels.SPAN:
+            for vector in vectors:
+                scratch.touched(vector[chunk.stop - kernels.SPAN : chunk.stop])
+
+
+def _momentum_length(momentum: Vector) -> float:
+    lanes = kernels.SquaredLength()
+    for span in kernels.chunks(len(momentum), kernels.SPAN):
+        lanes.add(momentum[span])
+        scratch.touched(momentum[span])
+    return math.sqrt(lanes.total())
 
 
 def _jumps(direction: Direction, momentum_length: float, usual_length: float) -> bool:

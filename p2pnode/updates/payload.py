@@ -7,9 +7,10 @@ from typing import NamedTuple
 
 import numpy as np
 
+from p2pnode import scratch
 from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes
-from p2pnode.updates.kernels import BLOCK, CHUNK, chunks, padded
+from p2pnode.updates.kernels import BLOCK, CHUNK, SPAN, chunks, padded, span_ending_with
 from p2pnode.vectors import Vector
 
 _CLAIM = struct.Struct("<QQ")
@@ -37,38 +38,60 @@ class UpdateFormat:
 
     def is_valid(self, payload: Bytes) -> bool:
         """Whether a peer's bytes are an update. The other methods take only such bytes."""
-        return payload.shape == (self.nbytes,) and self._codec.is_valid(payload[_CLAIM.size :])
+        return payload.shape == (self.nbytes,) and all(
+            self._is_valid(self._blocks(payload, span)) for span in chunks(self.length, SPAN)
+        )
+
+    def _is_valid(self, blocks: Bytes) -> bool:
+        valid = self._codec.is_valid(blocks)
+        scratch.touched(blocks)
+        return valid
 
     def claim(self, payload: Bytes) -> Claim:
         return Claim(*_CLAIM.unpack_from(payload.data))
 
-    def encode(self, vector: Vector, claim: Claim) -> Bytes:
-        """The payload nearest to a vector, (d,). It is invalid if the vector has NaN or infinity."""
+    def encode(self, vector: Vector, claim: Claim, out: Bytes | None = None) -> Bytes:
+        """The payload nearest to a vector, (d,). It is invalid if the vector has NaN or infinity.
+
+        Args:
+            out: (nbytes,), contiguous. It receives the payload, and is returned.
+        """
         assert vector.shape == (self.length,)
-        payload = np.empty(self.nbytes, np.uint8)
+        payload = np.empty(self.nbytes, np.uint8) if out is None else out
+        assert payload.shape == (self.nbytes,)
+        assert payload.dtype == np.uint8
         _CLAIM.pack_into(payload.data, 0, *claim)
         for chunk in chunks(self.length):
             values = np.ascontiguousarray(vector[chunk], np.float32)
             if missing := -len(values) % BLOCK:
                 values = np.concatenate([values, np.zeros(missing, np.float32)])
             self._codec.encode(values, self._blocks(payload, chunk))
+            if span := span_ending_with(chunk, self.length):
+                scratch.touched(vector[span])
+                scratch.touched(self._blocks(payload, span))
         return payload
 
-    def take(self, residual: Vector, claim: Claim) -> Bytes:
+    def take(self, residual: Vector, claim: Claim, out: Bytes | None = None) -> Bytes:
         """Encode a vector, and subtract from it what was encoded. The next update then makes up for the error.
 
         Source: error feedback, arXiv 1901.09847.
         """
-        np.clip(residual, -MAGNITUDE_MAX, MAGNITUDE_MAX, out=residual)  # else what saturates could add up to infinity
-        payload = self.encode(residual, claim)
+        for part in (residual[span] for span in chunks(self.length, SPAN)):
+            np.clip(part, -MAGNITUDE_MAX, MAGNITUDE_MAX, out=part)  # else what saturates could add up to infinity
+            scratch.touched(part)
+        payload = self.encode(residual, claim, out)
         for chunk, (sent,) in self.decoded([payload]):
             residual[chunk] -= sent[: chunk.stop - chunk.start]
+            if span := span_ending_with(chunk, self.length):
+                scratch.touched(residual[span])
         return payload
 
     def decode(self, payload: Bytes) -> Vector:
         """The whole update, (d,)."""
         vector = np.empty(padded(self.length), np.float32)
-        self._codec.decode(payload[_CLAIM.size :], vector)
+        for span in chunks(len(vector), SPAN):
+            self._codec.decode(blocks := self._blocks(payload, span), vector[span])
+            scratch.touched(blocks)
         return vector[: self.length]
 
     def decoded(self, payloads: Sequence[Bytes]) -> Iterator[tuple[slice, Vector]]:
@@ -81,6 +104,9 @@ class UpdateFormat:
                 for read in readers:
                     read(chunk.start)
                 rows[:, length:] = 0
+                if span := span_ending_with(chunk, self.length):
+                    for one in payloads:
+                        scratch.touched(self._blocks(one, span))
                 yield chunk, rows
 
     def _blocks(self, payload: Bytes, chunk: slice) -> Bytes:

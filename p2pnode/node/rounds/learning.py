@@ -7,6 +7,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from p2pnode import scratch
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import NonFinite
@@ -17,7 +18,6 @@ from p2pnode.node.rounds.scores.scoreboard import Scoreboard
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.plan import CLOSING, OPENING, TRAINING, Plan
 from p2pnode.protocols.rounds.retention import log_room
-from p2pnode.storage import scratch
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.training.learner import Learner
 from p2pnode.training.opening import Opening

@@ -11,6 +11,7 @@ from weakref import WeakValueDictionary
 import blake3
 import numpy as np
 
+from p2pnode import scratch
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import WireError
 from p2pnode.network.codec import decode_kept, encode_kept
@@ -38,7 +39,6 @@ from p2pnode.protocols.rounds.effects import (
 from p2pnode.protocols.rounds.messages import PREFIX_BYTES, ModelCertificate, round_name
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.protocols.rounds.sequence import Rounds
-from p2pnode.storage import scratch
 from p2pnode.storage.round_log import Record, RoundLog
 from p2pnode.vectors import digest_of
 

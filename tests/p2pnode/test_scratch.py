@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from benchmarks import memory
-from p2pnode.storage import scratch
+from p2pnode import scratch
 
 
 def test_bytes_pass_through_without_staying_in_memory(tmp_path):

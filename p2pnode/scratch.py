@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any
+from weakref import WeakValueDictionary
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,6 +26,14 @@ checkpoint does not fit: the state, the residual, and the optimizer's moments.""
 
 class _Mapping(mmap.mmap):
     touched = 0
+
+    def __init__(self, *_: object, **__: object) -> None:
+        self.address: int = np.frombuffer(self, np.uint8).ctypes.data
+        _mappings[self.address] = self
+
+
+_mappings: WeakValueDictionary[int, _Mapping] = WeakValueDictionary()
+"""By their addresses. An array that has passed through torch does not know its owner."""
 
 
 def empty(nbytes: int, folder: Path | None) -> NDArray[np.uint8]:
@@ -45,6 +54,9 @@ def touched(piece: memoryview | NDArray[Any]) -> None:
     owner: object = piece.obj if isinstance(piece, memoryview) else piece
     while isinstance(owner, np.ndarray):
         owner = owner.base
+    if isinstance(piece, np.ndarray) and hasattr(owner, "data_ptr"):
+        address, alive = piece.ctypes.data, (one() for one in _mappings.valuerefs())
+        owner = next((one for one in alive if one is not None and 0 <= address - one.address < len(one)), None)
     if isinstance(owner, _Mapping):
         owner.touched += piece.nbytes
         if owner.touched >= RESIDENT_SHARE * len(owner):
