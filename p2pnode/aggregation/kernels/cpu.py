@@ -7,14 +7,13 @@ Threads take shares of the coordinates one by one. A coordinate's result does no
 threads gives the same bits. Concurrent callers do not interfere. A fork is as safe as for torch itself.
 """
 
-from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from p2pnode.aggregation.kernels import llvm, openmp
+from p2pnode.aggregation.kernels import llvm, openmp, threads
 from p2pnode.aggregation.kernels.dispatch import NonFiniteInput, Weights
 from p2pnode.aggregation.rows import Rows, each
 
@@ -71,25 +70,13 @@ def spread(work: Callable[[int, int], None], rows: int, d: int, share: int) -> N
     `rows`, the number of rows read, decides whether more than one thread is worth starting.
     """
     shares = [(start, min(start + share, d)) for start in range(0, d, share)]
-    left = iter(shares)
 
-    def take() -> None:
-        for start, stop in left:  # all threads draw from one iterator
+    def take(left: Iterator[tuple[int, int]]) -> None:
+        for start, stop in left:
             work(start, stop)
 
-    helpers = min(torch.get_num_threads(), len(shares)) - 1
-    if helpers > 0 and d >= POOLED_MIN and openmp.available():
-        openmp.in_threads(take, torch.get_num_threads())  # another number would rebuild the pool
-        return
-    if helpers < 1 or rows * d <= ALONE:
-        take()
-        return
-    # The calling thread works too, so helpers that start late find less left to do.
-    with ThreadPoolExecutor(helpers, thread_name_prefix="aggregation") as pool:
-        helping = [pool.submit(take) for _ in range(helpers)]
-        take()
-    for helper in helping:
-        helper.result()
+    pays = (d >= POOLED_MIN and openmp.available()) or rows * d > ALONE
+    threads.share_among(torch.get_num_threads() if pays else 1, take, shares)
 
 
 def _of_points(vectors: Rows, weights: Weights | None, mean: llvm.Mean) -> Tensor:

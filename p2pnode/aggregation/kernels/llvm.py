@@ -206,15 +206,12 @@ class Lanes:
         self._word = ir.VectorType(ir.IntType(32), form.lanes)
         self._float = ir.VectorType(ir.FloatType(), form.lanes)
         self._wide = ir.VectorType(ir.DoubleType(), form.lanes)
-        prefetch = ir.FunctionType(ir.VoidType(), [type_pointer, *[ir.IntType(32)] * 3])
-        self._prefetch = builder.module.declare_intrinsic("llvm.prefetch.p0", fnty=prefetch)
 
     def load(self, row: Value, position: Value, *, ahead: bool = True) -> Value:
         """The bits of a row's coordinates. With `ahead`, prefetches later ones."""
         address = at(self._builder, row, position, self._element)
         if ahead:
-            arguments = [ir.IntType(32)(flag) for flag in (0, 3, 1)]  # to read, to keep close, as data
-            self._builder.call(self._prefetch, [at(self._builder, address, PREFETCH, self._element), *arguments])
+            prefetch(self._builder, at(self._builder, address, PREFETCH, self._element))
         return self._builder.load(address, typ=self._bits, align=self._form.bits // 8)
 
     def store(self, wide: Value, row: Value, position: Value) -> None:
@@ -352,6 +349,13 @@ class Lanes:
 def at(builder: Value, base: Value, index: Value, element: Value) -> Value:
     """The address of an array element. The index is a Python number or a run-time value."""
     return builder.gep(base, [type_index(index) if isinstance(index, int) else index], source_etype=element)
+
+
+def prefetch(builder: Value, address: Value) -> None:
+    """Fetch a cache line. The address may be invalid."""
+    signature = ir.FunctionType(ir.VoidType(), [type_pointer, *[ir.IntType(32)] * 3])
+    arguments = [ir.IntType(32)(flag) for flag in (0, 3, 1)]  # to read, to keep close, as data
+    builder.call(builder.module.declare_intrinsic("llvm.prefetch.p0", fnty=signature), [address, *arguments])
 
 
 def load_at(builder: Value, base: Value, index: Value, element: Value) -> Value:
