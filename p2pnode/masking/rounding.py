@@ -10,7 +10,7 @@ from p2pnode.masking import votes
 from p2pnode.masking.kernels import CHUNK, round_at_random
 from p2pnode.masking.scheme import KEY_BYTES, USUAL_ENTRY, NoisyScheme, Scheme, chunks
 from p2pnode.masking.seeds import Random, Stream
-from p2pnode.updates.kernels import BLOCK, inner_products
+from p2pnode.updates.kernels import BLOCK, SquaredLength
 from p2pnode.vectors import Vector
 
 
@@ -24,7 +24,7 @@ def rounded(scheme: Scheme, vector: Vector, bound: float, random: Random = os.ur
     whole = scheme.length - scheme.length % BLOCK
     body, tail = np.ascontiguousarray(vector[:whole], np.float32), np.zeros(BLOCK, np.float32)
     tail[: scheme.length - whole] = vector[whole:]
-    length = math.sqrt(sum(inner_products(each[None])[0, 0] for each in (body, tail) if len(each)))
+    length = math.sqrt(sum(SquaredLength().add(each).total() for each in (body, tail) if len(each)))
     if not math.isfinite(length):
         raise ValueError("an update with NaN or infinity cannot be masked")
 

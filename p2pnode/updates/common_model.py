@@ -56,13 +56,18 @@ class CommonModel:
         claims = {member: self.format.claim(update) for member, update in updates.items()}
         if not (members := self.counted(claims)):
             return {}
-        with kernels.ieee_arithmetic():
-            prior = self.prior([claims[member] for member in members])
-            aggregate = Aggregate(self.format, [updates[member] for member in members], self._rule, self._f, prior)
+        aggregate = self.aggregate(step, [updates[one] for one in members], [claims[one] for one in members])
         self.move(step, aggregate, aggregate.usual_length)
-        shares = [share if math.isfinite(share) else None for share in aggregate.shares.tolist()]
+        with kernels.ieee_arithmetic():
+            shares = [share if math.isfinite(share) else None for share in aggregate.shares.tolist()]
         used = zip(members, map(Contribution, shares, aggregate.distances.tolist()), strict=True)
         return {member: contribution for member, contribution in used if claims[member].steps}
+
+    def aggregate(self, step: int, updates: Sequence[Bytes], claims: Sequence[Claim]) -> Aggregate:
+        """Apply the rule to the counted updates. It holds for the present momentum only."""
+        momentum = self.momentum if self._outer.needs_products(step) else None
+        with kernels.ieee_arithmetic():
+            return Aggregate(self.format, updates, self._rule, self._f, self.prior(claims), momentum)
 
     def counted(self, claims: Mapping[PeerId, Claim]) -> list[PeerId]:
         """The members whose updates go into a round's aggregate; none if too few took a local step."""

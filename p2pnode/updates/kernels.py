@@ -1,19 +1,19 @@
 """The arithmetic of a round, compiled for this CPU, with the same bits on every CPU.
 
 The code names each IEEE operation and its order, on vectors of a fixed width. LLVM splits them into the registers that
-the CPU has, and may neither reorder nor fuse them. One thread runs it, on chunks that stay in the cache.
+the CPU has, and may neither reorder nor fuse them. Threads run it on separate spans of a vector.
 """
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
 from llvmlite import ir
 from numpy.typing import NDArray
 
-from p2pnode.aggregation.kernels import llvm
+from p2pnode.aggregation.kernels import llvm, threads
 from p2pnode.aggregation.kernels.llvm import Value, at, load_at, loop, type_index, type_pointer
 from p2pnode.aggregation.reproducible import Array, total
 from p2pnode.vectors import Vector
@@ -22,19 +22,17 @@ BLOCK = 128
 """Kernels and codecs take whole blocks of so many numbers."""
 
 CHUNK = 256 * BLOCK
-"""Numbers of each update that are decoded at once. It fixes the order of sums, so all members need the same."""
+"""Numbers whose inner products are summed by themselves. It fixes the order of sums, so all members need the same."""
 
-SPAN = 32 * CHUNK
-"""Numbers after which a pass reports to `scratch.touched` what it has used."""
+SPAN = 16 * CHUNK
+"""Numbers that a thread takes at once, and then reports to `scratch.touched`. No result depends on it."""
 
-_LANES = 32
+LANES = 32
 _FLOAT, _DOUBLE = ir.FloatType(), ir.DoubleType()
-_FLOATS, _DOUBLES = ir.VectorType(_FLOAT, _LANES), ir.VectorType(_DOUBLE, _LANES)
+_FLOATS, _DOUBLES = ir.VectorType(_FLOAT, LANES), ir.VectorType(_DOUBLE, LANES)
 
 _NEGLIGIBLE = 2.0**-60
 """Adding and subtracting it keeps a fading momentum from becoming subnormal, which is slow on many CPUs."""
-
-_SUBNORMAL = np.ones(1, np.uint32).view(np.float32)
 
 
 def padded(length: int) -> int:
@@ -47,45 +45,32 @@ def chunks(length: int, size: int = CHUNK) -> Iterator[slice]:
     return (slice(start, min(start + size, length)) for start in range(0, length, size))
 
 
-def span_ending_with(chunk: slice, length: int) -> slice | None:
-    """The span of a vector whose last chunk this is."""
-    return (
-        slice(chunk.start - chunk.start % SPAN, chunk.stop) if chunk.stop == length or not chunk.stop % SPAN else None
-    )
+def spans(length: int) -> list[slice]:
+    """The parts of a vector for `threads.share`."""
+    return list(chunks(length, SPAN))
+
+
+def span_buffer(length: int) -> Vector:
+    """Room for the whole blocks of any span of a vector."""
+    return np.empty(min(SPAN, padded(length)), np.float32)
 
 
 @contextmanager
 def ieee_arithmetic() -> Iterator[None]:
     """Keep subnormal numbers in this thread, although the user's code may have told the CPU to flush them to zero."""
-    with np.errstate(under="ignore"):
-        if (_SUBNORMAL + _SUBNORMAL).view(np.uint32)[0]:
-            yield
-            return
-        import torch  # NumPy cannot set the mode
-
-        torch.set_flush_denormal(False)
-        try:
-            yield
-        finally:
-            torch.set_flush_denormal(True)
-
-
-def inner_products(rows: Vector) -> Array:
-    """(q, q), of (q, k) rows. Products of float32 are exact in float64, and their sums cannot overflow."""
-    q, length = rows.shape
-    lanes = np.empty((q, q, _LANES))
-    run(_inner_products(), length, rows, lanes, rows=q)
-    return total(lanes.T)
+    with np.errstate(under="ignore"), threads.flushing(False):
+        yield
 
 
 class SquaredLength:
-    """The `inner_products` of one row with itself, which comes in consecutive parts."""
+    """Of a vector that comes in consecutive parts. Products of float32 are exact in float64, and cannot overflow."""
 
     def __init__(self) -> None:
-        self._lanes = np.zeros(_LANES)
+        self._lanes = np.zeros(LANES)
 
-    def add(self, part: Vector) -> None:
+    def add(self, part: Vector) -> Self:
         run(_add_squares(), len(part), part, self._lanes)
+        return self
 
     def total(self) -> float:
         return float(total(self._lanes[:, None])[0])
@@ -142,16 +127,9 @@ def compiled(write: Callable[..., None], arrays: int) -> llvm.Kernel:
 def run(kernel: llvm.Kernel, length: int, *arrays: NDArray[Any], rows: int = 1) -> None:
     """Call a `compiled` kernel on contiguous arrays, for rows of one or more whole blocks."""
     assert rows > 0
-    bound(kernel, length, *arrays)(rows, length)
-
-
-def bound(kernel: llvm.Kernel, length: int, *arrays: NDArray[Any]) -> Callable[[int, int], object]:
-    """The kernel as a function of its first two arguments. Finding the arrays takes longer than a short call."""
     assert length == padded(length) > 0
     assert all(array.flags.c_contiguous for array in arrays)
-    call = kernel.bind([array.ctypes.data for array in arrays], ())
-    vars(call)["arrays"] = arrays  # it has only their addresses
-    return call
+    kernel.bind([array.ctypes.data for array in arrays], ())(rows, length)
 
 
 def for_each(builder: Value, stop: Value, step: int, write: Callable[[Value], object]) -> None:
@@ -176,30 +154,13 @@ def _widened(builder: Value, rows: Value, length: Value, row: Value, position: V
 
 
 @cache
-def _inner_products() -> llvm.Kernel:
-    def write(builder: Value, q: Value, length: Value, rows: Value, out: Value) -> None:
-        def pair(i: Value, j: Value) -> None:
-            def add(position: Value, sums: list[Value]) -> list[Value]:
-                factors = (_widened(builder, rows, length, row, position) for row in (i, j))
-                return [builder.fadd(sums[0], builder.fmul(*factors))]
-
-            (sums,) = loop(builder, type_index(0), length, _LANES, add, [_DOUBLES(None)])
-            for row, column in ((i, j), (j, i)):
-                builder.store(sums, at(builder, out, builder.add(builder.mul(row, q), column), _DOUBLES), align=1)
-
-        for_each(builder, q, 1, lambda i: for_each(builder, builder.add(i, type_index(1)), 1, lambda j: pair(i, j)))
-
-    return compiled(write, 2)
-
-
-@cache
 def _add_squares() -> llvm.Kernel:
     def write(builder: Value, _: Value, length: Value, row: Value, lanes: Value) -> None:
         def add(position: Value, sums: list[Value]) -> list[Value]:
             numbers = _widened(builder, row, length, type_index(0), position)
             return [builder.fadd(sums[0], builder.fmul(numbers, numbers))]
 
-        (sums,) = loop(builder, type_index(0), length, _LANES, add, [builder.load(lanes, typ=_DOUBLES, align=1)])
+        (sums,) = loop(builder, type_index(0), length, LANES, add, [builder.load(lanes, typ=_DOUBLES, align=1)])
         builder.store(sums, lanes, align=1)
 
     return compiled(write, 2)
@@ -209,8 +170,8 @@ def _add_squares() -> llvm.Kernel:
 def _nesterov(zeroes: bool, keeps_unchanged: bool) -> llvm.Kernel:
     def write(builder: Value, _: Value, length: Value, *arrays: Value) -> None:
         *vectors, factors = arrays
-        inherited, beta, rate, share = (splat(builder, load_at(builder, factors, i, _FLOAT), _LANES) for i in range(4))
-        magnitude = ir.Function(builder.module, ir.FunctionType(_FLOATS, [_FLOATS]), f"llvm.fabs.v{_LANES}f32")
+        inherited, beta, rate, share = (splat(builder, load_at(builder, factors, i, _FLOAT), LANES) for i in range(4))
+        magnitude = ir.Function(builder.module, ir.FunctionType(_FLOATS, [_FLOATS]), f"llvm.fabs.v{LANES}f32")
         zero = _FLOATS(None)
 
         def lanes(position: Value) -> None:
@@ -229,22 +190,23 @@ def _nesterov(zeroes: bool, keeps_unchanged: bool) -> llvm.Kernel:
             builder.store(moved, addresses[0], align=1)
             builder.store(m, addresses[1], align=1)
 
-        for_each(builder, length, _LANES, lanes)
+        for_each(builder, length, LANES, lanes)
 
     return compiled(write, 4)
 
 
 @cache
 def _weighted_sum() -> llvm.Kernel:
-    def write(builder: Value, q: Value, length: Value, rows: Value, weights: Value, out: Value) -> None:
-        def lanes(position: Value) -> None:
-            def add(row: Value, sums: list[Value]) -> list[Value]:
-                weight = splat(builder, load_at(builder, weights, row, _DOUBLE), _LANES)
-                return [builder.fadd(sums[0], builder.fmul(_widened(builder, rows, length, row, position), weight))]
+    return compiled(write_weighted_sum, 3)
 
-            (sums,) = loop(builder, type_index(0), q, 1, add, [_DOUBLES(None)])
-            builder.store(builder.fptrunc(sums, _FLOATS), at(builder, out, position, _FLOAT), align=1)
 
-        for_each(builder, length, _LANES, lanes)
+def write_weighted_sum(builder: Value, q: Value, length: Value, rows: Value, weights: Value, out: Value) -> None:
+    def lanes(position: Value) -> None:
+        def add(row: Value, sums: list[Value]) -> list[Value]:
+            weight = splat(builder, load_at(builder, weights, row, _DOUBLE), LANES)
+            return [builder.fadd(sums[0], builder.fmul(_widened(builder, rows, length, row, position), weight))]
 
-    return compiled(write, 3)
+        (sums,) = loop(builder, type_index(0), q, 1, add, [_DOUBLES(None)])
+        builder.store(builder.fptrunc(sums, _FLOATS), at(builder, out, position, _FLOAT), align=1)
+
+    for_each(builder, length, LANES, lanes)

@@ -21,14 +21,18 @@ weights. So since revision 3 the step is plain averaging, θ ← θ + g, in thes
 """
 
 import math
-from collections.abc import Iterable, Iterator
-from typing import TypeAlias
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import NamedTuple, Protocol
 
 import numpy as np
 
 from p2pnode import scratch
+from p2pnode.aggregation.kernels import threads
 from p2pnode.config.consensus import Consensus
 from p2pnode.updates import kernels
+from p2pnode.updates.codecs import CODECS
+from p2pnode.updates.decoding import Decoder
 from p2pnode.vectors import Vector
 
 MOMENTUM_REACH = 0.8
@@ -47,9 +51,39 @@ JUMP = 3.0
 ZEROED = 1 / 64
 """A weight was set to zero if the aggregate leaves at most this share of it. That allows for rounding to bfloat16."""
 
-Direction: TypeAlias = Iterable[tuple[slice, Vector]]
-"""A round's aggregate: each of `kernels.chunks`, and its numbers in a new float32 array of whole blocks, zero beyond
-the model. The outer step overwrites these arrays, and may iterate several times."""
+
+class Products(NamedTuple):
+    """The inner products of a round's aggregate g and the momentum m."""
+
+    gg: float
+    gm: float
+    mm: float
+
+
+class Direction(Protocol):
+    """A round's aggregate. The outer step may read it several times."""
+
+    @property
+    def products(self) -> Products | None:
+        """None if they need a pass of their own."""
+
+    def reader(self) -> Callable[[slice, Vector], None]:
+        """A function for one thread. It writes a span into an array of whole blocks, with zeros beyond the model."""
+
+
+@dataclass(frozen=True)
+class Chunks:
+    """A vector as a `Direction`."""
+
+    vector: Vector
+    products = None
+
+    def reader(self) -> Callable[[slice, Vector], None]:
+        return self._read
+
+    def _read(self, span: slice, out: Vector) -> None:
+        part = self.vector[span]
+        out[: len(part)], out[len(part) :] = part, 0
 
 
 class OuterStep:
@@ -60,35 +94,51 @@ class OuterStep:
     """
 
     def __init__(self, settings: Consensus, length: int, steps: int, memory: float) -> None:
-        self._settings, self._steps = settings, steps
+        self._settings, self._length, self._steps = settings, length, steps
         self._reach = MOMENTUM_REACH * min(1.0, memory)
         self.momentum = np.zeros(kernels.padded(length) if settings.outer_momentum else 0, np.float32)
+
+    def needs_products(self, step: int) -> bool:
+        """Whether this round uses the `products` of its direction."""
+        return self._settings.revision >= 5 and bool(self._settings.outer_momentum) and not self._averages(step)
 
     def take(self, vector: Vector, step: int, direction: Direction, usual_length: float) -> None:
         """Move θ, (d,), in place. It needs `kernels.ieee_arithmetic`."""
         settings = self._settings
         if not settings.outer_momentum:
-            _add(vector, direction, settings.outer_lr)
+            self._add(vector, direction, settings.outer_lr)
             return
-        length = _momentum_length(self.momentum)
-        if settings.revision >= 3 and (step in (0, self._steps - 1) or _jumps(direction, length, usual_length)):
-            _add(vector, direction, 1.0)
-            for span in kernels.chunks(len(self.momentum), kernels.SPAN):
-                self.momentum[span] = 0
-                scratch.touched(self.momentum[span])
+        if self._averages(step):
+            self._add(vector, direction, 1.0)
+            return
+        products = (direction.products or self._measure(direction)) if self.needs_products(step) else None
+        length = math.sqrt(products.mm) if products else self._momentum_length()
+        if settings.revision >= 3 and self._jumps(direction, products, length, usual_length):
+            self._add(vector, direction, 1.0)
         else:
-            self._nesterov(vector, step, direction, length, usual_length)
+            self._nesterov(vector, step, direction, products, length, usual_length)
 
-    def _nesterov(self, vector: Vector, step: int, direction: Direction, length: float, usual_length: float) -> None:
+    def _averages(self, step: int) -> bool:
+        return self._settings.revision >= 3 and step in (0, self._steps - 1)
+
+    def _nesterov(
+        self,
+        vector: Vector,
+        step: int,
+        direction: Direction,
+        products: Products | None,
+        length: float,
+        usual_length: float,
+    ) -> None:
         settings = self._settings
         beta = inherited = settings.outer_momentum
         if length > (reach := self._reach * usual_length):
             inherited *= reach / length
         left = min(1.0, 2 * (self._steps - step) / self._steps)
         rate = settings.outer_lr * (LAST_RATE + (1 - LAST_RATE) * left)
-        if settings.revision >= 5:
+        if products is not None:
             longest = usual_length * max(1.0, settings.outer_lr / USUAL_RATE)
-            share = self._share(direction, rate * (1 + beta) - 1, rate * beta * inherited, longest)
+            share = _share(products, rate * (1 + beta) - 1, rate * beta * inherited, longest)
             mixed = 1 - share + share * rate
             beta, rate = beta * (share * rate / mixed), mixed
         heeds_writes = settings.revision >= 3
@@ -97,47 +147,60 @@ class OuterStep:
         move = kernels.Nesterov(
             inherited, beta, rate, ZEROED if heeds_writes else None, keeps_unchanged=keeps_unchanged
         )
-        for chunk, padded in _reporting(direction, vector, self.momentum):
-            move(vector[chunk], self.momentum[chunk.start :][: len(padded)], padded)
+        self._each_span(direction, lambda span, g, m: move(vector[span], m, g), vector)
 
-    def _share(self, direction: Direction, x: float, y: float, longest: float) -> float:
-        """The largest s ≤ 1 for which g + s·e is no longer than `longest` or g. Nesterov's step adds e = x·g + y·m."""
-        parts = _reporting(direction, self.momentum)
-        pairs = (np.stack([padded, self.momentum[chunk.start :][: len(padded)]]) for chunk, padded in parts)
-        gg, gm, _, mm = map(math.fsum, zip(*(kernels.inner_products(pair).flat for pair in pairs), strict=True))
-        ge, ee = x * gg + y * gm, x * x * gg + 2 * x * y * gm + y * y * mm
-        room = max(0.0, longest * longest - gg)
-        return min(1.0, (math.sqrt(ge * ge + ee * room) - ge) / ee) if ee > 0 else 1.0
+    def _add(self, vector: Vector, direction: Direction, rate: float) -> None:
+        """θ ← θ + rate·g, and the momentum starts anew."""
+
+        def add(span: slice, g: Vector, m: Vector) -> None:
+            part = vector[span]
+            part += np.multiply(g, np.float32(rate), out=g)[: len(part)]
+            m.fill(0)
+
+        self._each_span(direction, add, vector)
+
+    def _jumps(self, direction: Direction, products: Products | None, length: float, usual_length: float) -> bool:
+        """Whether the sites agree on a jump. Updates that cancel make none, so a member cannot empty the momentum."""
+        if not 0 < JUMP * length < usual_length:  # it may spare a pass
+            return False
+        return math.sqrt((products or self._measure(direction)).gg) > max(JUMP * length, usual_length / 2)
+
+    def _measure(self, direction: Direction) -> Products:
+        table = np.empty((-(-self._length // kernels.CHUNK), 2, 2))
+
+        def multiply(span: slice, g: Vector, m: Vector) -> None:
+            out = table[span.start // kernels.CHUNK : -(-span.stop // kernels.CHUNK)]
+            Decoder(CODECS["float32"], 1).products([g.view(np.uint8)], len(g), out, m)
+
+        self._each_span(direction, multiply)
+        return Products(*(math.fsum(table[:, i, j]) for i, j in ((0, 0), (0, 1), (1, 1))))
+
+    def _momentum_length(self) -> float:
+        """Before revision 5, one sum runs through all chunks. So one thread takes it."""
+        squared = kernels.SquaredLength()
+        for span in kernels.spans(len(self.momentum)):
+            squared.add(self.momentum[span])
+            scratch.touched(self.momentum[span])
+        return math.sqrt(squared.total())
+
+    def _each_span(self, direction: Direction, use: Callable[[slice, Vector, Vector], None], *used: Vector) -> None:
+        """Call `use` with each span, and g and m there in whole blocks. It may overwrite g, and touch `used`."""
+
+        def work(left: Iterator[slice]) -> None:
+            read, buffer = direction.reader(), kernels.span_buffer(self._length)
+            for span in left:
+                whole = slice(span.start, kernels.padded(span.stop))
+                read(span, g := buffer[: whole.stop - whole.start])
+                use(span, g, self.momentum[whole])
+                for vector in (self.momentum, *used):
+                    scratch.touched(vector[whole])
+
+        threads.share(work, kernels.spans(self._length))
 
 
-def _add(vector: Vector, direction: Direction, rate: float) -> None:
-    for chunk, padded in _reporting(direction, vector):
-        vector[chunk] += np.multiply(padded, np.float32(rate), out=padded)[: chunk.stop - chunk.start]
-
-
-def _reporting(direction: Direction, *vectors: Vector) -> Iterator[tuple[slice, Vector]]:
-    """The direction, for a pass that uses these vectors."""
-    for chunk, padded in direction:
-        yield chunk, padded
-        if not chunk.stop % kernels.SPAN:
-            for vector in vectors:
-                scratch.touched(vector[chunk.stop - kernels.SPAN : chunk.stop])
-
-
-def _momentum_length(momentum: Vector) -> float:
-    lanes = kernels.SquaredLength()
-    for span in kernels.chunks(len(momentum), kernels.SPAN):
-        lanes.add(momentum[span])
-        scratch.touched(momentum[span])
-    return math.sqrt(lanes.total())
-
-
-def _jumps(direction: Direction, momentum_length: float, usual_length: float) -> bool:
-    """Whether the sites agree on a jump. Updates that cancel make none, so a member cannot keep the momentum empty."""
-    if not 0 < JUMP * momentum_length < usual_length:  # it spares a pass
-        return False
-    return _length(padded for _, padded in direction) > max(JUMP * momentum_length, usual_length / 2)
-
-
-def _length(parts: Iterable[Vector]) -> float:
-    return math.sqrt(math.fsum(kernels.inner_products(part[None])[0, 0] for part in parts))
+def _share(products: Products, x: float, y: float, longest: float) -> float:
+    """The largest s ≤ 1 for which g + s·e is no longer than `longest` or g. Nesterov's step adds e = x·g + y·m."""
+    gg, gm, mm = products
+    ge, ee = x * gg + y * gm, x * x * gg + 2 * x * y * gm + y * y * mm
+    room = max(0.0, longest * longest - gg)
+    return min(1.0, (math.sqrt(ge * ge + ee * room) - ge) / ee) if ee > 0 else 1.0

@@ -4,8 +4,9 @@ A first pass over the updates takes their inner products. Clipping, mixing and t
 these alone. A second pass adds the updates up. No update is ever decoded whole.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from fractions import Fraction
+from functools import partial
 
 import numpy as np
 
@@ -15,7 +16,8 @@ from p2pnode.aggregation.rule import PreAggregation, Rule
 from p2pnode.protocols.header import PeerId
 from p2pnode.updates import kernels
 from p2pnode.updates.codecs.codec import Bytes
-from p2pnode.updates.payload import UpdateFormat
+from p2pnode.updates.outer_step import Products
+from p2pnode.updates.payload import Reader, UpdateFormat
 from p2pnode.vectors import Vector
 
 HEAVIEST_SHARE = Fraction(1, 3)
@@ -63,25 +65,32 @@ def capped_weights(samples: Sequence[int], f: int) -> Array:
 
 
 class Aggregate:
-    """The outcome of a rule for q > 2f valid updates.
+    """The outcome of a rule for q > 2f valid updates, as a `Direction`.
 
     Args:
         rule: one that passed `require_reproducible`.
         prior: (q,) > 0 of sum 1, the weights in a plain mean. Rules on single coordinates need equal ones.
+        momentum: if the aggregate is a weighted sum, the first pass also gives its `products` with this.
 
     Attributes:
         usual_length: the median length of the updates. It lies between those of two honest ones.
-        shares: (q,), each update's weight relative to its prior. For rules on single coordinates it is an estimate by
-            `contribution.weights`, and NaN until all chunks were taken.
         distances: (q,), from the aggregate; for rules on single coordinates, from the Huber mean.
     """
 
-    def __init__(self, form: UpdateFormat, payloads: Sequence[Bytes], rule: Rule, f: int, prior: Array) -> None:
-        self._form, self._payloads = form, payloads
+    def __init__(
+        self,
+        form: UpdateFormat,
+        payloads: Sequence[Bytes],
+        rule: Rule,
+        f: int,
+        prior: Array,
+        momentum: Vector | None = None,
+    ) -> None:
+        self._form, self._payloads, self._prior = form, payloads, prior
         q, name = len(payloads), rule.name.rpartition("+")[2]
-        given = np.zeros((q, q))
-        for _, rows in form.decoded(payloads):
-            given += kernels.inner_products(rows)
+        self._trimmed = {"trimmed-mean": f, "median": (q - 1) // 2}.get(name)
+        whole = form.products(payloads, momentum if self._trimmed is None else None)
+        given = whole[:q, :q]
         self.usual_length = float(np.sqrt(np.sort(given.diagonal())[q // 2]))
 
         self._points, products = np.eye(q), given
@@ -91,35 +100,51 @@ class Aggregate:
         weigh = _WEIGHTS.get(name, reproducible.huber_weights)
         of_points = prior if name == "mean" else weigh(products, f, prior)
         self._weights = total(self._points * of_points[:, None])
-        self._trimmed = {"trimmed-mean": f, "median": (q - 1) // 2}.get(name)
 
-        self.shares = self._weights / prior if self._trimmed is None else np.full(q, np.nan)
         self.distances = reproducible.distances_from(given, self._weights)
+        self.products: Products | None = None
+        if self._trimmed is not None:
+            self._sampled = np.sort(
+                np.random.default_rng(0).choice(form.length, min(SAMPLED_MAX, form.length), replace=False)
+            )
+            self._sample, self._outcome = np.empty((q, len(self._sampled))), np.full(len(self._sampled), np.nan)
+        elif momentum is not None:
+            along = total(whole[:q] * self._weights[:, None])
+            self.products = Products(
+                max(0.0, float(total(along[:q] * self._weights))), float(along[q]), float(whole[q, q])
+            )
 
-    def __iter__(self) -> Iterator[tuple[slice, Vector]]:
-        """Each chunk, and its numbers in a new array of whole blocks."""
-        return self._weighted_sums() if self._trimmed is None else self._trimmed_means(self._trimmed)
+    @property
+    def shares(self) -> Array:
+        """(q,), each update's weight relative to its prior.
 
-    def _weighted_sums(self) -> Iterator[tuple[slice, Vector]]:
-        for chunk, rows in self._form.decoded(self._payloads):
-            out = np.empty_like(rows[0])
-            kernels.weighted_sum(rows, self._weights, out)
-            yield chunk, out
+        For rules on single coordinates it is an estimate by `contribution.weights`, and NaN until all spans were read.
+        """
+        if self._trimmed is None:
+            return self._weights / self._prior
+        if np.isnan(self._outcome).any():
+            return np.full(len(self._payloads), np.nan)
+        return np.maximum(contribution.weights(self._sample, self._outcome), 0)
 
-    def _trimmed_means(self, trimmed: int) -> Iterator[tuple[slice, Vector]]:
-        length = self._form.length
-        sampled = np.sort(np.random.default_rng(0).choice(length, min(SAMPLED_MAX, length), replace=False))
-        sample, outcome = np.empty((len(self._payloads), len(sampled))), np.empty(len(sampled))
-        for chunk, rows in self._form.decoded(self._payloads):
-            points, out = np.empty_like(rows), np.empty_like(rows[0])
+    def reader(self) -> Callable[[slice, Vector], None]:
+        reader = Reader(self._form, self._payloads)
+        if self._trimmed is None:
+            return lambda span, out: reader.weighted_sum(span, self._weights, out)
+        memory = np.empty((2, len(self._payloads) * min(kernels.CHUNK, kernels.padded(self._form.length))), np.float32)
+        return partial(self._trimmed_means, reader, self._trimmed, memory)
+
+    def _trimmed_means(self, reader: Reader, trimmed: int, memory: Vector, span: slice, means: Vector) -> None:
+        q = len(self._payloads)
+        for part in kernels.chunks(span.stop - span.start):
+            chunk, out = slice(span.start + part.start, span.start + part.stop), means[part.start :][: kernels.CHUNK]
+            rows, points = (one[: q * len(out)].reshape(q, -1) for one in memory)
+            reader.decode(chunk, rows)
             for weights, point in zip(self._points, points, strict=True):
                 kernels.weighted_sum(rows, weights, point)
             kernels.trimmed_mean(points, trimmed, out)
-            here = slice(*sampled.searchsorted([chunk.start, chunk.stop]))
-            columns = sampled[here] - chunk.start
-            sample[:, here], outcome[here] = rows[:, columns], out[columns]
-            yield chunk, out
-        self.shares = np.maximum(contribution.weights(sample, outcome), 0)
+            here = slice(*self._sampled.searchsorted([chunk.start, chunk.stop]))
+            columns = self._sampled[here] - chunk.start
+            self._sample[:, here], self._outcome[here] = rows[:, columns], out[columns]
 
 
 def _pre_aggregation(part: PreAggregation, products: Array, f: int, prior: Array) -> Array:

@@ -30,7 +30,6 @@ from p2pnode.config.threads import threads_for
 from p2pnode.network.tls import client_context, server_context
 from p2pnode.node.membership.network_creation import MemberSpec, create_network
 from p2pnode.node.rounds.masked.member import scheme_of
-from p2pnode.node.rounds.masked.updates import Chunks
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.planning.cost_model import OUTER_STEP, Aggregation, Calibration
@@ -38,6 +37,7 @@ from p2pnode.testbed.planning.masks import masked_round
 from p2pnode.testbed.planning.subject import Subject
 from p2pnode.training.local_step import aggregate_received
 from p2pnode.updates.common_model import CommonModel
+from p2pnode.updates.outer_step import Chunks
 from p2pnode.updates.payload import Claim
 from p2pnode.vectors import Vector, digest_of, is_finite
 

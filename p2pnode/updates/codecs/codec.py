@@ -1,12 +1,11 @@
 """What a codec does: it turns each block of 128 numbers into a fixed number of bytes, and back."""
 
-from collections.abc import Callable
 from typing import Protocol, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pnode.updates.kernels import BLOCK
+from p2pnode.aggregation.kernels.llvm import Value
 from p2pnode.vectors import Vector
 
 Bytes: TypeAlias = NDArray[np.uint8]
@@ -21,16 +20,15 @@ class Codec(Protocol):
     block_bytes: int
     """Bytes of an encoded block."""
 
+    def __hash__(self) -> int:
+        """Kernels are cached for each codec."""
+        return id(self)
+
     def encode(self, values: Vector, out: Bytes) -> None:
         """Finite numbers give valid bytes, and saturate if they are too large. NaN and infinity give invalid bytes."""
 
-    def decode(self, data: Bytes, out: Vector) -> None:
-        """Valid bytes give the same numbers on every machine."""
-
-    def reader(self, data: Bytes, out: Vector) -> Callable[[int], object]:
-        """A function that fills `out` with the numbers from a given one on, which begins a block."""
-        size = self.block_bytes
-        return lambda start: self.decode(data[start // BLOCK * size :][: len(out) // BLOCK * size], out)
+    def write_decode(self, builder: Value, numbers: Value, block: Value) -> None:
+        """Write the code that decodes a block, given two addresses. Valid bytes give the same numbers everywhere."""
 
     def is_valid(self, data: Bytes) -> bool:
         """Whether a peer's bytes decode to numbers within `MAGNITUDE_MAX`. It copies nothing."""

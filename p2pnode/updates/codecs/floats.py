@@ -1,7 +1,9 @@
 """Updates without compression."""
 
 import numpy as np
+from llvmlite import ir
 
+from p2pnode.aggregation.kernels.llvm import Value
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes, Codec
 from p2pnode.updates.kernels import BLOCK
 from p2pnode.vectors import Vector
@@ -18,8 +20,8 @@ class Floats(Codec):
         np.clip(values, -MAGNITUDE_MAX, MAGNITUDE_MAX, out=out.view("<f4"))
         np.copyto(out.view("<f4"), values, where=np.isinf(values))
 
-    def decode(self, data: Bytes, out: Vector) -> None:
-        out[:] = data.view("<f4")
+    def write_decode(self, builder: Value, numbers: Value, block: Value) -> None:
+        builder.store(builder.load(block, typ=ir.VectorType(ir.FloatType(), BLOCK), align=1), numbers, align=1)
 
     def is_valid(self, data: Bytes) -> bool:
         # Floats of one sign are ordered like their bits, with NaN beyond infinity.

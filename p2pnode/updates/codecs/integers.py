@@ -4,7 +4,6 @@
 one takes the nearest code, as error feedback follows, and decodes exactly. Both are wire formats of existing networks.
 """
 
-from collections.abc import Callable
 from functools import cached_property
 
 import numpy as np
@@ -12,7 +11,7 @@ from llvmlite import ir
 
 from p2pnode.aggregation.kernels.llvm import Kernel, Value, at, type_index
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes, Codec
-from p2pnode.updates.kernels import BLOCK, bound, compiled, for_each, splat
+from p2pnode.updates.kernels import BLOCK, compiled, for_each, run, splat
 from p2pnode.vectors import Vector
 
 _SCALE_BYTES = 2
@@ -41,45 +40,19 @@ class Integers(Codec):
         self._scale_max = MAGNITUDE_MAX / self._zero
 
     def encode(self, values: Vector, out: Bytes) -> None:
-        self._bound(self._encoder, values, out)(0)
-
-    def decode(self, data: Bytes, out: Vector) -> None:
-        self.reader(data, out)(0)
-
-    def reader(self, data: Bytes, out: Vector) -> Callable[[int], object]:
-        return self._bound(self._decoder, out, data)
+        assert (values.dtype, out.nbytes) == (np.dtype(np.float32), len(values) // BLOCK * self.block_bytes)
+        run(self._encoder, len(values), values, out)
 
     def is_valid(self, data: Bytes) -> bool:
         return bool(data.view("<u2")[:: self.block_bytes // _SCALE_BYTES].max() <= _bits(self._scale_max) >> 16)
 
-    def _bound(self, kernel: Kernel, values: Vector, data: Bytes) -> Callable[[int], object]:
-        assert values.dtype == np.float32
-        call, length = bound(kernel, len(values), values, data), len(values)
-        last = data.nbytes // self.block_bytes * BLOCK - length
-
-        def from_number(start: int) -> object:
-            assert 0 <= start <= last
-            return call(start, length)
-
-        return from_number
-
     @cached_property
     def _encoder(self) -> Kernel:
-        return self._compiled(self._encode)
-
-    @cached_property
-    def _decoder(self) -> Kernel:
-        return self._compiled(self._decode)
-
-    def _compiled(self, write_block: Callable[[Value, Value, Value, Value], None]) -> Kernel:
-        """The loop over blocks. `write_block` takes the builder, and the addresses of numbers, scale and codes."""
-
-        def write(builder: Value, start: Value, length: Value, values: Value, data: Value) -> None:
+        def write(builder: Value, _: Value, length: Value, values: Value, data: Value) -> None:
             def block(position: Value) -> None:
-                index = builder.udiv(builder.add(start, position), type_index(BLOCK))
-                offset = builder.mul(index, type_index(self.block_bytes))
+                offset = builder.mul(builder.udiv(position, type_index(BLOCK)), type_index(self.block_bytes))
                 numbers, scale = at(builder, values, position, _FLOAT), at(builder, data, offset, _BYTE)
-                write_block(builder, numbers, scale, at(builder, scale, _SCALE_BYTES, _BYTE))
+                self._encode(builder, numbers, scale, at(builder, scale, _SCALE_BYTES, _BYTE))
 
             for_each(builder, length, BLOCK, block)
 
@@ -100,7 +73,9 @@ class Integers(Codec):
         for index, part in enumerate(parts):
             builder.store(builder.trunc(part, _BYTES), at(builder, codes, index, _BYTES), align=1)
 
-    def _decode(self, builder: Value, numbers: Value, scale: Value, codes: Value) -> None:
+    def write_decode(self, builder: Value, numbers: Value, block: Value) -> None:
+        scale, codes = block, at(builder, block, _SCALE_BYTES, _BYTE)
+
         def part(index: int) -> Value:
             return builder.zext(builder.load(at(builder, codes, index, _BYTES), typ=_BYTES, align=1), _WORDS)
 

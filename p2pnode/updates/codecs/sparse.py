@@ -1,14 +1,19 @@
 """Updates of less than one bit a number, for links that are far slower than the computation."""
 
 import numpy as np
+from llvmlite import ir
+from numpy.typing import NDArray
 
+from p2pnode.aggregation.kernels.llvm import Value, at, load_at
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes, Codec
-from p2pnode.updates.kernels import BLOCK
+from p2pnode.updates.kernels import BLOCK, chunks
 from p2pnode.vectors import Vector
 
 _SCALE_MAX = int(np.float32(MAGNITUDE_MAX / BLOCK).view(np.uint32)) >> 16
 _POSITION, _NEGATIVE = BLOCK - 1, BLOCK
 _MAGNITUDE = 0x7FFF_FFFF
+
+_BYTE, _SHORT, _WORD, _FLOAT = ir.IntType(8), ir.IntType(16), ir.IntType(32), ir.FloatType()
 
 
 class LargestSigns(Codec):
@@ -27,6 +32,11 @@ class LargestSigns(Codec):
 
     def encode(self, values: Vector, out: Bytes) -> None:
         blocks, bits = out.view(self._block), values.view(np.uint32).reshape(-1, BLOCK)
+        for chunk in chunks(len(values)):  # the temporary arrays stay in the cache
+            some = slice(chunk.start // BLOCK, chunk.stop // BLOCK)
+            self._encode(bits[some], blocks[some])
+
+    def _encode(self, bits: NDArray[np.uint32], blocks: NDArray[np.void]) -> None:
         # The entry replaces the lowest byte of the magnitude. So a plain sort finds it, and there are no ties.
         keys = bits & (_MAGNITUDE - 0xFF) | (bits >> 24) & _NEGATIVE | np.arange(BLOCK, dtype=np.uint32)
         largest = np.sort(keys)[:, -self._kept :]
@@ -35,13 +45,14 @@ class LargestSigns(Codec):
             mean = largest.view(np.float32).mean(axis=1, dtype=np.float64).astype(np.float32)
         blocks["scale"] = np.where(np.isfinite(mean), np.minimum(mean.view(np.uint32) >> 16, _SCALE_MAX), 0xFFFF)
 
-    def decode(self, data: Bytes, out: Vector) -> None:
-        blocks = data.view(self._block)
-        entries = blocks["entries"].astype(np.uint32)
-        signed = (entries & _NEGATIVE) << 24 | (blocks["scale"].astype(np.uint32) << 16)[:, None]
-        positions = np.arange(0, len(out), BLOCK)[:, None] + (entries & _POSITION)
-        out.fill(0)
-        np.add.at(out, positions.ravel(), signed.view(np.float32).ravel())
+    def write_decode(self, builder: Value, numbers: Value, block: Value) -> None:
+        builder.store(ir.VectorType(_FLOAT, BLOCK)(None), numbers, align=1)
+        scale = builder.shl(builder.zext(builder.load(block, typ=_SHORT, align=1), _WORD), _WORD(16))
+        for index in range(self.block_bytes - self._kept, self.block_bytes):
+            entry = builder.zext(load_at(builder, block, index, _BYTE), _WORD)
+            signed = builder.or_(builder.shl(builder.and_(entry, _WORD(_NEGATIVE)), _WORD(24)), scale)
+            place = at(builder, numbers, builder.and_(entry, _WORD(_POSITION)), _FLOAT)
+            builder.store(builder.fadd(builder.load(place, typ=_FLOAT), builder.bitcast(signed, _FLOAT)), place)
 
     def is_valid(self, data: Bytes) -> bool:
         return bool(data.view(self._block)["scale"].max() <= _SCALE_MAX)

@@ -9,11 +9,13 @@ import blake3
 import numpy as np
 import pytest
 
+from p2pnode import scratch
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
 from p2pnode.protocols.committee import Committee
 from p2pnode.updates.common_model import CommonModel
-from p2pnode.updates.kernels import CHUNK
+from p2pnode.updates.kernels import CHUNK, SPAN
+from p2pnode.updates.outer_step import Chunks
 from p2pnode.updates.payload import Claim
 
 DIGEST = "6370d76a89d9c1c0 7c6c4d8b017fd930 3ee5e6a6b39b2b14"
@@ -154,9 +156,10 @@ def test_stated_samples_count_only_if_the_genesis_says_so(average, share):
     assert model.vector[0] == pytest.approx(share)
 
 
-def test_no_update_is_decoded_whole():
+def test_no_update_is_decoded_whole(grant):
+    grant(2)
     advance(common(1), 0, range(5))  # compiles
-    model = common(40 * CHUNK)
+    model = common(10 * SPAN)
     updates = dict.fromkeys(range(5), model.format.encode(model.vector + 1, Claim()))
     tracemalloc.start()
     try:
@@ -195,3 +198,76 @@ def test_rule_on_coordinates_reports_the_site_that_it_trims_away(rule):
     *usual, unusual = (one.share for one in used.values())
     assert 0 <= unusual < 0.2 < 0.5 < min(usual) <= max(usual) < 2
     assert {one.share for one in advance(model, 1, [1] * 5).values()} == {None}
+
+
+LARGE = 4 * SPAN + CHUNK + 200
+
+LARGE_ROUNDS = {
+    "int4": ({}, "44ff9d0863ec61b7"),
+    "sparse": ({"codec": "sparse", "revision": 2}, "da5358fe4e4657b3"),
+    "trimmed": ({"codec": "int8", "rule": "nnm+trimmed-mean"}, "d0c9a487dc05b295"),
+    "float32": ({"codec": "float32", "outer_momentum": 0.0}, "c0c7b2787d423a40"),
+}
+"""Options, and the digests that release e53cc0b computes in its one thread."""
+
+
+def digest_of_large_rounds(options):
+    """Round 2 is a jump."""
+    model, digest = common(LARGE, steps=5, **{"revision": 4} | options), blake3.blake3()
+    noise = (np.frombuffer(digest.digest(4 * LARGE + 80), np.uint32) & 0x81FF_FFFF | 0x3E00_0000).view(np.float32)
+    residuals = np.zeros((3, LARGE), np.float32)
+    for step, size in enumerate((1, 1, 100, 100)):
+        for member, residual in enumerate(residuals):
+            residual += size * (noise[3 * step + member :][:LARGE] + noise[-LARGE:])
+        used = model.advance(step, {i: model.format.take(each, Claim()) for i, each in enumerate(residuals)})
+        digest.update(repr([one.distance for one in used.values()]).encode())
+    for array in (model.vector, model.momentum, residuals):
+        digest.update(array.tobytes())
+    return digest.hexdigest(8)
+
+
+@pytest.mark.parametrize("threads", [1, 3])
+@pytest.mark.parametrize("name", LARGE_ROUNDS)
+def test_any_number_of_threads_gives_the_bits_of_the_last_release(name, threads, grant):
+    grant(threads)
+    options, digest = LARGE_ROUNDS[name]
+    assert digest_of_large_rounds(options) == digest
+
+
+@pytest.mark.parametrize("rule", ["huber-mean", "median"])
+def test_revision_5_has_the_same_bits_with_any_number_of_threads(rule, grant):
+    grant(1)
+    alone = digest_of_large_rounds({"revision": 5, "rule": rule})
+    grant(3)
+    assert digest_of_large_rounds({"revision": 5, "rule": rule}) == alone
+
+
+@pytest.mark.parametrize("rule", ["mean", "arc+nnm+huber-mean"])
+def test_products_from_the_first_pass_move_the_model_as_those_of_the_aggregate_would(rule):
+    fused, measured, unlimited = (common(300, revision=number, codec="float32", rule=rule) for number in (5, 5, 4))
+    random = np.random.default_rng(0)
+    for step in range(8):
+        rows = random.normal(1, 0.7, (5, 300)) * np.c_[[1, 1, 1, 1, 1 if rule == "mean" else 1e9]]
+        updates = [fused.format.encode(row, Claim()) for row in rows]
+        aggregate = fused.aggregate(step, updates, [Claim()] * 5)
+        assert (aggregate.products is not None) == (step > 0)
+        aggregate.reader()(slice(0, 300), mean := np.empty(384, np.float32))
+        for model, direction in ((fused, aggregate), (measured, Chunks(mean[:300])), (unlimited, aggregate)):
+            model.move(step, direction, aggregate.usual_length)
+    assert fused.vector == pytest.approx(measured.vector, rel=1e-6)
+    assert fused.vector != pytest.approx(unlimited.vector, rel=0.1)
+
+
+@pytest.mark.parametrize("revision", [4, 5])
+def test_each_pass_releases_what_it_has_used_of_files(revision, released, tmp_path):
+    model = common(length := 16 * SPAN, revision=revision)
+    form = model.format
+    residual, momentum = (scratch.empty(4 * length, tmp_path).view(np.float32) for _ in range(2))
+    model.momentum = model._outer.momentum = momentum
+    payload = scratch.empty(form.nbytes, tmp_path)
+    assert form.take(residual, Claim(), payload) is payload
+    assert released(residual, payload) == [1, 1]
+    assert form.is_valid(payload)
+    assert released(payload) == [1]
+    model.advance(1, dict.fromkeys(range(3), payload))
+    assert released(payload, momentum) == [6, 2]

@@ -3,8 +3,7 @@ import numpy as np
 import pytest
 
 from p2pnode.config.consensus import Consensus
-from p2pnode.updates import kernels
-from p2pnode.updates.outer_step import OuterStep
+from p2pnode.updates.outer_step import Chunks, OuterStep
 
 LENGTH = 200
 
@@ -15,13 +14,9 @@ def run(sites, rounds, **settings):
     outer = OuterStep(Consensus(**settings), LENGTH, rounds, 1.0)
     for step in range(rounds):
         updates = np.float32(sites(step, model.copy())) - model
-        mean = np.pad(updates.mean(axis=0), (0, kernels.padded(LENGTH) - LENGTH))
-
-        class Mean:
-            def __iter__(self, mean=mean):
-                yield slice(0, LENGTH), mean.copy()
-
-        outer.take(model, step, Mean(), float(np.median(np.abs(updates).max(axis=1))) * LENGTH**0.5)
+        outer.take(
+            model, step, Chunks(updates.mean(axis=0)), float(np.median(np.abs(updates).max(axis=1))) * LENGTH**0.5
+        )
         seen.append(model.copy())
     return np.array(seen)
 

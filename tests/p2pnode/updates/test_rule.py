@@ -4,7 +4,7 @@ import torch
 
 from p2pnode.aggregation import aggregate, find
 from p2pnode.config.consensus import RULES
-from p2pnode.updates.kernels import CHUNK
+from p2pnode.updates.kernels import CHUNK, span_buffer
 from p2pnode.updates.payload import Claim, UpdateFormat
 from p2pnode.updates.rule import Aggregate, capped_weights
 
@@ -13,7 +13,8 @@ def aggregated(rule, rows, f, samples=None):
     form = UpdateFormat("float32", rows.shape[1])
     prior = capped_weights(samples or [1] * len(rows), f)
     outcome = Aggregate(form, [form.encode(row, Claim()) for row in rows], find(rule), f, prior)
-    return np.concatenate([numbers for _, numbers in outcome])[: form.length], outcome
+    outcome.reader()(slice(0, form.length), numbers := span_buffer(form.length))
+    return numbers[: form.length], outcome
 
 
 @pytest.mark.parametrize("before", ["", "arc+nnm+", "nnm+clip=200+", "clip+"])

@@ -1,7 +1,6 @@
 """Masks a member's updates, and moves the common model along the sum that a round has opened."""
 
 import math
-from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -13,9 +12,9 @@ from p2pnode.node.rounds.masked.member import MaskingMember
 from p2pnode.protocols.header import PeerId
 from p2pnode.protocols.rounds.plan import Plan
 from p2pnode.protocols.rounds.retention import with_room_for_masks
-from p2pnode.updates import kernels
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes
 from p2pnode.updates.common_model import CommonModel, Contribution
+from p2pnode.updates.outer_step import Chunks
 from p2pnode.updates.payload import Claim
 from p2pnode.vectors import Vector
 
@@ -102,16 +101,3 @@ def masked_updates(member: MaskingMember, training: Training) -> MaskedUpdates:
     if isinstance(member.scheme, NoisyScheme):
         return NoisyUpdates(member, training)
     return MaskedUpdates(member, training.average_samples)
-
-
-@dataclass(frozen=True)
-class Chunks:
-    """A vector as a `Direction`."""
-
-    vector: Vector
-
-    def __iter__(self) -> Iterator[tuple[slice, Vector]]:
-        for chunk in kernels.chunks(len(self.vector)):
-            values = np.zeros(kernels.padded(chunk.stop - chunk.start), np.float32)
-            values[: chunk.stop - chunk.start] = self.vector[chunk]
-            yield chunk, values

@@ -1,0 +1,263 @@
+"""Kernels that decode a span of several updates, and use the numbers while they are in the first cache.
+
+One call does a whole span, so threads rarely wait for the interpreter. As in `kernels`, the order of sums is fixed.
+"""
+
+from collections.abc import Callable, Sequence
+from functools import cache, partial
+from itertools import chain, product
+
+import numpy as np
+from llvmlite import ir
+
+from p2pnode.aggregation.kernels import llvm
+from p2pnode.aggregation.kernels.llvm import Value, at, load_at, loop, type_index, type_pointer
+from p2pnode.aggregation.reproducible import Array
+from p2pnode.updates.codecs.codec import Bytes, Codec
+from p2pnode.updates.kernels import BLOCK, CHUNK, LANES, compiled, for_each, padded, run, write_weighted_sum
+from p2pnode.vectors import Vector
+
+_TILE = 8 * BLOCK
+"""Numbers of each update that are decoded at once."""
+
+_GROUP = 3
+"""Rows whose products with as many others are summed together. Sums and factors then fill 13 of 16 registers."""
+
+_CACHE_LINE = 64
+
+_BYTE, _FLOAT, _DOUBLE = ir.IntType(8), ir.FloatType(), ir.DoubleType()
+
+
+class Decoder:
+    """Reads q valid updates. It owns working memory, so each thread needs its own.
+
+    Each method takes the `blocks` of all updates for `length` numbers. It treats the rest of the last block as zeros.
+    """
+
+    def __init__(self, codec: Codec, q: int) -> None:
+        self._codec, self._q = codec, q
+        self._tile = _aligned(q * _TILE // 2)
+        self._sums: tuple[Array, Array] | None = None
+
+    def decode(self, blocks: Sequence[Bytes], length: int, out: Vector) -> None:
+        """out ← the numbers, (q, padded(length))."""
+        assert out.nbytes == 4 * self._q * padded(length)
+        self._run(_decode(self._codec), blocks, length, out)
+
+    def weighted_sum(self, blocks: Sequence[Bytes], length: int, weights: Array, out: Vector) -> None:
+        """out ← their `kernels.weighted_sum`."""
+        assert (out.nbytes, weights.shape, weights.dtype) == (4 * padded(length), (self._q,), np.dtype(float))
+        self._run(_weighted_sum(self._codec), blocks, length, self._tile, weights, out)
+
+    def products(self, blocks: Sequence[Bytes], length: int, out: Array, plain: Vector | None = None) -> None:
+        """out ← the inner products within each chunk, (chunks, n, n), of the updates and perhaps a last `plain` row.
+
+        Lane i of 32 adds up the products i, i + 32, … in float64. Then the lanes are added from first to last.
+        """
+        n = self._q + (plain is not None)
+        assert (out.shape, out.dtype) == ((-(-length // CHUNK), n, n), np.dtype(float))
+        assert plain is None or plain.nbytes == 4 * padded(length)
+        if self._sums is None:
+            rows = self._q + 1
+            self._sums = _aligned(rows * _TILE), _aligned(rows * rows * LANES)
+        last = self._tile if plain is None else plain
+        self._run(_products(self._codec), blocks, length, self._tile, *self._sums, last, out, rows=n)
+
+    def _run(
+        self, kernel: llvm.Kernel, blocks: Sequence[Bytes], length: int, *arrays: Array | Vector, rows: int = 0
+    ) -> None:
+        nbytes = padded(length) // BLOCK * self._codec.block_bytes
+        assert len(blocks) == self._q
+        assert all(one.nbytes == nbytes and one.flags.c_contiguous for one in blocks)
+        table = np.array([length, self._q, *(one.ctypes.data for one in blocks)], np.uint64)
+        run(kernel, padded(length), table, *arrays, rows=rows or self._q)
+
+
+def _aligned(length: int) -> Array:
+    """Zeros that begin a cache line. A load across two lines takes twice as long."""
+    memory = np.zeros(length + _CACHE_LINE // 8)
+    return memory[-memory.ctypes.data % _CACHE_LINE // 8 :][:length]
+
+
+class _Source:
+    """Writes code that reads the table of `Decoder._run`."""
+
+    def __init__(self, builder: Value, codec: Codec, table: Value) -> None:
+        self._builder, self._codec = builder, codec
+        self._length, self.q = (load_at(builder, table, index, type_index) for index in (0, 1))
+        self._addresses = at(builder, table, 2, type_index)
+
+    def decode(self, row: Value, start: Value, count: Value, target: Value) -> None:
+        builder = self._builder
+        data = load_at(builder, self._addresses, row, type_pointer)
+
+        def block(position: Value) -> None:
+            index = builder.udiv(builder.add(start, position), type_index(BLOCK))
+            encoded = at(builder, data, builder.mul(index, type_index(self._codec.block_bytes)), _BYTE)
+            for offset in range(0, self._codec.block_bytes, _CACHE_LINE):  # a CPU follows only few rows by itself
+                llvm.prefetch(builder, at(builder, encoded, _TILE // BLOCK * self._codec.block_bytes + offset, _BYTE))
+            self._codec.write_decode(builder, at(builder, target, position, _FLOAT), encoded)
+
+        for_each(builder, count, BLOCK, block)
+        real = builder.sub(self._length, start)
+        with builder.if_then(builder.icmp_signed("<", real, count)):
+            beyond = at(builder, target, real, _FLOAT)
+            for_each(
+                builder, builder.sub(count, real), 1, lambda i: builder.store(_FLOAT(0), at(builder, beyond, i, _FLOAT))
+            )
+
+
+def _for_parts(builder: Value, length: Value, size: int, write: Callable[[Value, Value], object]) -> None:
+    """Write a loop over consecutive parts. `write` takes their start and length."""
+
+    def part(start: Value) -> None:
+        left = builder.sub(length, start)
+        write(start, builder.select(builder.icmp_signed("<", left, type_index(size)), left, type_index(size)))
+
+    for_each(builder, length, size, part)
+
+
+def _decode_rows(builder: Value, source: _Source, start: Value, count: Value, rows: Value) -> None:
+    def decode(row: Value) -> None:
+        source.decode(row, start, count, at(builder, rows, builder.mul(row, count), _FLOAT))
+
+    for_each(builder, source.q, 1, decode)
+
+
+@cache
+def _decode(codec: Codec) -> llvm.Kernel:
+    def write(builder: Value, _: Value, length: Value, table: Value, out: Value) -> None:
+        _decode_rows(builder, _Source(builder, codec, table), type_index(0), length, out)
+
+    return compiled(write, 2)
+
+
+@cache
+def _weighted_sum(codec: Codec) -> llvm.Kernel:
+    def write(builder: Value, q: Value, length: Value, table: Value, tile: Value, weights: Value, out: Value) -> None:
+        source = _Source(builder, codec, table)
+
+        def part(start: Value, count: Value) -> None:
+            _decode_rows(builder, source, start, count, tile)
+            write_weighted_sum(builder, q, count, tile, weights, at(builder, out, start, _FLOAT))
+
+        _for_parts(builder, length, _TILE, part)
+
+    return compiled(write, 4)
+
+
+class _Products:
+    """Writes the code of `Decoder.products`.
+
+    The lanes are independent, so they are taken one register at a time: a strip. `wide` holds a tile in float64 as
+    (strip, row, step), and `lanes` the sums as (row, row, strip).
+    """
+
+    def __init__(self, builder: Value, n: Value, wide: Value, lanes: Value) -> None:
+        self._builder, self._n, self._wide, self._lanes = builder, n, wide, lanes
+        self._width = llvm.widest(llvm.FLOAT32).lanes // 2
+        self._strips, self._register = LANES // self._width, ir.VectorType(_DOUBLE, self._width)
+
+    def widen(self, row: Value, numbers: Value, count: Value) -> None:
+        builder, narrow = self._builder, ir.VectorType(_FLOAT, self._width)
+
+        def step(index: Value) -> None:
+            here = at(builder, numbers, index, ir.VectorType(_FLOAT, LANES))
+            for strip in range(self._strips):
+                loaded = builder.load(at(builder, here, strip, narrow), typ=narrow, align=1)
+                target = at(builder, self._row(type_index(strip), row), index, self._register)
+                builder.store(builder.fpext(loaded, self._register), target)
+
+        for_each(builder, builder.udiv(count, type_index(LANES)), 1, step)
+
+    def add(self, count: Value, is_first: Value) -> None:
+        """Add the products of the widened tile to the lanes, or let them begin these."""
+        builder, steps = self._builder, self._builder.udiv(count, type_index(LANES))
+
+        def rows_from(strip: Value, i: Value, size: int) -> None:
+            triangle = [(row, column) for row in range(size) for column in range(row + 1)]
+            self._add_pairs(strip, i, i, triangle, steps, is_first)
+            rectangle = list(product(range(size), range(_GROUP)))
+            with builder.if_then(builder.icmp_signed(">", i, type_index(0))):
+                for_each(builder, i, _GROUP, lambda j: self._add_pairs(strip, i, j, rectangle, steps, is_first))
+
+        def group(strip: Value, i: Value, count: Value) -> None:
+            for size in range(1, _GROUP + 1):
+                with builder.if_then(builder.icmp_signed("==", count, type_index(size))):
+                    rows_from(strip, i, size)
+
+        strips = type_index(self._strips)
+        for_each(builder, strips, 1, lambda strip: _for_parts(builder, self._n, _GROUP, partial(group, strip)))
+
+    def _add_pairs(
+        self, strip: Value, i: Value, j: Value, pairs: list[tuple[int, int]], steps: Value, is_first: Value
+    ) -> None:
+        """Each pair (a, b) stands for the rows i + a and j + b."""
+        builder, zero = self._builder, self._register(None)
+        left = [builder.add(i, type_index(k)) for k in range(_GROUP)]
+        right = left if j is i else [builder.add(j, type_index(k)) for k in range(_GROUP)]
+        factors = [(left[a], right[b]) for a, b in pairs]
+        rows = {row: self._row(strip, row) for row in dict.fromkeys(chain(*factors))}
+        places = [at(builder, self._sums(*both), strip, self._register) for both in factors]
+
+        def step(index: Value, sums: list[Value]) -> list[Value]:
+            loaded = {row: load_at(builder, address, index, self._register) for row, address in rows.items()}
+            # The product is exact, so a fused operation gives the same bits.
+            terms = (builder.fmul(loaded[a], loaded[b], flags=("contract",)) for a, b in factors)
+            return [builder.fadd(*both, flags=("contract",)) for both in zip(sums, terms, strict=True)]
+
+        before = [builder.select(is_first, zero, builder.load(one, typ=self._register)) for one in places]
+        for sums, place in zip(loop(builder, type_index(0), steps, 1, step, before), places, strict=True):
+            builder.store(sums, place)
+
+    def store(self, out: Value) -> None:
+        """Write the totals of the lanes, (n, n)."""
+        builder = self._builder
+
+        def pair(i: Value, j: Value) -> None:
+            sums = self._sums(i, j)
+
+            def add(lane: Value, total: list[Value]) -> list[Value]:
+                return [builder.fadd(total[0], load_at(builder, sums, lane, _DOUBLE))]
+
+            (total,) = loop(builder, type_index(1), type_index(LANES), 1, add, [load_at(builder, sums, 0, _DOUBLE)])
+            for row, column in ((i, j), (j, i)):
+                builder.store(total, at(builder, out, builder.add(builder.mul(row, self._n), column), _DOUBLE))
+
+        for_each(builder, self._n, 1, lambda i: for_each(builder, builder.add(i, type_index(1)), 1, partial(pair, i)))
+
+    def _row(self, strip: Value, row: Value) -> Value:
+        index = self._builder.add(self._builder.mul(strip, self._n), row)
+        return at(self._builder, self._wide, index, ir.ArrayType(self._register, _TILE // LANES))
+
+    def _sums(self, i: Value, j: Value) -> Value:
+        index = self._builder.add(self._builder.mul(i, self._n), j)
+        return at(self._builder, self._lanes, index, ir.ArrayType(_DOUBLE, LANES))
+
+
+@cache
+def _products(codec: Codec) -> llvm.Kernel:
+    def write(builder: Value, n: Value, length: Value, *arrays: Value) -> None:
+        table, decoded, wide, lanes, plain, out = arrays
+        source, products = _Source(builder, codec, table), _Products(builder, n, wide, lanes)
+
+        def tile(begin: Value, offset: Value, count: Value) -> None:
+            start = builder.add(begin, offset)
+
+            def widen(row: Value) -> None:
+                is_encoded = builder.icmp_signed("<", row, source.q)
+                with builder.if_then(is_encoded):
+                    source.decode(row, start, count, decoded)
+                products.widen(row, builder.select(is_encoded, decoded, at(builder, plain, start, _FLOAT)), count)
+
+            for_each(builder, n, 1, widen)
+            products.add(count, builder.icmp_signed("==", offset, type_index(0)))
+
+        def chunk(begin: Value, count: Value) -> None:
+            _for_parts(builder, count, _TILE, lambda *part: tile(begin, *part))
+            index = builder.udiv(begin, type_index(CHUNK))
+            products.store(at(builder, out, builder.mul(index, builder.mul(n, n)), _DOUBLE))
+
+        _for_parts(builder, length, CHUNK, chunk)
+
+    return compiled(write, 6)
