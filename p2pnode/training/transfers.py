@@ -4,13 +4,15 @@ On CUDA, each chunk passes through pinned memory on a stream of its own. So a co
 training has queued, nor delays them, and it pins only one chunk.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import pairwise
 
 import torch
 from torch import Tensor
 
 from p2pnode import scratch
+from p2pnode.aggregation.kernels import openmp, threads
 from p2pnode.training.flat_model import require_finite
 
 CHUNK = 2**18
@@ -18,7 +20,7 @@ CHUNK = 2**18
 
 
 class Lane:
-    """The way between the CPU and a device. One thread uses it at a time."""
+    """The way between the CPU and a device. One thread uses it at a time, unless that device is the CPU."""
 
     def follow(self) -> None:
         """Let later copies wait for what the calling thread has queued on the device so far."""
@@ -99,10 +101,12 @@ class Transfers:
     def write(self, vector: Tensor, tensors: Sequence[Tensor]) -> None:
         """Set the tensors to the vector, in the thread that computes with them."""
         self.follow(tensors)
-        for values, place in chunks(tensors):
-            with (lane := self._lane(values.device)).taken():
-                lane.upload(vector[place], values)
-            _touched(vector[place])
+
+        def upload(lane: Lane, values: Tensor, place: slice) -> None:
+            lane.upload(source := vector[place], values)
+            _touched(source)
+
+        self._each_chunk(tensors, upload)
         for lane in self._lanes.values():
             lane.precede()
 
@@ -112,18 +116,54 @@ class Transfers:
         Raises:
             NonFinite: naming round t, if a tensor has NaN or infinity; `into` is unchanged.
         """
-        for values, _ in chunks(tensors):
-            with self._lane(values.device).taken():
-                require_finite(values.float(), t)
-        for values, place in chunks(tensors):
-            with (lane := self._lane(values.device)).taken():
-                into[place] += lane.download(values) - base[place].to(values.dtype).float()
-            _touched(base[place], into[place])
+
+        def add(lane: Lane, values: Tensor, place: slice) -> None:
+            before, update = base[place], into[place]
+            update += lane.download(values) - before.to(values.dtype).float()
+            _touched(before, update)
+
+        self._each_chunk(tensors, lambda _lane, values, _place: require_finite(values.float(), t))
+        self._each_chunk(tensors, add)
+
+    def _each_chunk(self, tensors: Sequence[Tensor], use: Callable[[Lane, Tensor, slice], None]) -> None:
+        """Threads share the chunks of a large model on the CPU. A GPU's lane stays with the calling thread."""
+        parts = ((self._lane(values.device), values, place) for values, place in chunks(tensors))
+        inference, tracks = torch.is_inference_mode_enabled(), torch.is_grad_enabled()
+
+        def work(left: Iterator[tuple[Lane, Tensor, slice]]) -> None:
+            with torch.inference_mode(inference), torch.set_grad_enabled(tracks):
+                for lane, values, place in left:
+                    with lane.taken():
+                        use(lane, values, place)
+
+        if self._suit_threads(tensors):
+            threads.share(work, list(parts))
+        else:
+            work(parts)
+
+    def _suit_threads(self, tensors: Sequence[Tensor]) -> bool:
+        # Only in torch's own threads does an operation start no further ones.
+        if sum(each.numel() for each in tensors) < threads.PARTS_MIN * CHUNK or not openmp.available():
+            return False
+        if not all(type(each.detach()) is Tensor and type(self._lane(each.device)) is Lane for each in tensors):
+            return False
+        return all(each.is_cpu for each in tensors) and not _overlap(tensors)
 
     def _lane(self, device: torch.device) -> Lane:
         if device not in self._lanes:
             self._lanes[device] = lane_to(device)
         return self._lanes[device]
+
+
+def _overlap(tensors: Iterable[Tensor]) -> bool:
+    """Whether two may share memory. The later one must then be written last."""
+    extents = sorted((each.data_ptr(), _last_byte(each)) for each in tensors if each.numel())
+    return any(first <= last for (_, last), (first, _) in pairwise(extents))
+
+
+def _last_byte(tensor: Tensor) -> int:
+    elements = 1 + sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+    return tensor.data_ptr() + elements * tensor.itemsize - 1
 
 
 def _touched(*pieces: Tensor) -> None:
