@@ -11,13 +11,14 @@ between honest models are what hides a lie.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import blake3
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pnode import scratch
 from p2pnode.protocols.header import BFLOAT16, FLOAT16, FLOAT32, INT8, Digest, Slot
 
 if TYPE_CHECKING:
@@ -53,6 +54,19 @@ def wire_bytes(length: int, dtype: int) -> int:
 def digest_of(vector: WireVector) -> Digest:
     """BLAKE3 of a vector's bytes, 32 bytes."""
     return blake3.blake3(vector.view(np.uint8).data).digest()
+
+
+def digest_of_parts(parts: Sequence[NDArray[np.uint8]], threads: int = 1) -> Digest:
+    """The `digest_of` these arrays one after another, by up to so many threads. They may have files; see `scratch`."""
+    threads = max(1, min(threads, sum(map(len, parts)) // scratch.PIECE_BYTES))
+    hasher, size, done = blake3.blake3(max_threads=threads), threads * scratch.PIECE_BYTES, 0
+    for part in parts:
+        # Pieces end at round offsets of the whole, where they are subtrees of the hash.
+        for piece in np.split(part, range(-done % size, len(part), size)):
+            hasher.update(piece.data)
+            scratch.touched(piece)
+        done += len(part)
+    return hasher.digest()
 
 
 def is_finite(vector: WireVector) -> bool:

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from p2pnode.protocols.header import BFLOAT16, FLOAT16, FLOAT32, INT8, Slot
-from p2pnode.vectors import from_wire, is_finite, to_wire, wire_bytes
+from p2pnode.vectors import digest_of, digest_of_parts, from_wire, is_finite, to_wire, wire_bytes
 
 SHORT = [BFLOAT16, FLOAT16]
 SLOT = Slot(0)
@@ -186,3 +186,10 @@ def test_each_number_decides_whether_a_vector_is_finite_and_not_their_sum(others
             vector[index] = bad
             assert not is_finite(vector)
         vector[index] = others
+
+
+@pytest.mark.parametrize("threads", [1, 2, 64])
+@pytest.mark.parametrize("lengths", [(), (0, 5), (32, 2**23 + 7, 0, 2**23, 3)])
+def test_digest_of_parts_is_that_of_the_whole(lengths, threads):
+    whole = np.random.default_rng(0).integers(256, size=sum(lengths), dtype=np.uint8)
+    assert digest_of_parts(np.split(whole, np.cumsum(lengths, dtype=int)), threads) == digest_of(whole)
