@@ -8,10 +8,10 @@ from threading import Event
 from typing import Protocol, TypeAlias, runtime_checkable
 from weakref import WeakValueDictionary
 
-import blake3
 import numpy as np
 
 from p2pnode import scratch
+from p2pnode.aggregation.kernels import threads
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import WireError
 from p2pnode.network.codec import decode_kept, encode_kept
@@ -40,7 +40,7 @@ from p2pnode.protocols.rounds.messages import PREFIX_BYTES, ModelCertificate, ro
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.storage.round_log import Record, RoundLog
-from p2pnode.vectors import digest_of
+from p2pnode.vectors import digest_of, digest_of_parts
 
 PEER_UPDATE, OWN_UPDATE, VOTES, PIECE, SUMMED = 1, 2, 3, 4, 5
 """Kinds of records. The last two are those of `p2pnode.node.rounds.masked.work`."""
@@ -145,11 +145,9 @@ class RoundWork:
                     copy = self._copies[digest] = scratch.joined(self._state(), self._folder)
                 return sending(job, copy)
         self._limit_log(spare=replica.plan.state_bytes)
-        hasher = blake3.blake3()
-        for part in self._state():
-            hasher.update(part.data)
+        digest = digest_of_parts(self._state(), threads.granted())
         model = replica.model_digest() if replica.position == replica.plan.final else None
-        return StateReady(replica.position, hasher.digest(), replica.saved, model)
+        return StateReady(replica.position, digest, replica.saved, model)
 
     def _may_save_later(self, applied: Slot) -> bool:
         """The last closing round saves. Until then the log can replay the common state, but not what a site trained."""
