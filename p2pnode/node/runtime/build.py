@@ -11,6 +11,7 @@ from typing import Any, Protocol, TypeAlias, runtime_checkable
 
 import torch
 
+from p2pnode.aggregation.kernels.threads import grant
 from p2pnode.config import batch_signatures
 from p2pnode.config.cores import usable_cores
 from p2pnode.config.genesis import Genesis
@@ -227,6 +228,7 @@ def build_node(
 def _choose_threads(config: NodeConfig, genesis: Genesis, log: Log, *, of_a_script: bool) -> None:
     """Without a setting, torch gets no more threads than it has, and a script keeps its own."""
     present = torch.get_num_threads()
+    grant(config.threads)
     if config.threads:
         torch.set_num_threads(config.threads)
     elif not of_a_script and (threads := threads_for(genesis)) < present:

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from p2pnode.aggregation.kernels.threads import granted
 from p2pnode.config.keys import NodeKey
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.header import Slot
@@ -137,6 +138,17 @@ def test_setting_wins_and_else_torch_gets_no_more_threads_than_it_had(tmp_path, 
     monkeypatch.setattr("torch.set_num_threads", threads.append)
     make(home)
     assert threads[-1] == expected
+
+
+@pytest.mark.parametrize(("setting", "expected"), [("threads = 3", 3), ("", 1)])
+def test_setting_gives_threads_to_the_passes_in_a_scripts_loop(tmp_path, monkeypatch, grant, setting, expected):
+    (home,) = homes_for(model := a_model(), tmp_path, rounds=1)
+    home.config.write_text(home.config.read_text().replace("threads = 1", setting))
+    monkeypatch.setattr("torch.get_num_threads", lambda: 1)  # as in the loop's thread under torchrun
+    monkeypatch.setattr("torch.set_num_threads", lambda _: None)
+    grant(7)  # of an earlier node
+    Loop(model).run(home)
+    assert granted() == expected
 
 
 def test_script_keeps_its_threads_and_learns_of_a_smaller_quota(tmp_path, monkeypatch):
