@@ -21,6 +21,7 @@ from benchmarks import (  # noqa: F401  registers its commands
     nonlinear,
     overlap,
     own_optimizer,
+    passes,
     poisons,
     pretrained,
     privacy_audit,

@@ -61,6 +61,8 @@ def main() -> None:
 
     scripts/bench rules --size 10,2,1000000    10 vectors of 1,000,000 coordinates, 2 of them Byzantine
 
+    scripts/bench passes                       a site's passes over the model in a round, with 1 and 2 threads
+
     scripts/bench link                         vectors over a link, compared with a bare socket
 
     scripts/bench relay                        a relay's throughput beside socat's, and its memory
