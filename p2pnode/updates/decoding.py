@@ -158,11 +158,15 @@ class _Products:
         self._width = llvm.widest(llvm.FLOAT32).lanes // 2
         self._strips, self._register = LANES // self._width, ir.VectorType(_DOUBLE, self._width)
 
-    def widen(self, row: Value, numbers: Value, count: Value) -> None:
+    def widen(self, row: Value, numbers: Value, count: Value, following: Value) -> None:
+        """Take a row of the tile, and meanwhile prefetch a `following` one."""
         builder, narrow = self._builder, ir.VectorType(_FLOAT, self._width)
 
         def step(index: Value) -> None:
             here = at(builder, numbers, index, ir.VectorType(_FLOAT, LANES))
+            ahead = at(builder, following, index, ir.VectorType(_FLOAT, LANES))
+            for offset in range(0, 4 * LANES, _CACHE_LINE):
+                llvm.prefetch(builder, at(builder, ahead, offset, _BYTE))
             for strip in range(self._strips):
                 loaded = builder.load(at(builder, here, strip, narrow), typ=narrow, align=1)
                 target = at(builder, self._row(type_index(strip), row), index, self._register)
@@ -243,12 +247,13 @@ def _products(codec: Codec) -> llvm.Kernel:
 
         def tile(begin: Value, offset: Value, count: Value) -> None:
             start = builder.add(begin, offset)
+            last = builder.select(builder.icmp_signed(">", n, source.q), at(builder, plain, start, _FLOAT), decoded)
 
             def widen(row: Value) -> None:
                 is_encoded = builder.icmp_signed("<", row, source.q)
                 with builder.if_then(is_encoded):
                     source.decode(row, start, count, decoded)
-                products.widen(row, builder.select(is_encoded, decoded, at(builder, plain, start, _FLOAT)), count)
+                products.widen(row, builder.select(is_encoded, decoded, last), count, last)
 
             for_each(builder, n, 1, widen)
             products.add(count, builder.icmp_signed("==", offset, type_index(0)))
