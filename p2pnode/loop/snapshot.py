@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pnode.storage import scratch
+from p2pnode import scratch
 from p2pnode.training.sharded import local
 from p2pnode.training.tensors import is_dense
 from p2pnode.training.transfers import CHUNK

@@ -45,15 +45,11 @@ class UpdateFormat:
         """Whether a peer's bytes are an update. The other methods take only such bytes."""
         if payload.shape != (self.nbytes,):
             return False
-        verdicts = []
-
-        def check(left: Iterator[slice]) -> None:
-            for part in left:
-                verdicts.append(self.codec.is_valid(blocks := self.blocks(payload, part)))
-                scratch.touched(blocks)
-
-        threads.share(check, list(chunks(self.length, scratch.PIECE_BYTES // self.codec.block_bytes * BLOCK)))
-        return all(verdicts)
+        for part in chunks(self.length, scratch.PIECE_BYTES // self.codec.block_bytes * BLOCK):  # in the event loop
+            if not self.codec.is_valid(blocks := self.blocks(payload, part)):
+                return False
+            scratch.touched(blocks)
+        return True
 
     def claim(self, payload: Bytes) -> Claim:
         return Claim(*_CLAIM.unpack_from(payload.data))
