@@ -14,6 +14,7 @@ from typing import Any
 from p2pnode.config.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.loop import environment
+from p2pnode.loop.script_output import last_lines
 
 FILE, REFUSAL = "description.json", "refusal.txt"
 
@@ -60,14 +61,12 @@ def describe(command: Sequence[str], variables: Mapping[str, str], steps: int = 
     """The description of a script after so many optimizer steps, and the file of its initial weights.
 
     Raises:
-        ConfigError: if the command fails, or ends without attaching.
+        ConfigError: if `attach` refuses the script, or the command fails, or ends without attaching.
     """
     with TemporaryDirectory(prefix="p2pnode-") as folder:
         home = Home(Path(folder))
-        code = _run(command, {**variables, environment.HOME: folder, environment.PROBE: str(steps)}, home)
-        if (answer := home.path / FILE).exists():
-            return Description(**json.loads(answer.read_bytes())), home.start.read_bytes()
-        raise _failure(command, code, home.output)
+        _ask(command, {**variables, environment.PROBE: str(steps)}, home)
+        return Description(**json.loads((home.path / FILE).read_bytes())), home.start.read_bytes()
 
 
 def check_script(command: Sequence[str], offer: Home) -> None:
@@ -76,19 +75,24 @@ def check_script(command: Sequence[str], offer: Home) -> None:
     Raises:
         ConfigError: if they do not fit, or as `describe`.
     """
-    answer, refusal = offer.path / FILE, offer.path / REFUSAL
+    _ask(command, {environment.PROBE: "0"}, offer)
+
+
+def _ask(command: Sequence[str], variables: Mapping[str, str], home: Home) -> None:
+    """Run the script until it has answered in this folder."""
+    answer, refusal = home.path / FILE, home.path / REFUSAL
     for file in (answer, refusal):
         file.unlink(missing_ok=True)
-    code = _run(command, {environment.HOME: str(offer.path.absolute()), environment.PROBE: "0"}, offer)
+    code = _run(command, {**variables, environment.HOME: str(home.path.absolute())}, home)
     if refusal.exists():
         raise ConfigError(refusal.read_text(encoding="utf-8"))
     if not answer.exists():
-        raise _failure(command, code, offer.output)
+        raise _failure(command, code, home.output)
 
 
 def _failure(command: Sequence[str], code: int, output: Path) -> ConfigError:
     if code:
-        lines = "\n".join(output.read_text(encoding="utf-8", errors="replace").splitlines()[-_SHOWN_LINES:])
+        lines = "\n".join(last_lines(output, _SHOWN_LINES))
         return ConfigError(f"{shlex.join(command)}: it fails with exit code {code}. Remedy: fix it\n{lines}")
     return ConfigError(
         f"{shlex.join(command)}: it ended without joining. Remedy: put its loop under `with p2pnode.attach(model, "

@@ -31,6 +31,7 @@ from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.threads import threads_for
 from p2pnode.errors import ConfigError
 from p2pnode.json_text import dump_json
+from p2pnode.loop.script_output import last_lines
 from p2pnode.network.relay.service import save_url
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, create_network
 from p2pnode.testbed.attacks.registry import PoisonTarget, has_backdoor, poison_attack
@@ -473,9 +474,7 @@ def _why_failed(home: Home) -> str:
     records = home.log.read_text(encoding="utf-8").splitlines() if home.log.exists() else []
     if records and records[-1].endswith("}") and (reason := json.loads(records[-1]).get("reason")):
         return f"{reason} (more in {home.log})"
-    if home.output.exists() and (
-        lines := home.output.read_text(encoding="utf-8", errors="replace").strip().splitlines()
-    ):
+    if home.output.exists() and (lines := last_lines(home.output, 1)):
         return f"{lines[-1]} (more in {home.output})"
     return f"{home.path} has no output"
 

@@ -1,0 +1,49 @@
+"""Finds the error of a failed script in its output. Standard library only.
+
+Under `torchrun`, the output ends with the launcher's own traceback, and other ranks fail because the first one did.
+"""
+
+import os
+import re
+from collections import defaultdict
+from pathlib import Path
+
+_TAIL_BYTES = 2**20
+
+_OF_THE_LAUNCHER = re.compile(r"[EW]\d{4} [\d:.]+ +\d+ \S*torch/distributed/elastic/\S+\] ")
+
+_RANK_FAILED = re.compile(_OF_THE_LAUNCHER.pattern + r"failed \(exitcode: (?P<code>-?\d+)\) local_rank: (?P<rank>\d+)")
+
+_OF_A_RANK = re.compile(r"\[rank(\d+)\]: ")
+"""Torch begins each line of a rank's traceback so."""
+
+_CONSEQUENCE = re.compile(r"see the error of rank \d|Connection (closed|reset) by peer")
+
+
+def last_lines(output: Path, count: int) -> list[str]:
+    """The last lines that the script itself wrote. Of several ranks, those of one that has an error of its own."""
+    with output.open("rb") as file:
+        file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL_BYTES))
+        lines = file.read().decode(errors="replace").strip().splitlines()
+    failures = [(at, found) for at, line in enumerate(lines) if (found := _RANK_FAILED.search(line))]
+    if failures:
+        end, failure = failures[-1]
+        begin = failures[-2][0] if failures[1:] else 0  # a restart appends to the file
+        lines = [line for line in lines[begin:end] if not _OF_THE_LAUNCHER.match(line)]
+        tracebacks = _tracebacks(lines)
+        if own := [each for each in tracebacks if not _CONSEQUENCE.search(each[-1])]:
+            lines = own[0]
+        elif (code := int(failure["code"])) < 0:
+            lines.append(f"signal {-code} ended rank {failure['rank']}")
+        elif not any(each[0].startswith(f"[rank{failure['rank']}]") for each in tracebacks):  # it called `sys.exit`
+            lines = [line for line in lines if not _OF_A_RANK.match(line)]
+    return lines[-count:]
+
+
+def _tracebacks(lines: list[str]) -> list[list[str]]:
+    """Of each rank that has one, the earliest first."""
+    ranks: dict[str, list[str]] = defaultdict(list)
+    for line in lines:
+        if found := _OF_A_RANK.match(line):
+            ranks[found[1]].append(line)
+    return list(ranks.values())
