@@ -64,6 +64,10 @@ class Home(_Folder):
     genesis = _File("genesis.json", "The genesis, the same for all members.")
     config = _File("node.toml", "The node's own settings.")
     start = _File(START, "The initial weights, if the genesis names them by digest.")
+    pretrained = _File(
+        "pretrained.safetensors",
+        "The initial weights that `--public-weights` left out, for a script that restarts from its own checkpoint.",
+    )
     journal = _File(
         "signed.journal",
         "What the node signed, or may have signed. Never delete it, and never restore an older copy.",

@@ -12,6 +12,7 @@ from p2pnode.config.settings.declaration import Choices, Need, Panel, Setting, W
 from p2pnode.config.settings.needs import NO_SCRIPT, NO_TABLES, SCORED_MODEL, effect, has_circles
 from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.protocols.rounds.plan import ROUND_MEMBERS_MAX
+from p2pnode.user_code import is_code_reference
 
 TASKS_WITHOUT_FILES = ("digits", "regression")
 
@@ -224,3 +225,20 @@ class Files(Settings):
             inherit=never,
         ),
     ] = None
+
+    public_weights: Annotated[
+        bool,
+        Setting(
+            "Every site loads the same pretrained model of transformers, so its weights need not travel.",
+            Panel.TRAINING,
+            example=True,
+            needs=(
+                Need(
+                    "code",
+                    lambda c: c.facts.source == "script" or is_code_reference(c.task),
+                    "only your own script or task loads a pretrained model",
+                ),
+            ),
+            inherit=never,
+        ),
+    ] = False
