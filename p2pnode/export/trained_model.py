@@ -277,21 +277,24 @@ def _about(genesis: Genesis, step: int | None) -> dict[str, Any]:
 
 
 def _is_compact(file: Path) -> bool:
-    return file.exists() and not weights.is_whole(weights.read(file)[1])
+    return file.exists() and not weights.is_whole(weights.read_metadata(file))
 
 
 def _content(
     module: nn.Module, about: dict[str, Any], start: Path | None, *, plain: bool
 ) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
-    """Leave out what the file of initial weights leaves out. Without that file, take the whole `state_dict`."""
-    base = weights.left_out(module, weights.read(start)[0]) if start is not None and _is_compact(start) else None
+    """Leave out the frozen base that the initial weights leave out. Without their file, take the whole `state_dict`."""
+    base = None
+    if start is not None and _is_compact(start):
+        stored = weights.Stored(start)
+        base = weights.left_out(module, {*stored, *weights.public_names(stored.metadata, start)})
     known = {name: str(value) for name, value in about.items() if value is not None}
     tensors, metadata = weights.content(module, known, base)
     return weights.plain_names(tensors) if plain else tensors, metadata
 
 
 def _exported(out: Path, about: dict[str, Any]) -> dict[str, Any]:
-    metadata = {} if out.is_dir() else weights.read(out)[1]
+    metadata = {} if out.is_dir() else weights.read_metadata(out)
     without = "the frozen base" if weights.BASE in metadata else "copies of tied weights"
     return {"weights": str(out), **about} | ({} if weights.is_whole(metadata) else {"without": without})
 

@@ -6,7 +6,7 @@ copies would keep a draw that nobody trains.
 
 import gc
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import TypeAlias
 
@@ -20,6 +20,8 @@ from p2pnode.loop.site import Site
 from p2pnode.training import weights
 from p2pnode.training.custom.notices import seem_trained
 from p2pnode.training.sharded import is_sharded, local
+
+from p2pnode.training.start_weights import Start
 from p2pnode.training.tensors import is_dense
 
 Copies: TypeAlias = Sequence[nn.Module | Iterable[Tensor]] | None
@@ -84,7 +86,7 @@ def _found(module: nn.Module, home: Home) -> tuple[list[tuple[Tensor, Tensor]], 
     A copy of trained weights may be a teacher. A trainable one that was written as often as the model's, and at least
     once, may be of a second model from the same seed: copying writes it never, or once more.
     """
-    given = weights.plain_names(weights.read(home.start)[0]) if home.start.exists() else {}
+    given = Start(home)
     replaced: dict[torch.Size, list[Tensor]] = defaultdict(list)
     for name, parameter in weights.plain_names(dict(module.named_parameters())).items():
         start = given.get(name, parameter)
@@ -95,7 +97,7 @@ def _found(module: nn.Module, home: Home) -> tuple[list[tuple[Tensor, Tensor]], 
 
 
 def _search(
-    module: nn.Module, given: dict[str, Tensor], replaced: dict[torch.Size, list[Tensor]]
+    module: nn.Module, given: Mapping[str, Tensor], replaced: dict[torch.Size, list[Tensor]]
 ) -> tuple[list[tuple[Tensor, Tensor]], bool]:
     """Torch 2.8 frees a found tensor with its holder. So all objects outlive this call, and it returns aliases."""
     own, everything = {_memory(each) for each in module.parameters()}, gc.get_objects()

@@ -8,13 +8,13 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 from p2pnode.config.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.loop import environment
 from p2pnode.loop.script_output import last_lines
+from p2pnode.storage.start_file import StartFile, scratch_folder
 
 FILE, REFUSAL = "description.json", "refusal.txt"
 
@@ -42,6 +42,7 @@ class Description:
         wishes: the fields of its `Wishes`.
         thawed: frozen numbers that are exchanged, since it may unfreeze them.
         has_data: whether it gave `attach` its data.
+        public_bytes: of its initial weights that come unchanged from pretrained files, beside a frozen base.
     """
 
     model: dict[str, Any]
@@ -55,18 +56,24 @@ class Description:
     wishes: dict[str, Any] = field(default_factory=dict)
     thawed: int = 0
     has_data: bool = True
+    public_bytes: int = 0
 
 
-def describe(command: Sequence[str], variables: Mapping[str, str], steps: int = 0) -> tuple[Description, bytes]:
+def describe(
+    command: Sequence[str], variables: Mapping[str, str], steps: int = 0, near: Path | None = None
+) -> tuple[Description, StartFile]:
     """The description of a script after so many optimizer steps, and the file of its initial weights.
+
+    Args:
+        near: where that file will go.
 
     Raises:
         ConfigError: if `attach` refuses the script, or the command fails, or ends without attaching.
     """
-    with TemporaryDirectory(prefix="p2pnode-") as folder:
+    with scratch_folder(near) as folder:
         home = Home(Path(folder))
         _ask(command, {**variables, environment.PROBE: str(steps)}, home)
-        return Description(**json.loads((home.path / FILE).read_bytes())), home.start.read_bytes()
+        return Description(**json.loads((home.path / FILE).read_bytes())), StartFile(home.start)
 
 
 def check_script(command: Sequence[str], offer: Home) -> None:

@@ -23,6 +23,9 @@ TESTNET = "P2PNODE_TESTNET"
 PROBE = "P2PNODE_PROBE"
 """A number of optimizer steps. The script takes these alone, describes itself in the folder `HOME`, and ends."""
 
+PUBLIC = "P2PNODE_PUBLIC_WEIGHTS"
+"""With `PROBE`: not empty for `--public-weights`."""
+
 
 def of_shared_machine(nodes: int) -> dict[str, str]:
     """The variable that gives each of so many scripts its part of the cores, unless the user has set it."""

@@ -49,6 +49,7 @@ from p2pnode.sitedata.statistics import Scaler
 from p2pnode.training.custom import notices
 from p2pnode.training.personal import frees_outputs
 from p2pnode.training.scoring import Evaluation
+from p2pnode.training.start_weights import Start
 from p2pnode.user_code import describe_error
 
 UNCOUNTED = f"the loop trained, but no step was counted, so this site contributed nothing. Remedy: {COUNT_STEPS}"
@@ -120,6 +121,7 @@ class NodeThread(Site):
             replaced = not self._testnet and start_replaces_trained(home, module)
             unused = [*notices.of_constants(module, home.start), *notices.of_precision(module, "round")]
             load_start(home, self._genesis, module, self._model.personal)
+            Start(home).keep(module)
         for text in unused:
             self.warn(text)
         if replaced:

@@ -1,5 +1,6 @@
 """The script's side of `description.describe`: a site without a node."""
 
+import os
 import statistics
 import time
 from dataclasses import asdict, replace
@@ -7,9 +8,9 @@ from itertools import pairwise
 
 from p2pnode.config.home import Home, load_genesis
 from p2pnode.config.node_config import NodeConfig
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.json_text import dump_json
-from p2pnode.loop import balancing, shards
+from p2pnode.loop import balancing, environment, shards
 from p2pnode.loop.description import FILE, REFUSAL, Description
 from p2pnode.loop.fitness import require_loop_network
 from p2pnode.loop.live_model import LiveModel
@@ -20,8 +21,10 @@ from p2pnode.monitoring.memory import peak_bytes
 from p2pnode.node.runtime.task_setup import load_start
 from p2pnode.sitedata.loop_data import LoopData, require_data
 from p2pnode.sitedata.statistics import Scaler
+from p2pnode.storage.start_file import write_parts
 from p2pnode.training import weights
 from p2pnode.training.personal import frees_outputs
+from p2pnode.training.start_weights import start_parts
 
 
 class Probe(Site):
@@ -38,9 +41,8 @@ class Probe(Site):
     ) -> None:
         self._data, self._wishes, self._thawed = data, wishes, model.thawed_numbers
         self._home, self._module, self._timed = home, model.module, timed
-        fingerprint = asdict(weights.fingerprint(model.module, model.personal))
         self._description = Description(
-            fingerprint,
+            {},
             model.personal,
             planned,
             shards.used_labels,
@@ -50,29 +52,37 @@ class Probe(Site):
         self._times: list[float] = []
 
     def start(self, evaluate: object) -> Position:
-        if self._home.genesis.exists():
-            self._check()
-        else:
-            base = weights.frozen_base(self._module)
-            self._home.start.write_bytes(weights.to_safetensors(self._module, {}, start=True, base=base))
+        try:
+            if self._home.genesis.exists():
+                self._check()
+            else:
+                self._write_start()
+        except P2PNodeError as error:
+            if not self._home.genesis.exists():
+                self._home.start.unlink(missing_ok=True)  # it may have filled the disk
+            (self._home.path / REFUSAL).write_text(str(error), encoding="utf-8", errors="backslashreplace")
+            raise
         self._times.append(time.perf_counter())
         return Position(State.TRAINS, 0, 1, self._timed) if self._timed else self.exchange(trains=False)
+
+    def _write_start(self) -> None:
+        module, public = self._module, bool(os.environ.get(environment.PUBLIC))
+        fingerprint = asdict(weights.fingerprint(module, self._description.personal))
+        parts, public_bytes = start_parts(module, {}, weights.frozen_base(module), public=public)
+        write_parts(self._home.start, parts)
+        self._description = replace(self._description, model=fingerprint, public_bytes=public_bytes)
 
     def _check(self) -> None:
         """Refuse what a node would refuse at its start."""
         home, personal = self._home, self._description.personal
-        try:
-            config = NodeConfig.load(home.config)
-            genesis = load_genesis(home, config)
-            require_loop_network(genesis, home)
-            require_data(genesis, self._data)
-            balancing.require_active(genesis)
-            load_start(home, genesis, self._module, personal)
-            if self._data is not None:
-                self._data.at_site(home, genesis, config, personal=frees_outputs(self._module, personal))
-        except ConfigError as error:
-            (home.path / REFUSAL).write_text(str(error), encoding="utf-8", errors="backslashreplace")
-            raise
+        config = NodeConfig.load(home.config)
+        genesis = load_genesis(home, config)
+        require_loop_network(genesis, home)
+        require_data(genesis, self._data)
+        balancing.require_active(genesis)
+        load_start(home, genesis, self._module, personal)
+        if self._data is not None:
+            self._data.at_site(home, genesis, config, personal=frees_outputs(self._module, personal))
 
     def scaler(self) -> Scaler | None:
         try:

@@ -12,7 +12,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
-from p2pnode.training.tensors import is_dense
+from p2pnode.training.tensors import dtype_name, raw
 from p2pnode.user_files import RESULTS_BYTES_MAX, read_json
 
 _HEAD = 16
@@ -44,27 +44,35 @@ def _folders(module: nn.Module) -> Iterator[tuple[Path, str | None]]:
                 yield Path(config).parent, origin
 
 
+def is_plain(weight: Tensor) -> bool:
+    """Whether it is an array of floating-point numbers, whole or sharded, as pretrained files hold them."""
+    if type(weight).__name__ not in ("Tensor", "Parameter", "DTensor") or weight.is_meta or weight.is_nested:
+        return False
+    stored = weight.layout == torch.strided and weight.dtype.is_floating_point and dtype_name(weight.dtype)
+    return bool(stored and weight.shape and weight.numel())
+
+
 def made_here(module: nn.Module) -> set[nn.Parameter]:
     """The frozen parameters of pretrained models that their files lack: resized embeddings, or a new pooler.
 
     They are random, so nobody can load them again. Without safetensors files, only embeddings are found.
     """
     models = [layer for layer in module.modules() if vars(layer).get("name_or_path")]
-    frozen = {
+    frozen = dict.fromkeys(
         parameter
         for model in models
         for parameter in model.parameters()
-        if type(parameter) is nn.Parameter and not (parameter.requires_grad or parameter.is_meta)
-        if is_dense(parameter) and parameter.is_floating_point() and parameter.ndim and parameter.numel()
-    }
+        if not parameter.requires_grad and is_plain(parameter)
+    )
     stored = _stored_heads(module, {tuple(each.shape) for each in frozen}) if frozen else {}
     new = {each for each in frozen if not _is_among(_head(each), stored.get(tuple(each.shape), []))}
     if len(new) == len(frozen):
         resized = set(_new_vocabularies(models)) if frozen else set()
-        return {each for each in frozen if len(each) in resized}
+        return {each for each in frozen if each.shape[0] in resized}
     tokens = {layer.num_embeddings for model in models for layer in model.modules() if isinstance(layer, nn.Embedding)}
-    embeddings = {each for each in new if len(each) in tokens}
-    return new if sum(each.nbytes for each in new - embeddings) <= _OTHERS_BYTES_MAX else embeddings
+    embeddings = {each for each in new if each.shape[0] in tokens}
+    others = sum(each.numel() * each.dtype.itemsize for each in new - embeddings)
+    return new if others <= _OTHERS_BYTES_MAX else embeddings
 
 
 def _new_vocabularies(models: Iterable[nn.Module]) -> Iterator[int]:
@@ -89,7 +97,10 @@ def _stored_heads(module: nn.Module, shapes: Collection[tuple[int, ...]]) -> dic
 
 
 def _head(weight: Tensor) -> Tensor:
-    return weight.detach()[:_HEAD].flatten()[:_HEAD].to("cpu", torch.float32, copy=True)
+    data = bytearray()
+    for piece in raw(weight):
+        data += piece[: _HEAD * weight.dtype.itemsize - len(data)]
+    return torch.frombuffer(data, dtype=weight.dtype).float()
 
 
 def _is_among(head: Tensor, others: list[Tensor]) -> bool:

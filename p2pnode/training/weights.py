@@ -5,21 +5,22 @@ quantized tensor is stored in parts; see `p2pnode.training.tensors`.
 
 Version 1 holds every weight under each of its names. Version 2 holds tied weights once, and a frozen base as a digest
 only: the reader's own model has that base already. A file has version 2 only if that saves `_SAVING_MIN` bytes.
-Version 3 is either of them with tensors in parts. Only the file has that version: readers get the metadata as they were
-given to the writer.
+Version 3 is either of them with tensors in parts. Version 4 is any of them without its public weights; see
+`p2pnode.training.start_weights`. Only the file has version 3 or 4: readers get the metadata as the writer got them.
 """
 
 import json
 import struct
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import blake3
 import numpy as np
 import torch
+from pydantic import BaseModel, ValidationError
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
@@ -46,11 +47,17 @@ KEPT = "digest of what each site keeps: "
 
 _EXTRA = "_extra_state"
 
-_FORMAT = Format("weights", 3)
-_VERSION, _COMPACT, _IN_PARTS = "weights_version", "2", "3"
+_FORMAT = Format("weights", 4)
+_VERSION, _COMPACT, _IN_PARTS, _WITHOUT_PUBLIC = "weights_version", "2", "3", "4"
 
 _JOINED_VERSION = "weights_version_when_joined"
 """In a file with tensors in parts: the version that it would state without them, if any."""
+
+_COMPLETE_VERSION = "weights_version_when_complete"
+"""In a file without its public weights: the version that it would state with them, if any."""
+
+PUBLIC = "public weights"
+"""In the metadata of a file that leaves them out: a `Public`, as JSON."""
 
 BASE = "frozen base"
 """Names the digest of the weights that a file leaves out: in its metadata, and among the tensors that `read` gives."""
@@ -59,6 +66,23 @@ _SAVING_MIN = 2**20
 """Bytes below which leaving out weights is not worth a file that a strict `load_state_dict` refuses."""
 
 _HEADER_BYTES = struct.Struct("<Q")
+
+_MAPPED_BYTES = 2**25
+"""After so many bytes of tensors, `Stored` maps its file anew. That frees the pages of those that nobody holds."""
+
+
+class Public(BaseModel, frozen=True):
+    """The weights that a file leaves out, though they may be trained.
+
+    Attributes:
+        names: their plain names.
+        digest: their `joint_digest`, in this order.
+        origin: tells people which pretrained model has them.
+    """
+
+    names: tuple[str, ...]
+    digest: str
+    origin: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,20 +104,33 @@ class Fingerprint:
 
 def fingerprint(module: nn.Module, personal: str | None = None) -> Fingerprint:
     """The fingerprint of a model, of which nodes keep the `personal` part; see `exchanged_parameters`."""
+    return replace(without_values(module, personal), start=start_digest(module))
+
+
+def start_digest(module: nn.Module) -> str:
+    """The `start` of its fingerprint."""
+    digest, running = blake3.blake3(_DOMAIN + b"start"), _running(module)
+    for name, tensor in _weights(module).items():
+        if name not in running:
+            _feed(digest, tensor)
+    return digest.hexdigest()
+
+
+def without_values(module: nn.Module, personal: str | None = None) -> Fingerprint:
+    """The fingerprint with an empty `start`, for which no weight is read."""
     exchanged, running = exchanged_parameters(module, personal), _running(module)
-    layout, start = blake3.blake3(_DOMAIN + b"layout"), blake3.blake3(_DOMAIN + b"start")
+    layout = blake3.blake3(_DOMAIN + b"layout")
     for name, tensor in _weights(module).items():
         if name not in running:
             layout.update(f"{plain_name(name)!r} {tensor.dtype} {tuple(tensor.shape)} {name in exchanged}\n".encode())
             if tensor.layout != torch.strided:
                 layout.update(f"{tensor.layout}\n".encode())
-            _feed(start, tensor)
     if personal is not None and "," in personal:  # a single name says as much by its parameters
         kept = sorted(plain_name(name) for name in running if is_personal(name, personal))
         layout.update("".join(f"{name!r} is personal\n" for name in kept).encode())
     parameters = sum(parameter.numel() for parameter in exchanged.values())
     settings = meaning(module, outputs=not frees_outputs(module, personal))
-    return Fingerprint(parameters, layout.hexdigest(), start.hexdigest(), settings)
+    return Fingerprint(parameters, layout.hexdigest(), "", settings)
 
 
 def frozen_base(module: nn.Module) -> set[str]:
@@ -120,11 +157,11 @@ def constants(module: nn.Module) -> dict[str, Tensor]:
 def frozen_digests(module: nn.Module) -> dict[str, str]:
     """The digest of each weight of the `frozen_base`, by name."""
     tensors = untied(module)
-    return {name: _digest([tensors[name]]) for name in frozen_base(module)}
+    return {name: joint_digest([tensors[name]]) for name in frozen_base(module)}
 
 
-def left_out(module: nn.Module, weights: Mapping[str, Tensor]) -> set[str]:
-    """Names of the frozen parameters that the weights of a file hold as a digest only."""
+def left_out(module: nn.Module, weights: Collection[str]) -> set[str]:
+    """Names of the frozen base that a file with these weights holds as a digest only."""
     present = {plain_name(name) for name in weights}
     return {name for name in _frozen(module) if plain_name(name) not in present} if BASE in weights else set()
 
@@ -147,8 +184,15 @@ def to_safetensors(
             `state_dict` lacks, which may be random.
         base: names of the weights to leave out, maybe none; see `frozen_base`. None: write the whole `state_dict`.
     """
+    return b"".join(serialized(*(start_content if start else content)(module, about, base)))
+
+
+def start_content(
+    module: nn.Module, about: Mapping[str, str], base: Collection[str] | None
+) -> tuple[dict[str, Tensor], dict[str, str]]:
+    """As `content`, for a file of initial weights."""
     tensors, metadata = content(module, about, base)
-    return b"".join(_serialized(tensors | (_unsaved(module) if start else {}), metadata))
+    return tensors | _unsaved(module), metadata
 
 
 def write(path: Path, module: nn.Module, about: Mapping[str, str], base: Collection[str] | None = None) -> None:
@@ -160,7 +204,7 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: Mapping[s
     """Write a safetensors file atomically, without a copy of it in memory."""
 
     def write_parts(fd: int) -> None:
-        for part in _serialized(tensors, metadata):
+        for part in serialized(tensors, metadata):
             write_all(fd, part)
 
     replace_file(path, write_parts)
@@ -172,18 +216,31 @@ def in_form_of(
     trained: Mapping[str, Tensor],
     about: Mapping[str, str],
     source: Path,
-) -> bytes:
-    """A file of initial weights with trained values. It keeps its constants, and leaves out what it left out.
+) -> Iterator[bytes | memoryview]:
+    """A file of initial weights with trained values, piece by piece. It keeps its constants, and its frozen base out.
 
     Raises:
         ConfigError: naming `source`, if a trained weight is missing.
     """
     start, trained = plain_names(start), plain_names(trained)
-    if missing := [name for name in start if name not in trained and not name.startswith(_UNSAVED)]:
+    names = [*start, *public_names(metadata, source)]
+    if missing := [name for name in names if name not in trained and not name.startswith(_UNSAVED)]:
         raise ConfigError(f"{source}: missing {missing[0]}. Remedy: restore this file from a backup or a peer")
     form = {name: metadata[name] for name in (_VERSION, BASE) if name in metadata}
-    tensors = {name: trained.get(name, tensor) for name, tensor in start.items()}
-    return b"".join(_serialized(tensors, {"format": "pt", **about, **form}))
+    tensors = {name: trained[name] if name in trained else start[name] for name in names}
+    return serialized(tensors, {"format": "pt", **about, **form})
+
+
+def public_of(metadata: Mapping[str, str], source: Path) -> Public | None:
+    """None if the file leaves out no public weights. Raises `ConfigError` if its statement of them is damaged."""
+    try:
+        return Public.model_validate_json(metadata[PUBLIC]) if PUBLIC in metadata else None
+    except ValidationError as error:
+        raise ConfigError(f"{source}: its list of public weights is damaged. Remedy: copy it again") from error
+
+
+def public_names(metadata: Mapping[str, str], source: Path) -> tuple[str, ...]:
+    return () if (public := public_of(metadata, source)) is None else public.names
 
 
 def is_whole(metadata: Mapping[str, str]) -> bool:
@@ -206,21 +263,24 @@ def content(
     if sum(part.nbytes for name in whole.keys() - kept.keys() for part in parts(whole[name]).values()) < _SAVING_MIN:
         return whole, metadata
     if base:
-        metadata[BASE] = _digest(tensor for name, tensor in once.items() if name in base)
+        metadata[BASE] = joint_digest(tensor for name, tensor in once.items() if name in base)
     return kept, metadata | {_VERSION: _COMPACT}
 
 
-def _serialized(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> Iterator[bytes | memoryview]:
+def serialized(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> Iterator[bytes | memoryview]:
     """A safetensors file in parts. The library's writer refuses tied weights, and orders the metadata at random."""
     if (stored := split(tensors)).keys() != tensors.keys():
         metadata = {_JOINED_VERSION if name == _VERSION else name: value for name, value in metadata.items()}
         tensors, metadata = stored, metadata | {_VERSION: _IN_PARTS}
-    names = sorted(tensors, key=lambda name: (-tensors[name].element_size(), name))  # so each one is aligned
+    if PUBLIC in metadata:
+        metadata = {_COMPLETE_VERSION if name == _VERSION else name: value for name, value in metadata.items()}
+        metadata |= {_VERSION: _WITHOUT_PUBLIC}
+    names = sorted(tensors, key=lambda name: (-tensors[name].dtype.itemsize, name))  # so each one is aligned
     entries: dict[str, object] = {"__metadata__": dict(metadata)}
     end = 0
     for name in names:
         tensor = tensors[name]
-        begin, end = end, end + tensor.nbytes
+        begin, end = end, end + tensor.numel() * tensor.dtype.itemsize
         entries[name] = {"dtype": dtype_name(tensor.dtype), "shape": tensor.shape, "data_offsets": (begin, end)}
     header = json.dumps(entries, sort_keys=True, separators=(",", ":")).encode()
     header += b" " * (-len(header) % _HEADER_BYTES.size)
@@ -230,7 +290,7 @@ def _serialized(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> I
 
 def tensor_digest(tensor: Tensor) -> str:
     """The digest of a weight's dtype, shape and values."""
-    return _digest([tensor])
+    return joint_digest([tensor])
 
 
 def plain_names(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -238,7 +298,8 @@ def plain_names(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return {plain_name(name): tensor for name, tensor in tensors.items()}
 
 
-def _digest(tensors: Iterable[Tensor]) -> str:
+def joint_digest(tensors: Iterable[Tensor]) -> str:
+    """The digest of these weights' dtypes, shapes and values."""
     digest = blake3.blake3(_DOMAIN + b"base")
     for tensor in tensors:
         _feed(digest.update(f"{tensor.dtype} {tuple(tensor.shape)}\n".encode()), tensor)
@@ -260,36 +321,88 @@ def read(path: Path, *, as_stored: bool = False) -> tuple[dict[str, Tensor], dic
     Raises:
         ConfigError: if the file is missing, damaged, or of a newer release.
     """
-    with _opened(path) as (file, metadata, in_parts):
-        try:
-            tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
-        except (AttributeError, RuntimeError, TypeError) as error:
-            raise ValueError("torch cannot hold one of its tensors") from error
+    file, metadata, in_parts = _opened(path)
+    with _reading(path):
+        tensors = {name: _tensor(file, name) for name in file.keys()}  # noqa: SIM118
         tensors = joined(tensors) if in_parts else tensors
-        if BASE in metadata and not as_stored:
-            tensors[BASE] = torch.tensor(list(bytes.fromhex(metadata[BASE])), dtype=torch.uint8)
-        return tensors, metadata
+    return tensors | ({} if as_stored else _base_in(metadata, path)), metadata
 
 
 def read_metadata(path: Path) -> dict[str, str]:
     """As `read`, without the tensors."""
-    with _opened(path) as (_, metadata, _):
-        return metadata
+    return _opened(path)[1]
+
+
+class Stored(Mapping[str, Tensor]):
+    """As the tensors of `read`, by their plain names, for a file that must not stay in memory.
+
+    A caller that drops each tensor after its use needs memory for the largest one and `_MAPPED_BYTES`. Only a file with
+    tensors in parts stays mapped as a whole.
+
+    Raises:
+        ConfigError: as `read`, also when a tensor is taken.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path, self._mapped = path, 0
+        self._file, self.metadata, in_parts = _opened(path)
+        self._held = plain_names(read(path)[0]) if in_parts else _base_in(self.metadata, path)
+        self._keys = {plain_name(key): key for key in (*(() if in_parts else self._file.keys()), *self._held)}
+
+    def __getitem__(self, name: str) -> Tensor:
+        if (key := self._keys[plain_name(name)]) in self._held:
+            return self._held[key]
+        if self._mapped >= _MAPPED_BYTES:
+            self._file, self._mapped = _opened(self._path)[0], 0
+        with _reading(self._path):
+            tensor = _tensor(self._file, key)
+        self._mapped += tensor.nbytes
+        return tensor
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._keys)
+
+    def __len__(self) -> int:
+        return len(self._keys)
+
+
+def _base_in(metadata: Mapping[str, str], path: Path) -> dict[str, Tensor]:
+    if BASE not in metadata:
+        return {}
+    with _reading(path):
+        return {BASE: torch.tensor(list(bytes.fromhex(metadata[BASE])), dtype=torch.uint8)}
+
+
+def _tensor(file: Any, key: str) -> Tensor:  # noqa: ANN401  of safetensors
+    try:
+        tensor: Tensor = file.get_tensor(key)
+    except (AttributeError, RuntimeError, TypeError) as error:
+        raise ValueError("torch cannot hold one of its tensors") from error
+    return tensor
+
+
+def _opened(path: Path) -> tuple[Any, dict[str, str], bool]:
+    """The file, its metadata, and whether it has tensors in parts. It stays mapped while it or a tensor of it lives."""
+    with _reading(path):
+        with path.open("rb"):
+            pass  # safe_open does not report why a file cannot be opened
+        file: Any = safe_open(path, framework="pt")
+        metadata = file.metadata() or {}
+        _FORMAT.refuse_newer(int(metadata.get(_VERSION, 1)), path)
+    if metadata.get(_VERSION) == _WITHOUT_PUBLIC:
+        metadata = _with_version(metadata, _COMPLETE_VERSION)
+    in_parts = metadata.get(_VERSION) == _IN_PARTS
+    return file, _with_version(metadata, _JOINED_VERSION) if in_parts else metadata, in_parts
+
+
+def _with_version(metadata: Mapping[str, str], inner: str) -> dict[str, str]:
+    return {_VERSION if name == inner else name: value for name, value in metadata.items() if name != _VERSION}
 
 
 @contextmanager
-def _opened(path: Path) -> Iterator[tuple[Any, dict[str, str], bool]]:
-    """The file, its metadata, and whether it has tensors in parts."""
+def _reading(path: Path) -> Iterator[None]:
     try:
-        with path.open("rb"):
-            pass  # safe_open does not report why a file cannot be opened
-        with safe_open(path, framework="pt") as file:
-            metadata = file.metadata() or {}
-            _FORMAT.refuse_newer(int(metadata.get(_VERSION, 1)), path)
-            if in_parts := metadata.get(_VERSION) == _IN_PARTS:
-                del metadata[_VERSION]
-                metadata = {_VERSION if name == _JOINED_VERSION else name: value for name, value in metadata.items()}
-            yield file, metadata, in_parts
+        yield
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror or error}. Remedy: name a safetensors file") from error
     except (SafetensorError, ValueError) as error:
@@ -304,31 +417,42 @@ def lacks_running_statistics(module: nn.Module, weights: Mapping[str, Tensor]) -
     return not {plain_name(name) for name in _running(module)} <= {plain_name(name) for name in weights}
 
 
-def load_weights(module: nn.Module, weights: Mapping[str, Tensor], source: str | Path) -> nn.Module:
+def load_weights(
+    module: nn.Module,
+    weights: Mapping[str, Tensor],
+    source: str | Path,
+    *,
+    brought: Collection[str] = (),
+    check_base: bool = True,
+) -> nn.Module:
     """Copy weights into a module, converted to its dtypes, and return the module.
 
     A tied weight may be given by any of its names, and all names may begin as those of a `DistributedDataParallel` do.
     Running statistics may be missing, and so may constants that the `state_dict` lacks. The module must already have
     a frozen base of which the weights hold the digest.
 
+    Args:
+        brought: plain names of further weights that may be missing. The module then keeps its own.
+        check_base: whether to compare that digest.
+
     Raises:
         ConfigError: naming `source`, if a weight is missing, unknown, of another shape, or cannot be converted.
     """
     unsaved = {plain_name(name): tensor for name, tensor in _unsaved(module).items()}
-    constants = {plain_name(name): tensor for name, tensor in weights.items() if name.startswith(_UNSAVED)}
+    constants = {plain_name(key): key for key in weights if key.startswith(_UNSAVED)}
     base = weights.get(BASE)
-    weights = {plain_name(name): tensor for name, tensor in weights.items() if not name.startswith((_UNSAVED, BASE))}
+    keys = {plain_name(key): key for key in weights if not key.startswith((_UNSAVED, BASE))}
     wanted = {plain_name(name): tensor for name, tensor in _weights(module).items()}
-    if all(name.startswith(_PARALLEL) for name in weights) and not any(name in wanted for name in weights):
-        weights = {name.removeprefix(_PARALLEL): tensor for name, tensor in weights.items()}
+    if all(name.startswith(_PARALLEL) for name in keys) and not any(name in wanted for name in keys):
+        keys = {name.removeprefix(_PARALLEL): key for name, key in keys.items()}
     running = {plain_name(name) for name in _running(module)}
-    given = {id(wanted[name]) for name in weights if name in wanted}
+    given = {id(wanted[name]) for name in (*keys, *brought) if name in wanted}
     missing = [name for name, tensor in wanted.items() if id(tensor) not in given and name not in running]
-    unknown = [name for name in weights if name not in wanted]
-    reshaped = [name for name in weights if name in wanted and weights[name].shape != wanted[name].shape]
+    unknown = [name for name in (*keys, *brought) if name not in wanted]
+    reshaped = [name for name, key in keys.items() if name in wanted and weights[key].shape != wanted[name].shape]
     if base is not None:
         frozen, missing = {id(wanted[name]): wanted[name] for name in missing}, []
-        if not unknown and not reshaped and _digest(frozen.values()) != next(raw(base)).hex():
+        if check_base and not unknown and not reshaped and joint_digest(frozen.values()) != next(raw(base)).hex():
             raise ConfigError(
                 f"{source}: made for a model with other frozen weights, of which it holds only a digest. Remedy: load "
                 "the same revision of the pretrained model, in the same dtype. If frozen weights are random, seed "
@@ -338,9 +462,12 @@ def load_weights(module: nn.Module, weights: Mapping[str, Tensor], source: str |
         if names:
             more = f" and {len(names) - 1} more" if names[1:] else ""
             raise ConfigError(f"{source}: {problem} {names[0]}{more}. Remedy: give this model's weights")
-    fitting = {name: each for name, each in constants.items() if name in unsaved and unsaved[name].shape == each.shape}
+    fitting = {
+        name: key for name, key in constants.items() if name in unsaved and unsaved[name].shape == weights[key].shape
+    }
     targets = wanted | unsaved
-    for name, tensor in (weights | fitting).items():
+    for name, key in (keys | fitting).items():
+        tensor = weights[key]
         try:
             if name in wanted and name.endswith(_EXTRA):
                 _load_extra_state(module, name, targets[name], tensor)
@@ -393,7 +520,9 @@ def _unsaved(module: nn.Module) -> dict[str, Tensor]:
                 kept[f"{layer_name}.{name}"] = value
     for name, value in kept.items():
         if inside := list(_readable(value)):
-            found[f"{_UNSAVED}{KEPT}{name}"] = torch.tensor(list(bytes.fromhex(_digest(inside))), dtype=torch.uint8)
+            found[f"{_UNSAVED}{KEPT}{name}"] = torch.tensor(
+                list(bytes.fromhex(joint_digest(inside))), dtype=torch.uint8
+            )
     return found
 
 

@@ -4,7 +4,7 @@ The file of initial weights follows from a run's certified model and its own ini
 site can make the same bytes, and compare their digest with an offer before it downloads or imports anything.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
@@ -21,7 +21,7 @@ from p2pnode.config.genesis import Genesis, Training
 from p2pnode.config.home import Home
 from p2pnode.config.settings import check
 from p2pnode.config.settings.declaration import Choices
-from p2pnode.errors import ConfigError, P2PNodeError, disk_errors
+from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.export.best_round import best_round
 from p2pnode.findings import Finding
 from p2pnode.node.membership.founding.terms import Terms
@@ -29,6 +29,7 @@ from p2pnode.node.repetition import has_only_masks, later_round
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.storage import run_files
 from p2pnode.storage.runs import Runs
+from p2pnode.storage.start_file import StartFile, write_parts
 from p2pnode.training import registry
 
 Continue = Annotated[
@@ -57,8 +58,8 @@ class Certified:
             return self.extended
         return (best_round(run_files.about(self.files.result)) or 0) < self.genesis.training.steps
 
-    def start(self, *, marked: bool = True, with_data: bool = False) -> bytes:
-        """The initial weights of a run that continues it.
+    def start(self, *, marked: bool = True, with_data: bool = False) -> Iterator[bytes | memoryview]:
+        """The initial weights of a run that continues it, piece by piece.
 
         They have the form of this run's own, whose constants outside the `state_dict` stay.
 
@@ -141,8 +142,7 @@ def draft_next(
             chosen |= {"start": _inherited_start(home, present, chosen.task)}
         return chosen, draft(chosen)
     model, file = _to_continue(home, chosen, script), folder / "certified.safetensors"
-    with disk_errors(file):
-        file.write_bytes(model.start(with_data=True))
+    write_parts(file, model.start(with_data=True))
     chosen, named = chosen | {"start": file}, f"--continue: the model of run {model.number}"
     try:
         drafted = draft(chosen)
@@ -155,7 +155,7 @@ def draft_next(
         raise ConfigError(f"{named}: {difference}, or {_WITHOUT}")
     assert drafted.spec is not None
     print_status("[bold]continues[/]", f"the certified model of run {model.number}")
-    return chosen, replace(drafted, spec=replace(drafted.spec, start=model.start()))
+    return chosen, replace(drafted, spec=replace(drafted.spec, start=StartFile.of(model.start(), folder)))
 
 
 def is_continued(start: Path) -> bool:
@@ -199,15 +199,24 @@ def repetition_notes(home: Home, terms: Terms) -> list[Finding]:
 def _is_offered(model: Certified, terms: Terms) -> bool:
     try:
         return model.difference(terms.draft.training) is None and any(
-            blake3.blake3(model.start(marked=marked)).hexdigest() == terms.start_digest for marked in (True, False)
+            _digest(model.start(marked=marked)) == terms.start_digest for marked in (True, False)
         )
     except P2PNodeError:  # a damaged or personal model vouches for nothing
         return False
 
 
+def _digest(parts: Iterable[bytes | memoryview]) -> str:
+    digest = blake3.blake3()
+    for part in parts:
+        digest.update(part)
+    return digest.hexdigest()
+
+
 def _to_continue(home: Home, chosen: Choices, script: Sequence[str]) -> Certified:
     if chosen.start is not None:
         raise ConfigError("--continue: --start names other initial weights. Remedy: leave out one of the two")
+    if chosen.public_weights:
+        raise ConfigError("--continue: a trained model is in no pretrained files. Remedy: leave out --public-weights")
     if script:
         raise ConfigError(
             "--continue: a script makes its own initial weights, and may copy them before it attaches. Remedy: run "

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from p2pnode.loop.description import Description
     from p2pnode.node.runtime.task_setup import TaskSpec
 
+_WORTH_A_NOTE_BYTES = 2**26
+
 
 @dataclass(frozen=True)
 class Draft:
@@ -56,12 +58,14 @@ def draft_network(
     *,
     sites: int = 0,
     spent: float = 0.0,
+    near: Path | None = None,
 ) -> Draft:
     """Draft the network of a script, a task or tables, and print what its owner should know.
 
     Args:
         trial: how a testnet or a forecast runs the script; None for real sites.
         sites, spent: as in `Facts`. A trial has its own number of sites.
+        near: where the initial weights will go. Until then they wait on that disk.
 
     Raises:
         ConfigError: if options conflict, the code fails, or a table does not fit.
@@ -74,7 +78,7 @@ def draft_network(
     if script:
         scripts.refuse_with_script({"table": data.table})
         facts = replace(facts, source="script", loop=True)
-        spec, found = scripts.script_spec(script, with_facts(chosen, facts), trial)
+        spec, found = scripts.script_spec(script, with_facts(chosen, facts), trial, near)
     if data.table or is_of_tables(schema) or start_file.is_of_tables_only(chosen, schema):
         facts = facts if script else replace(facts, source="table")
         of_tables = with_facts(chosen, facts)
@@ -82,7 +86,7 @@ def draft_network(
             schema, spec = start_file.of_tables(chosen.start, data, schema)
         plan = plan_tables(data, of_tables, schema)
     else:
-        spec = spec or _task_spec(chosen)
+        spec = spec or _task_spec(chosen, near)
         plan = plan_own_data(data, chosen, schema, spec)
         if found is not None and not found.has_data and trial is not None:
             for name in ("standardize", "columns", "classes"):
@@ -100,7 +104,10 @@ def draft_network(
     facts = replace(facts, schema=plan.schema, rows=plan.rows, class_counts=plan.class_counts)
     if chosen.privacy is not None and (sites := sites if trial is None else trial.nodes):
         facts = replace(facts, sites=sites, spent=spent, samples=_samples(chosen, plan, sites))
-    return Draft(_values(chosen, facts, spec, plan), spec, plan, found)
+    values = _values(chosen, facts, spec, plan)
+    if spec is not None and (note := _public_note(spec, public=chosen.public_weights, travels=trial is None)):
+        print_status("[yellow]note[/]", note)
+    return Draft(values, spec, plan, found)
 
 
 def data_folder(task: str, data_dir: Path | None) -> str | None:
@@ -112,6 +119,23 @@ def data_folder(task: str, data_dir: Path | None) -> str | None:
     if data_dir is None and not is_code_reference(task) and (found := registry.find(task)).needs_data_dir:
         raise ConfigError(f"--data-dir is missing: task {task} needs data files. Remedy: {found.remedy}")
     return None if data_dir is None else str(data_dir.resolve())
+
+
+def _public_note(spec: "TaskSpec", *, public: bool, travels: bool) -> str | None:
+    size = f"{spec.public_bytes:,} bytes"
+    if public and spec.public_bytes:
+        return f"each site loads {size} of pretrained weights by itself, and {len(spec.start):,} bytes travel"
+    if public:
+        return (
+            "--public-weights has no effect: beside a frozen base, no weight comes unchanged from the safetensors "
+            "files of a model of transformers"
+        )
+    if travels and spec.public_bytes >= _WORTH_A_NOTE_BYTES:
+        return (
+            f"{size} of the initial weights come from pretrained files, and travel to every site. If each site can "
+            "load the same model by itself, add --public-weights"
+        )
+    return None
 
 
 def _samples(chosen: Choices, plan: DataPlan, sites: int) -> Sequence[int]:
@@ -126,7 +150,7 @@ def _keeps_statistics(spec: "TaskSpec | None") -> bool:
     return spec is not None and "scaling" in spec.model
 
 
-def _task_spec(chosen: Choices) -> "TaskSpec | None":
+def _task_spec(chosen: Choices, near: Path | None) -> "TaskSpec | None":
     """The description of a user's task or initial weights; None for a built-in task."""
     if not is_code_reference(chosen.task):
         data_folder(chosen.task, chosen.data_dir)
@@ -134,7 +158,9 @@ def _task_spec(chosen: Choices) -> "TaskSpec | None":
             return None
     from p2pnode.node.runtime.task_setup import describe_task
 
-    return describe_task(chosen.task, chosen.data_dir, chosen.seed, chosen.start)
+    return describe_task(
+        chosen.task, chosen.data_dir, chosen.seed, chosen.start, public=chosen.public_weights, near=near
+    )
 
 
 def _values(chosen: Choices, facts: Facts, spec: "TaskSpec | None", plan: DataPlan) -> dict[str, Any]:

@@ -70,8 +70,10 @@ def script_of(context: typer.Context) -> tuple[str, ...]:
     return tuple(context.meta.get(_KEY, ()))
 
 
-def script_spec(command: Sequence[str], chosen: Choices, trial: Trial | None) -> tuple["TaskSpec", Description]:
-    """Run a script until it attaches, and describe it as a task.
+def script_spec(
+    command: Sequence[str], chosen: Choices, trial: Trial | None, near: Path | None = None
+) -> tuple["TaskSpec", Description]:
+    """Run a script until it attaches, and describe it as a task. Its initial weights will go `near` this path.
 
     Raises:
         ConfigError: if the script fails or does not attach.
@@ -79,9 +81,10 @@ def script_spec(command: Sequence[str], chosen: Choices, trial: Trial | None) ->
     variables = {} if trial is None else environment.of_shard(0, trial.nodes, chosen.seed, chosen.alpha)
     if trial is not None and trial.colocated:
         variables |= environment.of_shared_machine(trial.nodes)
+    variables[environment.PUBLIC] = "1" * chosen.public_weights
     print_status("[bold]starting[/]", f"{shlex.join(command)}, once, to find its model")
     with reminding(lambda seconds: print_status("[bold]starting[/]", f"for {seconds} s")):
-        found, start = describe(command, variables, 0 if trial is None else trial.timed)
+        found, start = describe(command, variables, 0 if trial is None else trial.timed, near)
     if chosen.alpha is not None and not found.sharded:
         print_status(
             "[yellow]note[/]",
@@ -108,7 +111,8 @@ def script_spec(command: Sequence[str], chosen: Choices, trial: Trial | None) ->
     # Batch and rate serve only members that use p2pnode.fit. The outer step assumes this momentum, which is Adam's.
     defaults = TaskDefaults(name, "a script", False, rounds, local_batch=32, momentum=0.9, lr=0.01, lr_decay_every=0)
     spec = TaskSpec(defaults, None, found.model, start, own_optimiser=True, personal=found.personal, scoring=scoring)
-    return replace(spec, planned=found.steps is not None, opponents=found.opponents, balanced=found.balanced), found
+    spec = replace(spec, planned=found.steps is not None, opponents=found.opponents, balanced=found.balanced)
+    return replace(spec, public_bytes=found.public_bytes), found
 
 
 def refuse_with_script(options: Mapping[str, object]) -> None:

@@ -20,6 +20,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.sitedata.tables.schedule import TABLE_DEFAULTS
 from p2pnode.sitedata.wording import listed
+from p2pnode.storage.start_file import StartFile
 from p2pnode.user_code import is_code_reference
 
 if TYPE_CHECKING:
@@ -87,7 +88,8 @@ def of_tables(file: Path, data: Data, given: DataSchema | None) -> tuple[DataSch
         )
     module = weights.load_weights(table_module(schema), weights.read(file)[0], file)
     fingerprint = asdict(weights.fingerprint(module)) | {"scaling": asdict(model.scaler)}
-    return schema, TaskSpec(TABLE_DEFAULTS, None, fingerprint, weights.to_safetensors(module, {"task": TABLE_TASK}))
+    start = StartFile.of([weights.to_safetensors(module, {"task": TABLE_TASK})])
+    return schema, TaskSpec(TABLE_DEFAULTS, None, fingerprint, start)
 
 
 def with_statistics(spec: "TaskSpec", file: Path, schema: DataSchema | None) -> "TaskSpec":

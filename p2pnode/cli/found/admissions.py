@@ -30,7 +30,7 @@ from p2pnode.node.membership.founding.homes import Applicant, Application
 from p2pnode.node.membership.founding.invitation import Invitation
 from p2pnode.node.membership.founding.regrouping import placeholder, require_names
 from p2pnode.node.membership.founding.roll import Memory
-from p2pnode.node.membership.founding.terms import START_BYTES_MAX, Terms, file_digest
+from p2pnode.node.membership.founding.terms import Terms, file_digest
 from p2pnode.node.membership.network_creation import listen_for
 
 commands = typer.Typer()
@@ -152,12 +152,7 @@ def _terms(network: NetworkView, following: Genesis) -> Terms:
     start = network.home.start
     if following.training.model is None or not start.exists():
         return Terms(following, running=network.genesis)
-    if (size := start.stat().st_size) > START_BYTES_MAX:
-        raise ConfigError(
-            f"the initial weights take {size:,} bytes, and at most {START_BYTES_MAX:,} travel. Remedy: copy them to "
-            "the site, and propose its card by `p2pnode members propose --add`"
-        )
-    return Terms(following, size, file_digest(start), running=network.genesis)
+    return Terms(following, start.stat().st_size, file_digest(start), running=network.genesis)
 
 
 def _venue(

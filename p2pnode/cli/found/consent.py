@@ -20,7 +20,7 @@ from p2pnode.config.policy import policy_of
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.findings import Finding
 from p2pnode.node.admission import admit
-from p2pnode.node.membership.founding.terms import SHORT_DIGITS, Terms, changes
+from p2pnode.node.membership.founding.terms import SHORT_DIGITS, Terms, changes, require_room
 from p2pnode.node.membership.network_creation import toml_entries
 from p2pnode.training import registry as tasks
 
@@ -71,6 +71,8 @@ class Consent:
         draft = terms.draft
         with _leaving(kept):
             self.require_named(terms.digest)
+            if terms.start_bytes:
+                require_room(terms, home.path)
             notes = [*admit(home, config, draft), *told, *start_notes(home, terms)]
         notes += noise_notes(draft.choices)
         if plugin := rules.plugin_in(draft.recipe.rule):

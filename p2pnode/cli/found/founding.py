@@ -32,9 +32,10 @@ from p2pnode.monitoring.activity import reminding
 from p2pnode.node.membership.founding.homes import Applicant
 from p2pnode.node.membership.founding.past import common_past, forgotten
 from p2pnode.node.membership.founding.roll import Memory
-from p2pnode.node.membership.founding.terms import START_BYTES_MAX, Terms, changes, file_digest
+from p2pnode.node.membership.founding.terms import Terms, changes, file_digest
 from p2pnode.node.membership.network_creation import toml_entries
 from p2pnode.node.task_code import needs_code
+from p2pnode.storage.start_file import write_parts
 from p2pnode.training import registry
 from p2pnode.user_code import absolute_reference, is_code_reference, user_code_errors
 
@@ -167,22 +168,24 @@ def stage_terms(applicant: Applicant, terms: Terms, spec: "TaskSpec | None", cho
     A script may draw other initial weights in each run. If nothing else differs, those that a site has accepted stay.
     """
     offer, memory, draft = applicant.offer, applicant.memory(), terms.draft
-    if spec is not None and len(spec.start) > START_BYTES_MAX:
-        raise ConfigError(
-            f"the initial weights take {len(spec.start):,} bytes, and at most {START_BYTES_MAX:,} travel. Remedy: "
-            "freeze a base that each site loads itself, or use `p2pnode genesis new` and copy them"
-        )
     is_accepted = offer.start.exists() and any(one.accepted == memory.terms for one in memory.seats)
-    if is_accepted and not continuation.is_continued(offer.start):
+    public = bool(chosen.public_weights and spec is not None and spec.public_bytes)
+    if is_accepted and not continuation.is_continued(offer.start) and _lacks_public(offer.start) == public:
         earlier = staged(offer, replace(terms, draft=Genesis.load(offer.genesis)))
         if earlier.digest == memory.terms and changes(earlier.draft, draft) and repeats(earlier.draft, draft, chosen):
             print_status("[yellow]note[/]", "the initial weights stay those that sites have accepted")
             return replace(earlier, draft=draft.model_copy(update={"training": earlier.draft.training}))
     applicant.stage(draft)
     if spec is not None:
-        with disk_errors(applicant.offer.start):
-            applicant.offer.start.write_bytes(spec.start)
+        write_parts(applicant.offer.start, spec.start)
+        spec.start.close()
     return staged(applicant.offer, terms)
+
+
+def _lacks_public(start: Path) -> bool:
+    from p2pnode.training import weights
+
+    return weights.PUBLIC in weights.read_metadata(start)
 
 
 def serve_terms(

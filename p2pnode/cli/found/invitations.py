@@ -115,7 +115,7 @@ def invite(
     require_names("--site", sites := hosting.names_in(site))
     renewed = validity.renewed(sites, "--site")
     card = applicant.card(node.address, options.relay_urls(node.relay))
-    drafted = draft_network(chosen, f, data, script, sites=1 + len(sites))
+    drafted = draft_network(chosen, f, data, script, sites=1 + len(sites), near=home)
     spec, plan, values = drafted.spec, drafted.plan, drafted.values
     own_relay = hosting.own_relay_url(card, applicant)
     relays = () if chosen.vectors == "plain" else card.relays or (own_relay,)

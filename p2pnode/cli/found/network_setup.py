@@ -119,11 +119,12 @@ def new(
     """
     if out.exists():
         raise ConfigError(f"{out} exists. Remedy: choose another file; a genesis is never overwritten")
-    drafted = draft_network(chosen, f, data, scripts.script_of(context), sites=len(cards))
+    drafted = draft_network(chosen, f, data, scripts.script_of(context), sites=len(cards), near=out)
     genesis = genesis_from_cards(cards, drafted.values)
     try:
         if drafted.spec is not None:
-            out.with_name(START).write_bytes(drafted.spec.start)
+            with out.with_name(START).open("wb") as file:
+                file.writelines(drafted.spec.start)
         genesis.save(out)
     except OSError as error:
         raise ConfigError(f"{out}: {error.strerror}. Remedy: choose another file") from error
@@ -201,7 +202,7 @@ def init(
     if genesis_file.exists():
         raise ConfigError(f"{out} already has a genesis. Remedy: choose another folder")
     script = scripts.script_of(context)
-    drafted = draft_network(chosen, f, data, script, sites=len(address))
+    drafted = draft_network(chosen, f, data, script, sites=len(address), near=out)
     spec, plan, values = drafted.spec, drafted.plan, drafted.values
     source, weights = (None, None) if spec is None else (spec.source, spec.start)
     settings = {"data_dir": data_folder(chosen.task, chosen.data_dir), "task": source, "compare": compare}

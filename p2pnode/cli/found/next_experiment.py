@@ -95,9 +95,8 @@ def propose(
         chosen, data = _with_own_data(applicant.home, config, script, chosen, data)
         sites = 0 if keeps else len({one.name for one in present.members} - regrouping.lost) + len(regrouping.add)
         spent = (present.training.privacy or 0.0) if applicant.home.privacy.exists() else 0.0
-        make = partial(
-            draft_network, f=present.f if f is None else f, data=data, script=script, sites=sites, spent=spent
-        )
+        f = present.f if f is None else f
+        make = partial(draft_network, f=f, data=data, script=script, sites=sites, spent=spent, near=Path(folder))
         chosen, drafted = continuation.draft_next(
             applicant.home, present, chosen, script, Path(folder), make, continued=continued, same_task=same_task
         )

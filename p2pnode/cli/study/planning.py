@@ -88,7 +88,7 @@ def plan(
     rate = None if link is None else bits_per_second(link)
     folder = data_folder(chosen.task, chosen.data_dir)
     trial = scripts.Trial(nodes, _TIMED_STEPS, colocated=link is None)
-    drafted = draft_network(chosen, byzantine, script=scripts.script_of(context), trial=trial)
+    drafted = draft_network(chosen, byzantine, script=scripts.script_of(context), trial=trial, near=Path())
     values, spec, own = drafted.values, drafted.spec, drafted.found or chosen.task
     print_status("measuring", "this machine")
     estimate = plan(values, nodes, None if folder is None else Path(folder), rate, own, len(spec.start) if spec else 0)

@@ -210,7 +210,7 @@ def _plan(
         )
     if script:
         require_no_attack_on_data(names(committee.attack) if committee.attack else ())
-    drafted = draft_network(chosen, f, data, script, scripts.Trial(nodes))
+    drafted = draft_network(chosen, f, data, script, scripts.Trial(nodes), near=out)
     spec, plan, values = drafted.spec, drafted.plan, drafted.values
     source, start = (None, None) if spec is None else (spec.source, spec.start)
     if spec is not None and source is None and is_code_reference(chosen.task):

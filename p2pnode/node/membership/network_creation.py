@@ -21,6 +21,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.files import sync
 from p2pnode.node.admission import admit
 from p2pnode.storage.signer import DurableSigner
+from p2pnode.storage.start_file import StartFile
 
 NO_PORT = "127.0.0.1:0"
 """`listen` of a member that is reached only through relays."""
@@ -152,7 +153,7 @@ def genesis_of(values: Mapping[str, Any], members: Sequence[Mapping[str, Any]]) 
 
 
 def create_network(
-    folder: Path, places: Sequence[MemberSpec], values: Mapping[str, Any], start: bytes | None = None
+    folder: Path, places: Sequence[MemberSpec], values: Mapping[str, Any], start: bytes | StartFile | None = None
 ) -> Genesis:
     """Write `folder/genesis.json`, and the home `folder/NAME` of each member.
 
@@ -187,7 +188,8 @@ def create_network(
                 (home.path / key).mkdir()
                 shutil.copyfile(place.settings[key], home.path / copy)
             if start is not None:
-                home.start.write_bytes(start)
+                with home.start.open("wb") as file:
+                    file.writelines([start] if isinstance(start, bytes) else start)
     except OSError as error:
         raise ConfigError(f"{error.filename}: {error.strerror}; choose another folder") from error
     return genesis

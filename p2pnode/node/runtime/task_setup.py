@@ -5,7 +5,7 @@ line, or through `p2pnode.fit`. So a genesis from others can only run built-in t
 
 The genesis also holds digests of the model's layout and initial weights. The weights are in `start.safetensors` beside
 it, and replace those of the node's own code. Without that file, the code must draw the same weights from the seed.
-Frozen weights that the code loads by itself are not in the file.
+Frozen weights that the code loads by itself are not in the file, nor public ones if the creator said so.
 """
 
 from collections.abc import Callable, Mapping
@@ -25,6 +25,7 @@ from p2pnode.node.task_code import needs_code
 from p2pnode.sitedata.label_skew import with_balance
 from p2pnode.sitedata.own_data import at_site, schema_of
 from p2pnode.sitedata.site_task import SiteTask
+from p2pnode.storage.start_file import StartFile
 from p2pnode.training import weights
 from p2pnode.training.custom.notices import seem_trained
 from p2pnode.training.meaning import require_same_meaning
@@ -32,6 +33,7 @@ from p2pnode.training.minibatches import require_batch
 from p2pnode.training.preconditioning import trainer_class
 from p2pnode.training.privacy import PrivateSums, require_small_delta
 from p2pnode.training.registry import TaskDefaults
+from p2pnode.training.start_weights import Start, start_parts
 from p2pnode.training.task import Task, build, initial
 from p2pnode.training.trainer import Trainer
 from p2pnode.training.user_task import built_own, defaults_of, load_task, own, same_task
@@ -55,12 +57,13 @@ class TaskSpec:
         opponents: whether separate optimizers train parts of the model.
         scoring: defaults for `score_every`, `keep_best` and `stop_after`.
         splits: whether the nodes split one data set. Else each has its own.
+        public_bytes: of the initial weights that come unchanged from pretrained files, beside a frozen base.
     """
 
     defaults: TaskDefaults
     source: str | None
     model: dict[str, Any]
-    start: bytes
+    start: StartFile
     own_optimiser: bool = False
     personal: str | None = None
     schema: DataSchema | None = None
@@ -69,10 +72,13 @@ class TaskSpec:
     opponents: bool = False
     scoring: Mapping[str, int] = field(default_factory=dict)
     splits: bool = True
+    public_bytes: int = 0
 
 
 @user_code_errors()
-def describe_task(text: str, data_dir: Path | None, seed: int, start: Path | None) -> TaskSpec:
+def describe_task(
+    text: str, data_dir: Path | None, seed: int, start: Path | None, *, public: bool = False, near: Path | None = None
+) -> TaskSpec:
     """Describe a task for a new network, with given initial weights or those drawn from the seed.
 
     Args:
@@ -80,6 +86,8 @@ def describe_task(text: str, data_dir: Path | None, seed: int, start: Path | Non
         data_dir: the task's files, if its model needs any.
         seed: of the genesis.
         start: a safetensors file of weights.
+        public: as in `start_parts`.
+        near: where the initial weights will go.
 
     Raises:
         ConfigError: if the task does not exist, its code fails, or the weights do not fit its model.
@@ -92,20 +100,22 @@ def describe_task(text: str, data_dir: Path | None, seed: int, start: Path | Non
     unseeded = own_task is not None and own_task.loss is None and isinstance(import_object(text), nn.Module)
     base = set() if unseeded else _loaded_base(module, lambda: initial(chosen.factory, seed + 1))
     if start is not None:
-        given = weights.read(start)[0]
+        given = weights.Stored(start)
         weights.load_weights(module, given, start)
         base &= weights.left_out(module, given)
     defaults = defaults_of(text)
     data = None if own_task is None else own_task.train
+    parts, public_bytes = start_parts(module, {"task": defaults.name}, base, public=public)
     return TaskSpec(
         defaults,
         absolute_reference(text) if own_task is not None and own_task.loss is not None else None,
         asdict(weights.fingerprint(module, chosen.personal)),
-        weights.to_safetensors(module, {"task": defaults.name}, start=True, base=base),
+        StartFile.of(parts, near),
         own_optimiser=chosen.optimiser is not None,
         personal=chosen.personal,
         schema=None if data is None or callable(data) or chosen.personal else schema_of(data),
         splits=chosen.shared,
+        public_bytes=public_bytes,
     )
 
 
@@ -180,7 +190,7 @@ def site_task(
 
 def start_replaces_trained(home: Home, module: nn.Module) -> bool:
     """Whether this is the home's first run, and its initial weights would replace ones that seem trained."""
-    return home.start.exists() and not home.checkpoint.exists() and seem_trained(module, weights.read(home.start)[0])
+    return home.start.exists() and not home.checkpoint.exists() and seem_trained(module, Start(home))
 
 
 def load_start(home: Home, genesis: Genesis, module: nn.Module, personal: str | None = None) -> nn.Module:
@@ -191,10 +201,10 @@ def load_start(home: Home, genesis: Genesis, module: nn.Module, personal: str | 
     """
     model = genesis.training.model
     if model is not None:
-        _require_layout(weights.fingerprint(module, personal), model, home)
-    if home.start.exists():
-        weights.load_weights(module, weights.read(home.start)[0], home.start)
-    if model is not None and weights.fingerprint(module).start != model.start:
+        _require_layout(weights.without_values(module, personal), model, home)
+    (start := Start(home)).load(module, checked=model is None)
+    if model is not None and weights.start_digest(module) != model.start:
+        start.load(module)  # it may know the cause
         raise ConfigError(
             f"model: it begins with other weights than the genesis. Remedy: copy {home.start.name} from the creator of "
             f"the genesis to {home.start}"

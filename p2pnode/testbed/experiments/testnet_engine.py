@@ -74,7 +74,8 @@ async def _run(plan: TestnetConfig, progress: Callable[[int, int], None] | None)
 def _plan(trial: Trial, out: Path) -> TestnetConfig:
     rule = None if trial.rule is None else find(trial.rule).name
     recipe = {"name": trial.recipe, "broadcast": trial.broadcast, "rule": rule, "sub_rounds": trial.sub_rounds}
-    spec = describe_task(trial.task, trial.data_dir, trial.seed, None) if is_code_reference(trial.task) else None
+    is_own = is_code_reference(trial.task)
+    spec = describe_task(trial.task, trial.data_dir, trial.seed, None, near=out) if is_own else None
     values = {
         "seed": trial.seed,
         "f": trial.f,

@@ -34,6 +34,7 @@ from p2pnode.json_text import dump_json
 from p2pnode.loop.script_output import last_lines
 from p2pnode.network.relay.service import save_url
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, create_network
+from p2pnode.storage.start_file import StartFile
 from p2pnode.testbed.attacks.registry import PoisonTarget, has_backdoor, poison_attack
 from p2pnode.testbed.testnet.processes import ProcessProvider
 from p2pnode.testbed.testnet.provider import NodeView, Provider, TestnetFailed, free_ports
@@ -97,7 +98,7 @@ class TestnetConfig:
     ban_s: float = 0.0
     poll_s: float = POLL_S
     source: str | None = None
-    start: bytes | None = None
+    start: bytes | StartFile | None = None
     tensorboard: Path | None = None
     poisoned_share: float = 0.0
     sites: Sequence[dict[str, Any]] = ()

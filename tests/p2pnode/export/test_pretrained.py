@@ -179,8 +179,8 @@ def test_frozen_weights_that_the_code_does_not_load_stay_in_the_files(code, tmp_
 
 
 def test_weights_of_a_newer_release_are_refused(tmp_path):
-    weights.write(tmp_path / "w", nn.Linear(1, 1), {"weights_version": "4"})
-    with pytest.raises(ConfigError, match="weights format 4 is from a later release"):
+    weights.write(tmp_path / "w", nn.Linear(1, 1), {"weights_version": "5"})
+    with pytest.raises(ConfigError, match="weights format 5 is from a later release"):
         weights.read(tmp_path / "w")
 
 

@@ -1,7 +1,6 @@
 """A site's side: asks the founder, whom it trusts for nothing but having the key that the site expects."""
 
 import asyncio
-import shutil
 import ssl
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -33,7 +32,7 @@ from p2pnode.node.membership.founding.messages import (
     encode,
     receive,
 )
-from p2pnode.node.membership.founding.terms import Terms
+from p2pnode.node.membership.founding.terms import Terms, require_room
 
 ABSENCE_S = 600.0
 """A site that has accepted waits so long for a founder that does not answer."""
@@ -160,11 +159,7 @@ class Guest:
 
     async def fetch_start(self, terms: Terms, file: Path, patience_s: float, progress: Callable[[int], None]) -> None:
         """Write the initial weights to a file. Raises as `offer`, also if they do not fit or are not as offered."""
-        if (free := shutil.disk_usage(file.parent).free) < terms.start_bytes:
-            raise ConfigError(
-                f"{file.parent}: the initial weights take {terms.start_bytes:,} bytes, and {free:,} are free. Remedy: "
-                "free disk space"
-            )
+        require_room(terms, file.parent)
 
         async def fetch() -> str:
             digest, left = blake3.blake3(), terms.start_bytes

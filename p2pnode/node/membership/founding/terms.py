@@ -2,6 +2,7 @@
 
 import base64
 import json
+import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,8 +15,8 @@ from p2pnode.config.genesis import Genesis, Member
 from p2pnode.errors import ConfigError
 from p2pnode.node.membership.founding.draw import Ticket
 
-START_BYTES_MAX = 2**33
-"""The initial weights that travel to a site: 8 GiB. They go from disk to disk."""
+START_BYTES_MAX = 2**63 - 1
+"""The size of the largest file. Initial weights go from disk to disk, so only the owner and the disk limit them."""
 
 _SPARE_BYTES, _BYTES_PER_PARAMETER = 2**30, 2**10
 """Initial weights also hold frozen and personal parts, whose size no genesis states. Usual ones fit in these."""
@@ -24,6 +25,8 @@ SHORT_DIGITS = 32
 """Of the terms' digest, for people to pass on: 128 bits."""
 
 _NAME_GROUPS, _GROUP_LETTERS = 5, 5
+
+_CHUNK_BYTES = 2**20
 
 
 @dataclass(frozen=True)
@@ -111,8 +114,21 @@ def short_name(genesis: Genesis) -> str:
     return "-".join(letters[i * _GROUP_LETTERS : (i + 1) * _GROUP_LETTERS] for i in range(_NAME_GROUPS))
 
 
+def require_room(terms: Terms, folder: Path) -> None:
+    """Raise `ConfigError` unless a home's disk can take the offer's initial weights, and its copy of them."""
+    if (free := shutil.disk_usage(folder).free) < 2 * terms.start_bytes:
+        raise ConfigError(
+            f"{folder}: the initial weights take {terms.start_bytes:,} bytes, a home holds them twice, and {free:,} "
+            "are free. Remedy: free disk space"
+        )
+
+
 def file_digest(path: Path) -> str:
-    return blake3.blake3().update_mmap(path).hexdigest()
+    digest = blake3.blake3()
+    with path.open("rb") as file:
+        while chunk := file.read(_CHUNK_BYTES):
+            digest.update(chunk)
+    return digest.hexdigest()
 
 
 def _without_cards(genesis: Genesis) -> dict[str, Any]:

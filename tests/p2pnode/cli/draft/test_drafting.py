@@ -13,7 +13,7 @@ SCRIPT = TaskSpec(find("digits"), None, {"parameters": 11}, b"")
 @pytest.fixture
 def values(monkeypatch):
     def drafted(spec=None, recipe="consensus", **options):
-        monkeypatch.setattr(drafting, "_task_spec", lambda _: spec)
+        monkeypatch.setattr(drafting, "_task_spec", lambda *_: spec)
         return drafting.draft_network(choose(recipe=recipe, **options), 0).values
 
     return drafted

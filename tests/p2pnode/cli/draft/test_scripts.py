@@ -36,6 +36,17 @@ def test_init_and_genesis_new_take_model_and_length_from_the_script(call, tmp_pa
     assert (tmp_path / "start.safetensors").read_bytes() == b"weights"
 
 
+@pytest.mark.parametrize(
+    ("public_bytes", "options", "note"),
+    [(2**30, (), "add --public-weights"), (2**20, (), None), (0, ("--public-weights",), "has no effect")],
+)
+def test_public_weights_are_proposed_if_they_save_much(call, tmp_path, script, public_bytes, options, note):
+    script[2].write_text(ANSWERS.replace("dict(", f"dict(public_bytes={public_bytes}, "), encoding="utf-8")
+    code, _, err = call("init", tmp_path / "net", "--address", "a=127.0.0.1:1", *options, *script)
+    assert code == 0
+    assert note in err if note else "--public-weights" not in err
+
+
 def test_double_dash_still_ends_the_options(call, tmp_path):
     assert call("init", "--address", "a=127.0.0.1:1", "--", tmp_path / "plain")[0] == 0
     one, two = (home.member_card for home in found_network(tmp_path / "net", 2)[1])

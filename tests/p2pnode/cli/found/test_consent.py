@@ -1,6 +1,7 @@
 """What `join` does between an offer of a running network and the members' decision. The test answers for the peers."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -86,6 +87,14 @@ def test_site_enters_the_offered_terms_at_any_step_without_a_second_question(mem
     for _ in range(2):
         assert members.join("--yes", f"--terms={members.terms.short_digest}")[0] == 0
     assert Genesis.load(members.home.genesis) == decided
+
+
+def test_owner_sees_a_download_of_any_size_and_is_not_asked_without_room_for_it(members, monkeypatch):
+    members.terms = replace(members.terms, start_bytes=2**40, start_digest="d" * 64)
+    for free, said in ((2**41, "1,099,511,627,776 bytes of initial weights"), (2**41 - 1, "Remedy: free disk space")):
+        monkeypatch.setattr("shutil.disk_usage", lambda _, free=free: SimpleNamespace(free=free))
+        code, _, err = members.join()
+        assert (code, said in err, "no terminal to ask" in err) == (2, True, free == 2**41), err
 
 
 def test_terms_bind_also_what_the_members_decide(members):

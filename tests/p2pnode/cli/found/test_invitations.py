@@ -9,6 +9,8 @@ import sys
 import time
 
 import pytest
+from safetensors.torch import save_model
+from torch import nn
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
@@ -32,6 +34,17 @@ model, data = torch.nn.Linear(3, 1), torch.rand(20, 3)
 data[7, 1] = float(sys.argv[1])
 with p2pnode.attach(model, None, data=data):
     raise AssertionError("a check does not train")
+"""
+
+TUNED = """
+import os, sys, torch, p2pnode, safetensors.torch
+assert os.environ["P2PNODE_HOME"].startswith(os.getcwd()), "the weights pass through another disk"
+body = torch.nn.Linear(100, 100)
+body.name_or_path = sys.argv[1]
+safetensors.torch.load_model(body, f"{sys.argv[1]}/model.safetensors")
+torch.seed()
+with p2pnode.attach(torch.nn.Sequential(body, torch.nn.Linear(100, 1)), None):
+    pass
 """
 
 
@@ -205,6 +218,26 @@ def test_script_is_checked_at_the_site_and_its_random_weights_travel(start, port
     assert len(short_names(site, founder)) == 1
     assert f"P2PNODE_HOME=b {sys.executable} train.py 3" in site.out
     assert (tmp_path / "a/start.safetensors").read_bytes() == (tmp_path / "b/start.safetensors").read_bytes()
+
+
+def test_founder_lets_public_weights_travel_after_all_if_a_site_lacks_them(start, port, tmp_path, warm):
+    (tmp_path / "train.py").write_text(TUNED, encoding="utf-8")
+    for name in ("public", "other"):
+        (tmp_path / name).mkdir()
+        save_model(nn.Linear(100, 100), tmp_path / name / "model.safetensors")
+    invite, script = ("invite", "a", "--site=b,c", port), ("--", sys.executable, "train.py")
+    founder = start(*invite, "--public-weights", *script, "public")
+    b, c = (("join", invitations(founder)[name], "--yes", *script) for name in "bc")
+    assert "each site loads 40,400 bytes" in founder.err
+    waiting = start(*b, "public")
+    assert "not those of the folder public" in start(*c, "other").ends(2).err
+    waiting.wait_for("waiting")
+    assert (tmp_path / "b/founding/staged/start.safetensors").stat().st_size < 2000
+    for command in (waiting, founder):
+        command.kill()
+    invitations(founder := start(*invite, *script, "public"))
+    assert len(short_names(start(*b, "public"), start(*c, "other"), founder)) == 1
+    assert not list(tmp_path.rglob(".p2pnode-*"))
 
 
 def test_mistakes_are_refused_before_anything_is_written(rejected, tmp_path, monkeypatch):

@@ -31,7 +31,7 @@ def test_real_nodes_get_the_code_and_the_model_of_an_own_task(tmp_path):
     text = f"{written(tmp_path)}:task"
     plan = _plan(replace(TRIAL, task=text), tmp_path)
     spec = describe_task(text, None, TRIAL.seed, None)
-    assert (plan.source, plan.start, plan.values["training"]["model"]) == (text, spec.start, spec.model)
+    assert (plan.source, bytes(plan.start), plan.values["training"]["model"]) == (text, bytes(spec.start), spec.model)
 
 
 def test_settings_without_a_theorem_are_refused_before_the_start():

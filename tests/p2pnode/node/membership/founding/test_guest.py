@@ -86,6 +86,10 @@ def test_offer_can_name_no_code_no_path_no_earlier_model_and_no_endless_file(fou
     assert not (tmp_path / "ran").exists()
 
 
+def test_offer_may_have_the_weights_of_a_model_of_billions():
+    assert Reply(start_bytes=4 * 72 * 10**9, start_digest="d" * 64).start_bytes > 2**33
+
+
 def test_initial_weights_arrive_whole_and_must_be_the_offered_ones(founder, tmp_path):
     def fetch(guest):
         return guest.fetch_start(founder.terms, tmp_path / "start", 0, lambda _: None)
