@@ -12,7 +12,8 @@ from torch.optim import Optimizer
 from p2pnode.findings import Finding
 from p2pnode.training.sharded import is_sharded, local
 from p2pnode.training.tensors import head, is_dense, same
-from p2pnode.training.weights import KEPT, constants, plain_names, read
+
+from p2pnode.training.weights import KEPT, Stored, constants
 
 FINISHED = (
     "the network has finished already, so the model is its final one and learns nothing more. Another fold or trial "
@@ -94,7 +95,7 @@ def of_precision(module: nn.Module, exchange: str) -> Iterator[str]:
 
 def of_constants(module: nn.Module, start: Path) -> Iterator[str]:
     """What a file of initial weights would replace, and no training would bring back."""
-    given = plain_names(read(start)[0]) if start.exists() else {}
+    given: Mapping[str, Tensor] = Stored(start) if start.exists() else {}
     own = constants(module)
     differing = [name for name in own if name in given and _differ(own[name], given[name])]
     for name in (name.rpartition(" ")[2].lstrip(".") for name in differing if KEPT in name):
@@ -169,11 +170,11 @@ def seem_trained(module: nn.Module, start: Mapping[str, Tensor]) -> bool:
         if isinstance(adapter := getattr(layer, name, None), nn.Module)
         for parameter in adapter.parameters()
     }
-    pairs = [
+    pairs = (
         (parameter, start[name])
         for name, parameter in module.named_parameters()
         if name in start and _is_real(parameter) and _is_real(start[name]) and parameter.shape == start[name].shape
-    ]
+    )
     return any(
         not _independent_draws(own, other) or (own not in adapters and _overwritten(own, other))
         for own, other in pairs
