@@ -12,6 +12,7 @@ from torch import nn
 import p2pnode
 from p2pnode.cli.draft.continuation import certified_models
 from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.export.trained_model import export_from_home, final_content
 from p2pnode.node.runtime.task_setup import load_start
@@ -20,6 +21,7 @@ from p2pnode.training import weights
 from p2pnode.training.start_weights import Start, start_parts
 from tests.loopback import found_network
 from tests.loops import results, started, warnings_of
+from tests.own_code import modules_as_before  # noqa: F401
 
 TOKENS = torch.arange(8)[None]
 EMBEDDING = "transformer.wte.weight"
@@ -171,3 +173,15 @@ def test_file_is_never_resident_as_a_whole(tmp_path, monkeypatch):
     monkeypatch.setattr(weights, "assign", lambda *both: (assign(*both), seen.append(resident())))
     load(home, model)
     assert max(seen) - seen[0] < home.start.stat().st_size / 4
+
+
+@pytest.mark.usefixtures("modules_as_before")
+def test_own_task_leaves_its_public_weights_out_and_a_built_in_one_is_refused(base, tmp_path, call):
+    code = f"import transformers as t\ndef tuned(): return t.GPT2ForSequenceClassification.from_pretrained('{base}')"
+    (tmp_path / "tuned.py").write_text(code, encoding="utf-8")
+    init = ("init", tmp_path / "net", "--address=a=127.0.0.1:1", "--public-weights")
+    assert "only your own script or task" in call(*init)[2]
+    assert call(*init, f"--task={tmp_path}/tuned.py:tuned")[0] == 0
+    home = Home(tmp_path / "net/a")
+    assert home.start.stat().st_size < 5_000
+    load(home, transformers.GPT2ForSequenceClassification.from_pretrained(base))
