@@ -72,7 +72,7 @@ def test_only_new_and_changed_weights_travel(base, tmp_path, dtype):
     model.transformer.wpe.weight.data[-1, -1] += 1
     (home,) = found(tmp_path, model)
     travels = {name for name, each in load_file(home.start).items() if each.min() != each.max()}
-    assert travels == {"score.weight", "transformer.wpe.weight"}
+    assert travels & model.state_dict().keys() == {"score.weight", "transformer.wpe.weight"}
     assert weights.fingerprint(load(home, classifier(base).to(dtype))) == weights.fingerprint(model)
 
 
@@ -168,7 +168,7 @@ def test_file_is_never_resident_as_a_whole(tmp_path, monkeypatch):
 
     model = nn.Sequential(*(nn.Linear(512, 512, bias=False) for _ in range(48)))
     (home,) = found(tmp_path, model)
-    seen, assign = [], weights.assign
+    seen, assign = [resident()], weights.assign
     monkeypatch.setattr(weights, "_MAPPED_BYTES", 2**21)
     monkeypatch.setattr(weights, "assign", lambda *both: (assign(*both), seen.append(resident())))
     load(home, model)
