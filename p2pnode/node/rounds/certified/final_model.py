@@ -25,7 +25,7 @@ from p2pnode.protocols.rounds.messages import ModelCertificate
 from p2pnode.training.learner import Learner
 from p2pnode.training.normalisation import unlike_statistics
 from p2pnode.training.personal import is_personal
-from p2pnode.training.weights import content, plain_names, read, tensor_digest
+from p2pnode.training.weights import Stored, content, plain_names, tensor_digest
 from p2pnode.vectors import Vector
 
 
@@ -139,7 +139,7 @@ class FinalModel:
     def _initial_buffers(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, str]:
         """The digests of the compared buffers before training. After a reconfiguration, only the file has them."""
         buffers = {name: tensors[name] for name in self._compared if not isinstance(tensors[name], torch.nn.Parameter)}
-        start = plain_names(read(self._home.start)[0]) if buffers and self._home.start.exists() else {}
+        start: Mapping[str, torch.Tensor] = Stored(self._home.start) if buffers and self._home.start.exists() else {}
         return {name: tensor_digest(start.get(name, buffer).to(buffer.dtype)) for name, buffer in buffers.items()}
 
     def _vote(self, name: str, tensor: torch.Tensor) -> str:
