@@ -12,6 +12,12 @@ from p2pnode.config.settings import Address, Settings, load
 
 Seconds = Annotated[float, Field(gt=0, le=86400)]
 
+START_WAIT_S = 900.0
+"""The default `start_wait_s` where a start may be slow: ten minutes to load a model, and five to attach and hash it."""
+
+LARGE_PARAMETERS = 50_000_000
+"""A node that trains so many parameters may be slow to start. So may any script, whatever it trains."""
+
 
 class NodeConfig(Settings):
     """The settings of one node.
@@ -62,6 +68,9 @@ class NodeConfig(Settings):
         rounds_bytes_max: disk for the updates of past rounds of consensus. More lets a peer fall further behind, and
             needs fewer checkpoints. By default what keeps the home within 12 times the trained parameters.
         monitoring_time_share: the largest share of time for the dashboard's statistics; 0 turns them off.
+        start_wait_s: seconds for which a node of consensus waits, once after its start, for members that still load.
+            They count from when n−f members are ready. By default 900 for a script that attaches, or from 50 million
+            trained parameters on; else 0.
         shutdown_grace_s: seconds for which a node stays after its last step, for peers that are not done.
         handshake_s: seconds after which an attempt to open a link fails.
         reconnect_s: the longest pause between two attempts, in seconds.
@@ -114,6 +123,7 @@ class NodeConfig(Settings):
     checkpoint_every_s: Annotated[float, Field(ge=0, le=86400)] = 300.0
     rounds_bytes_max: Annotated[int, Field(ge=0)] | None = None
     monitoring_time_share: Annotated[float, Field(ge=0, le=1)] = 0.01
+    start_wait_s: Annotated[float, Field(ge=0, le=86400)] | None = None
     shutdown_grace_s: Annotated[float, Field(ge=0, le=86400)] = 60.0
     handshake_s: Seconds = 10.0
     reconnect_s: Seconds = 2.0
@@ -137,6 +147,12 @@ class NodeConfig(Settings):
         if self.epsilon_max is None and self.delta_max != type(self).model_fields["delta_max"].default:
             raise ValueError("delta_max needs epsilon_max")
         return self
+
+    def start_wait(self, parameters: int, *, script: bool) -> float:
+        """`start_wait_s`, or its default for a node that trains so many parameters."""
+        if self.start_wait_s is not None:
+            return self.start_wait_s
+        return START_WAIT_S if script or parameters >= LARGE_PARAMETERS else 0.0
 
     @classmethod
     def load(cls, path: Path) -> "NodeConfig":

@@ -11,6 +11,7 @@ Safety never depends on a budget. These are all the waits that a peer can prolon
 
 Each kind has its own budget, so a slow site still leads, and one with a slow link is still awaited. Two waits need
 none, because a network has each once: for members that have not started, and for the last holders in a handover.
+The wait for members that load comes once after a member's own start, which no peer can cause.
 Vouches, echoes, votes and seals need only a quorum, which the honest members make alone.
 """
 

@@ -53,6 +53,8 @@ class Wait(Enum):
     """What a member waits for, besides ballots and downloads."""
 
     START = "members that have not started"
+    LOADING = "members that still load their model"
+    LOADING_NOTICE = "the time to name those members"
     GRACE = "slow members"
     PATIENCE = "slow members that have a budget left"
     OWN_UPDATE = "its own update"
@@ -315,10 +317,11 @@ class Forget:
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """A warning for the member's owner."""
+    """A warning for the member's owner, perhaps about a peer."""
 
     event: str
     reason: str
+    peer: PeerId | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -38,6 +38,7 @@ class Plan:
         log_bytes: room for updates on this member's disk; None if only their number is bounded. Members may differ.
         collusion: t of secure aggregation, the members that together cannot read an update; 0 without masks.
         piece_bytes: the length of a piece of the sum; see `p2pnode.protocols.rounds.unmasking`.
+        start_wait_s: the longest wait at this member's start; see `p2pnode.protocols.rounds.loading`.
     """
 
     first_step: int
@@ -49,6 +50,7 @@ class Plan:
     log_bytes: int | None = None
     collusion: int = 0
     piece_bytes: int = 0
+    start_wait_s: float = 0.0
 
     def masks(self, slot: Slot) -> bool:
         """Whether the updates of this round are masked."""

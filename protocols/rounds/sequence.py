@@ -11,6 +11,7 @@ waits for a later round, and memory depends on n alone. A peer in an earlier rou
 
 - **Phases.** `p2pnode.protocols.rounds.phases` has their table, and `Rounds._rules` what the member does in each.
 - **Costs.** A peer pays for the time and the bytes that it costs; see `p2pnode.protocols.rounds.budget`.
+- **Start.** A member may first wait for peers that still load; see `p2pnode.protocols.rounds.loading`.
 - **Restarts.** The disk has all decisions and updates since the last checkpoint, and the member applies them again.
 - **State transfer.** A member fetches a state for which f+1 members vouch if it has none, has computed another one, or
   needs a round that its peers have forgotten.
@@ -22,7 +23,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from p2pnode.protocols.ballots import BallotTimer, Votes
-from p2pnode.protocols.effects import ReportFault
+from p2pnode.protocols.effects import Certificate, Proposal, ReportFault
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.protocol import Context
@@ -63,6 +64,7 @@ from p2pnode.protocols.rounds.ending import Ending
 from p2pnode.protocols.rounds.holdings import Holdings
 from p2pnode.protocols.rounds.lagging import Lagging
 from p2pnode.protocols.rounds.leaders import Leaders
+from p2pnode.protocols.rounds.loading import Loading
 from p2pnode.protocols.rounds.messages import (
     BYTES,
     PREFIX_BYTES,
@@ -132,6 +134,9 @@ class Rounds:
         self._out: list[RoundEffect] = []
         self._waits = Waits(self.position, lambda timer: self._out.append(timer))
         self._patience = Patience(plan, self.attendance, self._waits)
+        changed = plan.first_step > 0 and self.position == plan.first and not kept.votes
+        seconds = 0.0 if changed else plan.start_wait_s
+        self.loading = Loading(party, seconds, self.vouches, self.attendance.convicted, lambda one: self._emit([one]))
         self._lagging = Lagging(self.retention.rounds, self.vouches, self.downloads, self._waits, STUCK_S)
         self._ending = Ending(party.committee, plan, self.vouches, self._waits, STUCK_S)
         self._leaders = Leaders(party.committee)
@@ -260,6 +265,8 @@ class Rounds:
             case _ if isinstance(body, Unmask):
                 self._emit(self.unmasking.handle(sender, slot, body))
             case _ if current is not None:
+                if isinstance(body, Proposal | Certificate) and body.origin == sender:
+                    self.loading.proposed(sender)
                 self._emit(current.handle(sender, body))
 
     def _welcome(self, peer: PeerId, slot: Slot) -> None:
@@ -280,6 +287,8 @@ class Rounds:
         match what:
             case Wait.START:
                 self.attendance.starting.clear()
+            case Wait.LOADING | Wait.LOADING_NOTICE:
+                self.loading.expired(what, self.position)
             case DownloadTimer():
                 self._emit(self.downloads.expired(what))
             case Wait.UPDATE_BUDGET | Wait.STATE_BUDGET:
@@ -364,7 +373,7 @@ class Rounds:
         if current.ballots.base != self.state:
             current.ballots.base = self.state if self.confirmed else None
         self._emit(current.check_updates())
-        if not (current.proposed or self.training or self.at_end or self.vouches.frontier > slot):
+        if not (current.proposed or self.training or self.at_end or self.vouches.frontier > slot or self._holds(now)):
             if (own := self._disk.own_update(slot, self.state)) is None:
                 self._train(Signal.BEGIN)
                 self._out.append(MakeUpdate(slot, self.state))
@@ -374,6 +383,15 @@ class Rounds:
             self._train(Signal.HURRY)
         if self.party.me in current.certificates:
             self._patience.certified(slot, now)
+
+    def _holds(self, now: float) -> bool:
+        """Whether the member waits for peers that load. That time must not lengthen the round's patience."""
+        if not self.loading.is_over:
+            if not self.loading.ends(self.plan, self.position, confirmed=self.confirmed):
+                return True
+            if self.phase is Phase.COLLECTING:
+                self._patience.enter(now)
+        return False
 
     def _collect(self, now: float) -> Cause | None:
         if len(self._current.certificates) < self.party.committee.gather_quorum:

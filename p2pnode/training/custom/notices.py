@@ -22,7 +22,7 @@ FINISHED = (
 
 _ALWAYS_SHOWN = {
     *("run.no-progress", "run.waits-for-member", "run.peer-rarely-counts", "run.rounds-missed"),
-    *("run.batch-size", "run.fewer-local-steps", "run.model-unchanged"),
+    *("run.waits-for-start", "run.batch-size", "run.fewer-local-steps", "run.model-unchanged"),
     *("run.sites-differ", "run.statistics-differ", "run.changes-undone", "run.changes-dropped"),
 }
 """The warnings of a node that the caller of `fit` needs even without a console."""

@@ -1,0 +1,81 @@
+"""Holds back a member's first update while its peers still load their models, so that none of them loses a round.
+
+A member that has just started, or restarted, neither trains nor proposes until one of these holds:
+
+* every peer has vouched for its round, so all train at the same time;
+* f+1 peers have proposed, so an honest one has stopped waiting. This lets one member rejoin a running network;
+* `Plan.start_wait_s` has passed since n−f members had its state, so since the network could have begun.
+
+It then never waits again. So absent or Byzantine members delay a start by `start_wait_s` at most, all together.
+They cannot shorten the wait. A change of members is no start: the nodes run on, and do not wait for a joiner.
+"""
+
+from collections.abc import Callable
+from collections.abc import Set as AbstractSet
+
+from p2pnode.protocols.header import PeerId, Slot
+from p2pnode.protocols.protocol import Context
+from p2pnode.protocols.rounds.effects import After, Notice, RoundEffect, RoundTimer, Wait
+from p2pnode.protocols.rounds.peers import Vouches
+from p2pnode.protocols.rounds.plan import Plan
+
+QUIET_S = 10.0
+"""Seconds of the wait after which the member reports it. Sites that start together are a few seconds apart."""
+
+
+class Loading:
+    """One member's wait at its start. Without any `seconds` there is none.
+
+    Args:
+        convicted: the members that are not worth a wait. The caller adds to them.
+        emit: takes each timer and notice.
+    """
+
+    def __init__(
+        self,
+        party: Context,
+        seconds: float,
+        vouches: Vouches,
+        convicted: AbstractSet[PeerId],
+        emit: Callable[[RoundEffect], None],
+    ) -> None:
+        self.is_over = not seconds or not party.committee.f
+        self._party = party
+        self._seconds = seconds
+        self._vouches = vouches
+        self._convicted = convicted
+        self._emit = emit
+        self._proposers: set[PeerId] = set()
+        self._timed = self._expired = False
+
+    def absent(self, slot: Slot) -> set[PeerId]:
+        """The peers that have not reached this round, while the wait lasts. A link is not enough: they may replay."""
+        peers = () if self.is_over else self._party.committee.receivers(self._party.me)
+        return {peer for peer in peers if peer not in self._convicted and self._vouches.at.get(peer, Slot(-1)) < slot}
+
+    def proposed(self, peer: PeerId) -> None:
+        """The peer itself has sent its proposal. A forwarded one may be from before a power cut."""
+        self._proposers.add(peer)
+
+    def ends(self, plan: Plan, slot: Slot, *, confirmed: bool) -> bool:
+        """Whether the member may take part in this round. Call it until it may."""
+        begun = self._vouches.handover.has_honest(self._proposers)
+        self.is_over = self._expired or begun or plan.is_closing(slot) or not self.absent(slot)
+        if confirmed and not (self.is_over or self._timed):
+            self._timed = True
+            self._emit(After(RoundTimer(slot, Wait.LOADING), self._seconds))
+            self._emit(After(RoundTimer(slot, Wait.LOADING_NOTICE), QUIET_S))
+        return self.is_over
+
+    def expired(self, what: Wait, slot: Slot) -> None:
+        """A timer has run out, and the member is in this round by now."""
+        if what is Wait.LOADING:
+            self._expired = True
+        elif not self._expired:
+            reason = (
+                f"it has not started, and may still load its model. The network begins without it in "
+                f"{self._seconds - QUIET_S:.0f} s. Remedy: start it. To begin without it sooner, set start_wait_s = 0 "
+                f"in node.toml at {self._party.committee.ready_amplification_quorum} sites, and restart these"
+            )
+            for peer in sorted(self.absent(slot)):
+                self._emit(Notice("waits for start", reason, peer))

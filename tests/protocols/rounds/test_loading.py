@@ -1,0 +1,46 @@
+import pytest
+
+from p2pnode.protocols.ballots import Votes
+from p2pnode.protocols.header import Slot
+from p2pnode.protocols.rounds.effects import Kept, MakeUpdate, RoundReceived, StateReady
+from p2pnode.protocols.rounds.messages import RoundMessage, Vouch
+from p2pnode.protocols.rounds.plan import CLOSING, TRAINING, Plan
+from p2pnode.protocols.rounds.sequence import Rounds
+from tests.ideal import party
+
+STATE = bytes(32)
+
+
+def trains(step=0, first_step=0, *, kept=None, f=1, ahead=(), behind=(), convicted=()):
+    """Whether member 0 of four makes its update, once the peers `ahead` are in its round, and others in an earlier."""
+    plan = Plan(first_step, 9, {TRAINING: 8, CLOSING: 8}, 8, 5.0, start_wait_s=900.0)
+    rounds = Rounds(party(0, 4, f), plan, slot := plan.at(step), kept or Kept(), None)
+    rounds.attendance.convicted.update(convicted)
+    rounds.start()
+    rounds.take(StateReady(slot, STATE, slot), 0.0)
+    for peer, at in [*((one, slot) for one in ahead), *((one, plan.first) for one in behind)]:
+        rounds.connected(peer)
+        rounds.take(RoundReceived(peer, RoundMessage(at, Vouch(STATE, 1))), 0.0)
+    return any(isinstance(effect, MakeUpdate) for effect in rounds.proceed(0.0))
+
+
+@pytest.mark.parametrize("step", [0, 5])
+def test_member_trains_once_all_that_are_not_convicted_are_in_its_round(step):
+    assert not trains(step, ahead=(1, 2))
+    assert trains(step, ahead=(1, 2, 3))
+    assert trains(step, ahead=(1, 2), convicted=(3,))
+
+
+def test_peer_that_still_replays_its_log_is_awaited():
+    assert not trains(5, ahead=(1, 2), behind=(3,))
+
+
+def test_change_of_members_is_no_start_but_a_later_restart_is():
+    assert trains(3, first_step=3)
+    assert not trains(3, first_step=3, kept=Kept(votes={Slot(3, TRAINING): Votes()}))
+    assert not trains(4, first_step=3)
+
+
+def test_no_wait_after_the_last_step_or_where_every_member_is_needed():
+    assert trains(9)
+    assert trains(f=0)
