@@ -17,13 +17,21 @@ from tests.loopback import PATIENCE_S, found_network
 EXACT = {"codec": "float32", "outer_momentum": 0.0}
 
 
-def homes_for(model, folder, nodes=1, f=0, *, rounds=3, personal=None, training=None, scoring=None, **recipe):
-    """The homes of a network that starts with this model, and has 4 local steps."""
+def homes_for(model, folder, nodes=1, f=0, *, rounds=3, personal=None, training=None, scoring=None, wait_s=0, **recipe):
+    """The homes of a network that starts with this model, and has 4 local steps. `wait_s` is `start_wait_s`."""
     training = {"task": "script", "model": asdict(weights.fingerprint(model, personal)), **(training or {})}
     start = weights.to_safetensors(model, {}, start=True, base=weights.frozen_base(model))
     recipe = {"name": "consensus", "local_steps": 4, **recipe}
     return found_network(
-        folder, nodes, f, steps=rounds, recipe=recipe, training=training, start=start, scoring=scoring
+        folder,
+        nodes,
+        f,
+        steps=rounds,
+        recipe=recipe,
+        training=training,
+        start=start,
+        scoring=scoring,
+        start_wait_s=wait_s,
     )[1]
 
 

@@ -39,6 +39,8 @@ def missing_parts(rounds: Rounds) -> dict[PeerId, str]:
     if current is None:
         vouched = len(rounds.vouches.holders(rounds.position, rounds.state)) >= quorum
         return dict.fromkeys(missing(rounds), "signature" if vouched else "state")
+    if rounds.phase is Phase.COLLECTING and (absent := rounds.loading.absent(rounds.position)):
+        return dict.fromkeys(sorted(absent), "state")
     if rounds.phase is Phase.WAITING:
         return {peer: _part_of_update(current, peer) for peer in sorted(rounds.awaited - {rounds.party.me})}
     if rounds.phase is Phase.VOTING:

@@ -187,8 +187,8 @@ class RoundEngine:
                 return [SetTimer(timer, seconds)]
             case ReportFault(evidence=proof) if proof is not None and self._proofs is not None:
                 return [effect, *_of_proofs(self._proofs.add(proof))]
-            case Notice(event, reason):
-                return [Log(event, {"reason": reason}, warning=True)]
+            case Notice(event, reason, peer):
+                return [Log(event, {"reason": reason}, peer, warning=True)]
             case RoundsOver():
                 return [Compute(Finish())]
             case _:

@@ -1,6 +1,7 @@
 """The worker of a real node in `consensus`: its replica, with checkpoints, evaluations, records and warnings."""
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 
 import torch
 
@@ -85,6 +86,7 @@ class RoundWorker(Worker, LearningReplica):
             discarded=lambda step, why: self._report_discarded("update", step, why),
         )
         self.replica = self
+        self.plan = replace(self.plan, start_wait_s=config.start_wait(learner.length, script=learner.scripted))
         learner.computing = phases.during("gradient")
         learner.overlap(Overlap(self._fixed_steps - 1, self._steps) if genesis.recipe.overlap else None)
         self._result = home.result
