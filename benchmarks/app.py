@@ -94,6 +94,10 @@ def main() -> None:
 
     scripts/bench scale                        bytes, messages, signatures and memory of a node, as n and d grow
 
+    scripts/bench large-model --millions 100   CPU time and memory that a node adds to a loop, beside the forecast
+
+    scripts/bench flower                       a site's round, compared with Flower's client and server
+
     scripts/bench circles --data-dir data/mnist  1,000 simulated nodes in circles, compared with plain averaging
 
     scripts/bench observe                      the cost of the vector statistics on the status page
