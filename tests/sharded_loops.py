@@ -14,7 +14,7 @@ from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 
 import p2pnode
 from p2pnode.loop import gathering, snapshot
-from p2pnode.loop.live_model import LiveModel
+from p2pnode.loop.live_model import LiveModel, checksum
 from p2pnode.loop.ranks import Ranks
 from p2pnode.loop.site import Position, State
 from p2pnode.training import tensors
@@ -133,3 +133,21 @@ def gather_random_layouts(seeds):
         for weight, values in zip(model, vector.split([each.numel() for each in model]), strict=True):
             whole = weight.full_tensor() if is_sharded(weight) else weight
             assert whole.flatten().equal(values.to(whole.dtype)), seed
+
+
+def validate_undeclared(home):
+    """Returns whether a named copy took the network's weights, and whether a validation changed the shards."""
+    script = Script(seed=2, mesh=(2,))
+    model, average = script.model(), script.model()
+    optimizer, changed = torch.optim.SGD(model.parameters(), lr=0.1), False
+    with p2pnode.attach(model, optimizer, home.path, copies=[average]) as network:
+        follows = checksum(average.parameters()) == checksum(model.parameters())
+        while not network.finished:
+            for _ in range(3):
+                model(torch.ones(2, 16)).sum().backward()
+                optimizer.step()
+            before = checksum(model.parameters())
+            with torch.no_grad():
+                model.eval()(torch.ones(2, 16))
+            changed |= checksum(model.train().state_dict().values()) != before
+    return follows, changed

@@ -20,7 +20,6 @@ from p2pnode.loop.site import Site
 from p2pnode.training import weights
 from p2pnode.training.custom.notices import seem_trained
 from p2pnode.training.sharded import is_sharded, local
-
 from p2pnode.training.start_weights import Start
 from p2pnode.training.tensors import is_dense
 

@@ -127,9 +127,9 @@ class LiveModel:
         values = zip(exchanged, vector.split_with_sizes([each.numel() for each in exchanged]), strict=True)
         return Snapshot(exchanged, [flat.view(each.shape)[self.shards.own_box(each)] for each, flat in values])
 
-    def snapshot(self, tensors: Sequence[Tensor]) -> Snapshot:
-        """A copy of this rank's part of some weights."""
-        return Snapshot.taken(tensors, self._folder)
+    def snapshot(self, tensors: Sequence[Tensor], source: Snapshot | None = None) -> Snapshot:
+        """A copy of this rank's part of some weights, or of their values in `source`."""
+        return Snapshot.taken(tensors, self._folder, source)
 
     def add_difference(self, base: Tensor, into: Tensor, t: int) -> None:
         """Add how far the parameters have moved since `write(base)`. Its rounding is no part of that.

@@ -17,7 +17,9 @@ _RANK_FAILED = re.compile(_OF_THE_LAUNCHER.pattern + r"failed \(exitcode: (?P<co
 _OF_A_RANK = re.compile(r"\[rank(\d+)\]: ")
 """Torch begins each line of a rank's traceback so."""
 
-_CONSEQUENCE = re.compile(r"see the error of rank \d|Connection (closed|reset) by peer")
+_CONSEQUENCE = re.compile(
+    r"see the error of rank \d|another rank of this site has ended|Connection (closed|reset) by peer"
+)
 
 
 def last_lines(output: Path, count: int) -> list[str]:

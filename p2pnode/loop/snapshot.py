@@ -27,8 +27,8 @@ class Snapshot:
         self._stored = np.empty(0, np.uint8)
 
     @classmethod
-    def taken(cls, tensors: Sequence[Tensor], folder: Path | None) -> "Snapshot":
-        """A copy of the tensors. A large one is a file in the folder, if its disk can spare that."""
+    def taken(cls, tensors: Sequence[Tensor], folder: Path | None, source: "Snapshot | None" = None) -> "Snapshot":
+        """A copy of the tensors, or of their values in `source`. A large one is a file, if the folder can spare that."""
         held = [local(each) for each in tensors]
         sizes = [-(-each.nbytes // _ALIGNMENT) * _ALIGNMENT if is_dense(each) else 0 for each in held]
         stored = scratch.empty(sum(sizes), folder if sum(sizes) >= FILE_BYTES_MIN else None)
@@ -41,15 +41,10 @@ class Snapshot:
             ]
         snapshot = cls(tensors, values)
         snapshot._stored = stored
-        snapshot.take()
+        for index in (index for index, size in enumerate(sizes) if size):
+            for rows, live, kept in snapshot.pieces(index):
+                kept.copy_(live if source is None else source.rows(index, rows))
         return snapshot
-
-    def take(self, source: "Snapshot | None" = None) -> None:
-        """Replace the values by those of the tensors, or of another snapshot of them."""
-        for index, (_, values) in enumerate(zip(self.tensors, self.values, strict=True)):
-            if is_dense(values):
-                for rows, live, kept in self.pieces(index):
-                    kept.copy_(live if source is None else source.rows(index, rows))
 
     def restore(self, tensors: Sequence[Tensor] | None = None) -> None:
         """Write them, unseen by autograd; or write other tensors that have replaced them."""

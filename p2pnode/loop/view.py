@@ -50,13 +50,9 @@ class View:
 
     def note_outcome(self, *, final: bool) -> None:
         """The model has taken the outcome of a round. It stays at the `final` one."""
-        self.at_outcome = True
-        if final or not self._keeps or self._site().keeps_common:
-            self._kept = None
-        elif self._kept is None:
+        self.at_outcome, self._kept = True, None
+        if self._keeps and not final and not self._site().keeps_common:
             self._kept = self._model.snapshot(self._model.exchanged)
-        else:
-            self._kept.take()
 
     def keep(self) -> None:
         """The script asks for the common model, so keep it from now on."""
@@ -70,8 +66,7 @@ class View:
         if vector is None and not self.at_outcome:
             site.warn(f"{script_line()}: until the next round, common_model() has the site's own weights")
         elif not site.keeps_common:
-            self._kept = model.snapshot(model.exchanged)
-            self._kept.take(None if vector is None else model.as_parameters(vector))
+            self._kept = model.snapshot(model.exchanged, None if vector is None else model.as_parameters(vector))
 
     def show(self, line: str) -> None:
         """Give the model the common weights, for this line of the script."""

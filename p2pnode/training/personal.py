@@ -14,6 +14,9 @@ from p2pnode.errors import ConfigError
 Personal: TypeAlias = str | Iterable[str] | None
 """What users give."""
 
+CHECKPOINTED = "_checkpoint_wrapped_module."
+"""What torch's `checkpoint_wrapper` adds to the paths of weights, and takes out of the `state_dict`."""
+
 _NORMS = (_NormBase, nn.LayerNorm, nn.GroupNorm, nn.RMSNorm)
 
 
@@ -37,7 +40,8 @@ def personal_part(given: Personal) -> str | None:
 
 def is_personal(name: str, personal: str | None) -> bool:
     """Whether the weight of this name is in the personal part."""
-    return personal is not None and any(f"{name}.".startswith(f"{part}.") for part in personal.split(","))
+    paths = (f"{name}.", f"{name}.".replace(CHECKPOINTED, ""))
+    return personal is not None and any(path.startswith(f"{part}.") for path in paths for part in personal.split(","))
 
 
 def require_parts(module: nn.Module, personal: str) -> None:

@@ -12,7 +12,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
-from p2pnode.training.tensors import dtype_name, raw
+from p2pnode.training.tensors import dtype_name, head
 from p2pnode.user_files import RESULTS_BYTES_MAX, read_json
 
 _HEAD = 16
@@ -97,11 +97,8 @@ def _stored_heads(module: nn.Module, shapes: Collection[tuple[int, ...]]) -> dic
 
 
 def _head(weight: Tensor) -> Tensor:
-    data = bytearray()
-    for piece in raw(weight):
-        data += piece[: _HEAD * weight.dtype.itemsize - len(data)]
-    return torch.frombuffer(data, dtype=weight.dtype).float()
+    return head(weight, _HEAD).float()
 
 
-def _is_among(head: Tensor, others: list[Tensor]) -> bool:
-    return bool(others) and bool(torch.isclose(torch.stack(others), head, _ROUNDING, 1e-6).all(dim=1).any())
+def _is_among(first: Tensor, others: list[Tensor]) -> bool:
+    return bool(others) and bool(torch.isclose(torch.stack(others), first, _ROUNDING, 1e-6).all(dim=1).any())

@@ -30,8 +30,9 @@ from p2pnode.formats import Format
 from p2pnode.training.flat_model import exchanged_parameters
 from p2pnode.training.meaning import meaning
 from p2pnode.training.normalisation import norm_layers
-from p2pnode.training.personal import frees_outputs, is_personal
+from p2pnode.training.personal import CHECKPOINTED, frees_outputs, is_personal
 from p2pnode.training.pretrained_files import made_here
+from p2pnode.training.sharded import is_sharded
 from p2pnode.training.tensors import assign, dtype_name, is_dense, joined, obstacle, parts, raw, same, split
 
 _DOMAIN = b"p2pnode/weights/v1\0"
@@ -107,18 +108,23 @@ def fingerprint(module: nn.Module, personal: str | None = None) -> Fingerprint:
     return replace(without_values(module, personal), start=start_digest(module))
 
 
-def start_digest(module: nn.Module) -> str:
-    """The `start` of its fingerprint."""
-    digest, running = blake3.blake3(_DOMAIN + b"start"), _running(module)
+def start_digest(module: nn.Module, *, wrapped: bool = False) -> str:
+    """The `start` of its fingerprint; see `without_values`."""
+    digest, running = blake3.blake3(_DOMAIN + b"start"), _running(module, wrapped=wrapped)
     for name, tensor in _weights(module).items():
         if name not in running:
             _feed(digest, tensor)
     return digest.hexdigest()
 
 
-def without_values(module: nn.Module, personal: str | None = None) -> Fingerprint:
-    """The fingerprint with an empty `start`, for which no weight is read."""
-    exchanged, running = exchanged_parameters(module, personal), _running(module)
+def without_values(module: nn.Module, personal: str | None = None, *, wrapped: bool = False) -> Fingerprint:
+    """The fingerprint with an empty `start`, for which no weight is read.
+
+    Args:
+        wrapped: as in the geneses of earlier releases, which took all weights in a `checkpoint_wrapper` for constants.
+    """
+    exchanged = {_stored_name(name, wrapped): each for name, each in exchanged_parameters(module, personal).items()}
+    running = _running(module, wrapped=wrapped)
     layout = blake3.blake3(_DOMAIN + b"layout")
     for name, tensor in _weights(module).items():
         if name not in running:
@@ -143,7 +149,7 @@ def frozen_base(module: nn.Module) -> set[str]:
 
 
 def _frozen(module: nn.Module) -> set[str]:
-    frozen = {name for name, parameter in module.named_parameters() if not parameter.requires_grad}
+    frozen = {_stored_name(name) for name, parameter in module.named_parameters() if not parameter.requires_grad}
     return {name for name in untied(module) if name in frozen and ".original_module." not in name}
 
 
@@ -520,15 +526,14 @@ def _unsaved(module: nn.Module) -> dict[str, Tensor]:
                 kept[f"{layer_name}.{name}"] = value
     for name, value in kept.items():
         if inside := list(_readable(value)):
-            found[f"{_UNSAVED}{KEPT}{name}"] = torch.tensor(
-                list(bytes.fromhex(joint_digest(inside))), dtype=torch.uint8
-            )
+            digest = bytes.fromhex(joint_digest(inside))
+            found[f"{_UNSAVED}{KEPT}{name}"] = torch.tensor(list(digest), dtype=torch.uint8)
     return found
 
 
 def _readable(value: object) -> Iterator[Tensor]:
     """The tensors in a value that have a digest."""
-    if isinstance(value, Tensor) and obstacle(value) is None:
+    if isinstance(value, Tensor) and obstacle(value) is None and not is_sharded(value):
         yield value
     elif isinstance(value, Tensor) and value.is_nested:
         yield from _readable(value.unbind())
@@ -538,11 +543,17 @@ def _readable(value: object) -> Iterator[Tensor]:
 
 
 def plain_name(name: str) -> str:
-    """The name of a weight without those that torch.compile gives to compiled parts of the module."""
-    return name.replace("_orig_mod.", "")
+    """The name of a weight without those that torch.compile and `checkpoint_wrapper` give to parts of the module."""
+    return _stored_name(name).replace("_orig_mod.", "")
 
 
-def _running(module: nn.Module) -> set[str]:
+def _stored_name(name: str, wrapped: bool = False) -> str:
+    """The name that the `state_dict` gives to the weight at this path."""
+    return name if wrapped else name.replace(CHECKPOINTED, "")
+
+
+def _running(module: nn.Module, *, wrapped: bool = False) -> set[str]:
     """Names of the buffers that hold running statistics."""
     layers = norm_layers(module).items()
-    return {f"{name}.{buffer}".lstrip(".") for name, layer in layers for buffer, _ in layer.named_buffers()}
+    paths = (f"{name}.{buffer}".lstrip(".") for name, layer in layers for buffer, _ in layer.named_buffers())
+    return {_stored_name(path, wrapped) for path in paths}

@@ -199,11 +199,12 @@ def load_start(home: Home, genesis: Genesis, module: nn.Module, personal: str | 
     Raises:
         ConfigError: if its layout, its meaning, its frozen base or the initial weights differ from the genesis.
     """
-    model = genesis.training.model
+    model, wrapped = genesis.training.model, False
     if model is not None:
-        _require_layout(weights.without_values(module, personal), model, home)
+        wrapped = weights.without_values(module, personal).layout != model.layout
+        _require_layout(weights.without_values(module, personal, wrapped=wrapped), model, home)
     (start := Start(home)).load(module, checked=model is None)
-    if model is not None and weights.start_digest(module) != model.start:
+    if model is not None and weights.start_digest(module, wrapped=wrapped) != model.start:
         start.load(module)  # it may know the cause
         raise ConfigError(
             f"model: it begins with other weights than the genesis. Remedy: copy {home.start.name} from the creator of "

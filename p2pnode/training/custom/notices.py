@@ -12,7 +12,6 @@ from torch.optim import Optimizer
 from p2pnode.findings import Finding
 from p2pnode.training.sharded import is_sharded, local
 from p2pnode.training.tensors import head, is_dense, same
-
 from p2pnode.training.weights import KEPT, Stored, constants
 
 FINISHED = (

@@ -10,7 +10,7 @@ from safetensors.numpy import load_file
 from tests.loopback import PATIENCE_S
 from tests.loops import homes_for, results, started, warnings_of
 from tests.ranks import ranks
-from tests.sharded_loops import Script, attach_unevenly, gather_random_layouts
+from tests.sharded_loops import Script, attach_unevenly, gather_random_layouts, validate_undeclared
 
 
 def network(folder, script, nodes=2, **settings):
@@ -38,8 +38,8 @@ def distance(one, other):
 @pytest.mark.parametrize(
     ("script", "settings"),
     [
-        pytest.param(Script(mesh=(2,)), {}, id="all weights"),
-        pytest.param(Script(mesh=(2,), lora=True, whole_layers=True), {}, id="lora"),
+        pytest.param(Script(mesh=(2,), checkpointed=True), {}, id="all weights"),
+        pytest.param(Script(mesh=(2,), lora=True, whole_layers=True, checkpointed=True), {}, id="lora"),
         pytest.param(
             Script(mesh=(2, 2), scores=True, options={"personal": "2"}),
             {"scoring": {"score_every": 1, "keep_best": True}},
@@ -87,3 +87,10 @@ def test_ranks_that_do_not_share_their_weights_are_refused(tmp_path):
 def test_any_layout_is_read_and_written_whole(tmp_path):
     with ranks(4, tmp_path, gather_random_layouts, range(25)) as site:
         site.results()
+
+
+def test_named_copy_follows_and_an_undeclared_validation_is_only_reported(tmp_path):
+    [home] = network(tmp_path, Script(), nodes=1)
+    with ranks(2, tmp_path, validate_undeclared, home) as site:
+        assert site.results() == [(True, False)] * 2
+    assert any("own weights, since the model is sharded" in text for text in warnings_of(home))

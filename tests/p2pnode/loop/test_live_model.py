@@ -3,10 +3,13 @@ import copy
 import pytest
 import torch
 from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
 from p2pnode.errors import ConfigError, NonFinite
 from p2pnode.loop.live_model import LiveModel
+from p2pnode.training import weights
 from p2pnode.training.flat_model import FlatModel
+from tests.loops import Loop, homes_for
 
 
 @pytest.fixture
@@ -53,3 +56,25 @@ def test_infinite_parameter_leaves_the_residual_unchanged(module):
 def test_weights_without_values_are_refused(layer, words):
     with pytest.raises(ConfigError, match=words):
         LiveModel(nn.Sequential(nn.Linear(2, 2), layer))
+
+
+def normed(wrap):
+    model = nn.Sequential(nn.Linear(4, 2), wrap(nn.BatchNorm1d(2)), nn.Linear(2, 1))
+    for parameter in model.parameters():
+        nn.init.constant_(parameter, 0.5)
+    return model
+
+
+def test_activation_checkpointing_is_a_sites_own_affair():
+    assert weights.fingerprint(normed(checkpoint_wrapper), "1.bias") == weights.fingerprint(normed(copy.copy), "1.bias")
+
+
+def test_genesis_of_an_earlier_release_still_takes_its_checkpointed_model(tmp_path):
+    of_e53cc0b = {
+        "parameters": 17,
+        "layout": "d0315437dba82ab1722fd1a2c5d517341317f2ef816bb1f65de6d0707e4376e9",
+        "start": "9e958a90239800e772a2ad968190d4623a26dd893c4f50e1f2dbd3cc0b33fcb0",
+    }
+    model = normed(checkpoint_wrapper)
+    [home] = homes_for(model, tmp_path, training={"model": of_e53cc0b})
+    assert Loop(model).run(home).result.certified
