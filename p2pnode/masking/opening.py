@@ -11,6 +11,7 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
+from p2pnode import scratch
 from p2pnode.masking import votes
 from p2pnode.masking.coin import Turn
 from p2pnode.masking.kernels import CHUNK
@@ -84,7 +85,12 @@ class Opening:
         self._total = np.zeros(self._scheme.update.stop, np.uint32)
         for origin, payload in payloads.items():
             words = payload.data[self._scheme.layout.low].view(np.uint32)
-            self._total += self._turns[origin].fold(words) if self._turns else words[: len(self._total)]
+            self._add(self._turns[origin].fold(words) if self._turns else words[: len(self._total)])
+            scratch.touched(words)
+
+    def _add(self, words: NDArray[np.uint32]) -> None:
+        for total, term in zip(scratch.pieces(self._total), scratch.pieces(words), strict=True):
+            np.add(total, term, out=total)
 
     def add_own(self, seeds: Mapping[int, Seeds], indices: Iterable[int]) -> dict[int, bytes]:
         """Compute and add the pieces of these missing sets, without keeping them. Returns their BLAKE3 digests."""
@@ -102,7 +108,7 @@ class Opening:
         """Add the piece of a missing set. f+1 members must have vouched for its digest."""
         assert fetched.shape == (self._scheme.piece_bytes,)
         self.missing.remove(index)
-        self._total += fetched.view(np.uint32)
+        self._add(fetched.view(np.uint32))
 
     def result(self) -> Sum:
         assert not self.missing

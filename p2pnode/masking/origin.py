@@ -24,6 +24,7 @@ def mask(
     *,
     convinces: Sequence[int] = (),
     false_seeds_for: Container[int] = (),
+    out: Bytes | None = None,
 ) -> Bytes:
     """The payload of x, which `rounding` returned, for the members with these Ed25519 keys.
 
@@ -35,6 +36,7 @@ def mask(
         convinces: the 2t members at which the proofs are computed; by default the first. A true proof is the same for
             any choice. A false one passes at exactly these.
         false_seeds_for: members whose boxes an attack fills with other seeds.
+        out: receives the payload, and is returned.
     """
     points = list(convinces or range(2 * scheme.t))
     assert (x.shape, len(public_keys), len(set(points))) == ((scheme.entries,), scheme.n, 2 * scheme.t)
@@ -42,7 +44,7 @@ def mask(
     seeds = [Seed(derive("seed", fresh + bytes([index]))) for index in range(len(scheme.sets))]
     masks = [Mask(seed, place, index) for index, seed in enumerate(seeds)]
     sender = Sender(derive("sender", fresh), place)
-    payload, layout = np.empty(scheme.nbytes, np.uint8), scheme.layout
+    payload, layout = np.empty(scheme.nbytes, np.uint8) if out is None else out, scheme.layout
     low, high = payload[layout.low].reshape(-1, LOW_BYTES), payload[layout.high].reshape(-1, scheme.high_bytes)
 
     def subtract(rows: Rows, chunk: slice) -> None:

@@ -4,6 +4,7 @@ import os
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from p2pnode import scratch
 from p2pnode.masking import proof
 from p2pnode.masking.kernels import Rows
 from p2pnode.masking.scheme import (
@@ -58,7 +59,8 @@ class Payload:
 
         def copy(rows: Rows, chunk: slice) -> None:
             for row, plane, width in ((rows.low[0], low, LOW_BYTES), (rows.high[0], high, scheme.high_bytes)):
-                row[: width * (chunk.stop - chunk.start)] = plane[width * chunk.start : width * chunk.stop]
+                row[: width * (chunk.stop - chunk.start)] = part = plane[width * chunk.start : width * chunk.stop]
+                scratch.touched(part)
 
         computed = proof.evaluate(scheme, [Mask(seeds[index], self.place, index) for index in held], [me], copy)
         coefficients, each = self._coefficients(), 2 * scheme.t

@@ -86,8 +86,8 @@ def trusts_one_member_for_a_piece(patch):
 def reuses_its_masks(patch):
     mask = member.mask
 
-    def as_in_round_zero(scheme, place, x, keys, random):
-        return mask(scheme, place, x, keys, random=bytes)
+    def as_in_round_zero(scheme, place, x, keys, random, out):
+        return mask(scheme, place, x, keys, random=bytes, out=out)
 
     patch.setattr(member, "mask", as_in_round_zero)
     patch.setattr("p2pnode.masking.scheme.Place.__bytes__", lambda place: bytes([place.origin]))
@@ -96,7 +96,7 @@ def reuses_its_masks(patch):
 def opens_any_two_updates(patch):
     patch.setattr(Scheme, "least_summed", 2)
     take = member.MaskingMember.masked
-    patch.setattr(member.MaskingMember, "masked", lambda one, step, u, bound: take(one, step, u * (one.me < 2), bound))
+    patch.setattr(member.MaskingMember, "masked", lambda one, step, u, *rest: take(one, step, u * (one.me < 2), *rest))
 
 
 @pytest.mark.parametrize(

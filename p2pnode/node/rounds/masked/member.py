@@ -67,10 +67,10 @@ class MaskingMember:
     def place(self, step: int, origin: PeerId) -> Place:
         return Place(self.network, step, origin)
 
-    def masked(self, step: int, update: Vector, bound: float) -> Bytes:
+    def masked(self, step: int, update: Vector, bound: float, out: Bytes | None = None) -> Bytes:
         """The member's payload for a finite update, under fresh masks. With an update of zeros it abstains."""
         x = self.integers(update, bound)
-        return mask(self.scheme, self.place(step, self.me), x, self.public_keys, random=self.random)
+        return mask(self.scheme, self.place(step, self.me), x, self.public_keys, random=self.random, out=out)
 
     def integers(self, update: Vector, bound: float) -> NDArray[np.int32]:
         """x. With shared noise it has a fresh share, also if the update is zero."""

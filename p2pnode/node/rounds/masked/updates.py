@@ -53,7 +53,7 @@ class MaskedUpdates:
     def is_valid(self, update: Bytes) -> bool:
         return self.member.is_well_formed(update)
 
-    def take(self, step: int, update: Vector, claim: Claim) -> Bytes:
+    def take(self, step: int, update: Vector, claim: Claim, out: Bytes | None = None) -> Bytes:
         """Mask an update, and set it to zero. What clipping removed is dropped: it would link the sums of two rounds.
 
         The weight applies before the rounding, so the integers of all members have one unit. The claim is not sent.
@@ -63,7 +63,7 @@ class MaskedUpdates:
             update.fill(0)
         elif self._average_samples is not None and claim.samples:
             update *= np.float32(claim.samples / self._average_samples)
-        payload = self.member.masked(step, update, float(self.bound[0]))
+        payload = self.member.masked(step, update, float(self.bound[0]), out)
         update.fill(0)
         return payload
 

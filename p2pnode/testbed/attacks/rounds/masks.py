@@ -58,9 +58,9 @@ class _Remembering(MaskingMember):
 
     last: list[Vector] = field(default_factory=list)
 
-    def masked(self, step: int, update: Vector, bound: float) -> Payload:
+    def masked(self, step: int, update: Vector, bound: float, out: Payload | None = None) -> Payload:
         self.last[:] = [update.copy()]
-        return super().masked(step, update, bound)
+        return super().masked(step, update, bound, out)
 
 
 class FalseMaskedUpdates(FalseUpdates):

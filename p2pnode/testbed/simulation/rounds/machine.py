@@ -122,7 +122,7 @@ class HashReplica:
     def is_valid(self, slot: Slot, update: Payload) -> bool:
         return slot.exchange != TRAINING or (self.masked or self._format).is_valid(update)
 
-    def propose(self, slot: Slot, hurry: Callable[[], bool]) -> Payload:
+    def propose(self, slot: Slot, hurry: Callable[[], bool], out: Payload | None = None) -> Payload:
         assert slot == self.position
         if slot.exchange != TRAINING:
             return np.frombuffer(self._random.randbytes(self.plan.update_bytes[slot.exchange]), np.uint8)
