@@ -7,7 +7,7 @@ import asyncio
 import struct
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Protocol, cast
 
@@ -237,11 +237,11 @@ class ControlChannel(Channel, asyncio.Protocol):
 class IncomingVector:
     """A vector that is being received: its memory, how many bytes arrived, and their hash.
 
-    It outlives its channel: another one can receive the rest.
+    It outlives its channel: another one can receive the rest. `folders` is that of `PartialTransfers`.
     """
 
-    def __init__(self, nbytes: int, folder: Path | None = None) -> None:
-        self.vector = _BUFFERS.take(nbytes) if folder is None else scratch.empty(nbytes, folder)
+    def __init__(self, nbytes: int, folders: Mapping[int, Path | None] | None = None) -> None:
+        self.vector = scratch.empty(nbytes, folders[nbytes]) if folders and nbytes in folders else _BUFFERS.take(nbytes)
         self.filled = 0
         self.senders: set[PeerId] = set()
         self._hasher = blake3.blake3()
@@ -482,7 +482,7 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
             # A liar may have begun an update under the digest of a state.
             self._incoming = part if part is not None and part.vector.nbytes == length else None
         elif wanted:
-            self._incoming = IncomingVector(length, self._partials.folders.get(length))
+            self._incoming = IncomingVector(length, self._partials.folders)
         if self._incoming is None:
             self._throttle(self.limiter.charge_discarded(time.monotonic()))
             self._buffer = memoryview(bytearray(min(self._left, _SCRATCH_BYTES)))

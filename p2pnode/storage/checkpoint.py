@@ -7,20 +7,21 @@ import inspect
 import json
 import re
 import struct
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, BinaryIO, TypeAlias
 
 import blake3
 import numpy as np
 from safetensors import SafetensorError, safe_open
 
+from p2pnode import scratch
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.files import make_folder, replace_file, sync, write_all
 from p2pnode.formats import CHECKPOINT
 from p2pnode.protocols.header import BFLOAT16, FLOAT16, FLOAT32, INT8, Digest, Slot
-from p2pnode.vectors import ARRAYS, WireVector, digest_of
+from p2pnode.vectors import ARRAYS, WireVector
 
 Unusable: TypeAlias = Callable[[Path, str], None]
 """Receives the path of an unusable file, and the reason."""
@@ -70,15 +71,20 @@ def save_checkpoint(path: Path, network: bytes, checkpoint: Checkpoint) -> None:
     replace_file(path, lambda fd: _write_sealed(fd, checkpoint.tensors, metadata))
 
 
-def load_checkpoint(path: Path, network: bytes, unusable: Unusable = lambda path, why: None) -> Checkpoint | None:
+def load_checkpoint(
+    path: Path, network: bytes, unusable: Unusable = lambda path, why: None, mapped: Container[str] = ()
+) -> Checkpoint | None:
     """The checkpoint in `path`; None if it is missing, damaged or another network's.
 
     The node then starts from the first step, and its signer keeps it from equivocating.
 
+    Args:
+        mapped: the names of float32 tensors that the caller only copies. They are `scratch.mapped`.
+
     Raises:
         ConfigError: if this user cannot read it, or a later release wrote it.
     """
-    metadata, tensors = _read_verified(path, network.hex(), unusable, (ARRAYS[FLOAT32], _BYTES))
+    metadata, tensors = _read_verified(path, network.hex(), unusable, (ARRAYS[FLOAT32], _BYTES), mapped)
     if not metadata:
         return None
     if not _STEP.fullmatch(metadata.get("step", "")):
@@ -177,20 +183,21 @@ def _write_sealed(
     text += b" " * (-len(text) % _ALIGNED_BYTES)
     write_all(fd, _HEADER_BYTES.pack(len(text)) + text)
     for tensor in ordered.values():
-        write_all(fd, tensor.reshape(-1).view(np.uint8).data)
+        for piece in scratch.pieces(tensor.reshape(-1).view(np.uint8)):
+            write_all(fd, piece.data)
 
 
 def _read_verified(
-    path: Path, network: str, unusable: Unusable, dtypes: Sequence[np.dtype[Any]]
+    path: Path, network: str, unusable: Unusable, dtypes: Sequence[np.dtype[Any]], mapped: Container[str] = ()
 ) -> tuple[dict[str, str], dict[str, WireVector]]:
     """Metadata and tensors of a file; both empty if it is missing, damaged, another network's, or of other dtypes."""
     try:
-        with path.open("rb"):
-            pass  # safe_open does not report why it fails
-        with safe_open(path, framework="numpy", **_UNMAPPED) as file:
+        # safe_open does not report why it fails
+        with path.open("rb") as raw, safe_open(path, framework="numpy", **_UNMAPPED) as file:
             metadata = file.metadata() or {}
             CHECKPOINT.refuse_newer(metadata.get("version"), path)
-            tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118  not a mapping
+            names = file.keys()
+            tensors = {name: _mapped(raw, name) if name in mapped else file.get_tensor(name) for name in names}
     except FileNotFoundError:
         return {}, {}
     except PermissionError as error:
@@ -210,6 +217,14 @@ def _read_verified(
     return metadata, tensors
 
 
+def _mapped(file: BinaryIO, name: str) -> WireVector:
+    """A tensor of a file whose header the library has checked. The checksum fails unless it is flat float32."""
+    file.seek(0)
+    (length,) = _HEADER_BYTES.unpack(file.read(_HEADER_BYTES.size))
+    begin, end = json.loads(file.read(length))[name]["data_offsets"]
+    return scratch.mapped(file, _HEADER_BYTES.size + length + begin, end - begin).view(np.float32)
+
+
 def _checksum(
     tensors: Mapping[str, WireVector], metadata: dict[str, str], digests: Mapping[str, Digest] | None = None
 ) -> str:
@@ -218,5 +233,5 @@ def _checksum(
     for name in sorted(tensors):
         tensor = tensors[name]
         hasher.update(f"{name!r} {tensor.dtype} {tensor.shape}".encode())
-        hasher.update(digests[name] if digests is not None else digest_of(tensor.reshape(-1)))
+        hasher.update(digests[name] if digests is not None else scratch.digest_of(tensor.reshape(-1)))
     return hasher.hexdigest()

@@ -26,10 +26,11 @@ class PartialTransfers(Generic[P]):
     """Beginnings of vectors. Memory is bounded by one for each peer, from its last interrupted transfer.
 
     Args:
-        folders: by length, for vectors that arrive in a file instead of memory; see `p2pnode.scratch`.
+        folders: by length, for vectors whose memory is not kept for the next one. They arrive in a file of this
+            folder, see `p2pnode.scratch`; with None, in memory that goes back to the system.
     """
 
-    def __init__(self, folders: Mapping[int, Path] | None = None) -> None:
+    def __init__(self, folders: Mapping[int, Path | None] | None = None) -> None:
         self.folders = folders or {}
         self._parts: dict[Digest, tuple[PeerId, P]] = {}
         self._rejected: set[Digest] = set()

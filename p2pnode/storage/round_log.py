@@ -5,6 +5,8 @@ has damaged. That is safe: peers have the updates, and a member notices lost vot
 
 A file is named after its first step, and holds all records of its steps. In format 1, that step is a multiple of
 `FILE_STEPS`. Since format 2 a large step has its own file, so that forgetting it frees the disk at once.
+
+A small record also stays in memory until its round ends. A large one leaves the memory as soon as it is written.
 """
 
 import os
@@ -22,6 +24,7 @@ from typing import BinaryIO, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pnode import scratch
 from p2pnode.errors import DiskError, disk_errors
 from p2pnode.files import flush, make_folder, sync, write_all
 from p2pnode.formats import Format
@@ -37,6 +40,9 @@ FILE_STEPS = 8
 
 SHARED_BYTES_MAX = 2**20
 """A file of this size takes no further step."""
+
+LARGE_BYTES = 16 * 2**20
+"""A record of this length is large. Reading smaller ones back would cost more time than their memory is worth."""
 
 _FIELDS = struct.Struct(f">BQBQ{DIGEST_BYTES}s")
 """Kind, step, exchange, length, digest."""
@@ -146,7 +152,9 @@ class RoundLog(RecordFile):
                 self._append(self._file_for(step), of_step)
 
     def read(self, slot: Slot, digest: Digest) -> NDArray[np.uint8]:
-        """The bytes of a record that was added or recovered.
+        """The bytes of a record that was added or recovered. Those from the disk are checked against the digest.
+
+        A large record is `scratch.mapped`: using it may wait for the disk, and its file takes space until then.
 
         Raises:
             Forgotten: if `forget` or `limit` has dropped it, perhaps during the call.
@@ -166,8 +174,9 @@ class RoundLog(RecordFile):
             raise
 
     def is_in_memory(self, slot: Slot, digest: Digest) -> bool:
-        """Whether `read` needs no disk, until the next `release`."""
-        return (slot, digest) in self._in_memory
+        """Whether `read` needs no disk, until the next `release`. A large record may be written at any time."""
+        data = self._in_memory.get((slot, digest))
+        return data is not None and len(data) < LARGE_BYTES
 
     def release(self, before: Slot) -> None:
         """Keep the bytes of earlier rounds on disk only."""
@@ -225,6 +234,8 @@ class RoundLog(RecordFile):
                 write_all(fd, data.data)
                 with self._tables:
                     self._places[slot, digest] = _Place(first, file.size + len(head), len(data))
+                    if len(data) >= LARGE_BYTES:
+                        self._in_memory.pop((slot, digest), None)
                 file.size += len(head) + len(data)
                 file.steps.add(slot.step)
             flush(fd, metadata=False)
@@ -284,8 +295,13 @@ def _next_fields(file: BinaryIO, size: int) -> tuple[int, int, int, int, Digest]
 
 def _read(path: Path, place: _Place, digest: Digest) -> NDArray[np.uint8]:
     with disk_errors(path):
-        data = np.fromfile(path, np.uint8, place.length, offset=place.offset)
-    if digest_of(data) != digest:
+        if place.length < LARGE_BYTES:
+            data = np.fromfile(path, np.uint8, place.length, offset=place.offset)
+        else:
+            with path.open("rb") as file:
+                is_whole = place.offset + place.length <= os.fstat(file.fileno()).st_size
+                data = scratch.mapped(file, place.offset, place.length) if is_whole else np.empty(0, np.uint8)
+    if scratch.digest_of(data) != digest:
         raise DiskError(f"{path}: the disk has changed it. Remedy: check the disk, and start the node again")
     return data
 

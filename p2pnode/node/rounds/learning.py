@@ -10,25 +10,30 @@ from numpy.typing import NDArray
 from p2pnode import scratch
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
-from p2pnode.errors import NonFinite
+from p2pnode.errors import NonFinite, ShapeMismatch
 from p2pnode.node.rounds.masked.member import MaskingMember
 from p2pnode.node.rounds.masked.updates import NoisyUpdates, masked_updates
 from p2pnode.node.rounds.replica import Payload
+from p2pnode.node.rounds.scores.best import BEST_MODEL
 from p2pnode.node.rounds.scores.scoreboard import Scoreboard
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.plan import CLOSING, OPENING, TRAINING, Plan
 from p2pnode.protocols.rounds.retention import log_room
 from p2pnode.storage.checkpoint import Checkpoint
+from p2pnode.storage.cold_vectors import Allocate, in_memory
 from p2pnode.training.learner import Learner
 from p2pnode.training.opening import Opening
 from p2pnode.training.trainer import Trainer
 from p2pnode.updates.common_model import CommonModel, Contribution
 from p2pnode.updates.payload import Claim
-from p2pnode.vectors import digest_of
+from p2pnode.vectors import Vector, digest_of
 
 OUTER_MOMENTUM, BOUND, ROUND = "outer_momentum", "bound", "round"
 RESULTS = {OPENING: "opening", CLOSING: "closing"}
 """Names in a checkpoint, beside `model` and the learner's own. `ROUND` is the next round's kind, and the network."""
+
+COPIED = ("model", OUTER_MOMENTUM, BEST_MODEL)
+"""The large tensors of a checkpoint that `restore` only copies, so they may be mapped."""
 
 
 def default_log_bytes(parameters: int, state_bytes: int, own_bytes: int, *, trainer: bool) -> int:
@@ -41,7 +46,7 @@ class LearningReplica:
     """The `Replica` of a learner. The common state is θ, the outer momentum, and the opening and closing results.
 
     Beside the learner's memory it needs three vectors: θ, the momentum, and the residual of error feedback. A restart
-    loses the residual, which is the rounding error of one update.
+    loses the residual, which is the rounding error of one update. Masks have no error feedback, and keep no residual.
 
     Args:
         network, first_step: the network's hash, and the step with which it begins.
@@ -52,6 +57,7 @@ class LearningReplica:
         log_bytes: as in `Plan`; by default its `default_log_bytes`.
         store: makes a checkpoint durable. Its arrays are valid during the call only.
         discarded: receives the step and the reason if the local steps gave no finite update. The node then abstains.
+        allocate: makes the residual.
 
     Attributes:
         contributions: of the members that counted in the last training round.
@@ -75,6 +81,7 @@ class LearningReplica:
         log_bytes: int | None = None,
         store: Callable[[Checkpoint], None] = lambda _: None,
         discarded: Callable[[int, str], None] = lambda _step, _why: None,
+        allocate: Allocate = in_memory,
     ) -> None:
         self.learner = learner
         self.model = CommonModel(learner.vector.numpy(), recipe, training, f)
@@ -84,7 +91,7 @@ class LearningReplica:
         self._format = self.masked or self.model.format
         self.contributions: dict[PeerId, Contribution] = {}
         self.steps_taken = 0
-        self._residual = np.zeros(learner.length, np.float32)
+        self._residual = allocate(learner.length if self.masked is None else 0)
         self._weighted = training.average_samples is not None
         self._f, self._network = f, network
         self._fixed_steps = local_steps or recipe.local_steps
@@ -115,37 +122,42 @@ class LearningReplica:
     def is_valid(self, slot: Slot, update: Payload) -> bool:
         return slot.exchange != TRAINING or self._format.is_valid(self._body(slot, update))
 
-    def propose(self, slot: Slot, hurry: Callable[[], bool]) -> Payload:
+    def propose(self, slot: Slot, hurry: Callable[[], bool], out: Payload | None = None) -> Payload:
         assert slot == self.position
-        if self._scores is None:
-            return self._make_body(slot, hurry)
-        self._scores.examine(slot, self.model.vector)
-        body = self._make_body(slot, hurry)
-        trailer = self._scores.trailer(slot, trained=self.steps_taken > 0)
-        return np.concatenate([body, np.frombuffer(trailer, np.uint8)]) if trailer else body
+        update = np.empty(self.plan.update_bytes[slot.exchange], np.uint8) if out is None else out
+        if self._scores is not None:
+            self._scores.examine(slot, self.model.vector)
+        self._make_body(slot, hurry, body := self._body(slot, update))
+        if self._scores is not None:
+            update.data[len(body) :] = self._scores.trailer(slot, trained=self.steps_taken > 0)
+        return update
 
     def _body(self, slot: Slot, update: Payload) -> Payload:
         return update[: len(update) - self._trailers.get(slot.exchange, 0)]
 
-    def _make_body(self, slot: Slot, hurry: Callable[[], bool]) -> Payload:
+    def _make_body(self, slot: Slot, hurry: Callable[[], bool], body: Payload) -> None:
         if slot.exchange != TRAINING:
-            return np.frombuffer(
-                self._parts[slot.exchange].propose() if slot.exchange in self._parts else b"", np.uint8
-            )
+            body.data[:] = self._parts[slot.exchange].propose() if slot.exchange in self._parts else b""
+            return
+        update = self._residual if self.masked is None else in_memory(self.learner.length)
         try:
-            steps = 0 if self._idles else self._train(slot.step, hurry)
+            steps = 0 if self._idles else self._train(slot.step, hurry, update)
         except NonFinite as error:
             steps = 0
             self._discarded(slot.step, str(error))
         self.steps_taken = steps
         claim = Claim(steps, (self.learner.samples or 0) if self._weighted else 0)
         if self.masked is not None:
-            return self.masked.take(slot.step, self._residual, claim)
-        return self.model.format.take(self._residual, claim) if steps else np.zeros(self._format.nbytes, np.uint8)
+            self.masked.take(slot.step, update, claim, body)
+        elif steps:
+            self.model.format.take(update, claim, body)
+        else:
+            body.fill(0)
+        scratch.touched(update)
 
-    def _train(self, step: int, hurry: Callable[[], bool]) -> int:
-        """Add the node's update to the residual. Returns the number of local steps."""
-        base, residual = torch.from_numpy(self.model.vector), torch.from_numpy(self._residual)
+    def _train(self, step: int, hurry: Callable[[], bool], into: Vector) -> int:
+        """Add the node's update to a vector. Returns the number of local steps."""
+        base, residual = torch.from_numpy(self.model.vector), torch.from_numpy(into)
         if not self._shares_noise:
             return self.learner.add_update(step, base, residual, lambda done: done >= self._local_steps or hurry())
         assert isinstance(self.learner, Trainer), "a loop has no privacy"
@@ -195,7 +207,8 @@ class LearningReplica:
             scratch.copy(state[: array.nbytes], array.view(np.uint8))
             state = state[array.nbytes :]
         self.position, self._unsaved = slot, True
-        self._residual.fill(0)
+        for piece in scratch.pieces(self._residual):
+            piece.fill(0)
         self.learner.adopt(torch.from_numpy(self.model.vector))
         self._apply_results()
 
@@ -223,17 +236,19 @@ class LearningReplica:
         self.saved = self.position
         if self._scores is not None:
             self._scores.restore(tensors, same_network=next_round[1:] == self._network)
-        ours = self._common().keys() - {"model"}
-        self.learner.restore({name: torch.from_numpy(array) for name, array in tensors.items() if name not in ours})
+        if (model := tensors["model"]).shape != self.model.vector.shape:
+            raise ShapeMismatch(f"the checkpoint has {model.size} parameters, the model {self.learner.length}")
         for name, array in self._common().items():
-            array[:] = tensors[name]
+            scratch.copy(tensors.pop(name), array)
+        tensors["model"] = self.model.vector
+        self.learner.restore({name: torch.from_numpy(array) for name, array in tensors.items()})
         for kind, result in self._results.items():
             if not self._is_over(kind):
                 result.fill(0)  # a previous network's, which not every member has
         self._apply_results()
 
     def model_digest(self) -> Digest:
-        named = [digest_of(array) for name, array in self._common().items() if name != OUTER_MOMENTUM]
+        named = [scratch.digest_of(array) for name, array in self._common().items() if name != OUTER_MOMENTUM]
         return digest_of(np.frombuffer(b"".join(named), np.uint8))
 
     def _common(self) -> dict[str, NDArray[Any]]:

@@ -39,7 +39,7 @@ from p2pnode.protocols.rounds.effects import (
 from p2pnode.protocols.rounds.messages import PREFIX_BYTES, ModelCertificate, round_name
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.protocols.rounds.sequence import Rounds
-from p2pnode.storage.round_log import Record, RoundLog
+from p2pnode.storage.round_log import LARGE_BYTES, Record, RoundLog
 from p2pnode.vectors import digest_of, digest_of_parts
 
 PEER_UPDATE, OWN_UPDATE, VOTES, PIECE, SUMMED = 1, 2, 3, 4, 5
@@ -81,11 +81,16 @@ class RoundWork:
         self._hurry = Event()
         self._copies: WeakValueDictionary[Digest, Payload] = WeakValueDictionary()
         """States that are being sent. All peers get the same copy."""
+        self._updates: WeakValueDictionary[tuple[Slot, Digest], Payload] = WeakValueDictionary()
+        """Likewise, large updates."""
 
     @property
-    def folders(self) -> dict[int, Path]:
-        """For `PartialTransfers`: a peer's state arrives in a file."""
-        return {} if self._folder is None else {PREFIX_BYTES + self.replica.plan.state_bytes: self._folder}
+    def folders(self) -> dict[int, Path | None]:
+        """For `PartialTransfers`: a peer's state arrives in a file, and a large update in memory that is not kept."""
+        plan = self.replica.plan
+        lengths = (plan.piece_bytes, *(PREFIX_BYTES + nbytes for nbytes in plan.update_bytes.values()))
+        large: dict[int, Path | None] = {nbytes: None for nbytes in lengths if nbytes >= LARGE_BYTES}
+        return large if self._folder is None else large | {PREFIX_BYTES + plan.state_bytes: self._folder}
 
     def arrived(self, incoming: Incoming, payload: Payload) -> RoundEvent:
         """Take the bytes that the core admitted."""
@@ -105,7 +110,12 @@ class RoundWork:
         self.log.add(Record(VOTES, action.slot, digest_of(data), data))
 
     def sending(self, action: SendUpdate) -> VectorSend:
-        return sending(action, self.log.read(action.slot, action.digest))
+        """The answer is in memory, so the event loop sends it without waiting for the disk."""
+        if (data := self._updates.get(key := (action.slot, action.digest))) is None:
+            data = self.log.read(*key)
+            if len(data) >= LARGE_BYTES:
+                data = self._updates[key] = scratch.joined([data], None)
+        return sending(action, data)
 
     def hurry(self) -> None:
         self._hurry.set()
@@ -124,9 +134,12 @@ class RoundWork:
         return self.store(outcome) if isinstance(outcome, Record) else outcome
 
     def _make_update(self, job: MakeUpdate, hurry: Callable[[], bool]) -> Record:
-        update = self.replica.propose(job.slot, hurry)
-        assert len(update) == self.replica.plan.update_bytes[job.slot.exchange]
-        return own_update(job.slot, job.base, update)
+        data = np.empty(PREFIX_BYTES + self.replica.plan.update_bytes[job.slot.exchange], np.uint8)
+        data[:PREFIX_BYTES] = np.frombuffer(job.base, np.uint8)
+        if (update := self.replica.propose(job.slot, hurry, out := data[PREFIX_BYTES:])) is not out:
+            assert update.shape == out.shape
+            out[:] = update
+        return Record(OWN_UPDATE, job.slot, digest_of(data), data)
 
     def _perform(self, job: RoundJob) -> Outcome:
         replica = self.replica

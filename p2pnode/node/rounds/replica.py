@@ -46,18 +46,20 @@ class Replica(Protocol):
         The event loop calls it, at any time. So it must be fast, and must not read the state.
         """
 
-    def propose(self, slot: Slot, hurry: Callable[[], bool]) -> Payload:
+    def propose(self, slot: Slot, hurry: Callable[[], bool], out: Payload | None = None) -> Payload:
         """The node's update for the round at `position`. The common state stays as it is.
 
         `hurry` becomes true when the peers will not wait much longer: the node should then take no further local step.
         If `adopt` replaces the state of the same round, the update was never sent, and the call is repeated.
+        `out` has the update's length in the `plan`. A replica that writes the update there and returns it saves a copy.
         """
 
     def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
         """Compute the state of `plan.after(slot)`, with the same bits at every node.
 
         There are at least n−f valid updates, in the order of members; they are read-only. The node's own may be
-        missing after `propose`, or present without it. A node that catches up does not propose.
+        missing after `propose`, or present without it. A node that catches up does not propose. Large updates
+        are `scratch.mapped`.
         """
 
     def state(self) -> Sequence[NDArray[Any]]:

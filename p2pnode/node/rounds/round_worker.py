@@ -3,6 +3,8 @@
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
+from functools import partial
+
 import torch
 
 from p2pnode.config.consensus import collusion_risk
@@ -26,6 +28,7 @@ from p2pnode.node.runtime.worker import OnStep, Worker
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.storage.checkpoint import Checkpoint
+from p2pnode.storage.cold_vectors import cold_vector
 from p2pnode.storage.run_files import about
 from p2pnode.training.learner import Learner
 from p2pnode.training.opening import Opening
@@ -60,6 +63,7 @@ class RoundWorker(Worker, LearningReplica):
         Worker.__init__(self, home, genesis, config, learner, phases, history, log, on_step, stopped)
         self.final: FinalModel = FinalModel(home, genesis, learner, log)
         self._examiner = examiner or TrainerExaminer(learner, config.evaluate_samples, stopped)
+        allocate = partial(cold_vector, folder=home.path, refused=lambda why: log.warning("disk refuses", reason=why))
         self.scores: Scoreboard = Scoreboard(
             Terms.of(genesis, config),
             learner,
@@ -67,6 +71,7 @@ class RoundWorker(Worker, LearningReplica):
             pools=self.final.needs_round,
             measured=self._measured,
             timed=lambda: phases.during("evaluation"),
+            allocate=allocate,
         )
         LearningReplica.__init__(
             self,
@@ -84,7 +89,9 @@ class RoundWorker(Worker, LearningReplica):
             log_bytes=config.rounds_bytes_max,
             store=self._write_checkpoint,
             discarded=lambda step, why: self._report_discarded("update", step, why),
+            allocate=allocate,
         )
+        self._note_start(self.model.vector)
         self.replica = self
         self.plan = replace(self.plan, start_wait_s=config.start_wait(learner.length, script=learner.scripted))
         learner.computing = phases.during("gradient")
@@ -104,8 +111,8 @@ class RoundWorker(Worker, LearningReplica):
     def save_checkpoint(self) -> None:
         self.save()
 
-    def propose(self, slot: Slot, hurry: Callable[[], bool]) -> Payload:
-        update = super().propose(slot, lambda: hurry() or self._stopped())
+    def propose(self, slot: Slot, hurry: Callable[[], bool], out: Payload | None = None) -> Payload:
+        update = super().propose(slot, lambda: hurry() or self._stopped(), out)
         if slot.exchange == TRAINING:
             self.final.trained |= self.steps_taken > 0
             self._hurried = self._hurried + 1 if 0 < self.steps_taken < self._local_steps else 0
@@ -117,9 +124,9 @@ class RoundWorker(Worker, LearningReplica):
             )
         return update
 
-    def _make_body(self, slot: Slot, hurry: Callable[[], bool]) -> Payload:
+    def _make_body(self, slot: Slot, hurry: Callable[[], bool], body: Payload) -> None:
         with self._phases.during("aggregation"):  # the learner tells when it trains; the rest is encoding
-            return super()._make_body(slot, hurry)
+            super()._make_body(slot, hurry, body)
 
     def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
         idle = self._idles

@@ -123,10 +123,10 @@ class Worker(ABC):
         self._awaited = [one.name for one in genesis.members if genesis.previous and one.name != config.name]
         """The peers in a network that has changed. A new one may start after the last step."""
         self._recipe = genesis.resolved_recipe
-        if trainer not in _INITIAL_MODELS:
-            start = trainer.state(copied=False)["model"] if isinstance(trainer, Trainer) else trainer.vector
-            _INITIAL_MODELS[trainer] = InitialModel(start.numpy(), self._recipe)
-        self._initial = _INITIAL_MODELS[trainer]
+        if isinstance(trainer, Trainer):
+            self._note_start(trainer.state(copied=False)["model"].numpy())
+        elif self._recipe.consensus is None and trainer not in _INITIAL_MODELS:
+            self._note_start(trainer.vector.numpy())
         own_state = not trainer.scripted or bool(trainer.local_state())
         self._timer = CheckpointTimer(config, replayed=self._recipe.consensus is not None and not own_state)
         self._phases = phases
@@ -134,6 +134,11 @@ class Worker(ABC):
         self._log = log
         self._on_step = on_step
         self._stopped = stopped
+
+    def _note_start(self, vector: Vector) -> None:
+        """Take the learner's θ before any checkpoint. In `consensus`, the replica's θ spares a loop a second copy."""
+        if self.trainer not in _INITIAL_MODELS:
+            _INITIAL_MODELS[self.trainer] = InitialModel(vector, self._recipe)
 
     @property
     @abstractmethod
@@ -205,7 +210,7 @@ class Worker(ABC):
         evaluation = self._evaluate_final()
         self.work.reject(weights_failure(self.trainer))
         self.work.reject(None if evaluation is None else loss_failure(evaluation.loss))
-        if self.model_step and self._initial.matches(self.exchanged_model):
+        if self.model_step and _INITIAL_MODELS[self.trainer].matches(self.exchanged_model):
             self.work.reject(UNTRAINED_BY_LOOPS if self.trainer.scripted else UNTRAINED)
         for name in self._awaited if self.work.missed == () else ():  # an update may have counted in a missed step
             if self.tally.aggregated and name not in self.tally.aggregated:

@@ -11,6 +11,7 @@ import pytest
 from safetensors.numpy import load as load_tensors
 from safetensors.numpy import save
 
+from benchmarks import memory
 from p2pnode.protocols.header import STEP_MAX, Slot
 from p2pnode.storage.checkpoint import Checkpoint, Outbox, _checksum, load_checkpoint, save_checkpoint
 from p2pnode.vectors import digest_of
@@ -242,3 +243,17 @@ def test_only_damage_to_a_needed_vector_is_reported(folder, cut):
     assert kept_and_damaged(folder) == (steps(1, 2), [])
     newest.write_bytes(newest.read_bytes()[:cut])
     assert kept_and_damaged(folder) == (steps(1), [newest])
+
+
+def test_mapped_tensor_takes_no_memory_and_is_still_checked(path):
+    tensors = {"a": np.ones(3, np.uint8), "model": np.arange(2**24, dtype=np.float32)}
+    save_checkpoint(path, NETWORK, Checkpoint(7, tensors))
+    if (before := memory.forget_peak()) is None:
+        pytest.skip("needs Linux")
+    loaded = load_checkpoint(path, NETWORK, mapped=["model"])
+    assert memory.peak() - before < tensors["model"].nbytes / 3
+    assert same(loaded, Checkpoint(7, tensors))
+    with path.open("r+b") as file:
+        file.seek(-1, os.SEEK_END)
+        file.write(b"x")
+    assert load_checkpoint(path, NETWORK, mapped=["model"]) is None

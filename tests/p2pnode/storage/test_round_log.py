@@ -1,14 +1,17 @@
 """The log of rounds returns only what was written, however its file is cut or damaged."""
 
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import numpy as np
 import pytest
 
+from benchmarks import memory
 from p2pnode.errors import DiskError, P2PNodeError
 from p2pnode.protocols.header import Slot
-from p2pnode.storage.round_log import SHARED_BYTES_MAX, Forgotten, Record, RoundLog
+from p2pnode.storage import round_log
+from p2pnode.storage.round_log import LARGE_BYTES, SHARED_BYTES_MAX, Forgotten, Record, RoundLog
 from p2pnode.vectors import digest_of
 
 NETWORK = bytes(32)
@@ -136,3 +139,30 @@ def test_reader_gets_the_bytes_or_forgotten_while_other_threads_change_the_log(t
                     assert np.array_equal(log.read(one.slot, one.digest), one.data)
     writer.result()
     assert np.array_equal(log.read(Slot(39), records[39].digest), records[39].data)
+
+
+def test_large_record_leaves_the_memory_when_it_is_written_and_is_read_without_returning(tmp_path):
+    log, one = RoundLog(tmp_path, NETWORK), record(1, 4 * LARGE_BYTES)
+    key, held = (one.slot, one.digest), weakref.ref(one.data)
+    log.add(one)
+    del one
+    assert log.read(*key) is held()
+    assert not log.is_in_memory(*key), "the event loop would read it just after the flush"
+    log.flush()
+    assert held() is None
+    if (before := memory.forget_peak()) is None:
+        pytest.skip("needs Linux")
+    data = log.read(*key)
+    assert memory.peak() - before < len(data) / 3
+    log.forget(2)
+    assert digest_of(data) == key[1]
+
+
+@pytest.mark.parametrize("end", [b"x", b""], ids=["changed", "cut"])
+def test_damage_of_a_large_record_is_not_served(file, monkeypatch, end):
+    monkeypatch.setattr(round_log, "LARGE_BYTES", 10)
+    log, _ = reopened(file.parent)
+    file.write_bytes(file.read_bytes()[:-1] + end)
+    assert np.array_equal(log.read(Slot(1), record(1).digest), record(1).data)
+    with pytest.raises(DiskError, match="the disk has changed it"):
+        log.read(Slot(2), record(2).digest)

@@ -47,9 +47,9 @@ class ClosingReplica:
     def is_valid(self, slot: Slot, update: Payload) -> bool:
         return True  # the rules take any bits
 
-    def propose(self, slot: Slot, hurry: Callable[[], bool]) -> Payload:
+    def propose(self, slot: Slot, hurry: Callable[[], bool], out: Payload | None = None) -> Payload:
         rest = self._final.propose() + bytes([self._worker.model_step == slot.step])
-        return np.concatenate([self._worker.exchanged_model.view(np.uint8), np.frombuffer(rest, np.uint8)])
+        return np.concatenate([self._worker.exchanged_model.view(np.uint8), np.frombuffer(rest, np.uint8)], out=out)
 
     def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
         f, active = self._genesis.f, {member: bool(update[-1]) for member, update in updates.items()}

@@ -1,5 +1,6 @@
 """Checks masked updates and opens their sum, for `p2pnode.protocols.rounds.unmasking`. The simulator runs this too."""
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeAlias
@@ -22,6 +23,7 @@ from p2pnode.protocols.rounds.effects import (
     ApplyChoice,
     CheckUpdate,
     Kept,
+    MakeUpdate,
     MaskEvent,
     MaskJob,
     MasksSummed,
@@ -109,6 +111,10 @@ class MaskedWork(RoundWork):
             self._summed[outcome.summed.slot] = outcome.summed
         self._latest = outcome
         return outcome.summed
+
+    def _make_update(self, job: MakeUpdate, hurry: Callable[[], bool]) -> Record:
+        self.masked.opened = None  # the last round's sum is as large as the model
+        return super()._make_update(job, hurry)
 
     def _perform(self, job: RoundJob) -> Outcome:
         if isinstance(job, ApplyChoice) and self.replica.plan.masks(job.slot):

@@ -8,10 +8,15 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from p2pnode import scratch
 from p2pnode.config.consensus import REVISION
 from p2pnode.node.rounds.scores.claims import is_better
+from p2pnode.storage.cold_vectors import Allocate, in_memory
 from p2pnode.training.learner import Learner
 from p2pnode.vectors import Vector
+
+BEST_MODEL = "best_model"
+"""Its name in a checkpoint."""
 
 _OWN = ("personal", "loop")
 """The entries of `Learner.local_state` that are part of the model: personal layers and running statistics."""
@@ -28,13 +33,16 @@ class BestRound:
     Args:
         stop_after: scores in a row without a better one after which the network is to stop; None never stops it.
         revision: of the genesis.
+        allocate: makes `vector`.
 
     Attributes:
         own: this site's own part of the best model, by its names in a checkpoint.
     """
 
-    def __init__(self, length: int, f: int, stop_after: int | None, revision: int = REVISION) -> None:
-        self.vector = np.zeros(length, np.float32)
+    def __init__(
+        self, length: int, f: int, stop_after: int | None, revision: int = REVISION, allocate: Allocate = in_memory
+    ) -> None:
+        self.vector = allocate(length)
         self.own: dict[str, NDArray[Any]] = {}
         self._counts = np.array([-1, 0, -1], "<i8")
         self._f, self._stop_after, self._revision = f, stop_after, revision
@@ -50,7 +58,7 @@ class BestRound:
         return None if self._counts[_STOPPED] < 0 else int(self._counts[_STOPPED])
 
     def common(self) -> dict[str, NDArray[Any]]:
-        return {"best_model": self.vector, "best_round": self._counts.view(np.uint8)}
+        return {BEST_MODEL: self.vector, "best_round": self._counts.view(np.uint8)}
 
     def is_beaten(self, changes: Collection[int | None]) -> bool | None:
         """By a model of which the sites claim these changes; None if too few do."""
@@ -62,7 +70,8 @@ class BestRound:
         """Returns whether the model of this round is the new best. Only one that `counts` brings a stop nearer."""
         beaten, self._counts[_STOPPED] = self.is_beaten(changes), -1
         if beaten:
-            self.vector[:], self._counts[_ROUND], self._counts[_WITHOUT_GAIN] = model, step, 0
+            scratch.copy(model, self.vector)
+            self._counts[_ROUND], self._counts[_WITHOUT_GAIN] = step, 0
         elif counts and sum(change is not None for change in changes) > 2 * self._f:
             self._counts[_WITHOUT_GAIN] += 1
             if self._counts[_WITHOUT_GAIN] == self._stop_after:  # it starts anew if the members add steps
@@ -98,3 +107,4 @@ def _put(learner: Learner, vector: Vector, own: dict[str, torch.Tensor]) -> None
     learner.adopt(model)
     if own:
         learner.restore(learner.local_state() | own | {"model": model})
+    scratch.touched(vector)

@@ -37,6 +37,7 @@ from p2pnode.node.rounds.scores.record import Entry, Record
 from p2pnode.node.rounds.scores.verdicts import Verdict
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.rounds.plan import CLOSING, TRAINING
+from p2pnode.storage.cold_vectors import Allocate, in_memory
 from p2pnode.training.learner import Learner
 from p2pnode.training.registry import TASKS
 from p2pnode.vectors import Vector
@@ -102,6 +103,7 @@ class Scoreboard:
         pools: whether the network has the round of `FinalModel`.
         measured: receives each of this site's scores of the common model, with its round.
         timed: surrounds each measurement.
+        allocate: makes the vector of the best model.
 
     Attributes:
         every: rounds between two scores.
@@ -120,12 +122,15 @@ class Scoreboard:
         pools: bool,
         measured: Callable[[int, Score], None] = lambda _step, _score: None,
         timed: Callable[[], AbstractContextManager[object]] = nullcontext,
+        allocate: Allocate = in_memory,
     ) -> None:
         self._terms, self._learner, self._examiner = terms, learner, examiner
         self._measured, self._timed = measured, timed
         self._names, self._steps, self._shared = terms.names, terms.steps, terms.score_every > 0
         self.every = terms.score_every or default_interval(terms.steps)
-        self.best = BestRound(learner.length, terms.f, terms.stop_after, terms.revision) if terms.keep_best else None
+        self.best: BestRound | None = None
+        if terms.keep_best:
+            self.best = BestRound(learner.length, terms.f, terms.stop_after, terms.revision, allocate)
         self._choosing = CLOSING if terms.keep_best else None
         self.pooling = CLOSING + terms.keep_best if pools else None
         self._exporting = CLOSING + terms.keep_best + pools if self._shared else None
