@@ -29,6 +29,7 @@ from p2pnode.node.admission import admit
 from p2pnode.node.assembly import CoreStart, RoundsStart, assemble
 from p2pnode.node.events import Action
 from p2pnode.node.membership.decisions import latest_genesis, load_memory
+from p2pnode.node.rounds.learning import COPIED
 from p2pnode.node.rounds.masked.member import MaskingMember
 from p2pnode.node.rounds.payloads import CorruptsRounds, counts, recover
 from p2pnode.node.rounds.round_worker import RoundWorker
@@ -170,7 +171,7 @@ def build_node(
     phases = PhaseTimer(PHASES, rest="idle")
     names = [member.name for member in genesis.members]
     history = History(names, me, recipe, genesis.f, length, time_share=config.monitoring_time_share)
-    checkpoint = load_checkpoint(home.checkpoint, genesis.first_network, report)
+    checkpoint = load_checkpoint(home.checkpoint, genesis.first_network, report, COPIED if recipe.consensus else ())
     watchers = phases, history, log, on_step, stopped.is_set
     if recipe.consensus is None:
         proposals = ProposalStore(outbox, vectors, signer.is_reserved, recipe.dtype, phases, log)
