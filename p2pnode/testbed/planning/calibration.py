@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, TemporaryFile
 from typing import TypeAlias, cast
 
 import numpy as np
@@ -27,6 +27,8 @@ from p2pnode.config.home import Home
 from p2pnode.config.keys import NodeKey, SignatureVerifier
 from p2pnode.config.recipe import Recipe
 from p2pnode.config.threads import threads_for
+from p2pnode.errors import full_disk_errors
+from p2pnode.files import flush, write_all
 from p2pnode.network.tls import client_context, server_context
 from p2pnode.node.membership.network_creation import MemberSpec, create_network
 from p2pnode.node.rounds.masked.member import scheme_of
@@ -36,6 +38,7 @@ from p2pnode.testbed.planning.cost_model import OUTER_STEP, Aggregation, Calibra
 from p2pnode.testbed.planning.masks import masked_round
 from p2pnode.testbed.planning.subject import Subject
 from p2pnode.training.local_step import aggregate_received
+from p2pnode.training.transfers import Transfers
 from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.outer_step import Chunks
 from p2pnode.updates.payload import Claim
@@ -53,6 +56,7 @@ BRIEF_S = 0.02
 AGGREGATED_MAX = 2**21
 """Numbers that a measured aggregation takes at most. The time for longer vectors is in proportion."""
 
+_WRITTEN_BYTES = 4 * 2**20
 STREAM_BYTES = 16 * 2**20
 STREAM_CHUNK_BYTES = 2**18
 MESSAGES = 300
@@ -104,6 +108,8 @@ def calibrate(
         with TemporaryDirectory() as folder:
             parts = _parts(recipe, length, f, aggregations)
             parts.update(subject.parts.items())
+            if recipe.consensus is not None:
+                parts["writing"] = _writing()
             contexts = tls_contexts(Path(folder) / "net")
             with _background_load(nodes - 1 if here else 0) as load:
                 rounds = [
@@ -115,6 +121,7 @@ def calibrate(
     seconds = {part: fmean(one[part] for one in rounds) for part in rounds[0]}
     aggregating = {one: seconds.pop(one) * length / _aggregated_length(one, length) for one in aggregations}
     seconds["hashing"] /= 4 * min(length, AGGREGATED_MAX)
+    seconds["writing"] = seconds.get("writing", 0.0) / _WRITTEN_BYTES
     seconds.update(subject.seconds.items())
     return Calibration(aggregating=aggregating, cores=load.cores, **cast(dict[str, float], seconds))
 
@@ -128,6 +135,17 @@ def _parts(recipe: Recipe, length: int, f: int, aggregations: set[Aggregation]) 
         "signing": lambda: key.sign(MESSAGE),
         "checking": lambda: verifier(PeerId(0), MESSAGE, signature),
     }
+
+
+def _writing() -> Callable[[], None]:
+    data = np.random.default_rng(0).bytes(_WRITTEN_BYTES)
+
+    def write() -> None:
+        with full_disk_errors(), TemporaryFile() as file:
+            write_all(file.fileno(), data)
+            flush(file.fileno())
+
+    return write
 
 
 def _aggregation(aggregation: Aggregation, recipe: Recipe, length: int, f: int) -> Callable[[], object]:
@@ -147,15 +165,21 @@ def _aggregation(aggregation: Aggregation, recipe: Recipe, length: int, f: int) 
 
 
 def _outer_step(recipe: Recipe, rows: list[Vector], f: int) -> Callable[[], object]:
-    model = CommonModel(np.zeros_like(rows[0]), recipe, Training(steps=1, local_batch=1, momentum=0.0, lr=1.0), f)
+    """A round in the middle of a run: the first and the last have no momentum."""
+    model = CommonModel(np.zeros_like(rows[0]), recipe, Training(steps=3, local_batch=1, momentum=0.0, lr=1.0), f)
     if (scheme := scheme_of(recipe, Committee(len(rows), f), len(rows[0]))) is not None:
         masked = masked_round(scheme, rows[0])
-        return lambda: model.move(0, Chunks(masked()), 1.0)
+        return lambda: model.move(1, Chunks(masked()), 1.0)
     updates = {PeerId(member): model.format.encode(row, Claim()) for member, row in enumerate(rows)}
+    transfers, base, residual = Transfers(), torch.from_numpy(model.vector), np.empty_like(rows[0])
+    weights = [torch.zeros_like(base)]
 
     def step() -> object:
-        model.format.take(rows[0].copy(), Claim())
-        model.advance(0, updates)
+        residual[:] = rows[0]
+        transfers.add_difference(weights, base, torch.from_numpy(residual), 1)
+        model.format.take(residual, Claim())
+        model.advance(1, updates)
+        transfers.write(base, weights)
         return [digest_of(part) for part in (model.vector, model.momentum) if len(part)]
 
     return step

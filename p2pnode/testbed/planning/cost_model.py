@@ -12,9 +12,13 @@ from p2pnode.config.batch_signatures import HASH_BYTES, signatures
 from p2pnode.config.recipe import Recipe, proven
 from p2pnode.errors import ConfigError
 from p2pnode.masking.scheme import Scheme
+from p2pnode.node.rounds.learning import default_log_bytes
 from p2pnode.node.rounds.masked.member import scheme_of
 from p2pnode.protocols.circle import RISK_MAX, most_byzantine
 from p2pnode.protocols.committee import Committee
+from p2pnode.protocols.rounds.retention import Retention
+from p2pnode.storage.cold_vectors import COLD_BYTES_MIN
+from p2pnode.storage.round_log import LARGE_BYTES
 from p2pnode.testbed.planning.masks import fetched_bytes, opening_bytes
 from p2pnode.testbed.simulation.cost import of_step
 from p2pnode.testbed.simulation.scenario import Scenario
@@ -60,6 +64,7 @@ class Calibration:
         message: of a small message, both ends together.
         evaluation: of the model during training.
         cores: that the nodes on this machine get together.
+        writing: of one byte to a file, until it is durable.
     """
 
     gradient: float
@@ -71,6 +76,7 @@ class Calibration:
     message: float
     evaluation: float
     cores: float
+    writing: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +154,7 @@ class TimeBreakdown:
     carrying: float
     handling: float
     evaluation: float
+    journal: float = 0.0
 
     @property
     def own(self) -> float:
@@ -157,7 +164,7 @@ class TimeBreakdown:
     @property
     def exchange(self) -> float:
         """Work for exchanges."""
-        return self.hashing + self.signatures + self.carrying + self.handling
+        return self.hashing + self.signatures + self.carrying + self.handling + self.journal
 
 
 def tally(network: Workload) -> OperationCounts:
@@ -186,14 +193,16 @@ def tally(network: Workload) -> OperationCounts:
     return OperationCounts(cost.messages // network.committee.n, nbytes, vectors, signed, checked, slots)
 
 
-def memory(network: Workload) -> tuple[int, int]:
+def memory(network: Workload, *, in_place: bool = True) -> tuple[int, int]:
     """Bytes of vectors that a node holds: with all nodes in the same slot, and with all others one slot ahead.
 
-    Libraries, activations, and up to 96 MiB of old vectors are extra.
+    Libraries, activations, and up to 96 MiB of old vectors are extra. `in_place` is that of `footprint`.
     """
     others, slots = network.exchanging.n - 1, network.recipe.slots(network.steps - 1)
     if (consensus := network.recipe.consensus) is not None:
-        state = 4 * network.length * (3 if consensus.outer_momentum else 2)  # with the model and the residual
+        model = 4 * network.length
+        is_cold = in_place and model >= COLD_BYTES_MIN and network.scheme is None
+        state = model * (1 + bool(consensus.outer_momentum) + (not is_cold))  # with the residual
         held = state + (others + 1) * network.held_bytes + opening_bytes(network.scheme)
         return held, held + others * network.held_bytes
     level = others + slots + 4 * network.recipe.slices  # of the node's own, four are as long as the model
@@ -216,7 +225,20 @@ def share(network: Workload, machine: Calibration) -> TimeBreakdown:
         CARRYING * counts.vectors * machine.carrying,
         (HANDLING * counts.messages + TAKING * counts.slots * (network.exchanging.n - 1) + SETTLING) * machine.message,
         network.evaluations / network.steps * machine.evaluation,
+        _journal_seconds(network, machine),
     )
+
+
+def _journal_seconds(network: Workload, machine: Calibration) -> float:
+    """Of `consensus`: to log a round's updates, to check large ones when they are read, and a share of a checkpoint."""
+    if (consensus := network.recipe.consensus) is None:
+        return 0.0
+    logged = network.committee.n * network.held_bytes + fetched_bytes(network.scheme)
+    read = logged + network.held_bytes if network.held_bytes >= LARGE_BYTES else 0
+    state = 4 * network.length * (2 if consensus.outer_momentum else 1)
+    room = default_log_bytes(network.length, state, 0, trainer=False)
+    saved = state / Retention.within(room // logged).unsaved
+    return (logged + saved) * machine.writing + (read + saved) * machine.hashing
 
 
 def step_seconds(network: Workload, machine: Calibration, link: float | None) -> float:

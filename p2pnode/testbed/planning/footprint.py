@@ -10,11 +10,12 @@ from p2pnode.node.rounds.learning import default_log_bytes
 from p2pnode.node.rounds.masked.member import scheme_of
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.rounds.retention import MASKED_ROUNDS_MIN, Retention
+from p2pnode.storage.cold_vectors import COLD_BYTES_MIN
 from p2pnode.testbed.planning.masks import fetched_bytes, opening_bytes
 from p2pnode.updates.payload import UpdateFormat
 from p2pnode.vectors import wire_bytes
 
-LIBRARY_BYTES = 110 * 2**20
+LIBRARY_BYTES = 130 * 2**20
 """The node's libraries beside torch, and its compiled kernels. Measured."""
 
 SMALL_FILE_BYTES = 2**18
@@ -29,11 +30,13 @@ class Footprint:
         memory_bytes: at the peak, beyond a loop that trains the model alone.
         disk_bytes: the home after the run.
         disk_peak_bytes: the home while a checkpoint or the final model is written beside the last one.
+        scratch_bytes: beside that, in files without a name while the node runs; see `p2pnode.storage.cold_vectors`.
     """
 
     memory_bytes: int
     disk_bytes: int
     disk_peak_bytes: int
+    scratch_bytes: int = 0
 
 
 def footprint(
@@ -45,6 +48,7 @@ def footprint(
     trainer_bytes: int | None = None,
     *,
     keep_best: bool = False,
+    in_place: bool = True,
 ) -> Footprint:
     """The footprint of one node.
 
@@ -53,8 +57,9 @@ def footprint(
         start_bytes: of the file of initial weights. The home keeps a copy with the run.
         trainer_bytes: the built-in trainer's state beside the model. None for a script, which keeps its own, and leaves
             its final weights in the home.
+        in_place: whether the home's file system `overwrites_in_place`.
     """
-    model = 4 * parameters
+    model, cold = 4 * parameters, 0
     if recipe.consensus is None:
         vector = wire_bytes(recipe.vector_length(parameters), recipe.dtype)
         slots = recipe.slots(steps - 1)
@@ -64,11 +69,13 @@ def footprint(
         scheme = scheme_of(recipe, Committee(nodes, 0), parameters)  # no size depends on f
         updates = nodes * (scheme or UpdateFormat(recipe.consensus.codec, parameters)).nbytes
         state = model * (2 if recipe.consensus.outer_momentum else 1) + model * keep_best
-        # With the residual. The own update exists only between passes, when the loop is below its peak.
-        memory = state + model * (1 + recipe.consensus.overlap) + updates - updates // nodes
+        # With the residual, or what is being masked. All updates may be on their way at once.
+        memory = state + model * (1 + recipe.consensus.overlap) + updates
+        if in_place and model >= COLD_BYTES_MIN:
+            cold = model * ((scheme is None) + keep_best)
         room = default_log_bytes(parameters, state, trainer_bytes or 0, trainer=trainer_bytes is not None)
         if scheme is not None:
-            memory, updates = memory + scheme.nbytes + opening_bytes(scheme), updates + fetched_bytes(scheme)
+            memory, updates = memory + opening_bytes(scheme), updates + fetched_bytes(scheme)
             room = max(room, MASKED_ROUNDS_MIN * updates)
         kept, saving, between = (min(steps, rounds) * updates for rounds in _logged_rounds(steps, updates, room, state))
     checkpoint = state + (trainer_bytes or 0)
@@ -76,7 +83,7 @@ def footprint(
     final_bytes = start_bytes if trainer_bytes is None or recipe.consensus is not None else 0
     final = running + kept + final_bytes
     peak = max(final + final_bytes, running + saving + checkpoint, running + between)
-    return Footprint(LIBRARY_BYTES + memory, final, peak)
+    return Footprint(LIBRARY_BYTES + memory - cold, final, peak, cold)
 
 
 def _logged_rounds(steps: int, round_bytes: int, room: int, state_bytes: int) -> tuple[int, int, int]:

@@ -5,6 +5,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
+from p2pnode import scratch
 from p2pnode.aggregation.limits import limits
 from p2pnode.config.genesis import RecipeSettings, Training
 from p2pnode.config.node_config import NodeConfig
@@ -93,7 +94,8 @@ def plan(
     if not recipe.shares_noise:  # it has one gradient a round
         proposal = propose(network, training, machine, link) or propose_overlap(network, training, machine, link)
         hidden = hiding(network, machine, link)
-    counts, (level, ahead) = tally(network), memory(network)
+    in_place = scratch.overwrites_in_place(Path())
+    counts, (level, ahead) = tally(network), memory(network, in_place=in_place)
     needs = footprint(
         recipe,
         network.exchanging.n,
@@ -102,6 +104,7 @@ def plan(
         start_bytes,
         subject.trainer_bytes,
         keep_best=keep_best,
+        in_place=in_place,
     )
     return {
         "nodes": nodes,

@@ -17,6 +17,7 @@ from p2pnode.testbed.planning.cost_model import (
     Workload,
     bits_per_second,
     memory,
+    share,
     step_seconds_colocated,
     step_seconds_distributed,
     tally,
@@ -142,3 +143,10 @@ def test_consensus_carries_and_holds_encoded_updates_of_all_members():
     assert 0.125 * tally(steps).bytes < tally(rounds).vectors < tally(rounds).bytes < 0.14 * tally(steps).bytes
     assert memory(rounds)[0] == 3 * 4 * 10**6 + 5 * tally(rounds).vectors // 4
     assert [count for _, count in rounds.aggregations] == [5]
+
+
+def test_round_of_a_large_model_writes_its_updates_and_a_share_of_a_checkpoint():
+    rounds = replace(network("consensus"), length=10**9)
+    machine = replace(FREE, aggregating=dict.fromkeys(rounds.aggregations, 0.0), writing=1.0)
+    assert share(rounds, machine).journal == pytest.approx(5 * rounds.held_bytes + 8e9 / 6)
+    assert memory(rounds, in_place=False)[0] - memory(rounds)[0] == 4e9
