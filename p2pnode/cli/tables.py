@@ -390,7 +390,8 @@ def _costs(plan: dict[str, Any]) -> Table:
         f"sent and received per {step}": f"{plan['bytes'] / 1e6:.3g} MB, {plan['words']} messages per node",
         "vectors in memory": f"{level:.1f} MiB per node; {ahead:.1f} MiB if all others are an exchange ahead",
         "peak memory": "{training_bytes} MiB to train alone, and {memory_bytes} MiB for the node".format(**needs),
-        "home on disk": "{disk_bytes} MiB at the end, {disk_peak_bytes} MiB at most".format(**needs),
+        "home on disk": "{disk_bytes} MiB at the end, {disk_peak_bytes} MiB at most".format(**needs)
+        + (f", and {needs['scratch_bytes']} MiB in place of memory" if plan["footprint"].get("scratch_bytes") else ""),
         f"time per {step}": f"{_duration(plan['seconds'])}, {plan['steps_per_second']:.3g} {step}s/s; {where}",
         "a node computes": f"{plan['computing_share']:.0%} of the time",
         "without protection": f"{_duration(plan['seconds_undefended'])} (dsgd): × {plan['slowdown']:.2f}",
