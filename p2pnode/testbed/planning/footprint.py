@@ -11,6 +11,7 @@ from p2pnode.node.rounds.masked.member import scheme_of
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.rounds.retention import MASKED_ROUNDS_MIN, Retention
 from p2pnode.storage.cold_vectors import COLD_BYTES_MIN
+from p2pnode.storage.round_log import LARGE_BYTES
 from p2pnode.testbed.planning.masks import fetched_bytes, opening_bytes
 from p2pnode.updates.payload import UpdateFormat
 from p2pnode.vectors import wire_bytes
@@ -75,7 +76,11 @@ def footprint(
             cold = model * ((scheme is None) + keep_best)
         room = default_log_bytes(parameters, state, trainer_bytes or 0, trainer=trainer_bytes is not None)
         if scheme is not None:
-            memory, updates = memory + opening_bytes(scheme), updates + fetched_bytes(scheme)
+            if scheme.piece_bytes < LARGE_BYTES:
+                memory += opening_bytes(scheme)
+            else:  # masking, exchange and opening follow each other, and each frees its memory
+                memory += max(2 * model + scheme.nbytes, updates, opening_bytes(scheme)) - model - updates
+            updates += fetched_bytes(scheme)
             room = max(room, MASKED_ROUNDS_MIN * updates)
         kept, saving, between = (min(steps, rounds) * updates for rounds in _logged_rounds(steps, updates, room, state))
     checkpoint = state + (trainer_bytes or 0)
