@@ -14,7 +14,6 @@ from threading import Lock
 from typing import Any, BinaryIO, TypeVar, cast
 from weakref import WeakValueDictionary
 
-import blake3
 import numpy as np
 from numpy.typing import NDArray
 
@@ -138,15 +137,6 @@ def copy(source: Array, target: Array) -> None:
     """Copy between flat arrays of one length and dtype, of which either may have a file."""
     for old, new in zip(pieces(source), pieces(target), strict=True):
         new[:] = old
-
-
-def digest_of(*parts: NDArray[Any]) -> bytes:
-    """BLAKE3 of the joined bytes of flat arrays, which may have files."""
-    hasher = blake3.blake3()
-    for part in parts:
-        for piece in pieces(part.view(np.uint8)):
-            hasher.update(piece.data)
-    return hasher.digest()
 
 
 def joined(parts: Sequence[NDArray[np.uint8]], folder: Path | None) -> NDArray[np.uint8]:

@@ -21,7 +21,7 @@ from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.files import make_folder, replace_file, sync, write_all
 from p2pnode.formats import CHECKPOINT
 from p2pnode.protocols.header import BFLOAT16, FLOAT16, FLOAT32, INT8, Digest, Slot
-from p2pnode.vectors import ARRAYS, WireVector
+from p2pnode.vectors import ARRAYS, WireVector, digest_of_parts
 
 Unusable: TypeAlias = Callable[[Path, str], None]
 """Receives the path of an unusable file, and the reason."""
@@ -183,7 +183,7 @@ def _write_sealed(
     text += b" " * (-len(text) % _ALIGNED_BYTES)
     write_all(fd, _HEADER_BYTES.pack(len(text)) + text)
     for tensor in ordered.values():
-        for piece in scratch.pieces(tensor.reshape(-1).view(np.uint8)):
+        for piece in scratch.pieces(_bytes(tensor)):
             write_all(fd, piece.data)
 
 
@@ -217,6 +217,10 @@ def _read_verified(
     return metadata, tensors
 
 
+def _bytes(tensor: WireVector) -> WireVector:
+    return tensor.reshape(-1).view(np.uint8)
+
+
 def _mapped(file: BinaryIO, name: str) -> WireVector:
     """A tensor of a file whose header the library has checked. The checksum fails unless it is flat float32."""
     file.seek(0)
@@ -233,5 +237,5 @@ def _checksum(
     for name in sorted(tensors):
         tensor = tensors[name]
         hasher.update(f"{name!r} {tensor.dtype} {tensor.shape}".encode())
-        hasher.update(digests[name] if digests is not None else scratch.digest_of(tensor.reshape(-1)))
+        hasher.update(digests[name] if digests is not None else digest_of_parts([_bytes(tensor)]))
     return hasher.hexdigest()

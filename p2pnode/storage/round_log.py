@@ -31,7 +31,7 @@ from p2pnode.formats import Format
 from p2pnode.protocols.header import DIGEST_BYTES, Digest, Slot
 from p2pnode.storage.checkpoint import Unusable
 from p2pnode.storage.journal import RecordFile
-from p2pnode.vectors import digest_of
+from p2pnode.vectors import digest_of, digest_of_parts
 
 FORMAT = Format("rounds", 2)
 
@@ -301,7 +301,7 @@ def _read(path: Path, place: _Place, digest: Digest) -> NDArray[np.uint8]:
             with path.open("rb") as file:
                 is_whole = place.offset + place.length <= os.fstat(file.fileno()).st_size
                 data = scratch.mapped(file, place.offset, place.length) if is_whole else np.empty(0, np.uint8)
-    if scratch.digest_of(data) != digest:
+    if digest_of_parts([data]) != digest:
         raise DiskError(f"{path}: the disk has changed it. Remedy: check the disk, and start the node again")
     return data
 

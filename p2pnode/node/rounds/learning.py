@@ -26,7 +26,7 @@ from p2pnode.training.opening import Opening
 from p2pnode.training.trainer import Trainer
 from p2pnode.updates.common_model import CommonModel, Contribution
 from p2pnode.updates.payload import Claim
-from p2pnode.vectors import Vector, digest_of
+from p2pnode.vectors import Vector, digest_of, digest_of_parts
 
 OUTER_MOMENTUM, BOUND, ROUND = "outer_momentum", "bound", "round"
 RESULTS = {OPENING: "opening", CLOSING: "closing"}
@@ -248,7 +248,9 @@ class LearningReplica:
         self._apply_results()
 
     def model_digest(self) -> Digest:
-        named = [scratch.digest_of(array) for name, array in self._common().items() if name != OUTER_MOMENTUM]
+        named = [
+            digest_of_parts([array.view(np.uint8)]) for name, array in self._common().items() if name != OUTER_MOMENTUM
+        ]
         return digest_of(np.frombuffer(b"".join(named), np.uint8))
 
     def _common(self) -> dict[str, NDArray[Any]]:
