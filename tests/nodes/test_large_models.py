@@ -22,7 +22,7 @@ def enlarge(tmp_path, monkeypatch):
         for module in (round_log, payloads):
             monkeypatch.setattr(module, "LARGE_BYTES", 100)
         monkeypatch.setattr(cold_vectors, "COLD_BYTES_MIN", 1)
-        monkeypatch.setattr(scratch, "PIECE_BYTES", 64)
+        monkeypatch.setattr(scratch, "PIECE_BYTES", 1024)
 
     return enlarge
 
