@@ -28,7 +28,7 @@ class Snapshot:
 
     @classmethod
     def taken(cls, tensors: Sequence[Tensor], folder: Path | None, source: "Snapshot | None" = None) -> "Snapshot":
-        """A copy of the tensors, or of their values in `source`. A large one is a file, if the folder can spare that."""
+        """A copy of the tensors, or of their values in `source`. A large one is a file, if its disk can spare that."""
         held = [local(each) for each in tensors]
         sizes = [-(-each.nbytes // _ALIGNMENT) * _ALIGNMENT if is_dense(each) else 0 for each in held]
         stored = scratch.empty(sum(sizes), folder if sum(sizes) >= FILE_BYTES_MIN else None)
