@@ -22,7 +22,7 @@ from p2pnode.files import replace_file, write_all
 from p2pnode.formats import Format
 from p2pnode.training import weights
 from p2pnode.training.pretrained_files import made_here
-from p2pnode.training.sharded import own_class
+from p2pnode.training.sharded import is_sharded, own_class
 
 _FORMAT = Format("model description", 1)
 
@@ -102,8 +102,8 @@ def _of_adapter(model: Any, prefix: str) -> Description | None:  # noqa: ANN401 
     if len(model.peft_config) != 1:
         return None
     ((adapter, config),) = model.peft_config.items()
-    peft, state = sys.modules["peft"], model.state_dict(keep_vars=True)
-    saved = peft.get_peft_model_state_dict(model, state, adapter, save_embedding_layers=False)
+    peft = sys.modules["peft"]
+    saved = _adapter_weights(model, adapter)
     own = {id(tensor): prefix + name for name, tensor in weights.untied(model).items()}
     trainable = {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
     if not trainable <= set(map(id, saved.values())) <= own.keys():
@@ -120,6 +120,16 @@ def _of_adapter(model: Any, prefix: str) -> Description | None:  # noqa: ANN401 
         if id(tensor) in random and ".original_module." not in name:
             names[wrapper + name] = own[id(tensor)]
     return Description(configs={"adapter_config": settings}, names=names, prefix=prefix)
+
+
+def _adapter_weights(model: Any, adapter: str) -> dict[str, Tensor]:  # noqa: ANN401  of peft
+    """By their names in peft's file. It gets placeholders for sharded ones, which it would gather from all ranks."""
+    state = model.state_dict(keep_vars=True)
+    sharded = {name: each for name, each in state.items() if is_sharded(each)}
+    state |= {name: torch.zeros((), dtype=each.dtype).expand(each.shape) for name, each in sharded.items()}
+    real = {id(state[name]): each for name, each in sharded.items()}
+    saved = sys.modules["peft"].get_peft_model_state_dict(model, dict(state), adapter, save_embedding_layers=False)
+    return {name: real.get(id(each), each) for name, each in saved.items()}
 
 
 def _with_base(description: Description, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
