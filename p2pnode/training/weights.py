@@ -117,18 +117,22 @@ def start_digest(module: nn.Module, *, wrapped: bool = False) -> str:
     return digest.hexdigest()
 
 
-def without_values(module: nn.Module, personal: str | None = None, *, wrapped: bool = False) -> Fingerprint:
+def without_values(
+    module: nn.Module, personal: str | None = None, *, wrapped: bool = False, trained_as: torch.dtype | None = None
+) -> Fingerprint:
     """The fingerprint with an empty `start`, for which no weight is read.
 
     Args:
         wrapped: as in the geneses of earlier releases, which took all weights in a `checkpoint_wrapper` for constants.
+        trained_as: as if the trainable parameters had this dtype.
     """
     exchanged = {_stored_name(name, wrapped): each for name, each in exchanged_parameters(module, personal).items()}
     running = _running(module, wrapped=wrapped)
     layout = blake3.blake3(_DOMAIN + b"layout")
     for name, tensor in _weights(module).items():
         if name not in running:
-            layout.update(f"{plain_name(name)!r} {tensor.dtype} {tuple(tensor.shape)} {name in exchanged}\n".encode())
+            dtype = trained_as if trained_as and tensor.requires_grad else tensor.dtype
+            layout.update(f"{plain_name(name)!r} {dtype} {tuple(tensor.shape)} {name in exchanged}\n".encode())
             if tensor.layout != torch.strided:
                 layout.update(f"{tensor.layout}\n".encode())
     if personal is not None and "," in personal:  # a single name says as much by its parameters

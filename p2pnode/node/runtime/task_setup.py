@@ -14,6 +14,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import nn
 
 from p2pnode.config.data_schema import DataSchema
@@ -201,7 +202,8 @@ def load_start(home: Home, genesis: Genesis, module: nn.Module, personal: str | 
     """
     model, wrapped = genesis.training.model, False
     if model is not None:
-        wrapped = weights.without_values(module, personal).layout != model.layout
+        if wrapped := weights.without_values(module, personal).layout != model.layout:
+            _refuse_other_dtype(module, personal, model)
         _require_layout(weights.without_values(module, personal, wrapped=wrapped), model, home)
     (start := Start(home)).load(module, checked=model is None)
     if model is not None and weights.start_digest(module, wrapped=wrapped) != model.start:
@@ -280,6 +282,18 @@ def _configured_task(home: Home, genesis: Genesis, config: NodeConfig) -> Task:
             "p2pnode.task(model, data, loss); or run the node by p2pnode.fit, or by your script with P2PNODE_HOME"
         )
     return build(name, data_dir)
+
+
+def _refuse_other_dtype(module: nn.Module, personal: str | None, model: ModelFingerprint) -> None:
+    """Name the dtypes of the trainable parameters, if they are all that differs."""
+    for dtype in (torch.float32, torch.bfloat16, torch.float16, torch.float64):
+        if weights.without_values(module, personal, trained_as=dtype).layout == model.layout:
+            own = " and ".join(sorted({str(each.dtype) for each in module.parameters() if each.requires_grad}))
+            raise ConfigError(
+                f"model: it is another than the genesis': its trained weights are {own} here, and {dtype} there. "
+                "Remedy: load them in the same dtype at all sites. Under mixed precision, the FSDP of Trainer and "
+                "accelerate casts them to float32, so create the network with float32 if any site uses that"
+            )
 
 
 def _require_layout(own_model: weights.Fingerprint, model: ModelFingerprint, home: Home) -> None:

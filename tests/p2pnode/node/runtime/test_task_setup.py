@@ -81,6 +81,7 @@ def test_changed_initial_weights_are_rejected(of_code):
         (lambda module: module.layers.append(nn.Linear(2, 2)), "80 parameters are exchanged, in .*genesis.json 74"),
         (lambda module: module.layers[0].bias.requires_grad_(False), "66 parameters are exchanged"),
         (lambda module: setattr(module, "more", module.layers[0]), "names, shapes or dtypes of its weights differ"),
+        (lambda module: module.bfloat16(), "its trained weights are torch.bfloat16 here, and torch.float32 there"),
     ],
 )
 def test_different_model_is_rejected_with_the_difference(of_code, code, change, reason):
