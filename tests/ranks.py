@@ -6,6 +6,7 @@ import sys
 import traceback
 import uuid
 from contextlib import contextmanager
+from functools import cache
 from multiprocessing import forkserver
 from unittest.mock import patch
 
@@ -14,8 +15,14 @@ from torch import distributed
 
 from tests.loopback import PATIENCE_S
 
-_FORKS, _SERVER = multiprocessing.get_context("forkserver"), forkserver.ForkServer()  # not that of the simulations
-_SERVER.set_forkserver_preload([__name__, "tests.sharded_loops", "p2pnode.loop.network", "torch._dynamo"])
+_FORKS = multiprocessing.get_context("forkserver")
+
+
+@cache
+def _server(imports):
+    server = forkserver.ForkServer()  # not that of the simulations
+    server.set_forkserver_preload([__name__, "tests.sharded_loops", "p2pnode.loop.network", "torch._dynamo", *imports])
+    return server
 
 
 def _as_rank(job, arguments, rank, count, store, answer, variables):
@@ -46,7 +53,7 @@ class Site:
 
 
 @contextmanager
-def ranks(count, folder, job, *arguments):
+def ranks(count, folder, job, *arguments, imports=()):
     """Run a function of a module in `tests` at so many ranks. It must not return tensors, which die with their rank."""
     store, pipes = folder / f"store-{uuid.uuid4()}", [_FORKS.Pipe(duplex=False) for _ in range(count)]
     processes = [
@@ -55,7 +62,7 @@ def ranks(count, folder, job, *arguments):
     ]
     try:
         for process, (_, answer) in zip(processes, pipes, strict=True):
-            with patch.object(forkserver, "connect_to_new_process", _SERVER.connect_to_new_process):
+            with patch.object(forkserver, "connect_to_new_process", _server(imports).connect_to_new_process):
                 process.start()
             answer.close()
         yield Site(processes, [end for end, _ in pipes])
