@@ -4,6 +4,7 @@ import copy
 import inspect
 import statistics
 from collections.abc import Mapping, Sized
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,10 +20,14 @@ from transformers import (
 )
 
 import p2pnode
-from p2pnode.errors import ConfigError
+from p2pnode.errors import P2PNodeError
 from p2pnode.integrations import options as rules
 from p2pnode.integrations.options import Run, Wish
+from p2pnode.loop.ranks import Ranks
+from p2pnode.training.normalisation import norm_layers, set_modes
 from p2pnode.training.sharded import OTHER_SHARDS, is_gathering
+
+_FSDP_1 = f"{OTHER_SHARDS}. Trainer has it on GPUs, as version 2 in fsdp_config or in `accelerate config`"
 
 _training: dict[Path | None, "P2PNodeCallback"] = {}
 """The attached callback of each home."""
@@ -55,8 +60,8 @@ class P2PNodeCallback(TrainerCallback):
     ) -> None:
         rules.refuse(
             {
-                "deepspeed": bool(args.deepspeed) and OTHER_SHARDS,
-                "fsdp": bool(args.fsdp) and not any(map(is_gathering, given["model"].modules())) and OTHER_SHARDS,
+                "deepspeed": bool(args.deepspeed or args.deepspeed_plugin) and OTHER_SHARDS,
+                "fsdp": bool(args.fsdp) and not any(map(is_gathering, given["model"].modules())) and _FSDP_1,
                 "optim": "schedule_free" in args.optim and rules.OWN_WEIGHTS,
                 "hyperparameter_search": state.is_hyper_param_search and rules.TRIALS,
             }
@@ -130,15 +135,18 @@ class P2PNodeCallback(TrainerCallback):
 
         The networks of earlier releases know the layers as the script left them.
         """
-        modes = {layer: layer.training for layer in model.modules()}
-        try:
-            self.network = self._run.attach(model.train(), {"home": self._home, **options})
-            return self.network.__enter__()
-        except ConfigError as error:
-            if all(modes.values()) or "another than the genesis" not in str(error):
-                raise
-        for layer, training in modes.items():
-            layer.training = training
+        modes, pooled = {layer: layer.training for layer in model.modules()}, norm_layers(model)
+        if norm_layers(model.train()) != pooled:
+            with closing(Ranks()) as ranks:
+                try:
+                    return self._attach(model, options)
+                except P2PNodeError as error:  # only rank 0 knows the cause, and all must try again or none
+                    if not ranks.numbers("another than the genesis" in str(error))[0]:
+                        raise
+            set_modes(modes)
+        return self._attach(model, options)
+
+    def _attach(self, model: torch.nn.Module, options: Mapping[str, Any]) -> p2pnode.Network:
         self.network = self._run.attach(model, {"home": self._home, **options})
         return self.network.__enter__()
 

@@ -1,6 +1,7 @@
 """The libraries are imported inside the tests: that takes seconds in each process that collects them."""
 
 import copy
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -125,16 +126,23 @@ def test_options_of_trainer_that_the_network_does_not_honour_are_named_once(tmp_
     trainer.state.is_hyper_param_search = True
     with pytest.raises(ConfigError, match="hyperparameter_search: each trial"):
         callback.on_train_begin(trainer.args, trainer.state, trainer.control)
+    for option, refusal in (("fsdp", "fsdp: .* FSDP 1 .* version 2"), ("deepspeed_plugin", "deepspeed: .* Remedy: ")):
+        setattr(trainer.args, option, True)  # `accelerate launch` sets only the plugin
+        with pytest.raises(ConfigError, match=refusal):
+            callback.on_train_begin(trainer.args, trainer.state, trainer.control, model=model)
 
 
 def test_options_of_lightning_that_the_network_does_not_honour_are_named_once(tmp_path):
     from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint, ModelPruning
+    from lightning.pytorch.strategies import FSDPStrategy
 
     from p2pnode.integrations.lightning import P2PNodeCallback
 
     [home] = homes_for(module := a_module(), tmp_path, scoring=BEST | {"stop_after": 9})
     with pytest.raises(ConfigError, match="ModelPruning: it changes the layers"):
         fit(tmp_path, module, P2PNodeCallback(home.path), ModelPruning("l1_unstructured"))
+    with pytest.raises(ConfigError, match=r"FSDPStrategy: .* FSDP 1 .* ModelParallelStrategy"):
+        P2PNodeCallback(home.path).on_train_start(SimpleNamespace(strategy=FSDPStrategy()), module)
     keepers = [ModelCheckpoint(monitor=name, every_n_epochs=3) for name in ("train_loss", "val_acc", "val_loss")]
     stopper = EarlyStopping("val_loss", min_delta=0.1)
     fit(tmp_path, module, P2PNodeCallback(home.path), stopper, *keepers, max_time={"days": 1})
