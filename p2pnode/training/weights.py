@@ -517,7 +517,7 @@ def _unsaved(module: nn.Module) -> dict[str, Tensor]:
     found = {}
     kept = {name: each for name, each in module.state_dict(keep_vars=True).items() if not isinstance(each, Tensor)}
     for layer_name, layer in module.named_modules():
-        buffers = {name: layer._buffers[name] for name in layer._non_persistent_buffers_set}
+        buffers = {name: each for name, each in layer._buffers.items() if name in layer._non_persistent_buffers_set}
         for name, value in {**vars(layer), **buffers}.items():
             if isinstance(value, np.ndarray) and value.dtype.kind in "bif" and value.flags.writeable:
                 if min(value.strides, default=0) < 0:  # no tensor can share its memory

@@ -143,3 +143,12 @@ def test_initial_weights_hold_constants_that_the_state_dict_lacks(tmp_path):
     assert np.array_equal(second.array, first.array)
     write(tmp_path / "exported", first, {})
     assert load_file(tmp_path / "exported").keys() == first.state_dict().keys()
+
+
+def test_name_of_a_non_persistent_buffer_that_its_layer_lacks_is_ignored():
+    """Under cpu_ram_efficient_loading, accelerate 1.10 leaves such names at the outer layers."""
+    module = nn.Sequential(nn.Linear(2, 2))
+    module[0].register_buffer("scale", torch.ones(2), persistent=False)
+    before = weights.to_safetensors(module, {}, start=True)
+    module._non_persistent_buffers_set.add("0.scale")
+    assert weights.to_safetensors(module, {}, start=True) == before
