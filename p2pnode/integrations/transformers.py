@@ -116,6 +116,12 @@ class P2PNodeCallback(TrainerCallback):
         elif control.should_evaluate or control.should_save:
             self._run.show_common()
 
+    def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        """Each rank looks for the best folder while others may still make it. Unless all load it, they would hang."""
+        replaced = self.network is not None and self.network.best_round is not None and control.should_training_stop
+        if replaced and state.best_global_step == state.global_step and state.best_model_checkpoint is None:
+            state.best_model_checkpoint = str(Path(args.output_dir or "", f"checkpoint-{state.global_step}"))
+
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         self._leave(None)
 

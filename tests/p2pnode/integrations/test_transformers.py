@@ -114,6 +114,11 @@ def test_best_model_and_resumed_training_are_the_networks(tmp_path):
     kept = load_file(f"{trainer.state.best_model_checkpoint}/model.safetensors")
     torch.testing.assert_close(kept, load_file(home.model), atol=0, rtol=0)
 
+    # A rank that looked for that folder before rank 0 had made it loads it all the same.
+    best, trainer.state.best_model_checkpoint = trainer.state.best_model_checkpoint, None
+    callback.on_save(arguments, trainer.state, trainer.control)
+    assert trainer.state.best_model_checkpoint == best
+
 
 @pytest.mark.parametrize("pooled", [True, False], ids=["new network", "earlier release"])
 def test_batchnorm_that_only_the_trainer_sets_to_training_is_pooled(tmp_path, pooled):
