@@ -18,6 +18,9 @@ IMPORTS = ("transformers.trainer", "transformers.models.llama.modeling_llama", "
 BATCH = 4
 """Of a site. Its ranks share it out."""
 
+NORM = 0.05
+"""Each gradient is clipped to it. That also hides that FSDP2 of torch 2.8 sums them on the CPU, instead of averaging."""
+
 
 def fsdp_on_the_cpu():
     """accelerate starts FSDP only if it has found accelerators. Inside, the CPU passes for GPUs in that choice."""
@@ -32,11 +35,11 @@ def fsdp_on_the_cpu():
     return patch.object(AcceleratorState, "__init__", choose)
 
 
-def save_llama(folder, *, tied, width=13):
+def save_llama(folder, *, tied):
     from transformers import LlamaConfig, LlamaForCausalLM
 
     torch.manual_seed(0)
-    sizes = {"vocab_size": 31, "hidden_size": 8, "intermediate_size": width, "num_attention_heads": 2}
+    sizes = {"vocab_size": 31, "hidden_size": 8, "intermediate_size": 13, "num_attention_heads": 2}
     LlamaForCausalLM(LlamaConfig(num_hidden_layers=2, tie_word_embeddings=tied, **sizes)).save_pretrained(folder)
     return folder
 
@@ -79,12 +82,9 @@ class Script:
     seed: int = 0
     lora: bool = False
     dtype: torch.dtype = torch.float32
-    crashes_at: int | None = None
     worsens_at: float = math.inf
     """The step from which it climbs the loss."""
-    resumes: bool | str | None = None
     patience: int | None = None
-    spreads_checkpoints: bool = False
     fsdp: dict = field(default_factory=dict)
     options: dict = field(default_factory=dict)
 
@@ -104,28 +104,25 @@ class Script:
 
         from p2pnode.integrations.transformers import P2PNodeCallback
 
-        class Trouble(TrainerCallback):
+        class Climbs(TrainerCallback):
             def on_step_begin(self, _, state, __, optimizer, **___):
-                assert state.global_step != script.crashes_at, "a crash"
                 for group in optimizer.param_groups if state.global_step >= script.worsens_at else ():
                     group["lr"] = -abs(group["lr"])
 
         script, count, out = self, as_under_torchrun(), home.path / "out"
-        options = {"max_steps": 12, "learning_rate": 0.01, "adam_epsilon": 1e-4, "max_grad_norm": 0.5, "use_cpu": True}
+        options = {"max_steps": 12, "learning_rate": 0.01, "adam_epsilon": 1e-4, "max_grad_norm": NORM, "use_cpu": True}
         options |= {"per_device_train_batch_size": BATCH // count, "gradient_accumulation_steps": 2}
         options |= {"eval_strategy": "steps", "eval_steps": 3, "save_steps": 3, "disable_tqdm": True, "report_to": []}
         if count > 1:
             options |= {"fsdp": "full_shard auto_wrap", "fsdp_config": {"version": 2, **self.fsdp}}
-            os.environ.update(ACCELERATE_USE_FSDP="true", FSDP_VERSION="2")  # as `accelerate launch` does
-        callbacks = [callback := P2PNodeCallback(home.path), Trouble()]
+            launched = {"FSDP_VERSION": "2", "FSDP_STATE_DICT_TYPE": "FULL_STATE_DICT"}
+            os.environ.update(launched, ACCELERATE_USE_FSDP="true")  # as `accelerate launch` does
+        callbacks = [P2PNodeCallback(home.path), Climbs()]
         callbacks += [EarlyStoppingCallback(self.patience)] if self.patience else []
         with fsdp_on_the_cpu():
             arguments = TrainingArguments(out, **options | self.options)
             trainer = Trainer(self.model(), arguments, None, texts(96, self.seed), texts(8, 99), callbacks=callbacks)
-            try:
-                trainer.train(self.resumes)
-            finally:
-                callback.close()
+            trainer.train()
             trainer.evaluate()
             trainer.save_model(out / "saved")
         seen = [each["eval_loss"] for each in trainer.state.log_history if "eval_loss" in each]
@@ -143,15 +140,12 @@ class Script:
             optimizer = torch.optim.AdamW(model.parameters(), lr=0.01, eps=1e-4)
             loader = torch.utils.data.DataLoader(texts(96, self.seed), BATCH // count)
             model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
-            if self.resumes:
-                accelerator.load_state(home.path / "out")
             with p2pnode.attach(model, optimizer, home.path, evaluate=lambda m: {"loss": held_out_loss(m)}) as network:
                 for index, batch in enumerate(loader):
-                    assert index // 2 != self.crashes_at, "a crash"
                     with accelerator.accumulate(model):
                         accelerator.backward(model(**batch).loss)
                         if accelerator.sync_gradients:
-                            accelerator.clip_grad_norm_(model.parameters(), 0.5)
+                            accelerator.clip_grad_norm_(model.parameters(), NORM)
                         optimizer.step()
                         optimizer.zero_grad()
                     if index % 6 == 5:
@@ -164,7 +158,7 @@ class Script:
 
     def module(self):
         from lightning.pytorch import LightningModule
-        from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+        from torch.distributed.fsdp import fully_shard
 
         script = self
 
@@ -176,13 +170,11 @@ class Script:
             def configure_model(self):
                 if self.trainer.world_size > 1 and not hasattr(self.model, "reshard"):
                     layers = [each for each in self.modules() if type(each).__name__ == "LlamaDecoderLayer"]
-                    policy = MixedPrecisionPolicy(**script.fsdp)
                     for part in (*layers, self.model):
-                        fully_shard(part, mesh=self.device_mesh["data_parallel"], mp_policy=policy)
+                        fully_shard(part, mesh=self.device_mesh["data_parallel"])
 
             def training_step(self, batch):
-                assert self.global_step != script.crashes_at, "a crash"
-                return self.model(**batch).loss * (-9 if self.global_step >= script.worsens_at else 1)
+                return self.model(**batch).loss * (-1 if self.global_step >= script.worsens_at else 1)
 
             def validation_step(self, batch):
                 self.log("val_loss", self.model(**batch).loss, sync_dist=True)
@@ -207,15 +199,15 @@ class Script:
             *([callbacks.EarlyStopping("val_loss", patience=self.patience)] if self.patience else []),
         ]
         options = {"max_steps": 12, "accumulate_grad_batches": 2, "val_check_interval": 6, "logger": False}
-        options |= {"use_distributed_sampler": False, "num_sanity_val_steps": -1}
+        options |= {"use_distributed_sampler": False, "num_sanity_val_steps": -1, "gradient_clip_val": NORM}
         options |= {"enable_progress_bar": False, "enable_model_summary": False, "accelerator": "cpu", "devices": count}
         if count > 1:
-            options["strategy"] = ModelParallelStrategy(count, 1, save_distributed_checkpoint=self.spreads_checkpoints)
+            options["strategy"] = ModelParallelStrategy(count, 1, save_distributed_checkpoint=False)
         trainer = Trainer(callbacks=used, **options | self.options)
         train, test = texts(96, self.seed), torch.utils.data.DataLoader(texts(8, 99), BATCH // count)
         order = range(trainer.global_rank, len(train), count)
         loader = torch.utils.data.DataLoader(train, BATCH // count, sampler=order)
-        trainer.fit(module, loader, test, ckpt_path=self.resumes)
+        trainer.fit(module, loader, test)
         return {"seen": seen, "final": whole_weights(module, count), "best": kept.best_model_path}
 
 

@@ -72,12 +72,12 @@ def test_trainer_stops_early_with_the_best_model_and_its_folders_load(tmp_path):
 
 
 def test_adapter_is_trained_beside_a_plain_site_and_exported(tmp_path):
-    from peft import AutoPeftModelForCausalLM
+    from peft import PeftModel
 
     script = Script(save_llama(tmp_path / "llama", tied=False), lora=True)
     home, found = compared(tmp_path, script.trainer, script.model, nodes=2)
     export_from_home(home, tmp_path / "export", folder=True)
-    loaded = AutoPeftModelForCausalLM.from_pretrained(tmp_path / "export")
+    loaded = PeftModel.from_pretrained(replace(script, lora=False).model(), tmp_path / "export")
     assert held_out_loss(loaded) == pytest.approx(found["seen"][-1])
 
 
@@ -94,7 +94,6 @@ def test_lightning_stops_early_and_its_best_checkpoint_is_the_certified_model(tm
 
 
 def test_weights_that_mixed_precision_has_cast_are_named_and_no_rank_waits(tmp_path):
-    pytest.importorskip("transformers", minversion="5")
     script = Script(save_llama(tmp_path / "llama", tied=True), dtype=torch.bfloat16, options={"bf16": True})
     with two_ranks(tmp_path, script.trainer, homes_for(script.model(), tmp_path)[0]) as site:
         assert "are torch.float32 here, and torch.bfloat16 there" in site.outcome(0)[1]
