@@ -40,6 +40,7 @@ nav:
       - how-to/own-model.md
       - how-to/unequal-sites.md
       - how-to/speed.md
+      - how-to/large-models.md
       - how-to/scores.md
       - how-to/privacy.md
       - how-to/runs.md
