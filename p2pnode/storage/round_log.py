@@ -106,9 +106,11 @@ class RoundLog(RecordFile):
         self._files: dict[int, _File] = {}
         self._bytes_max = self._needed = 0
         self._tables = threading.Lock()
-        """Guards the next two, and is never held during I/O."""
+        """Guards the next three, and is never held during I/O."""
         self._in_memory: dict[tuple[Slot, Digest], NDArray[np.uint8]] = {}
         self._places: dict[tuple[Slot, Digest], _Place] = {}
+        self._checked: set[tuple[Slot, Digest]] = set()
+        """Large records that were read since the last `release`. A masked round reads each update three times."""
 
     def recover(self) -> Iterator[Record]:
         """All sound records, one at a time, those of a round in their order. Deletes the files of other networks.
@@ -155,23 +157,31 @@ class RoundLog(RecordFile):
         """The bytes of a record that was added or recovered. Those from the disk are checked against the digest.
 
         A large record is `scratch.mapped`: using it may wait for the disk, and its file takes space until then.
+        It is checked once between two calls of `release`.
 
         Raises:
             Forgotten: if `forget` or `limit` has dropped it, perhaps during the call.
         """
         with self._tables:
             data, place = self._in_memory.get((slot, digest)), self._places.get((slot, digest))
+            is_checked = (slot, digest) in self._checked
         if data is not None:
             return data
         if place is None:
             raise Forgotten(slot)
         try:
-            return _read(self._path(place.first), place, digest)
+            data = _read(self._path(place.first), place, None if is_checked else digest)
         except (DiskError, ValueError):  # NumPy's error for an offset beyond the end
             with self._tables:
                 if self._places.get((slot, digest)) is not place:
                     raise Forgotten(slot) from None
             raise
+        with self._tables:
+            if (slot, digest) not in self._places:  # another file may have taken the name
+                raise Forgotten(slot)
+            if place.length >= LARGE_BYTES:
+                self._checked.add((slot, digest))
+        return data
 
     def is_in_memory(self, slot: Slot, digest: Digest) -> bool:
         """Whether `read` needs no disk, until the next `release`. A large record may be written at any time."""
@@ -181,6 +191,7 @@ class RoundLog(RecordFile):
     def release(self, before: Slot) -> None:
         """Keep the bytes of earlier rounds on disk only."""
         with self._tables:
+            self._checked.clear()
             held = self._in_memory.items()
             self._in_memory = {key: data for key, data in held if key[0] >= before or key not in self._places}
 
@@ -293,7 +304,8 @@ def _next_fields(file: BinaryIO, size: int) -> tuple[int, int, int, int, Digest]
     return (kind, step, exchange, length, digest) if length <= size - file.tell() else None
 
 
-def _read(path: Path, place: _Place, digest: Digest) -> NDArray[np.uint8]:
+def _read(path: Path, place: _Place, digest: Digest | None) -> NDArray[np.uint8]:
+    """Without a digest, only the length is checked."""
     with disk_errors(path):
         if place.length < LARGE_BYTES:
             data = np.fromfile(path, np.uint8, place.length, offset=place.offset)
@@ -301,7 +313,7 @@ def _read(path: Path, place: _Place, digest: Digest) -> NDArray[np.uint8]:
             with path.open("rb") as file:
                 is_whole = place.offset + place.length <= os.fstat(file.fileno()).st_size
                 data = scratch.mapped(file, place.offset, place.length) if is_whole else np.empty(0, np.uint8)
-    if digest_of_parts([data]) != digest:
+    if len(data) != place.length or (digest is not None and digest_of_parts([data]) != digest):
         raise DiskError(f"{path}: the disk has changed it. Remedy: check the disk, and start the node again")
     return data
 

@@ -166,3 +166,17 @@ def test_damage_of_a_large_record_is_not_served(file, monkeypatch, end):
     assert np.array_equal(log.read(Slot(1), record(1).digest), record(1).data)
     with pytest.raises(DiskError, match="the disk has changed it"):
         log.read(Slot(2), record(2).digest)
+
+
+def test_large_record_is_hashed_once_in_a_round_and_its_length_is_always_checked(file, monkeypatch):
+    hashed, digest_of_parts = [], round_log.digest_of_parts
+    monkeypatch.setattr(round_log, "LARGE_BYTES", 10)
+    monkeypatch.setattr(round_log, "digest_of_parts", lambda parts: hashed.append(1) or digest_of_parts(parts))
+    (log, _), one = reopened(file.parent), record(2)
+    for rounds in (1, 2):
+        log.release(Slot(rounds))
+        assert all(np.array_equal(log.read(one.slot, one.digest), one.data) for _ in range(3))
+        assert len(hashed) == rounds
+    file.write_bytes(file.read_bytes()[:-1])
+    with pytest.raises(DiskError, match="the disk has changed it"):
+        log.read(one.slot, one.digest)
