@@ -126,6 +126,13 @@ def _of_data(genesis: Genesis) -> Iterator[tuple[str, str]]:
     if training.scaling is not None:
         text = "From the site that made the genesis: a trained model, with each column's centre and scale."
         yield "start", text + " This run's noise does not protect the data behind it." * (training.privacy is not None)
+    elif training.model is not None:
+        yield (
+            "start",
+            "From the site that made the genesis: its model's initial weights and buffers, without noise. They may "
+            "reveal data on which they were trained. With `--public-weights`, pretrained weights give way to their "
+            "names, their digest, and the name of the repository or folder that they came from.",
+        )
     if training.opens:
         text = "Once, the mean and standard deviation of each column of numbers, and which ones are nearly empty here."
         yield "statistics", text

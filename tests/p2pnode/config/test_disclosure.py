@@ -46,6 +46,8 @@ def test_every_kind_of_message_is_disclosed():
         ({"task": "table", "data": TABLE}, "statistics", "standard deviation"),
         ({"task": "table", "data": TABLE}, "schema", "categories"),
         ({"task": "own", "model": MODEL}, "description", "order of magnitude"),
+        ({"task": "own", "model": MODEL}, "start", "initial weights and buffers"),
+        ({"task": "own", "model": MODEL}, "start", "the repository or folder"),
         ({"vectors": "plain"}, "no encryption", "can read"),
         ({"config": NodeConfig(name="a", listen="a:1", admin="0.0.0.0:80")}, "dashboard", "0.0.0.0:80"),
     ],
