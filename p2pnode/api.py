@@ -27,7 +27,7 @@ from p2pnode.monitoring.run_warnings import CONCLUSIONS
 from p2pnode.node.runtime.build import build_node, open_run
 from p2pnode.node.runtime.status import Result
 from p2pnode.node.runtime.stop_signals import StopSignals
-from p2pnode.node.runtime.task_setup import start_replaces_trained
+from p2pnode.node.runtime.task_setup import load_start, start_replaces_trained
 from p2pnode.node.steps.step_worker import OnStep
 from p2pnode.sitedata.site import scaler_of
 from p2pnode.sitedata.statistics import Scaler
@@ -37,6 +37,7 @@ from p2pnode.training.normalisation import set_modes
 from p2pnode.training.optimisers import MakeOptimiser
 from p2pnode.training.personal import Personal
 from p2pnode.training.scoring import BatchLoss, Metric
+from p2pnode.training.start_weights import Start
 from p2pnode.training.trainer import Trainer
 from p2pnode.training.user_task import either_spelling, make_task, unwrapped
 from p2pnode.user_code import user_code_errors
@@ -195,8 +196,11 @@ async def _fit(
             bytes_max=config.log_bytes_max,
             watch=lambda event: printed.add_logged(finding_of(event)),
         )
-        open_run(home, config, log)
+        genesis = open_run(home, config, log)
         unused = [*unused, *notices.of_call(model, plain), *_replaced_weights(home, plain)]
+        if (start := Start(home)).lacks_public:  # after a change of the network, the trained model starts again
+            with user_code_errors():
+                start.keep(load_start(home, genesis, plain, task.personal))
         ask = cache(passphrase_prompt())  # for each network that the node takes part in
         try:
             while True:

@@ -116,9 +116,15 @@ class Start(Mapping[str, Tensor]):
             self._require_public(load(check_base=False), self._public)
         load(check_base=checked)
 
+    @property
+    def lacks_public(self) -> bool:
+        """Whether a module must bring the public weights, until `keep`."""
+        return self._public is not None and self._copy is None
+
     def keep(self, module: nn.Module) -> None:
         """Copy the public weights into the home, from a module that has the initial weights. The caller holds it."""
-        if self._public is not None and self._copy is None:
+        if self.lacks_public:
+            assert self._public is not None
             own = weights.plain_names(weights.content(module, {}, None)[0])
             tensors = {name: own[name] for name in self._public.names}
             weights.write_tensors(self._home.pretrained, tensors, {_COPY_OF: self._public.digest})

@@ -6,8 +6,9 @@ import pytest
 import torch
 import transformers
 from safetensors import safe_open
-from safetensors.torch import load_file
+from safetensors.torch import load_file, load_model, save_model
 from torch import nn
+from torch.utils.data import TensorDataset
 
 import p2pnode
 from p2pnode.cli.draft.continuation import certified_models
@@ -185,3 +186,18 @@ def test_own_task_leaves_its_public_weights_out_and_a_built_in_one_is_refused(ba
     home = Home(tmp_path / "net/a")
     assert home.start.stat().st_size < 5_000
     load(home, transformers.GPT2ForSequenceClassification.from_pretrained(base))
+
+
+def test_fit_takes_the_model_that_it_has_trained_again(tmp_path):
+    def pretrained():
+        body = nn.Linear(4, 8)
+        body.name_or_path = str(tmp_path)
+        load_model(body, tmp_path / "model.safetensors")
+        return nn.Sequential(body, nn.Linear(8, 2))
+
+    save_model(nn.Linear(4, 8), tmp_path / "model.safetensors")
+    (home,) = found(tmp_path / "net", model := pretrained())
+    assert "0.weight" not in load_file(home.start)
+    data = TensorDataset(x := torch.randn(64, 4), (x[:, 0] > 0).long())
+    for _ in range(2):  # as after each change of the network
+        assert p2pnode.fit(model, data, nn.CrossEntropyLoss(), home.path).result.certified
