@@ -3,6 +3,7 @@
 import os
 import random
 import signal
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import torch
@@ -151,3 +152,28 @@ def validate_undeclared(home):
                 model.eval()(torch.ones(2, 16))
             changed |= checksum(model.train().state_dict().values()) != before
     return follows, changed
+
+
+def _step(model, optimizer):
+    model(torch.ones(2, 16)).sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+def look_after_unfinished_passes(home):
+    """Returns outputs of the initial model: at the start, and as the common one after a prefetch and a failed pass."""
+    model = Script(mesh=(2,), whole_layers=True).model()
+    optimizer, output = torch.optim.SGD(model.parameters(), lr=0.1), torch.no_grad()(lambda x: float(model(x)))
+
+    def fail():
+        with suppress(RuntimeError):
+            output(torch.ones(5))
+
+    with p2pnode.attach(model, optimizer, home.path) as network:
+        seen = [output(torch.ones(16))]
+        for disturb in (lambda: model.unshard(async_op=True), fail):
+            _step(model, optimizer)
+            disturb()
+            with network.common_model():
+                seen.append(output(torch.ones(16)))
+    return seen

@@ -39,7 +39,8 @@ class Shards:
     """The sharded weights of a module, maybe none. At rank 0, it is their `Access` while it is `opened`."""
 
     def __init__(self, module: nn.Module) -> None:
-        self._groups = list(filter(sharded.is_gathering, module.modules()))
+        layers = filter(sharded.is_gathering, module.modules())
+        self._groups = [group for layer in layers for group in sharded.groups_of(layer)]
         self.reshard()
         named = {name: each for name, each in (*module.named_parameters(), *module.named_buffers()) if is_sharded(each)}
         self._names, self._weights = list(named), list(named.values())
@@ -55,9 +56,14 @@ class Shards:
         return id(weight) in self._indices
 
     def reshard(self) -> None:
-        """After a pass without a backward pass, FSDP2 keeps gathered copies. They would hide and outlive each write."""
+        """After a pass without a backward pass, FSDP2 keeps gathered copies. They would hide and outlive each write.
+
+        All ranks must call this alike, or only some would gather in the next pass. Torch's public `reshard` keeps a
+        prefetched copy, and that of a pass which has raised an exception.
+        """
         for group in self._groups:
-            group.reshard()  # type: ignore[operator]
+            group.wait_for_unshard()
+            group._to_sharded()
 
     def connect(self, ranks: Ranks) -> None:
         """All ranks call this before anything else.

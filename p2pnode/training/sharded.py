@@ -49,6 +49,13 @@ def is_gathering(layer: nn.Module) -> bool:
     return any(each.__name__ == "FSDPModule" for each in type(layer).mro())
 
 
+def groups_of(layer: Any) -> list[Any]:  # noqa: ANN401  an FSDPModule
+    """Torch's `FSDPParamGroup`s of a layer that `is_gathering`. Older releases have at most one."""
+    state = layer._get_fsdp_state()
+    groups = state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
+    return [each for each in groups if each is not None]
+
+
 def own_class(layer: nn.Module) -> type:
     """The layer's class before `fully_shard`, which gives it a new one."""
     return next((each for each in type(layer).__bases__[1:] if is_gathering(layer)), type(layer))

@@ -10,7 +10,13 @@ from safetensors.numpy import load_file
 from tests.loopback import PATIENCE_S
 from tests.loops import homes_for, results, started, warnings_of
 from tests.ranks import ranks
-from tests.sharded_loops import Script, attach_unevenly, gather_random_layouts, validate_undeclared
+from tests.sharded_loops import (
+    Script,
+    attach_unevenly,
+    gather_random_layouts,
+    look_after_unfinished_passes,
+    validate_undeclared,
+)
 
 
 def network(folder, script, nodes=2, **settings):
@@ -94,3 +100,9 @@ def test_named_copy_follows_and_an_undeclared_validation_is_only_reported(tmp_pa
     with ranks(2, tmp_path, validate_undeclared, home) as site:
         assert site.results() == [(True, False)] * 2
     assert any("own weights, since the model is sharded" in text for text in warnings_of(home))
+
+
+def test_no_gathered_copy_hides_the_common_model(tmp_path):
+    [home] = network(tmp_path, Script(), nodes=1, rounds=1)
+    with ranks(2, tmp_path, look_after_unfinished_passes, home) as site:
+        assert all(seen == seen[:1] * 3 for seen in site.results())
