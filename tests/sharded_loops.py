@@ -177,3 +177,16 @@ def look_after_unfinished_passes(home):
             with network.common_model():
                 seen.append(output(torch.ones(16)))
     return seen
+
+
+def fit_a_probe_at_rank_0(home):
+    """Returns whether the model is still gathered afterwards, as the validation has left it."""
+    model, probe = Script(mesh=(2,), whole_layers=True).model(), nn.Linear(1, 1)
+    with p2pnode.attach(model, optimizer := torch.optim.SGD(model.parameters(), lr=0.1), home.path):
+        _step(model, optimizer)
+        with torch.no_grad():
+            features = model(torch.ones(2, 16))
+        if distributed.get_rank() == 0:
+            probe(features).sum().backward()
+            torch.optim.SGD(probe.parameters(), lr=0.1).step()
+        return not any(map(is_sharded, model.parameters()))

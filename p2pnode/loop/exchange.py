@@ -18,7 +18,7 @@ from p2pnode.loop.looks import Looks
 from p2pnode.loop.ranks import RankEnded, Ranks
 from p2pnode.loop.signals import Termination
 from p2pnode.loop.site import Position, Site, State
-from p2pnode.loop.steps import Attached, Steps, checked
+from p2pnode.loop.steps import Attached, Steps, checked, held
 from p2pnode.loop.unfreezing import Unfreeze, thawed
 from p2pnode.loop.view import View
 from p2pnode.loop.watch import COUNT_STEPS, Watch
@@ -175,9 +175,11 @@ class Exchange:
         return Position(State.TRAINS, written=False)
 
     def _other(self, optimizer: Optimizer) -> None:
-        if self.model.shards and hooks.in_backward():  # a look at the model would free what that pass needs
+        shards = self.model.shards
+        if shards and hooks.in_backward():  # a look at the model would free what that pass needs
             return
-        self.model.shards.reshard()
+        if shards and any(each in shards for each in held(optimizer)):  # any other may step at one rank alone
+            shards.reshard()
         for check in self._checks if self.position.state == State.TRAINS else ():
             self._refusing(partial(check.other_step, optimizer))
 

@@ -13,6 +13,7 @@ from tests.ranks import ranks
 from tests.sharded_loops import (
     Script,
     attach_unevenly,
+    fit_a_probe_at_rank_0,
     gather_random_layouts,
     look_after_unfinished_passes,
     validate_undeclared,
@@ -106,3 +107,9 @@ def test_no_gathered_copy_hides_the_common_model(tmp_path):
     [home] = network(tmp_path, Script(), nodes=1, rounds=1)
     with ranks(2, tmp_path, look_after_unfinished_passes, home) as site:
         assert all(seen == seen[:1] * 3 for seen in site.results())
+
+
+def test_optimizer_of_one_rank_leaves_all_ranks_with_the_same_passes(tmp_path):
+    [home] = network(tmp_path, Script(), nodes=1, rounds=1)
+    with ranks(2, tmp_path, fit_a_probe_at_rank_0, home) as site:
+        assert site.results() == [True, True]
