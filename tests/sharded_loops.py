@@ -5,6 +5,7 @@ import random
 import signal
 from contextlib import suppress
 from dataclasses import dataclass, field
+from unittest.mock import patch
 
 import torch
 from torch import distributed, nn
@@ -190,3 +191,8 @@ def fit_a_probe_at_rank_0(home):
             probe(features).sum().backward()
             torch.optim.SGD(probe.parameters(), lr=0.1).step()
         return not any(map(is_sharded, model.parameters()))
+
+
+def fail_while_gathering(home):
+    with patch.object(Ranks, "receive", side_effect=MemoryError) if distributed.get_rank() == 0 else suppress():
+        Script(mesh=(2,)).run(home)

@@ -142,9 +142,13 @@ class Shards:
         with self._lock:
             if not self.is_open:
                 raise Interrupted("the training loop was left")
-            self._ranks.numbers(*Position(State.SHARDS))
-            self._ranks.numbers(request, self._indices[id(weight)], rows.start, rows.stop)
-            yield
+            try:
+                self._ranks.numbers(*Position(State.SHARDS))
+                self._ranks.numbers(request, self._indices[id(weight)], rows.start, rows.stop)
+                yield
+            except BaseException:
+                self._ranks.close()  # a rank that waits for its part would never answer another call
+                raise
 
     # At the other ranks.
 

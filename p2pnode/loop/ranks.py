@@ -70,7 +70,7 @@ class Ranks:
         if not self.several:
             return list(values)
         shared = torch.tensor(values, dtype=torch.int64, device="cpu")
-        with _connected():
+        with self._connected():
             distributed.broadcast(shared, 0, self._group)
         return shared.tolist()
 
@@ -78,7 +78,7 @@ class Ranks:
         """Whether it holds at every rank."""
         shared = torch.tensor([holds], dtype=torch.int64, device="cpu")
         if self.several:
-            with _connected():
+            with self._connected():
                 distributed.all_reduce(shared, distributed.ReduceOp.MIN, self._group)
         return bool(shared)
 
@@ -94,7 +94,7 @@ class Ranks:
         """Give these tensors the values that they have at rank 0, one at a time. Sharded ones stay as they are."""
         for tensor in (each for each in tensors if not is_sharded(each)) if self.several else ():
             shared = tensor.detach().cpu().contiguous()
-            with _connected():
+            with self._connected():
                 distributed.broadcast(_bytes(shared), 0, self._group)
             if not self.leads:
                 tensor.detach().copy_(shared)
@@ -103,14 +103,14 @@ class Ranks:
     def send(self, tensor: Tensor, rank: int) -> None:
         """Only that rank takes part, by `receive`."""
         data = _bytes(tensor.cpu().contiguous())
-        with _connected():
+        with self._connected():
             distributed.send(data, rank, self._group)
 
     def receive(self, tensor: Tensor, rank: int) -> None:
         """Give a tensor the values that this rank sends."""
         direct = tensor.is_cpu and tensor.is_contiguous()
         arrived = tensor if direct else torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
-        with _connected():
+        with self._connected():
             distributed.recv(_bytes(arrived), rank, self._group)
         if not direct:
             tensor.copy_(arrived)
@@ -120,6 +120,16 @@ class Ranks:
         if self._group is not None and distributed.is_initialized():
             distributed.destroy_process_group(self._group)
         self._group = None
+
+    @contextmanager
+    def _connected(self) -> Iterator[None]:
+        """The group has no timeout that could pass, so a call fails only if it has lost a process."""
+        if self._group is None:  # torch would take the script's group
+            raise RankEnded(RANK_ENDED)
+        try:
+            yield
+        except RuntimeError as error:
+            raise RankEnded(RANK_ENDED) from error
 
 
 def explain_lost_rank(error: BaseException | None) -> None:
@@ -131,12 +141,3 @@ def explain_lost_rank(error: BaseException | None) -> None:
 def _bytes(contiguous: Tensor) -> Tensor:
     """Gloo lacks some dtypes. A single number may have any stride."""
     return contiguous.as_strided([contiguous.numel()], [1]).view(torch.uint8)
-
-
-@contextmanager
-def _connected() -> Iterator[None]:
-    """The node's group has no timeout that could pass, so a call fails only if it has lost a process."""
-    try:
-        yield
-    except RuntimeError as error:
-        raise RankEnded(RANK_ENDED) from error

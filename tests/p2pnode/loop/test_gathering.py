@@ -13,6 +13,7 @@ from tests.ranks import ranks
 from tests.sharded_loops import (
     Script,
     attach_unevenly,
+    fail_while_gathering,
     fit_a_probe_at_rank_0,
     gather_random_layouts,
     look_after_unfinished_passes,
@@ -113,3 +114,10 @@ def test_optimizer_of_one_rank_leaves_all_ranks_with_the_same_passes(tmp_path):
     [home] = network(tmp_path, Script(), nodes=1, rounds=1)
     with ranks(2, tmp_path, fit_a_probe_at_rank_0, home) as site:
         assert site.results() == [True, True]
+
+
+def test_error_in_the_middle_of_a_request_ends_all_ranks(tmp_path):
+    [home] = network(tmp_path, Script(), nodes=1)
+    with ranks(2, tmp_path, fail_while_gathering, home) as site:
+        assert site.outcome(0)[1].endswith("MemoryError\n")
+        assert "another rank of this site has ended" in site.outcome(1)[1]
