@@ -11,7 +11,7 @@ import torch
 from torch import distributed, nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 
 import p2pnode
@@ -20,7 +20,7 @@ from p2pnode.loop.live_model import LiveModel, checksum
 from p2pnode.loop.ranks import Ranks
 from p2pnode.loop.site import Position, State
 from p2pnode.training import tensors
-from p2pnode.training.sharded import is_sharded
+from p2pnode.training.sharded import groups_of, is_sharded
 
 PARTS = 4
 """Of each batch. The ranks share them out."""
@@ -196,3 +196,14 @@ def fit_a_probe_at_rank_0(home):
 def fail_while_gathering(home):
     with patch.object(Ranks, "receive", side_effect=MemoryError) if distributed.get_rank() == 0 else suppress():
         Script(mesh=(2,)).run(home)
+
+
+def count_waits_for_the_device():
+    """Without and with pinned shards. Pinning needs a GPU, so the policy only claims it."""
+    live, counts = LiveModel(model := Script(mesh=(1,), whole_layers=True).model()), []
+    for pinned in (False, True):
+        groups_of(model)[0].offload_policy = CPUOffloadPolicy(pinned)
+        with patch.object(torch.cpu, "synchronize") as wait:
+            live.shards.reshard()
+        counts.append(wait.call_count)
+    return counts

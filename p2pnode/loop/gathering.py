@@ -64,6 +64,9 @@ class Shards:
         for group in self._groups:
             group.wait_for_unshard()
             group._to_sharded()
+        pinned = {each.device for each in self._groups if getattr(each.offload_policy, "pin_memory", False)}
+        for device in pinned:  # it may still have to read the shards that the CPU is about to write
+            torch.get_device_module(device).synchronize(device)
 
     def connect(self, ranks: Ranks) -> None:
         """All ranks call this before anything else.

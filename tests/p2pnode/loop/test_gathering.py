@@ -13,6 +13,7 @@ from tests.ranks import ranks
 from tests.sharded_loops import (
     Script,
     attach_unevenly,
+    count_waits_for_the_device,
     fail_while_gathering,
     fit_a_probe_at_rank_0,
     gather_random_layouts,
@@ -121,3 +122,8 @@ def test_error_in_the_middle_of_a_request_ends_all_ranks(tmp_path):
     with ranks(2, tmp_path, fail_while_gathering, home) as site:
         assert site.outcome(0)[1].endswith("MemoryError\n")
         assert "another rank of this site has ended" in site.outcome(1)[1]
+
+
+def test_pinned_shards_are_written_only_after_the_device_has_read_them(tmp_path):
+    with ranks(1, tmp_path, count_waits_for_the_device) as site:
+        assert site.results() == [[0, 1]]
