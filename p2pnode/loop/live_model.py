@@ -53,9 +53,7 @@ class LiveModel:
         ]
         self.thawed_numbers = 0
         self._parallel = [each for each in model.modules() if isinstance(each, nn.parallel.DistributedDataParallel)]
-        self._trainable = trainable_parameters(self.module)
-        self._exchanged = exchanged_parameters(self.module, personal)
-        self.length = sum(parameter.numel() for parameter in self._exchanged.values())
+        self._find_trainable()
         self.norm_layers = list(norm_layers(self.module).values())
         self._layout = self._present_layout()
         self._transfers = ShardedTransfers(self.shards) if self.shards else Transfers()
@@ -67,9 +65,7 @@ class LiveModel:
         try:
             for parameter in frozen:
                 parameter.requires_grad = True
-            self._trainable = trainable_parameters(self.module)
-            self._exchanged = exchanged_parameters(self.module, self.personal)
-            self.length = sum(parameter.numel() for parameter in self._exchanged.values())
+            self._find_trainable()
             yield
         finally:
             for parameter in frozen:
@@ -123,9 +119,9 @@ class LiveModel:
 
     def as_parameters(self, vector: Tensor) -> Snapshot:
         """This rank's part of a vector, as values of the exchanged parameters. It shares the vector's memory."""
-        exchanged = self.exchanged
-        values = zip(exchanged, vector.split_with_sizes([each.numel() for each in exchanged]), strict=True)
-        return Snapshot(exchanged, [flat.view(each.shape)[self.shards.own_box(each)] for each, flat in values])
+        exchanged, shapes = self.exchanged, self._shapes  # the script may have resized one
+        values = zip(exchanged, shapes, vector.split_with_sizes([shape.numel() for shape in shapes]), strict=True)
+        return Snapshot(exchanged, [flat.view(shape)[self.shards.own_box(each)] for each, shape, flat in values])
 
     def snapshot(self, tensors: Sequence[Tensor], source: Snapshot | None = None) -> Snapshot:
         """A copy of this rank's part of some weights, or of their values in `source`."""
@@ -173,6 +169,12 @@ class LiveModel:
                 "model: under DDP's join, ranks take different numbers of steps, but a round ends at all of them "
                 "together. Remedy: give each rank as many batches, as DistributedSampler does"
             )
+
+    def _find_trainable(self) -> None:
+        self._trainable = trainable_parameters(self.module)
+        self._exchanged = exchanged_parameters(self.module, self.personal)
+        self._shapes = [parameter.shape for parameter in self._exchanged.values()]
+        self.length = sum(shape.numel() for shape in self._shapes)
 
     def _weights(self) -> dict[str, Tensor]:
         return plain_names(content(self.module, {}, None)[0])

@@ -74,6 +74,14 @@ def test_layout_that_the_peers_would_not_sign_is_refused(tmp_path, change):
         change(loop.model)
 
 
+def test_resized_weight_is_refused_also_after_a_look_at_the_common_model(tmp_path):
+    loop, home = alone(a_model(), tmp_path)
+    with pytest.raises(ConfigError, match="resized or cast after attach"), loop.attach(home) as network:
+        loop.train().model[2].bias.data = torch.zeros(3)
+        with network.common_model():
+            pass
+
+
 @pytest.mark.parametrize("steps", [8, 12])
 def test_weights_that_the_end_of_the_block_replaces_are_reported(tmp_path, steps):
     loop, home = alone(best := a_model(), tmp_path)
