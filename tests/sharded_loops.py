@@ -3,7 +3,7 @@
 import os
 import random
 import signal
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from unittest.mock import patch
 
@@ -194,7 +194,7 @@ def fit_a_probe_at_rank_0(home):
 
 
 def fail_while_gathering(home):
-    with patch.object(Ranks, "receive", side_effect=MemoryError) if distributed.get_rank() == 0 else suppress():
+    with patch.object(Ranks, "receive", side_effect=MemoryError) if distributed.get_rank() == 0 else nullcontext():
         Script(mesh=(2,)).run(home)
 
 

@@ -76,10 +76,14 @@ def test_layout_that_the_peers_would_not_sign_is_refused(tmp_path, change):
 
 def test_resized_weight_is_refused_also_after_a_look_at_the_common_model(tmp_path):
     loop, home = alone(a_model(), tmp_path)
-    with pytest.raises(ConfigError, match="resized or cast after attach"), loop.attach(home) as network:
+
+    def resize(network):
         loop.train().model[2].bias.data = torch.zeros(3)
         with network.common_model():
             pass
+
+    with pytest.raises(ConfigError, match="resized or cast after attach"), loop.attach(home) as network:
+        resize(network)
 
 
 @pytest.mark.parametrize("steps", [8, 12])
