@@ -1,8 +1,10 @@
 """A training script that may shard its model by FSDP2. Sharded or not, it takes the same steps."""
 
+import logging
 import os
 import random
 import signal
+import threading
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from unittest.mock import patch
@@ -207,3 +209,19 @@ def count_waits_for_the_device():
             live.shards.reshard()
         counts.append(wait.call_count)
     return counts
+
+
+def evaluate_fails_at_rank_1(home):
+    """Returns this rank's first warning."""
+    model, said, late = Script(mesh=(2,)).model(), [], threading.Event()
+    logging.getLogger("p2pnode").addFilter(lambda record: said.append(record.getMessage()) or late.set())
+
+    def evaluate(model):
+        if distributed.get_rank() == 1:
+            patch("p2pnode.loop.ranks.LATE_S", 0).start()
+            raise MemoryError
+        return {"loss": model(torch.ones(1, 16))}
+
+    threading.Thread(target=p2pnode.attach(model, None, home.path, evaluate=evaluate).__enter__, daemon=True).start()
+    late.wait()
+    return said

@@ -3,7 +3,7 @@
 import math
 import random
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
 from p2pnode.loop.live_model import LiveModel, marks_of
-from p2pnode.loop.ranks import Ranks
+from p2pnode.loop.ranks import Ranks, saying_if_late
 from p2pnode.loop.site import Position, State
 from p2pnode.loop.snapshot import Snapshot
 from p2pnode.node.rounds.scores.claims import Score
@@ -23,6 +23,8 @@ from p2pnode.user_code import describe_error
 
 Evaluate: TypeAlias = Callable[[Any], Mapping[str, Any] | None]
 """model → numbers by name, with "loss" among them; or None for no score."""
+
+_ALONE = "the other ranks may wait for this one's shards until their process group times out, since only here"
 
 _BUFFER_MAX = 2**20
 """Numbers in a buffer that is copied. Running statistics have fewer, and quantized weights need no copy."""
@@ -166,7 +168,8 @@ class Evaluator:
                 f"evaluate: the loss of the initial model is {score.loss}, and such a final one fails the run. Remedy: "
                 "check that this site has held-out data, and that they have no NaN"
             )
-        [failed] = self._ranks.numbers(error is not None)
+        with saying_if_late(f"{_ALONE}: {error}") if error and self._model.shards else nullcontext():
+            [failed] = self._ranks.numbers(error is not None)
         return score, (error or ConfigError("evaluate: it fails. Remedy: see the error of rank 0")) if failed else None
 
 

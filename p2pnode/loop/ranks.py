@@ -22,7 +22,7 @@ _WAIT = timedelta(days=365)
 """The other ranks wait as long as the network makes rank 0 wait. If its process ends, they fail at once."""
 
 LATE_S = 30.0
-"""Time after which a rank says that it waits for the others to attach."""
+"""Time after which a rank says that it waits for the others."""
 
 RANK_ENDED = (
     "another rank of this site has ended, so the site stops. Remedy: see the output of that rank, which may have run "
@@ -58,12 +58,8 @@ class Ranks:
         self._group = None
         if self.several:
             text = "attach: this rank waits for the others. Remedy: attach at every rank, not only at rank 0"
-            reminder = threading.Timer(LATE_S, logging.getLogger("p2pnode").warning, [text])
-            reminder.start()
-            try:
+            with saying_if_late(text):
                 self._group = distributed.new_group(backend="gloo", timeout=_WAIT)
-            finally:
-                reminder.cancel()
 
     def numbers(self, *values: int) -> list[int]:
         """The values of rank 0."""
@@ -130,6 +126,17 @@ class Ranks:
             yield
         except RuntimeError as error:
             raise RankEnded(RANK_ENDED) from error
+
+
+@contextmanager
+def saying_if_late(text: str) -> Iterator[None]:
+    """Warn on this rank's terminal if the block takes `LATE_S`."""
+    reminder = threading.Timer(LATE_S, logging.getLogger("p2pnode").warning, [text])
+    reminder.start()
+    try:
+        yield
+    finally:
+        reminder.cancel()
 
 
 def explain_lost_rank(error: BaseException | None) -> None:

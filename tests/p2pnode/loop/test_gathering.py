@@ -14,6 +14,7 @@ from tests.sharded_loops import (
     Script,
     attach_unevenly,
     count_waits_for_the_device,
+    evaluate_fails_at_rank_1,
     fail_while_gathering,
     fit_a_probe_at_rank_0,
     gather_random_layouts,
@@ -127,3 +128,10 @@ def test_error_in_the_middle_of_a_request_ends_all_ranks(tmp_path):
 def test_pinned_shards_are_written_only_after_the_device_has_read_them(tmp_path):
     with ranks(1, tmp_path, count_waits_for_the_device) as site:
         assert site.results() == [[0, 1]]
+
+
+def test_rank_whose_evaluation_alone_fails_says_why_the_others_wait(tmp_path):
+    [home] = network(tmp_path, Script(), nodes=1)
+    with ranks(2, tmp_path, evaluate_fails_at_rank_1, home) as site:
+        [text], _ = site.outcome(1)
+    assert "only here: evaluate: it fails: MemoryError" in text
