@@ -46,9 +46,8 @@ class NodeConfig(Settings):
         local_batch: samples in this node's mini-batch; by default as many as the genesis says.
         local_steps: of this node in a round of consensus, if it is to take fewer than the genesis says.
         device: for training and evaluation; the CPU aggregates.
-        threads: CPU threads for tensors; 0 takes one for tables and digits, and else keeps within
-            `OMP_NUM_THREADS`, the cores and the CPU quota. With `attach` they serve the node's passes over the model,
-            also under torchrun; 0 takes as many as the script has.
+        threads: CPU threads for tensors, with `attach` the node's; 0 takes one for tables and digits, and else keeps
+            within `OMP_NUM_THREADS`, the cores and the CPU quota.
         autocast: whether gradients are computed in mixed precision (bfloat16).
         micro_batches: parts of a batch that go through the model one after another, to save memory.
         evaluate_every: steps between two evaluations of the model; 0 evaluates it at the end only. Scores of

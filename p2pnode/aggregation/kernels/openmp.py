@@ -8,25 +8,29 @@ import ctypes
 import os
 from collections.abc import Callable
 from contextlib import suppress
-
-import torch
+from functools import cache
 
 _Job = ctypes.CFUNCTYPE(None, ctypes.c_void_p)
 
-_entries: list[Callable[..., None]] = []
-"""Start and end of a parallel region, if torch has loaded them. A forked child lacks the threads, and forgets them."""
+_forked: list[bool] = []
+os.register_at_fork(after_in_child=lambda: _forked.append(True))
 
-with suppress(OSError, AttributeError):
-    _library = ctypes.CDLL(torch._C.__file__)
-    _entries += [
-        ctypes.CFUNCTYPE(None, _Job, ctypes.c_void_p, ctypes.c_uint)(("GOMP_parallel_start", _library)),
-        ctypes.CFUNCTYPE(None)(("GOMP_parallel_end", _library)),
-    ]
-os.register_at_fork(after_in_child=_entries.clear)
+
+@cache
+def _entries() -> tuple[Callable[..., None], ...]:
+    """Start and end of a parallel region, if torch has loaded them."""
+    import torch  # commands that only watch a network do without
+
+    with suppress(OSError, AttributeError):
+        library = ctypes.CDLL(torch._C.__file__)
+        start = ctypes.CFUNCTYPE(None, _Job, ctypes.c_void_p, ctypes.c_uint)(("GOMP_parallel_start", library))
+        return start, ctypes.CFUNCTYPE(None)(("GOMP_parallel_end", library))
+    return ()
 
 
 def available() -> bool:
-    return bool(_entries)
+    """A forked child lacks the threads."""
+    return not _forked and bool(_entries())
 
 
 def in_threads(job: Callable[[], None], threads: int) -> None:
@@ -39,7 +43,7 @@ def in_threads(job: Callable[[], None], threads: int) -> None:
         except BaseException as error:  # ctypes would only print it
             failures.append(error)
 
-    start, end = _entries
+    start, end = _entries()
     callback = _Job(guarded)
     try:
         start(callback, None, threads)

@@ -11,7 +11,6 @@ from contextlib import contextmanager
 from typing import TypeVar
 
 import numpy as np
-import torch
 
 from p2pnode.aggregation.kernels import openmp
 
@@ -36,6 +35,8 @@ def grant(threads: int) -> None:
 
 def granted() -> int:
     """The threads for the passes of a round."""
+    import torch  # commands that only watch a network do without
+
     return _granted or torch.get_num_threads()
 
 
@@ -80,6 +81,8 @@ def flushing(flush: bool) -> Iterator[None]:
     if _flushes() == flush:
         yield
         return
+    import torch  # NumPy cannot set the mode
+
     torch.set_flush_denormal(flush)
     try:
         yield
