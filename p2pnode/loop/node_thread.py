@@ -37,6 +37,7 @@ from p2pnode.loop.watch import COUNT_STEPS
 from p2pnode.monitoring.activity import reminding
 from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import open_log
+from p2pnode.network.buffer_pool import BUFFERS
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.scoreboard import Scoreboard
 from p2pnode.node.runtime.build import ByzantineWrapper, build_node, open_run
@@ -311,6 +312,7 @@ class NodeThread(Site):
                 self._stop_node = lambda: None
                 if self._model.length >= _LARGE:
                     gc.collect()
+                    BUFFERS.clear()
         except BaseException as error:
             self._failure = error
             reason = str(error) if isinstance(error, P2PNodeError) else describe_error(error)

@@ -1,4 +1,4 @@
-"""Reuses the memory of received vectors.
+"""Reuses the memory of vectors that travel.
 
 The system zeroes new memory page by page while a vector is read, and reclaims it the same way. On a fast link this
 takes a third of the time, and delays messages by milliseconds. All vectors of a network have one length, so freed
@@ -26,10 +26,20 @@ class BufferPool:
         if nbytes < RECYCLED_BYTES_MIN:
             return np.empty(nbytes, np.uint8)
         free = self._free[nbytes]
-        block = free.pop() if free else np.empty(nbytes, np.uint8)
+        try:
+            block = free.pop()  # another thread may take the last one
+        except IndexError:
+            block = np.empty(nbytes, np.uint8)
         lease = _Lease(block)
         weakref.finalize(lease, free.append, block).atexit = False
         return np.asarray(lease)
+
+    def clear(self) -> None:
+        """Give the memory back to the system: now, or when its present use ends."""
+        self._free = defaultdict(list)
+
+
+BUFFERS = BufferPool()
 
 
 class _Lease:

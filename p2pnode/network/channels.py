@@ -16,7 +16,7 @@ import numpy as np
 
 from p2pnode import scratch
 from p2pnode.errors import FrameTooLarge, LinkError, Malformed, P2PNodeError, WireError
-from p2pnode.network.buffer_pool import BufferPool
+from p2pnode.network.buffer_pool import BUFFERS
 from p2pnode.network.codec import MESSAGE_BYTES_MAX
 from p2pnode.network.compression import PIECE_BYTES, Compressor, Frames
 from p2pnode.network.rate_limits import PeerRateLimiter
@@ -52,8 +52,6 @@ _SCRATCH_BYTES = 64 * 1024
 
 _THROTTLE_MIN_S = 0.05
 """Shortest pause of a throttled channel: to pause for each message costs more than the message."""
-
-_BUFFERS = BufferPool()
 
 
 class Receiver(Protocol):
@@ -241,7 +239,7 @@ class IncomingVector:
     """
 
     def __init__(self, nbytes: int, folders: Mapping[int, Path | None] | None = None) -> None:
-        self.vector = scratch.empty(nbytes, folders[nbytes]) if folders and nbytes in folders else _BUFFERS.take(nbytes)
+        self.vector = scratch.empty(nbytes, folders[nbytes]) if folders and nbytes in folders else BUFFERS.take(nbytes)
         self.filled = 0
         self.senders: set[PeerId] = set()
         self._hasher = blake3.blake3()

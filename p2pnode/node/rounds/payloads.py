@@ -14,6 +14,7 @@ from p2pnode import scratch
 from p2pnode.aggregation.kernels import threads
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import WireError
+from p2pnode.network.buffer_pool import BUFFERS
 from p2pnode.network.codec import decode_kept, encode_kept
 from p2pnode.node.events import VectorSend
 from p2pnode.node.rounds.masked.record import pieces_in, toss_in
@@ -86,11 +87,20 @@ class RoundWork:
 
     @property
     def folders(self) -> dict[int, Path | None]:
-        """For `PartialTransfers`: a peer's state arrives in a file, and a large update in memory that is not kept."""
+        """For `PartialTransfers`: a peer's state arrives in a file, and not all memory is kept for the next use."""
         plan = self.replica.plan
         lengths = (plan.piece_bytes, *(PREFIX_BYTES + nbytes for nbytes in plan.update_bytes.values()))
-        large: dict[int, Path | None] = {nbytes: None for nbytes in lengths if nbytes >= LARGE_BYTES}
-        return large if self._folder is None else large | {PREFIX_BYTES + plan.state_bytes: self._folder}
+        once: dict[int, Path | None] = {nbytes: None for nbytes in lengths if not self._is_reused(nbytes)}
+        return once if self._folder is None else once | {PREFIX_BYTES + plan.state_bytes: self._folder}
+
+    def _is_reused(self, nbytes: int) -> bool:
+        """Whether such bytes take the memory of earlier ones. With masks, a round's other stages need that."""
+        plan = self.replica.plan
+        is_regular = not plan.piece_bytes and nbytes == PREFIX_BYTES + plan.update_bytes.get(TRAINING, 0)
+        return nbytes < LARGE_BYTES or is_regular
+
+    def _empty(self, nbytes: int) -> Payload:
+        return BUFFERS.take(nbytes) if self._is_reused(nbytes) else np.empty(nbytes, np.uint8)
 
     def arrived(self, incoming: Incoming, payload: Payload) -> RoundEvent:
         """Take the bytes that the core admitted."""
@@ -114,7 +124,8 @@ class RoundWork:
         if (data := self._updates.get(key := (action.slot, action.digest))) is None:
             data = self.log.read(*key)
             if len(data) >= LARGE_BYTES:
-                data = self._updates[key] = scratch.joined([data], None)
+                scratch.copy(data, copy := self._empty(len(data)))
+                data = self._updates[key] = copy
         return sending(action, data)
 
     def hurry(self) -> None:
@@ -134,7 +145,7 @@ class RoundWork:
         return self.store(outcome) if isinstance(outcome, Record) else outcome
 
     def _make_update(self, job: MakeUpdate, hurry: Callable[[], bool]) -> Record:
-        data = np.empty(PREFIX_BYTES + self.replica.plan.update_bytes[job.slot.exchange], np.uint8)
+        data = self._empty(PREFIX_BYTES + self.replica.plan.update_bytes[job.slot.exchange])
         data[:PREFIX_BYTES] = np.frombuffer(job.base, np.uint8)
         if (update := self.replica.propose(job.slot, hurry, out := data[PREFIX_BYTES:])) is not out:
             assert update.shape == out.shape

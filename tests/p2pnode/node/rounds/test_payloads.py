@@ -1,5 +1,6 @@
 """The bytes with which a node answers a request."""
 
+import mmap
 import weakref
 from types import SimpleNamespace
 
@@ -24,23 +25,25 @@ def test_peer_that_has_too_many_bytes_gets_all_anew(tmp_path, asked, sent):
 
 
 def test_peers_share_one_copy_of_a_large_update_which_ends_with_their_transfers(tmp_path):
-    work = RoundWork(None, RoundLog(tmp_path, bytes(32)), bytes(32))
+    replica = SimpleNamespace(plan=Plan(0, 2, {TRAINING: LARGE_BYTES}, 8, 1.0, 1.0))
+    work = RoundWork(replica, RoundLog(tmp_path, bytes(32)), bytes(32))
     kept = work.store(own_update(Slot(1), bytes(32), np.ones(LARGE_BYTES, np.uint8)))
     work.log.flush()
     one, other = (work.sending(SendUpdate(peer, kept.slot, kept.digest, 0)).vector for peer in (1, 2))
     assert one is other
-    assert one.flags.owndata, "the event loop would wait for the disk"
+    assert not isinstance(one.base, mmap.mmap), "the event loop would wait for the disk"
     assert digest_of(one) == kept.digest
     held = weakref.ref(one)
     del one, other
     assert held() is None
 
 
-def test_memory_of_a_large_update_is_not_kept_for_the_next(tmp_path):
-    def is_recycled(nbytes):
-        replica = SimpleNamespace(plan=Plan(0, 1, {TRAINING: nbytes}, 8, 1.0, 1.0))
+def test_memory_of_a_large_update_is_kept_for_the_next_unless_it_is_masked(tmp_path):
+    def is_recycled(nbytes, **masks):
+        replica = SimpleNamespace(plan=Plan(0, 1, {TRAINING: nbytes}, 8, 1.0, 1.0, **masks))
         folders = RoundWork(replica, RoundLog(tmp_path, bytes(32)), bytes(32), tmp_path).folders
         return not IncomingVector(PREFIX_BYTES + nbytes, folders).vector.flags.owndata
 
-    assert is_recycled(LARGE_BYTES // 2)
-    assert not is_recycled(LARGE_BYTES)
+    assert is_recycled(LARGE_BYTES)
+    assert is_recycled(LARGE_BYTES // 2, piece_bytes=8)
+    assert not is_recycled(LARGE_BYTES, piece_bytes=8)
