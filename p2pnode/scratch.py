@@ -103,14 +103,24 @@ def mapped(file: BinaryIO, offset: int, nbytes: int) -> NDArray[np.uint8]:
     return np.ndarray(nbytes, np.uint8, mapping, skipped)
 
 
+def has_file(array: NDArray[Any]) -> bool:
+    """Whether an array of this module, or NumPy's view of one, is in a file."""
+    return isinstance(_owner(array), _Mapping)
+
+
+def _owner(piece: memoryview | NDArray[Any]) -> object:
+    owner: object = piece.obj if isinstance(piece, memoryview) else piece
+    while isinstance(owner, np.ndarray):
+        owner = owner.base
+    return owner
+
+
 def touched(piece: memoryview | NDArray[Any]) -> None:
     """Note that a piece of an array was used. If the array has a file, its memory goes back to the system in time.
 
     Any thread may call it, also while others use the array.
     """
-    owner: object = piece.obj if isinstance(piece, memoryview) else piece
-    while isinstance(owner, np.ndarray):
-        owner = owner.base
+    owner = _owner(piece)
     if isinstance(piece, np.ndarray) and hasattr(owner, "data_ptr"):
         with _lock:
             address, alive = piece.ctypes.data, [one() for one in _mappings.valuerefs()]

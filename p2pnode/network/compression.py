@@ -11,6 +11,7 @@ from collections.abc import Iterator
 import numpy as np
 import zstandard
 
+from p2pnode import scratch
 from p2pnode.errors import Malformed
 from p2pnode.vectors import WireVector
 
@@ -50,7 +51,7 @@ class Compressor:
     def frames(self, vector: WireVector, offset: int) -> Iterator[bytes]:
         """The frames of an update from this byte on. A node's own is compressed once for all its peers."""
         starts = range(offset, len(vector), PIECE_BYTES)
-        if offset or not vector.flags.owndata:  # a resumed transfer, or a state that waits in a file
+        if offset or scratch.has_file(vector):  # a resumed transfer, or a state that waits in a file
             yield from (self.frame(vector.data[begin : begin + PIECE_BYTES]) for begin in starts)
             return
         if id(vector) not in _SHARED:

@@ -8,7 +8,9 @@ import numpy as np
 import pytest
 import zstandard
 
+from p2pnode import scratch
 from p2pnode.errors import Malformed
+from p2pnode.network.buffer_pool import RECYCLED_BYTES_MIN, BufferPool
 from p2pnode.network.channels import IncomingVector, VectorChannel
 from p2pnode.network.compression import _SHARED, FRAME_BYTES_MAX, PIECE_BYTES, Compressor
 from p2pnode.protocols.header import Slot
@@ -69,15 +71,25 @@ def test_only_updates_that_shrink_are_compressed():
         assert sent(vector)[HEAD_BYTES:] == vector.tobytes()
 
 
-def test_update_is_compressed_once_for_all_peers_and_its_frames_end_with_it(monkeypatch):
+@pytest.mark.parametrize("take", [lambda nbytes: np.empty(nbytes, np.uint8), BufferPool().take], ids=["new", "pooled"])
+def test_update_is_compressed_once_for_all_peers_and_its_frames_end_with_it(monkeypatch, take):
     pieces, frame = [], Compressor.frame
     monkeypatch.setattr(Compressor, "frame", lambda self, piece: pieces.append(len(piece)) or frame(self, piece))
-    name = id(vector := update())
+    name = id(vector := take(RECYCLED_BYTES_MIN))
+    vector[:] = update(len(vector))
     assert [receive(channel_of(), sent(vector)) for _ in range(3)] == [[vector.tobytes()]] * 3
     assert sum(pieces) == len(vector)
     assert name in _SHARED
     del vector
     assert name not in _SHARED
+
+
+def test_frames_of_a_state_in_a_file_are_not_kept(tmp_path):
+    (path := tmp_path / "state").write_bytes(update().tobytes())
+    with path.open("rb") as file:
+        vector = scratch.mapped(file, 0, len(update()))
+    assert len(sent(vector)) < 0.35 * len(vector)
+    assert id(vector) not in _SHARED
 
 
 def test_link_of_an_older_version_neither_sends_nor_takes_frames():
