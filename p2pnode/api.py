@@ -24,6 +24,7 @@ from p2pnode.export.trained_model import save_final
 from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import finding_of, open_log
 from p2pnode.monitoring.run_warnings import CONCLUSIONS
+from p2pnode.network.buffer_pool import BUFFERS
 from p2pnode.node.runtime.build import build_node, open_run
 from p2pnode.node.runtime.status import Result
 from p2pnode.node.runtime.stop_signals import StopSignals
@@ -226,6 +227,7 @@ async def _fit(
             if result is not None and not result.certified:  # else the node has saved it
                 save_final(home, genesis, plain, node.worker.model_step, compact=False)  # for a strict load_state_dict
         finally:
+            BUFFERS.clear()
             if len(devices) == 1:
                 device = devices.pop()
                 model.to(device)

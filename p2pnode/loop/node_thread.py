@@ -312,12 +312,12 @@ class NodeThread(Site):
                 self._stop_node = lambda: None
                 if self._model.length >= _LARGE:
                     gc.collect()
-                    BUFFERS.clear()
         except BaseException as error:
             self._failure = error
             reason = str(error) if isinstance(error, P2PNodeError) else describe_error(error)
             self._log.error("failed", reason=reason)
         finally:
+            BUFFERS.clear()
             self._learner.node_ended()
 
     async def _run_in_network(self) -> bool:

@@ -6,7 +6,7 @@ memory fits the next one.
 """
 
 import weakref
-from collections import defaultdict
+from collections import defaultdict, deque
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,7 +19,7 @@ class BufferPool:
     """Never holds more memory than was in use at one time."""
 
     def __init__(self) -> None:
-        self._free: defaultdict[int, list[NDArray[np.uint8]]] = defaultdict(list)
+        self._free: defaultdict[int, deque[NDArray[np.uint8]]] = defaultdict(deque)
 
     def take(self, nbytes: int) -> NDArray[np.uint8]:
         """An uninitialized array. Its memory returns to the pool with the last reference to it or to a view of it."""
@@ -31,15 +31,21 @@ class BufferPool:
         except IndexError:
             block = np.empty(nbytes, np.uint8)
         lease = _Lease(block)
-        weakref.finalize(lease, free.append, block).atexit = False
+        weakref.finalize(lease, _give_back, block, weakref.ref(free)).atexit = False
         return np.asarray(lease)
 
     def clear(self) -> None:
         """Give the memory back to the system: now, or when its present use ends."""
-        self._free = defaultdict(list)
+        self._free = defaultdict(deque)
 
 
 BUFFERS = BufferPool()
+
+
+def _give_back(block: NDArray[np.uint8], pool: weakref.ref[deque[NDArray[np.uint8]]]) -> None:
+    """The reference is weak, or one array in use would keep all free ones after `clear`."""
+    if (free := pool()) is not None:
+        free.append(block)
 
 
 class _Lease:

@@ -19,6 +19,7 @@ from p2pnode.config.changes import ChangeDocument
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError, UserCodeError
 from p2pnode.export.trained_model import export_from_home, load_from_home
+from p2pnode.network.buffer_pool import BUFFERS, RECYCLED_BYTES_MIN
 from p2pnode.storage.checkpoint import load_checkpoint
 from p2pnode.storage.proposals import approve
 from p2pnode.training.partition import batch
@@ -374,3 +375,10 @@ def test_different_batch_size_of_the_loader_is_logged(homes):
     (home,) = homes(1, shutdown_grace_s=0.1)
     fit(net(), DataLoader(data(), batch_size=50), LOSS, home.path)
     assert '"of_the_loader":50' in home.log.read_text().replace(": ", ":")
+
+
+def test_buffers_of_updates_end_with_the_run(homes):
+    [home] = homes(1)
+    BUFFERS.take(RECYCLED_BYTES_MIN)
+    fit(net(), data(), LOSS, home.path)
+    assert not any(BUFFERS._free.values())

@@ -317,6 +317,15 @@ def test_ended_node_frees_its_vectors_though_its_status_was_read(tmp_path, model
         assert not workers
 
 
+def test_buffers_of_updates_end_with_a_node_that_fails(tmp_path, model, monkeypatch):
+    [home] = homes_for(model, tmp_path)
+    monkeypatch.setattr(node_thread, "build_node", lambda *_, **__: 1 / 0)
+    node_thread.BUFFERS.take(2**20)
+    with pytest.raises(ZeroDivisionError), Loop(model).attach(home):
+        pass
+    assert not any(node_thread.BUFFERS._free.values())
+
+
 def test_example_learns(tmp_path, monkeypatch):
     [home] = homes_for(nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10)), tmp_path, local_steps=40)
     monkeypatch.setenv(environment.HOME, str(home.path))

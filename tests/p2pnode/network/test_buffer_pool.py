@@ -2,6 +2,8 @@
 
 import gc
 import threading
+import tracemalloc
+import weakref
 
 import numpy as np
 import pytest
@@ -65,3 +67,19 @@ def test_short_arrays_are_left_to_the_allocator():
     pool = BufferPool()
     pool.take(LONG - 1)
     assert not pool._free
+
+
+def test_clearing_frees_all_memory_but_what_is_in_use():
+    pool = BufferPool()
+    held = [pool.take(LONG) for _ in range(3)]
+    held.pop()
+    blocks = [weakref.ref(block) for block in pool._free[LONG]]
+    pool.clear()
+    assert [block() is None for block in blocks] == [True]
+    tracemalloc.start()
+    held = [pool.take(LONG) for _ in range(3)]
+    pool.clear()
+    del held[1:]
+    left, _ = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert LONG <= left < 2 * LONG
