@@ -219,13 +219,14 @@ def batchnorm_in_evaluation_mode():
     return Wrapper(nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8)).eval())
 
 
-def train_batchnorm(home):
+def train_batchnorm(home, homeless=None):
     from transformers import Trainer, TrainingArguments
 
     from p2pnode.integrations.transformers import P2PNodeCallback
 
     as_under_torchrun()
     arguments = TrainingArguments(home.path / "out", max_steps=4, use_cpu=True, save_strategy="no", report_to=[])
-    data, callback = [{"x": x} for x in torch.randn(16, 4)], P2PNodeCallback(home.path)
+    data = [{"x": x} for x in torch.randn(16, 4)]
+    callback = P2PNodeCallback(None if distributed.get_rank() == homeless else home.path)
     Trainer(batchnorm_in_evaluation_mode(), arguments, None, data, callbacks=[callback]).train()
     return callback.network.finished

@@ -143,18 +143,19 @@ class P2PNodeCallback(TrainerCallback):
         """
         modes, pooled = {layer: layer.training for layer in model.modules()}, norm_layers(model)
         if norm_layers(model.train()) != pooled:
+            network = self._attach(model, options)  # it may fail at one rank alone, which must not wait for the others
             with closing(Ranks()) as ranks:
                 try:
-                    return self._attach(model, options)
+                    return network.__enter__()
                 except P2PNodeError as error:  # only rank 0 knows the cause, and all must try again or none
                     if not ranks.numbers("another than the genesis" in str(error))[0]:
                         raise
             set_modes(modes)
-        return self._attach(model, options)
+        return self._attach(model, options).__enter__()
 
     def _attach(self, model: torch.nn.Module, options: Mapping[str, Any]) -> p2pnode.Network:
         self.network = self._run.attach(model, {"home": self._home, **options})
-        return self.network.__enter__()
+        return self.network
 
     def _leave(self, error: type[BaseException] | None) -> None:
         if _training.get(self._home) is self and self.network is not None:

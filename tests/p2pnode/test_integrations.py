@@ -105,3 +105,9 @@ def test_all_ranks_join_a_network_that_does_not_pool_batchnorm(tmp_path):
     [home] = homes_for(batchnorm_in_evaluation_mode(), tmp_path, rounds=1)
     with two_ranks(tmp_path, train_batchnorm, home) as site:
         assert site.results() == [True, True]
+
+
+def test_rank_that_alone_cannot_attach_such_a_model_says_so(tmp_path):
+    [home] = homes_for(batchnorm_in_evaluation_mode(), tmp_path, rounds=1)
+    with two_ranks(tmp_path, train_batchnorm, home, 1) as site:
+        assert "home is missing" in site.outcome(1)[1]
