@@ -14,6 +14,7 @@ from p2pnode.protocols.header import Slot
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.training.task import build
 from p2pnode.training.trainer import Trainer
+from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.payload import Claim
 
 
@@ -40,9 +41,9 @@ class Largest:
         self.result = result[0]
 
 
-def replica(task, node, rows=None, rule=None, training=None, **options):
+def replica(task, node, rows=None, rule=None, training=None, codec=None, **options):
     training = Training(**{"steps": 2, "local_batch": 13, "momentum": 0.9, "lr": 0.03, **(training or {})})
-    recipe = build_recipe("consensus", Committee(5, 1), rule=rule)
+    recipe = build_recipe("consensus", Committee(5, 1), rule=rule, codec=codec)
     rows = task.part(node, 5, 0, None) if rows is None else rows
     return LearningReplica(Trainer(task, rows, 0, node, training, recipe, "cpu"), recipe, training, 1, **options)
 
@@ -132,3 +133,13 @@ def test_checkpoints_and_transfers_carry_the_whole_state(digits):
     continued.restore(checkpoint)
     assert (continued.position, state(continued)) == (Slot(2, TRAINING), state(done)[:-1] + b"\0")
     assert [part.result for part in parts.values()] == [2, None]
+
+
+@pytest.mark.parametrize("codec", CODECS)
+@pytest.mark.parametrize("lr", [0.03, 1e30], ids=["trains", "abstains"])
+def test_update_keeps_no_byte_of_the_buffer_that_it_is_written_to(digits, codec, lr):
+    def written_over(stale):
+        site = replica(digits, 0, training={"lr": lr}, codec=codec)
+        return site.propose(site.position, lambda: False, np.full(site.plan.update_bytes[TRAINING], stale, np.uint8))
+
+    assert np.array_equal(written_over(0), written_over(255))

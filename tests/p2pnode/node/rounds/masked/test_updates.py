@@ -81,3 +81,12 @@ def test_with_shared_noise_the_model_takes_one_step_along_the_mean_gradient():
     model = CommonModel(np.zeros(4, np.float32), Sites(5, 1).recipe, training, 1)
     assert list(site.advance(7, model)) == [0, 1, 2, 4]
     assert model.vector == pytest.approx(0.6 / 3 * total * (0.5 / 512) / (8 * 4))
+
+
+@pytest.mark.parametrize("steps", [1, 0], ids=["trains", "abstains"])
+def test_masked_update_keeps_no_byte_of_the_buffer_that_it_is_written_to(steps):
+    def written_over(stale):
+        site = Sites(5, 1).sites[0]
+        return site.take(7, UNIT.copy(), Claim(steps), np.full(site.nbytes, stale, np.uint8))
+
+    assert np.array_equal(written_over(0), written_over(255))
