@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from p2pnode.sitedata.comparison import compare as compare
     from p2pnode.training.user_task import task as task
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 if sys.platform == "win32":
     raise ImportError(
