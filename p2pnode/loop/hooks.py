@@ -1,6 +1,18 @@
-"""Every hook and patch of `attach`, and the private names of torch that they need. The manual lists the same.
+"""Every hook and patch of `attach`, and the private names of torch that they need.
 
-Each is a context manager, or returns the function that removes it.
+| on | kind | for |
+| --- | --- | --- |
+| the attached optimizer, until the block begins | hook before `step` | refusing a loop without `with` |
+| all optimizers | global hooks around `step` | counting steps, also of a wrapper or a replacement |
+| the model, its direct layers | hooks before `forward`, `state_dict`, `load_state_dict` | validation, checkpoints |
+| the tables of these hooks | own `__reduce_ex__` and `values` | keeping them out of copies, pickles and TorchScript |
+| the called layer, for one pass of the common model | hook after `forward` | noticing a pass that writes weights |
+| parameters, for some steps of another optimizer | hook after a gradient | noticing that they train outside the model |
+| `GradScaler.step` | replaced method | counting the steps that it skips |
+| `AveragedModel.update_parameters` | replaced method | averaging the common model |
+
+With `show_common=False`, the model has its hooks only inside `common_model()`. They do nothing in replicas, or in other
+threads than the one that steps. Each is a context manager, or returns the function that removes it.
 """
 
 import threading

@@ -1,6 +1,10 @@
 """Decides which frozen parameters the members exchange, so that a script can unfreeze them during the run.
 
 The genesis fixes the exchanged parameters. While one of them is frozen, its updates are zero.
+
+Without `unfreeze=`, the guess reads the code that can run in the block: the block, the script's functions that it
+names, and its callbacks. These are `on_…` and `__call__` methods, and functions with a decorator `on`. Comments and
+other code before the block do not count.
 """
 
 import ast

@@ -1,6 +1,10 @@
 """Compares a network of one node with a plain PyTorch loop, on unmodified models of well-known libraries.
 
 Both start from the same weights and have the same batches and random noise. `scripts/models` runs it.
+
+The node's SGD rounds differently from `torch.optim.SGD`. Deep models with BatchNorm and ReLU therefore get torch's own
+optimizer: they amplify rounding so much that even a plain loop ends with other weights if the last bits of the initial
+ones change.
 """
 
 import argparse

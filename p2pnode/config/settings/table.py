@@ -1,6 +1,12 @@
 """The table of all settings of a genesis, and what follows from it: conflicts, weakenings and inheritance.
 
 To add a setting, add one field to `network`, `recipe` or `training`, with a default that means "as before".
+Its annotation `Setting` has the help text, its conditions on other settings, whether the next experiment inherits it,
+and which of its changes weaken a site's protection. Flags, keys of experiments, conflicts and the consent follow.
+
+The simulator and `plan` refuse a setting unless it declares that they honour it. A field of the genesis or its schema
+appears in the consent unless it is annotated as `Harmless`. A setting that makes a node send something new also needs
+its sentence in `p2pnode.config.disclosure`.
 """
 
 import shlex
