@@ -62,7 +62,6 @@ nav:
       - reference/guarantees.md
       - reference/rules.md
       - reference/testbed.md
-      - reference/models.md
       - reference/platforms.md
       - reference/releases.md
       - reference/files.md
