@@ -77,6 +77,9 @@ _OPEN_LABELS = {"peer", "node", "network", "recipe"}
 _FOUNDERS = tuple(f"p2pnode {name}" for name in ("testnet", "invite", "next propose", "init", "genesis new"))
 """The commands that create a network. The options that all of them take are listed once."""
 
+_IN_FULL = "p2pnode next propose"
+"""The command whose whole description is printed. For the others, a tutorial or a how-to says the rest."""
+
 _OF_A_RUN = " Each run has its own."
 
 
@@ -88,7 +91,7 @@ def page() -> str:
 def _blocks() -> Iterator[str]:
     yield "# Commands, settings, files and metrics"
     yield (
-        "`scripts/docs reference` writes this page from the code. Each command's `--help` adds examples. "
+        "`scripts/docs reference` writes this page from the code. Each command's `--help` adds details and examples. "
         "Exit codes: 0 success, 1 the run failed, 2 a setting is wrong, 130 interrupted."
     )
     yield "## Commands"
@@ -110,8 +113,11 @@ def _blocks() -> Iterator[str]:
     yield "In the folder of a network, beside the homes:"
     yield _list(_files(NetworkFolder))
     yield "## Metrics"
-    yield "A node's admin address serves them at `/metrics` ([how](../how-to/monitoring.md#prometheus))."
-    yield _list(_metrics())
+    yield (
+        "A node's admin address serves them at `/metrics` ([how](../how-to/monitoring.md#prometheus)), "
+        "each with its meaning as `HELP`."
+    )
+    yield "\n".join(f"- {one}" for one in _metrics())
 
 
 def all_commands() -> dict[str, Any]:
@@ -136,11 +142,12 @@ def _commands(commands: Mapping[str, Any]) -> Iterator[str]:
     uses = Counter(item for of_command in items.values() for item in of_command.items())
     shared = {key: item for (key, item), count in reversed(uses.most_common()) if count > 1}  # the most common wording
     of_networks = {key: item for key, item in shared.items() if all(items[one].get(key) == item for one in _FOUNDERS)}
+    described: dict[tuple[str, str], str] = {}
     for name, command in commands.items():
-        text = command.help.partition("\n\nExample")[0]
+        paragraphs = command.help.partition("\n\nExample")[0].split("\n\n")
         yield f"### {name}"
-        yield from (_prose(paragraph) for paragraph in text.split("\n\n"))
-        own = [item for key, item in items[name].items() if shared.get(key) != item]
+        yield from map(_prose, paragraphs if name == _IN_FULL else paragraphs[:1])
+        own = _without_repeats(name, [item for key, item in items[name].items() if shared.get(key) != item], described)
         if own:
             yield _list(own)
         common = {key: item[0] for key, item in items[name].items() if shared.get(key) == item}
@@ -153,6 +160,23 @@ def _commands(commands: Mapping[str, Any]) -> Iterator[str]:
     yield _list(sorted(item for key, item in shared.items() if key not in of_networks))
     yield "#### Options of a network"
     yield _list(sorted(of_networks.values()))
+
+
+def _without_repeats(
+    name: str, items: Iterable[tuple[str, str]], described: dict[tuple[str, str], str]
+) -> list[tuple[str, str]]:
+    """The items of a command. `described` has the command under which each stands first, and later ones refer to it."""
+    own = []
+    known: dict[str, list[str]] = {}
+    for item in items:
+        if (first := described.setdefault(item, name)) == name:
+            own.append(item)
+        else:
+            known.setdefault(first, []).append(item[0])
+    return own + [
+        (" ".join(flags), f"As for [{_code(first.removeprefix('p2pnode '))}](#{first.replace(' ', '-')}).")
+        for first, flags in known.items()
+    ]
 
 
 def _parameter(one: Any) -> tuple[str, str]:  # noqa: ANN401  a typer.core.TyperArgument or TyperOption
@@ -220,7 +244,7 @@ def _number(value: float) -> str:
     return f"{int(value):,}" if value == int(value) and abs(value) < 2**64 else f"{value:g}"
 
 
-def _metrics() -> Iterator[tuple[str, str]]:
+def _metrics() -> Iterator[str]:
     for family in families(_SPECIMEN):
         names = dict.fromkeys(sample.name for sample in family.samples if not sample.name.endswith("_created"))
         if any(name.startswith("process_") for name in names):
@@ -230,7 +254,7 @@ def _metrics() -> Iterator[tuple[str, str]]:
             for label, value in sample.labels.items():
                 labels.setdefault(label, {})[value] = None
         shown = "; ".join(_label(label, values) for label, values in labels.items())
-        yield " ".join(map(_code, names)) + f" ({shown})" * bool(shown), _prose(family.documentation)
+        yield " ".join(map(_code, names)) + f" ({shown})" * bool(shown)
 
 
 def _label(label: str, values: Iterable[str]) -> str:

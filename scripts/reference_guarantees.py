@@ -8,6 +8,9 @@ from p2pnode.testbed.planning.guarantees import guarantees
 _NETWORK = Committee(8, 1)
 _OTHER_NETWORKS = {"dsgd": Committee(8, 0), "circles": Committee(1000, 55)}
 
+_USUAL = "at most f faults"
+"""The head states this assumption, so the rows leave it out."""
+
 _HEAD = """\
 # Guarantees of each recipe
 
@@ -16,23 +19,24 @@ for your network. `scripts/docs reference` writes this page from the code.
 
 A **proven** claim has an argument in the code or in the cited paper, given what is **assumed**. No node can check the
 assumptions. For a claim that is **only measured**, this project has no proof, but
-[runs of some settings](../benchmarks.md). Such networks start nevertheless. Several papers prove more for their own
-setting, often with a trusted server. Those proofs are not carried over here.
+[runs of some settings](../benchmarks.md). Every recipe but `dsgd` assumes at most f faults.
 
-| recipe | proven | assumed | only measured |
+| recipe | proven | also assumed | only measured |
 | --- | --- | --- | --- |"""
 
 
 def page() -> str:
     """Return the whole page as it must be committed."""
-    lines, meanings = [_HEAD], {}
+    rows: dict[str, list[str]] = {}
+    meanings = {}
     for name in RECIPES:
         committee = _OTHER_NETWORKS.get(name, _NETWORK)
         found = guarantees(build_recipe(name, committee), committee)
         columns = (found.proven, found.assumed, found.measured)
-        cells = (", ".join(claim.name for claim in column) or "–" for column in columns)
-        lines.append(f"| `{name}` | {' | '.join(cells)} |")
+        cells = (", ".join(claim.name for claim in column if claim.name != _USUAL) or "–" for column in columns)
+        rows.setdefault(" | ".join(cells), []).append(f"`{name}`")
         meanings |= {claim.name: claim.meaning for column in columns for claim in column}
+    lines = [_HEAD, *(f"| {', '.join(names)} | {claims} |" for claims, names in rows.items())]
     lines += ["", "| term | meaning |", "| --- | --- |"]
     lines += [f"| {name} | {meaning} |" for name, meaning in sorted(meanings.items())]
     return "\n".join(lines) + "\n"
