@@ -3,13 +3,10 @@
 from p2pnode.config.recipe import build_recipe
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.protocols.committee import Committee
-from p2pnode.testbed.planning.guarantees import guarantees
+from p2pnode.testbed.planning.guarantees import FEW_FAULTS, guarantees
 
 _NETWORK = Committee(8, 1)
 _OTHER_NETWORKS = {"dsgd": Committee(8, 0), "circles": Committee(1000, 55)}
-
-_USUAL = "at most f faults"
-"""The head states this assumption, so the rows leave it out."""
 
 _HEAD = """\
 # Guarantees of each recipe
@@ -33,7 +30,7 @@ def page() -> str:
         committee = _OTHER_NETWORKS.get(name, _NETWORK)
         found = guarantees(build_recipe(name, committee), committee)
         columns = (found.proven, found.assumed, found.measured)
-        cells = (", ".join(claim.name for claim in column if claim.name != _USUAL) or "–" for column in columns)
+        cells = (", ".join(claim.name for claim in column if claim != FEW_FAULTS) or "–" for column in columns)
         rows.setdefault(" | ".join(cells), []).append(f"`{name}`")
         meanings |= {claim.name: claim.meaning for column in columns for claim in column}
     lines = [_HEAD, *(f"| {', '.join(names)} | {claims} |" for claims, names in rows.items())]
