@@ -17,6 +17,8 @@ _CLASS_ROWS_MIN = 5
 _GROUPS_MAX, _GROUP_ROWS = 10, 20
 _LOGIT_MAX = 12.0
 
+_CONFIDENCE = "the chance that the predicted class is right"
+
 
 @dataclass(frozen=True, eq=False)
 class Estimate:
@@ -139,7 +141,7 @@ def calibration(
     elif len(classes) == 2:
         what, predicted, observed = f"the risk of {classes[1]!r}", outputs[:, 1], (truth == 1).astype(float)
     else:
-        what, predicted = "the chance that the predicted class is right", outputs.max(1)
+        what, predicted = _CONFIDENCE, outputs.max(1)
         observed = (outputs.argmax(1) == truth).astype(float)
 
     def agreement(rows: np.ndarray) -> Agreement:
@@ -160,6 +162,13 @@ def calibration(
         _logistic_slope(predicted, observed) if classes else _linear_slope(predicted, observed),
         tuple(agreement(np.flatnonzero(group == one)) for one in np.unique(group)),
     )
+
+
+def remedy(of: str) -> str:
+    """For a biased `Calibration`. `--calibrate` shifts the shares of the classes, which mends no wrong confidence."""
+    if of == _CONFIDENCE:
+        return "Remedy: use the predicted classes, but do not take their probabilities at face value"
+    return "Remedy: adjust it to a site's patients by `p2pnode predict --calibrate TABLE`"
 
 
 def _linear_slope(predicted: Numbers, observed: Numbers) -> float | None:

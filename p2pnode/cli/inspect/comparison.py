@@ -7,6 +7,8 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from p2pnode.sitedata.measures import remedy
+
 _ANSWERS = {"helped": ("yes", "green"), "hurt": ("no, it hurt", "red"), "unclear": ("not measurably", "yellow")}
 _FORMS = {"accuracy": (".1%", "+.0%"), **dict.fromkeys(("AUC", "Brier score", "R²"), (".3f", "+.3f"))}
 _TERMS_MAX = 30
@@ -22,6 +24,18 @@ def _table(first: str, *headings: str) -> Table:
     for heading in headings:
         table.add_column(heading, justify="right", no_wrap=True)
     return table
+
+
+def _answer(comparison: Mapping[str, Any], shown: Sequence[float] | None) -> Text:
+    """Names the Brier score if that decided, since the row has only the interval of the AUC."""
+    answer, colour = _ANSWERS[verdict := comparison["verdict"]]
+    if (
+        verdict != "unclear"
+        and "Brier score" in comparison.get("measures", ())
+        and not (shown and shown[0] * shown[1] > 0)
+    ):
+        answer = f"{answer.partition(',')[0]}, by Brier"
+    return Text(answer, colour)
 
 
 def joining(worth: Mapping[str, Any]) -> Group:
@@ -41,7 +55,7 @@ def joining(worth: Mapping[str, Any]) -> Group:
             f"{comparison['overall']['samples']:,}",
             *_shown(measure, one.get("alone"), one.get("joined"), pooled),
             " to ".join(format(end, _FORMS.get(measure, ("", "+.2g"))[1]) for end in one.get("interval") or ()),
-            Text(*_ANSWERS[comparison["verdict"]]),
+            _answer(comparison, one.get("interval")),
         )
     title = Text(f"\nWas it worth joining? {measure[0].upper()}{measure[1:]} on each site's own test data:", "bold")
     parts: list[RenderableType] = [title, table]
@@ -86,10 +100,8 @@ def _advice(worth: Mapping[str, Any]) -> list[str]:
             for site in biased
             for mean in [site["comparison"]["calibration"]["overall"]]
         )
-        found.append(
-            f"the mean prediction is off at {where}. Remedy: adjust it to a site's patients by "
-            "`p2pnode predict --calibrate TABLE`"
-        )
+        of = biased[0]["comparison"]["calibration"]["of"]
+        found.append(f"the model misjudges {of} at {where}. {remedy(of)}")
     return found
 
 

@@ -189,7 +189,7 @@ class TableTask(SiteTask):
         alike = training.average_samples is None and training.privacy is None and len(genesis.members) > 1
         return [
             f"the model puts {calibration.of} at {mean.predicted:{form}} on average, but the test rows have "
-            f"{mean.observed:{form}}. Remedy: adjust it to a site's patients by `p2pnode predict --calibrate TABLE`"
+            f"{mean.observed:{form}}. {measures.remedy(calibration.of)}"
             + (". If the sites differ in size, --average-samples makes them count by their rows" if alike else "")
         ]
 

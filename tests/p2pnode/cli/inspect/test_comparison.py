@@ -1,0 +1,45 @@
+"""The terminal's answer to "was it worth joining?" says what its figures mean."""
+
+from dataclasses import asdict, replace
+
+import numpy as np
+import pytest
+from rich.console import Console
+
+from p2pnode.cli.inspect.comparison import joining
+from p2pnode.sitedata.comparison import Scores, compare_scores
+from p2pnode.sitedata.measures import calibration
+
+
+def softmax(logits):
+    return np.exp(logits) / np.exp(logits).sum(1, keepdims=True)
+
+
+def printed(alone, joined, truth):
+    classes = tuple("abc"[: joined.shape[1]])
+    found = compare_scores(*(Scores.of_outputs(softmax(one), truth, None) for one in (alone, joined)))
+    found = replace(found, calibration=calibration(softmax(joined), truth, classes))
+    site = {"table": "t.csv", "comparison": asdict(found), "pooled": None}
+    console = Console(width=200)
+    with console.capture() as capture:
+        console.print(joining({"sites": [site], "all": None, "measure": "accuracy"}))
+    return capture.get()
+
+
+def rows(classes):
+    truth = np.arange(300) % classes
+    return truth.astype(float), 4.0 * np.eye(classes)[truth], np.random.default_rng(0).normal(0, 1, (300, classes))
+
+
+def test_answer_names_the_brier_score_if_the_auc_did_not_decide():
+    truth, sure, noise = rows(2)
+    assert "no, by Brier" in printed(sure, sure / 4, truth)
+    assert "yes, by Brier" in printed(sure / 4, sure, truth)
+    assert "no, it hurt" in printed(sure, sure / 4 + noise, truth)
+
+
+@pytest.mark.parametrize(("classes", "shift", "advised"), [(2, [0, 3], True), (3, [0, 0, 0], False)])
+def test_calibrate_is_advised_only_for_a_bias_that_it_mends(classes, shift, advised):
+    truth, sure, _ = rows(classes)
+    text = printed(sure, sure / 4 + shift, truth)
+    assert ("the model misjudges" in text, "--calibrate" in text) == (True, advised)
