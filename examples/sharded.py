@@ -49,7 +49,10 @@ loader = DataLoader(train[p2pnode.shard(len(train))], options.batch, shuffle=Tru
 
 def evaluate(model: nn.Module) -> dict[str, torch.Tensor]:
     """Score a model on the held-out passages. All ranks take part in each pass."""
-    return {"loss": model(test, labels=test).loss}
+    loss = model(test, labels=test).loss
+    if not distributed.is_initialized() or distributed.get_rank() == 0:
+        print(f"held-out loss {loss:.3f}", flush=True)
+    return {"loss": loss}
 
 
 with p2pnode.attach(model, optimizer, evaluate=evaluate) as network:

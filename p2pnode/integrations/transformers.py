@@ -27,7 +27,10 @@ from p2pnode.loop.ranks import Ranks
 from p2pnode.training.normalisation import norm_layers, set_modes
 from p2pnode.training.sharded import OTHER_SHARDS, is_gathering
 
-_FSDP_1 = f"{OTHER_SHARDS}. Trainer has it on GPUs, as version 2 in fsdp_config or in `accelerate config`"
+_NO_FSDP2 = (
+    "Trainer uses FSDP 1 here, which the node cannot gather, or has found no GPU to shard on. Remedy: on GPUs, choose "
+    "version 2 in fsdp_config or in `accelerate config`. On the CPU, leave out fsdp"
+)
 
 _training: dict[Path | None, "P2PNodeCallback"] = {}
 """The attached callback of each home."""
@@ -61,7 +64,7 @@ class P2PNodeCallback(TrainerCallback):
         rules.refuse(
             {
                 "deepspeed": bool(args.deepspeed or args.deepspeed_plugin) and OTHER_SHARDS,
-                "fsdp": bool(args.fsdp) and not any(map(is_gathering, given["model"].modules())) and _FSDP_1,
+                "fsdp": bool(args.fsdp) and not any(map(is_gathering, given["model"].modules())) and _NO_FSDP2,
                 "optim": "schedule_free" in args.optim and rules.OWN_WEIGHTS,
                 "hyperparameter_search": state.is_hyper_param_search and rules.TRIALS,
             }

@@ -138,8 +138,8 @@ class Start(Mapping[str, Tensor]):
             raise ConfigError(f"{self._home.pretrained}: damaged. Remedy: delete it, and load the model of {origin}")
         raise ConfigError(
             f"model: its pretrained weights are not those of {origin}, which each site loads by itself. Remedy: load "
-            "that model, in the same dtype, and not a checkpoint of your own. If this site cannot get it, create the "
-            "network without --public-weights"
+            "that model, in the same revision and dtype, and not a checkpoint of your own. If this site cannot get it, "
+            "create the network without --public-weights"
         )
 
 
