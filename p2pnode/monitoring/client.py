@@ -24,6 +24,9 @@ def query_node(home: Home, path: str, timeout_s: float = TIMEOUT_S) -> dict[str,
     """
     if not home.path.is_dir():
         raise P2PNodeError(f"no node answers for {home.path}: no such folder. Remedy: name the home of a node")
+    remedy = (
+        f"Remedy: unless `p2pnode runs {home.path}` says that it has finished, start it with `p2pnode run {home.path}`"
+    )
     try:
         address = home.admin.read_text(encoding="utf-8").strip()
         with _OPENER.open(f"http://{address}{path}", timeout=timeout_s) as answer:
@@ -31,11 +34,8 @@ def query_node(home: Home, path: str, timeout_s: float = TIMEOUT_S) -> dict[str,
     except urllib.error.HTTPError as error:
         found = json.load(error)
     except FileNotFoundError as error:
-        raise P2PNodeError(
-            f"no node runs for {home.path}, or it is still starting. Remedy: start it with `p2pnode run {home.path}`"
-        ) from error
+        raise P2PNodeError(f"no node runs for {home.path}, or it is still starting. {remedy}") from error
     except (OSError, ValueError, http.client.HTTPException) as error:
-        raise P2PNodeError(
-            f"no node answers for {home.path} ({error}). Remedy: start it with `p2pnode run {home.path}`"
-        ) from error
+        cause = error.reason if isinstance(error, urllib.error.URLError) else error
+        raise P2PNodeError(f"no node answers for {home.path} ({cause}). {remedy}") from error
     return found

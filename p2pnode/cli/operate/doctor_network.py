@@ -101,7 +101,7 @@ class _Network:
         if peer in self._running:
             return found("note", f"{trouble}. It runs, and must dial this node itself")
         if self._has_not_started(peer):
-            return found("note", f"{trouble}. It does not run yet. Remedy: if it does, run `doctor` there")
+            return found("note", f"{trouble}. It seems not to run. Remedy: start it, or run `doctor` there")
         return found("note", _explained(answer.failures) or trouble)
 
     def pairs(self) -> Iterator[Finding]:
