@@ -38,6 +38,11 @@ def excluded_fraction(name: str, sample: Sample, f: int, kept: Collection[int]) 
     return np.asarray(_EXCLUDED[find(name).kernel](sample, f).mean(axis=1))
 
 
+def is_plain_mean(name: str) -> bool:
+    """Whether every vector has the weight 1. The estimate of `weights` misses that if one vector lies far off."""
+    return left_out(name) == "coordinates" and find(name).kernel == "coordinate:mean"
+
+
 def weights(sample: Sample, aggregate: NDArray[np.float64]) -> NDArray[np.float64]:
     """How far the aggregate follows each vector where it differs from the others, for any rule; (q,).
 

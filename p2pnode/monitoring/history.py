@@ -301,7 +301,8 @@ class History:
         squared = ((sample - outcome) ** 2).sum(axis=1)
         distance = np.sqrt(squared * (self._length / len(self._sampled)))
         excluded = contribution.excluded_fraction(rule, sample, self._exchanging.f, included)
-        return distance, excluded, contribution.weights(sample, outcome)
+        weights = np.ones(len(rows)) if contribution.is_plain_mean(rule) else contribution.weights(sample, outcome)
+        return distance, excluded, weights
 
     def record_step(
         self, step: int, spent: Mapping[str, float], received: Callable[[Slot], Collection[PeerId]]

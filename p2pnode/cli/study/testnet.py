@@ -355,7 +355,7 @@ def _run(
 
     nodes: list[NodeView] = []
     if NetworkFolder(plan.out).genesis.exists() and not quiet:
-        print_status("[bold]earlier run[/]", f"it moves to the next free one of {plan.out}.1, {plan.out}.2, …")
+        print_status("[bold]note[/]", f"the earlier run moves to {plan.out}.1, or to the next free number")
 
     def stop(task: "asyncio.Task[Any]") -> None:
         if not task.cancelling():  # supervisors repeat their signals

@@ -349,3 +349,13 @@ def test_least_error_says_what_a_vector_holds():
     history = a_history("ipg")
     take(history, 0, vectors(7))
     assert history.insight()["limits"][0]["name"] == "error of the aggregated model and pre-conditioner"
+
+
+def test_plain_mean_trims_nobody_away_although_one_vector_lies_far_off():
+    history = History(NAMES[:5], 0, build_recipe("dsgd", Committee(5, 0)), 0, 300, time_share=1e9, seed=1)
+    rows = vectors(5)
+    rows[4] = -30 * rows[1]
+    announced = [to_wire(row.numpy(), FLOAT32, Slot(0)) for row in rows]
+    history.record_aggregate(gathered(range(5)), announced, rows.mean(0).numpy(), range(5), 0.5)
+    history.record_step(0, {}, lambda slot: ())
+    assert [history.usage.report_for(peer).weight for peer in range(1, 5)] == [1000] * 4

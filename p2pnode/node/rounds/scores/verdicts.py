@@ -99,7 +99,7 @@ def of_own_scores(
     else:
         cause = (
             "The learning rate is probably too high or too low, or the sites' labels or scales disagree. Remedy: check "
-            "these, and that the model learns at this site alone"
+            "these, and that the model learns at this site alone. Under attack, check the rule and --f"
         )
     found = f"at this site the exported model has {_figures(exported)}"
     if initial is not None and _is_no_better(exported, initial):
