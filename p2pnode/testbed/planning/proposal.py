@@ -11,7 +11,7 @@ from p2pnode.testbed.planning.cost_model import Calibration, Workload, step_seco
 from p2pnode.training.registry import TASKS
 
 EXCHANGES_MIN = 16
-"""Runs that exchanged the model at least so often lost no accuracy: see docs/benchmarks.md."""
+"""Runs that exchanged the model at least so often lost no accuracy."""
 
 LOCAL_STEPS_MAX = 16
 """The most gradients between two exchanges for which the same was seen."""
