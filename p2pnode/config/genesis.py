@@ -214,7 +214,7 @@ class ModelFingerprint(Settings):
 
 
 class Training(TrainingFields):
-    """The learning task and its schedule. The rate is lr / (1 + ⌊step / lr_decay_every⌋), until its cooldown.
+    """The task and its schedule. The built-in SGD's rate is lr / (1 + ⌊step / lr_decay_every⌋), until its cooldown.
 
     Args:
         model: fingerprint of your own model; left out for a built-in task.
