@@ -50,7 +50,11 @@ class NetworkFields(Growing):
     seed: Annotated[
         int,
         Field(ge=0, lt=2**63),
-        Setting("Seed of the initial model, data split and batches.", Panel.TRAINING, example=1),
+        Setting(
+            "Seed of the initial model, data split and batches. A script seeds its own model and batches.",
+            Panel.TRAINING,
+            example=1,
+        ),
     ] = 0
 
     f: Annotated[
