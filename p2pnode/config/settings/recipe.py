@@ -412,7 +412,7 @@ class RecipeFields(Growing):
         Annotated[float, Field(ge=0, le=0.99)] | None,
         Setting(
             f"Nesterov momentum of the outer step in consensus; default: {consensus.Consensus().outer_momentum:g}; "
-            f"0 below {consensus.MOMENTUM_STEPS_MIN} local steps.",
+            f"0 below {consensus.MOMENTUM_STEPS_MIN} local steps, with --privacy or several optimizers.",
             Panel.ROUNDS,
             example=0.5,
             needs=(COMMON_MODEL,),
