@@ -138,8 +138,8 @@ class NetworkFields(Growing):
     score_every: Annotated[
         Annotated[int, Field(ge=0, le=10**9)] | None,
         Setting(
-            "How often sites share scores of the common model; 0: never. Default of a new network: ten times, with "
-            "--privacy never.",
+            "How often sites share scores of the common model; 0: never. Default of a new network: ten times, twenty "
+            "with --keep-best, never with --privacy.",
             Panel.SCORES,
             example=2,
             metavar="ROUNDS",
