@@ -406,8 +406,9 @@ class TrainingFields(Growing):
     balance_floor: Annotated[
         Annotated[float, Field(gt=0, le=1)] | None,
         Setting(
-            "The least share of a class in a balanced site's loss, relative to a site with all classes. A low one "
-            "resists colluders better, but separates classes slowly if no site has both. By default "
+            "The least share of a class in a balanced site's loss, relative to a site with all classes; capped at "
+            "classes/40. A low one resists colluders better, but separates classes slowly if no site has both. "
+            "By default "
             f"{shares.FLOOR}; a new genesis of consensus with f ≥ 2 has {shares.FLOOR_AMONG_COLLUDERS}."
         ),
     ] = None
