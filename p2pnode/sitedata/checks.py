@@ -2,14 +2,14 @@
 
 import math
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Sequence
 
 import torch
 from torch import Tensor
 
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.errors import ConfigError
-from p2pnode.training.batches import Batch, call, moved
+from p2pnode.training.batches import Batch, call, is_finite, moved, tensors_in
 from p2pnode.training.normalisation import set_modes
 from p2pnode.training.samples import Samples
 from p2pnode.training.task import Task
@@ -20,20 +20,6 @@ _READING_S = 1.0
 _SAMPLES_AT_ONCE = 32
 
 
-def tensors_in(batch: Batch) -> Iterator[Tensor]:
-    """The dense ones."""
-    if isinstance(batch, Tensor) and batch.layout == torch.strided and not batch.is_nested:
-        yield batch
-    elif isinstance(batch, Mapping | tuple | list):
-        for part in batch.values() if isinstance(batch, Mapping) else batch:
-            yield from tensors_in(part)
-
-
-def _is_finite(tensor: Tensor) -> bool:
-    """Needs no memory of the tensor's size."""
-    return not (tensor.is_floating_point() and tensor.numel()) or all(map(math.isfinite, tensor.detach().aminmax()))
-
-
 def require_finite(what: str, samples: Samples, columns: Sequence[str], task: Task, *, private: bool = False) -> None:
     """Refuse NaN and infinity, unless model and loss cope with them.
 
@@ -42,14 +28,14 @@ def require_finite(what: str, samples: Samples, columns: Sequence[str], task: Ta
     """
     if samples.workers:  # only its own processes may open such a data set
         return
-    if samples.tensors is not None and all(map(_is_finite, tensors_in(samples.tensors))):
+    if samples.tensors is not None and all(map(is_finite, tensors_in(samples.tensors))):
         return
     end = time.monotonic() + (_READING_S if samples.tensors is None else math.inf)
     for begin in range(0, len(samples), _SAMPLES_AT_ONCE):
         rows = torch.arange(begin, min(begin + _SAMPLES_AT_ONCE, len(samples)))
         batch = samples.take(rows)
         for part, inner in zip(("features", "labels"), batch, strict=True):
-            if (tensor := next((one for one in tensors_in(inner) if not _is_finite(one)), None)) is None:
+            if (tensor := next((one for one in tensors_in(inner) if not is_finite(one)), None)) is None:
                 continue
             if _copes(task, *batch):
                 return
@@ -76,7 +62,7 @@ def _copes(task: Task, features: Batch, labels: Batch) -> bool:
     module = task.model(seed=0)
     modes, device = {layer: layer.training for layer in module.modules()}, next(module.parameters()).device
     try:
-        return _is_finite(task.loss(call(module.eval(), moved(features, device)), moved(labels, device)))
+        return is_finite(task.loss(call(module.eval(), moved(features, device)), moved(labels, device)))
     except RuntimeError:  # torch's losses of probabilities reject NaN
         return False
     finally:

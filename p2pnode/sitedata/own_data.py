@@ -23,7 +23,7 @@ from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.sitedata.spot_check import spot_check
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.sitedata.wording import listed
-from p2pnode.training.batches import Batch, inputs_and_labels
+from p2pnode.training.batches import Batch, inputs_and_labels, tensors_in
 from p2pnode.training.partition import Stream, seed_sequence
 from p2pnode.training.personal import frees_outputs
 from p2pnode.training.randomness import seeded
@@ -175,7 +175,7 @@ def require_no_infinity(what: str, features: Tensor, names: Sequence[str]) -> No
 def digest_of(samples: Samples) -> str:
     """Of the number of samples, and of all those in tensors."""
     digest = blake3.blake3(str(len(samples)).encode())
-    for tensor in checks.tensors_in(samples.tensors):
+    for tensor in tensors_in(samples.tensors):
         for part in torch.split(tensor.detach(), 1024):
             flat = torch.empty(part.numel(), dtype=part.dtype).copy_(part.flatten())
             digest.update(flat.view(torch.uint8).numpy().data)
@@ -184,6 +184,6 @@ def digest_of(samples: Samples) -> str:
 
 def _magnitude(samples: Samples) -> int | None:
     features = samples.take(torch.arange(0, len(samples), 1 + len(samples) // 32))[0]
-    first = next((one for one in checks.tensors_in(features) if one.is_floating_point()), None)
+    first = next((one for one in tensors_in(features) if one.is_floating_point()), None)
     size = 0.0 if first is None else float(first.detach().float().square().nanmean().sqrt())
     return round(math.log2(size)) if 0 < size < math.inf else None

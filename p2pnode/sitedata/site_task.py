@@ -12,10 +12,10 @@ from torch import Tensor, nn
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.baseline import score, train_alone
-from p2pnode.sitedata.checks import tensors_in
 from p2pnode.sitedata.comparison import Comparison, Scores, compare_scores
 from p2pnode.sitedata.site import Site
 from p2pnode.sitedata.trained_rows import Marks, Split
+from p2pnode.training.batches import tensors_in
 from p2pnode.training.flat_model import copied
 from p2pnode.training.opening import Opening
 from p2pnode.training.samples import Samples

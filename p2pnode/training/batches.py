@@ -1,6 +1,7 @@
 """Batches of samples, in whatever form data sets, collate functions and models have them."""
 
 import copy
+import math
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeAlias
 
@@ -67,6 +68,20 @@ def rows(batch: Batch, numbers: Tensor) -> Batch:
 
 def moved(batch: Batch, device: torch.device | str) -> Batch:
     return map_tensors(lambda parts: parts[0].to(device), batch)
+
+
+def tensors_in(batch: Batch) -> Iterator[Tensor]:
+    """The dense ones."""
+    if isinstance(batch, Tensor) and batch.layout == torch.strided and not batch.is_nested:
+        yield batch
+    elif isinstance(batch, Mapping | tuple | list):
+        for part in batch.values() if isinstance(batch, Mapping) else batch:
+            yield from tensors_in(part)
+
+
+def is_finite(tensor: Tensor) -> bool:
+    """Needs no memory of the tensor's size."""
+    return not (tensor.is_floating_point() and tensor.numel()) or all(map(math.isfinite, tensor.detach().aminmax()))
 
 
 def channels_last(images: Tensor) -> Tensor:

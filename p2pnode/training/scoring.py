@@ -17,7 +17,7 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from p2pnode.errors import UserCodeError
-from p2pnode.training.batches import Batch, call
+from p2pnode.training.batches import Batch, call, is_finite, tensors_in
 from p2pnode.training.custom.metrics import Metric as Metric
 from p2pnode.training.custom.metrics import Metrics
 from p2pnode.user_code import describe_error, user_code_errors
@@ -47,6 +47,8 @@ class Evaluation:
         failure: why there is no accuracy; empty if there is one.
         metrics: the user's metrics by name, or else `accuracy`; and `perplexity`, for a language model.
         averaged: whether a metric function is a mean over parts of the samples; see `Metrics`.
+        metric_only: whether the user gave a metric, and a loss function that returns NaN for finite outputs. That
+            says "no loss", as for a detector, and is no fault of the model.
     """
 
     accuracy: float
@@ -55,6 +57,7 @@ class Evaluation:
     failure: str = ""
     metrics: Mapping[str, float] = field(default_factory=dict)
     averaged: bool = False
+    metric_only: bool = False
 
 
 class Scorer:
@@ -74,6 +77,7 @@ class Scorer:
         self._surprise = 0.0
         self._failure = ""
         self._metrics: Metrics | None = None
+        self._metric_only = metric is not None
         if metric is not None:
             with self._users_metric():
                 self._metrics = Metrics(metric)
@@ -95,6 +99,9 @@ class Scorer:
         if self._metrics is not None and not self._failure:
             with self._users_metric():
                 self._metrics.add(outputs, labels, samples)
+        if self._metric_only:
+            tensors = list(tensors_in(outputs))
+            self._metric_only = bool(tensors and loss.isnan()) and all(map(is_finite, tensors))
         self._total = self._total + loss.detach().double() * samples
         self._samples += samples
 
@@ -110,7 +117,8 @@ class Scorer:
         if self._tokens:
             found.setdefault("perplexity", torch.tensor(self._surprise / self._tokens).exp().item())
         averaged = self._metrics is not None and self._metrics.parts > 1
-        return Evaluation(quality, float(self._total) / self._samples, self._samples, failure, found, averaged)
+        loss = float(self._total) / self._samples
+        return Evaluation(quality, loss, self._samples, failure, found, averaged, self._metric_only)
 
     def _add_tokens(self, function: Callable[..., Tensor], outputs: Tensor, labels: Tensor, counted: Tensor) -> None:
         """Each token counts alike, without the loss's weights and smoothing."""

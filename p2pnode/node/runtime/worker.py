@@ -209,7 +209,7 @@ class Worker(ABC):
                 self.work.vouch()
         evaluation = self._evaluate_final()
         self.work.reject(weights_failure(self.trainer))
-        self.work.reject(None if evaluation is None else loss_failure(evaluation.loss))
+        self.work.reject(None if evaluation is None or evaluation.metric_only else loss_failure(evaluation.loss))
         if self.model_step and _INITIAL_MODELS[self.trainer].matches(self.exchanged_model):
             self.work.reject(UNTRAINED_BY_LOOPS if self.trainer.scripted else UNTRAINED)
         for name in self._awaited if self.work.missed == () else ():  # an update may have counted in a missed step

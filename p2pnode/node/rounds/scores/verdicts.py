@@ -65,6 +65,8 @@ def of_own_scores(
     """
     rounds = {step: entry.own for step, entry in record.rounds.items() if entry.own is not None}
     initial, local, unpooled = rounds.pop(0, None), record.local, record.unpooled
+    if initial is not None and math.isnan(initial.loss) and math.isnan(exported.loss):  # the task has only a metric
+        return
     step, earlier = _lowest(rounds)
     fell = earlier is not None and is_much_worse(exported, earlier, initial)
     lags = local is not None and is_much_worse(exported, local, initial)

@@ -93,6 +93,36 @@ def test_fit_fails_with_finite_weights_whose_test_loss_is_not(tmp_path, name):
         p2pnode.fit(model, (x, y), nn.MSELoss(), home.path, test=(1e30 * x, y), metric=lambda *_: 0.0)
 
 
+class Detector(nn.Linear):
+    def forward(self, x):
+        return super().forward(x) if self.training else [{"boxes": super().forward(x)}]
+
+
+def fit_detector(tmp_path, name, test_value):
+    """Its loss function has no loss to give in an evaluation."""
+    nn.init.constant_((model := Detector(4, 1)).weight, 2.0)
+    (home,) = homes_for(model, tmp_path, name=name, training={"lr": 0.01})
+    x = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
+    y = x.sum(1, keepdim=True)
+
+    def loss(outputs, labels):
+        return torch.tensor(torch.nan) if isinstance(outputs, list) else (outputs - labels).square().mean()
+
+    return p2pnode.fit(model, (x, y), loss, home.path, test=(torch.full_like(x, test_value), y), metric=lambda *_: 0.5)
+
+
+@RECIPES
+def test_fit_succeeds_with_a_metric_and_nan_for_no_loss(tmp_path, name, caplog):
+    fitted = fit_detector(tmp_path, name, 1.0)
+    assert (fitted.accuracy, fitted.loss is None or math.isnan(fitted.loss)) == (0.5, True)
+    assert "no better" not in caplog.text
+
+
+def test_nan_for_no_loss_does_not_excuse_outputs_that_are_not_finite(tmp_path):
+    with pytest.raises(RunFailed, match="test loss is nan"):
+        fit_detector(tmp_path, "consensus", 3e38)
+
+
 @RECIPES
 def test_running_statistics_that_are_not_finite_fail_but_a_mask_does_not(tmp_path, name):
     model = nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 1))
