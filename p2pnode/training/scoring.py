@@ -47,8 +47,8 @@ class Evaluation:
         failure: why there is no accuracy; empty if there is one.
         metrics: the user's metrics by name, or else `accuracy`; and `perplexity`, for a language model.
         averaged: whether a metric function is a mean over parts of the samples; see `Metrics`.
-        metric_only: whether the user gave a metric, and a loss function that returns NaN for finite outputs. That
-            says "no loss", as for a detector, and is no fault of the model.
+        metric_only: whether the user gave a metric, and a loss function that states NaN for finite outputs. That
+            says "no loss", as for a detector, and is no fault of the model. A NaN that it computes is one.
     """
 
     accuracy: float
@@ -100,8 +100,7 @@ class Scorer:
             with self._users_metric():
                 self._metrics.add(outputs, labels, samples)
         if self._metric_only:
-            tensors = list(tensors_in(outputs))
-            self._metric_only = bool(tensors and loss.isnan()) and all(map(is_finite, tensors))
+            self._metric_only = _means_no_loss(loss, self._loss, outputs, labels)
         self._total = self._total + loss.detach().double() * samples
         self._samples += samples
 
@@ -182,6 +181,16 @@ def _judged(
     return value, (calls[0], right, counted)
 
 
+def _means_no_loss(value: Tensor, loss: BatchLoss, outputs: Batch, labels: Batch) -> bool:
+    """Whether the loss function's value is a NaN that it wrote itself or keeps as a constant, for finite outputs."""
+    tensors = list(tensors_in(outputs))
+    if not (value.isnan() and all(map(is_finite, tensors))):
+        return False
+    with _WrittenNaN() as written:
+        again = getattr(loss, "_torchdynamo_orig_callable", loss)(outputs, labels)
+    return written.seen or (again is value and bool(tensors))  # outputs of an unknown form may hold this value
+
+
 def _used(loss: BatchLoss, outputs: Any, labels: Batch, ends: tuple[float, float]) -> Tensor:  # noqa: ANN401
     """Which single places the loss would use if their own losses went from one end to the other in order."""
     with torch.enable_grad(), _TorchLosses(ends) as seen:
@@ -239,3 +248,21 @@ class _TorchLosses(TorchFunctionMode):
                 result = spaced.to(result.dtype).view(result.shape).requires_grad_()
             self.calls.append((function, given.arguments, result))
         return result
+
+
+class _WrittenNaN(TorchFunctionMode):
+    """Notices if a call of torch inside receives the number NaN, as `torch.tensor(torch.nan)` does."""
+
+    seen = False
+
+    def __torch_function__(
+        self,
+        function: Callable[..., Any],
+        types: object,
+        args: tuple[Any, ...] = (),
+        kwargs: dict[str, Any] | None = None,
+    ) -> object:
+        for given in (*args, *(kwargs or {}).values()):
+            numbers = given if isinstance(given, list | tuple) else [given]
+            self.seen |= any(isinstance(one, float) and math.isnan(one) for one in numbers)
+        return function(*args, **(kwargs or {}))

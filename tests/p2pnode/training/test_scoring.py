@@ -1,5 +1,6 @@
 import math
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -124,3 +125,25 @@ def test_failure_of_the_metric_is_a_part_of_the_evaluation(metric, reason):
     assert math.isfinite(evaluation.loss)
     assert reason in evaluation.failure
     assert "Remedy: return one number" in evaluation.failure
+
+
+NAN = torch.tensor(torch.nan)
+
+
+@pytest.mark.parametrize(
+    ("outputs", "loss", "no_loss"),
+    [
+        ([{"boxes": EYE}], lambda *_: torch.tensor(torch.nan), True),
+        ([{"boxes": EYE}], lambda *_: NAN, True),
+        ([SimpleNamespace(boxes=EYE)], lambda *_: torch.tensor([torch.nan]), True),
+        (["a caption"], lambda _, labels: labels.new_full((), fill_value=math.nan), True),
+        ([{"boxes": EYE / 0}], lambda *_: torch.tensor(torch.nan), False),
+        (EYE - 1e6, lambda outputs, labels: (outputs.log1p() - labels.log1p()).square().mean(), False),
+        (SimpleNamespace(loss=NAN), lambda outputs, _: outputs.loss, False),
+    ],
+    ids=["boxes", "constant", "objects", "text", "bad outputs", "computed", "of the model"],
+)
+def test_only_a_nan_that_the_function_states_means_no_loss(outputs, loss, no_loss):
+    scorer = Scorer(loss, lambda *_: 0.5)
+    scorer.add(lambda _: outputs, EYE, EYE, 3)
+    assert scorer.result().metric_only == no_loss
