@@ -53,6 +53,12 @@ OTHER_DATA = Verdict(
     "scores of different data. Remedy: attach(…, evaluate=function)",
 )
 
+_NO_LOSS = Verdict(
+    "not chosen",
+    "keep-best: it compares losses, and this site's is NaN, so the site found no round better than the initial model. "
+    "Remedy: give a loss for held-out data, or create the network without --keep-best",
+)
+
 
 def of_own_scores(
     record: Record, exported: Score, *, keep_best: bool, own_code: bool = True, private: bool = False
@@ -65,7 +71,8 @@ def of_own_scores(
     """
     rounds = {step: entry.own for step, entry in record.rounds.items() if entry.own is not None}
     initial, local, unpooled = rounds.pop(0, None), record.local, record.unpooled
-    if initial is not None and math.isnan(initial.loss) and math.isnan(exported.loss):  # the task has only a metric
+    if initial is not None and _have_no_loss(initial, exported):
+        yield from [_NO_LOSS] * keep_best
         return
     step, earlier = _lowest(rounds)
     fell = earlier is not None and is_much_worse(exported, earlier, initial)
@@ -115,7 +122,7 @@ def of_own_scores(
 def of_claims(record: Record, exported: Mapping[str, Score], f: int) -> Iterator[Verdict]:
     """The same by what these peers claim."""
     start = record.rounds[0].sites if 0 in record.rounds else {}
-    both = [name for name in exported if name in start]
+    both = [name for name in exported if name in start and not _have_no_loss(start[name], exported[name])]
     if sum(_is_no_better(exported[name], start[name]) for name in both) > max(f, len(both) // 2):
         yield Verdict(
             "no better",
@@ -166,6 +173,11 @@ def of_the_choice(
 def _lowest(scores: Mapping[int, Score]) -> tuple[int, Score | None]:
     usable = [(step, score) for step, score in scores.items() if math.isfinite(score.loss)]
     return min(usable, key=lambda pair: pair[1].loss) if usable else (0, None)
+
+
+def _have_no_loss(initial: Score, exported: Score) -> bool:
+    """As with a task that has only a metric."""
+    return math.isnan(initial.loss) and math.isnan(exported.loss)
 
 
 def _accuracy_lost(score: Score, other: Score) -> float:

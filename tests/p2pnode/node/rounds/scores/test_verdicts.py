@@ -72,3 +72,12 @@ def test_private_run_is_not_told_to_keep_the_best_round():
     record = Record({0: Entry(Score(2.3)), 1: Entry(Score(0.3))})
     [verdict] = of_own_scores(record, Score(1.2), keep_best=False, private=True)
     assert ("--privacy" in verdict.text, "--keep-best" in verdict.text) == (True, False)
+
+
+def test_scores_without_a_loss_are_no_fault_but_keep_best_cannot_use_them():
+    first, last = (Score(math.nan, 9, {"map": value}) for value in (0.0, 0.8))
+    record = Record({0: Entry(first, dict.fromkeys("abc", first))})
+    assert not list(of_claims(record, dict.fromkeys("abc", last), 1))
+    assert not list(of_own_scores(record, last, keep_best=False))
+    [found] = of_own_scores(record, last, keep_best=True)
+    assert (found.kind, "without --keep-best" in found.text) == ("not chosen", True)
