@@ -38,9 +38,12 @@ def excluded_fraction(name: str, sample: Sample, f: int, kept: Collection[int]) 
     return np.asarray(_EXCLUDED[find(name).kernel](sample, f).mean(axis=1))
 
 
-def is_plain_mean(name: str) -> bool:
+def is_plain_mean(name: str, f: int) -> bool:
     """Whether every vector has the weight 1. The estimate of `weights` misses that if one vector lies far off."""
-    return left_out(name) == "coordinates" and find(name).kernel == "coordinate:mean"
+    kernel = find(name).kernel
+    return left_out(name) == "coordinates" and (
+        kernel == "coordinate:mean" or (not f and kernel != "coordinate:median")
+    )
 
 
 def weights(sample: Sample, aggregate: NDArray[np.float64]) -> NDArray[np.float64]:

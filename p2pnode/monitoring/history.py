@@ -301,8 +301,8 @@ class History:
         squared = ((sample - outcome) ** 2).sum(axis=1)
         distance = np.sqrt(squared * (self._length / len(self._sampled)))
         excluded = contribution.excluded_fraction(rule, sample, self._exchanging.f, included)
-        weights = np.ones(len(rows)) if contribution.is_plain_mean(rule) else contribution.weights(sample, outcome)
-        return distance, excluded, weights
+        plain = contribution.is_plain_mean(rule, self._exchanging.f)
+        return distance, excluded, np.ones(len(rows)) if plain else contribution.weights(sample, outcome)
 
     def record_step(
         self, step: int, spent: Mapping[str, float], received: Callable[[Slot], Collection[PeerId]]

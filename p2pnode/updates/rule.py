@@ -118,10 +118,12 @@ class Aggregate:
     def shares(self) -> Array:
         """(q,), each update's weight relative to its prior.
 
-        For rules on single coordinates it is an estimate by `contribution.weights`, and NaN until all spans were read.
+        For rules that trim coordinates it is an estimate by `contribution.weights`, and NaN until all spans were read.
         """
         if self._trimmed is None:
             return self._weights / self._prior
+        if not self._trimmed:  # a plain mean of the points
+            return total(self._points)
         if np.isnan(self._outcome).any():
             return np.full(len(self._payloads), np.nan)
         return np.maximum(contribution.weights(self._sample, self._outcome), 0)

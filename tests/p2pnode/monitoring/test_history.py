@@ -351,8 +351,9 @@ def test_least_error_says_what_a_vector_holds():
     assert history.insight()["limits"][0]["name"] == "error of the aggregated model and pre-conditioner"
 
 
-def test_plain_mean_trims_nobody_away_although_one_vector_lies_far_off():
-    history = History(NAMES[:5], 0, build_recipe("dsgd", Committee(5, 0)), 0, 300, time_share=1e9, seed=1)
+@pytest.mark.parametrize("recipe", ["dsgd", "trimmed"])
+def test_plain_mean_trims_nobody_away_although_one_vector_lies_far_off(recipe):
+    history = History(NAMES[:5], 0, build_recipe(recipe, Committee(5, 0)), 0, 300, time_share=1e9, seed=1)
     rows = vectors(5)
     rows[4] = -30 * rows[1]
     announced = [to_wire(row.numpy(), FLOAT32, Slot(0)) for row in rows]

@@ -105,3 +105,10 @@ def test_far_updates_cannot_hide_the_honest_groups_in_rounding():
         honest, false = rng.normal(size=(5, 50)) * size, rng.uniform(0, 1, (2, 50))
         near, far = (aggregated("group-huber-mean", np.vstack([honest, false * by]), 2)[0] for by in (1e5 * size, 1e12))
         assert abs(far - near).max() < 1e-3 * size
+
+
+@pytest.mark.parametrize(("rule", "last"), [("trimmed-mean", 1), ("clip=10+trimmed-mean", 1 / 3)])
+def test_trimmed_mean_that_trims_nothing_has_exact_shares(rule, last):
+    rows = np.eye(5)
+    rows[4] = -30 * rows[1]
+    assert aggregated(rule, rows, 0)[1].shares == pytest.approx([1, 1, 1, 1, last])
