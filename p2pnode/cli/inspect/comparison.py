@@ -26,14 +26,12 @@ def _table(first: str, *headings: str) -> Table:
     return table
 
 
-def _answer(comparison: Mapping[str, Any], shown: Sequence[float] | None) -> Text:
-    """Names the Brier score if that decided, since the row has only the interval of the AUC."""
+def _answer(comparison: Mapping[str, Any]) -> Text:
+    """Names the Brier score if that decided, since the row has only the interval of the AUC or the accuracy."""
     answer, colour = _ANSWERS[verdict := comparison["verdict"]]
-    if (
-        verdict != "unclear"
-        and "Brier score" in comparison.get("measures", ())
-        and not (shown and shown[0] * shown[1] > 0)
-    ):
+    measures = comparison.get("measures", {})
+    low, high = measures.get("AUC", {}).get("interval") or (0, 0)
+    if verdict != "unclear" and "Brier score" in measures and low <= 0 <= high:
         answer = f"{answer.partition(',')[0]}, by Brier"
     return Text(answer, colour)
 
@@ -55,7 +53,7 @@ def joining(worth: Mapping[str, Any]) -> Group:
             f"{comparison['overall']['samples']:,}",
             *_shown(measure, one.get("alone"), one.get("joined"), pooled),
             " to ".join(format(end, _FORMS.get(measure, ("", "+.2g"))[1]) for end in one.get("interval") or ()),
-            _answer(comparison, one.get("interval")),
+            _answer(comparison),
         )
     title = Text(f"\nWas it worth joining? {measure[0].upper()}{measure[1:]} on each site's own test data:", "bold")
     parts: list[RenderableType] = [title, table]

@@ -43,3 +43,8 @@ def test_calibrate_is_advised_only_for_a_bias_that_it_mends(classes, shift, advi
     truth, sure, _ = rows(classes)
     text = printed(sure, sure / 4 + shift, truth)
     assert ("the model misjudges" in text, "--calibrate" in text) == (True, advised)
+
+
+def test_answer_names_the_brier_score_if_rows_of_one_class_show_a_better_accuracy():
+    alone = np.where(np.arange(200)[:, None] < 30, [0, 0.2], [5, 0])
+    assert "+10% to +20% no, by Brier" in printed(alone, np.tile([0.2, 0], (200, 1)), np.zeros(200))
