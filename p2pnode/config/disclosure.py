@@ -112,7 +112,8 @@ def _of_scores(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[st
         yield (
             "scores",
             f"Every {rounds}, when a script hands them in, and at the end: the common model's loss "
-            f"and metrics on this site's test data, and their number, readable by all members.{uncovered} "
+            "and metrics on this site's test data, or else its training data, and their number, readable by all "
+            f"members.{uncovered} "
             "`share_scores = false` in node.toml keeps them at the site.",
         )
 
