@@ -21,6 +21,7 @@ from tests.loopback import LogBook, found_network
 from tests.running_nodes import RUN_S
 
 X = torch.randn(600, 4, generator=torch.Generator().manual_seed(0))
+EXPLOSION = 10**4
 
 
 def a_model():
@@ -29,7 +30,7 @@ def a_model():
 
 def optimizer(module):
     sgd = torch.optim.SGD(module.parameters(), 0.1)
-    return sgd, torch.optim.lr_scheduler.LambdaLR(sgd, lambda step: 1 if step < 6 * 3 else 10**4)
+    return sgd, torch.optim.lr_scheduler.LambdaLR(sgd, lambda step: 1 if step < 6 * 3 else EXPLOSION)
 
 
 def make(home):
@@ -91,7 +92,8 @@ def test_without_keep_best_the_result_says_that_the_model_diverged(tmp_path):
     assert result.scores["final"]["all"]["loss"] == result.loss
 
 
-def test_masked_network_stops_early_with_its_best_model(tmp_path):
+def test_masked_network_stops_early_with_its_best_model(tmp_path, monkeypatch):
+    monkeypatch.setitem(globals(), "EXPLOSION", -10)  # masks round at random, and a huge descent may then get lucky
     homes = homes_for(tmp_path, 3, 0, steps=12, recipe={"secure_aggregation": True}, stop_after=2)
     for result in uvloop.run(to_the_end(homes)):
         assert result.scores["best"]["round"] + 2 == result.scores["stopped_after"] < 11
