@@ -72,11 +72,9 @@ def moved(batch: Batch, device: torch.device | str) -> Batch:
 
 def tensors_in(batch: Batch) -> Iterator[Tensor]:
     """The dense ones."""
-    if isinstance(batch, Tensor) and batch.layout == torch.strided and not batch.is_nested:
-        yield batch
-    elif isinstance(batch, Mapping | tuple | list):
-        for part in batch.values() if isinstance(batch, Mapping) else batch:
-            yield from tensors_in(part)
+    for part in _parts(batch):
+        if isinstance(part, Tensor) and part.layout == torch.strided and not part.is_nested:
+            yield part
 
 
 def is_finite(tensor: Tensor) -> bool:

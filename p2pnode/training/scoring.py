@@ -163,7 +163,7 @@ def _judged(
     loss: BatchLoss, outputs: Batch, labels: Batch, within: Sequence[_Call]
 ) -> tuple[Tensor, tuple[_Call, Tensor, Tensor] | None]:
     """The loss; and its one call of torch's, whether each label is predicted, and whether it counts."""
-    loss = getattr(loss, "_torchdynamo_orig_callable", loss)  # compiled functions hide their calls
+    loss = _uncompiled(loss)
     with _TorchLosses() as seen:
         value = loss(outputs, labels)
     calls = seen.calls or within
@@ -181,13 +181,18 @@ def _judged(
     return value, (calls[0], right, counted)
 
 
+def _uncompiled(loss: BatchLoss) -> BatchLoss:
+    """A compiled function hides its calls of torch."""
+    return getattr(loss, "_torchdynamo_orig_callable", loss)
+
+
 def _means_no_loss(value: Tensor, loss: BatchLoss, outputs: Batch, labels: Batch) -> bool:
     """Whether the loss function's value is a NaN that it wrote itself or keeps as a constant, for finite outputs."""
     tensors = list(tensors_in(outputs))
     if not (value.isnan() and all(map(is_finite, tensors))):
         return False
     with _WrittenNaN() as written:
-        again = getattr(loss, "_torchdynamo_orig_callable", loss)(outputs, labels)
+        again = _uncompiled(loss)(outputs, labels)
     return written.seen or (again is value and bool(tensors))  # outputs of an unknown form may hold this value
 
 

@@ -72,7 +72,8 @@ def of_own_scores(
     rounds = {step: entry.own for step, entry in record.rounds.items() if entry.own is not None}
     initial, local, unpooled = rounds.pop(0, None), record.local, record.unpooled
     if initial is not None and _have_no_loss(initial, exported):
-        yield from [_NO_LOSS] * keep_best
+        if keep_best:
+            yield _NO_LOSS
         return
     step, earlier = _lowest(rounds)
     fell = earlier is not None and is_much_worse(exported, earlier, initial)
