@@ -4,7 +4,6 @@ A script copies its model right after making it. Entering the block then replace
 copies would keep a draw that nobody trains.
 """
 
-import gc
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -15,6 +14,7 @@ from torch import Tensor, nn
 
 from p2pnode.config.home import Home
 from p2pnode.errors import ConfigError
+from p2pnode.loop import objects
 from p2pnode.loop.ranks import Ranks
 from p2pnode.loop.site import Site
 from p2pnode.training import weights
@@ -98,11 +98,10 @@ def _found(module: nn.Module, home: Home) -> tuple[list[tuple[Tensor, Tensor]], 
 def _search(
     module: nn.Module, given: Mapping[str, Tensor], replaced: dict[torch.Size, list[Tensor]]
 ) -> tuple[list[tuple[Tensor, Tensor]], bool]:
-    """Torch 2.8 frees a found tensor with its holder. So all objects outlive this call, and it returns aliases."""
-    own, everything = {_memory(each) for each in module.parameters()}, gc.get_objects()
+    own = {_memory(each) for each in module.parameters()}
     pairs = [
         (tensor, parameter)
-        for tensor in everything
+        for tensor in objects.tensors()
         if type(tensor) in _PLAIN and _is_dense(tensor) and tensor.shape in replaced and _memory(tensor) not in own
         for parameter in replaced[tensor.shape]
         if _is_copy(tensor, parameter)
@@ -112,7 +111,7 @@ def _search(
     trainable = [pair for pair in pairs if pair[0].requires_grad and not any(map(torch.is_inference, pair))]
     alike = {one for one, other in trainable if one._version == other._version}
     twins = alike if any(each._version for each in alike) else set()
-    return [(one.detach(), other) for one, other in pairs if one not in twins], bool(twins)
+    return [pair for pair in pairs if pair[0] not in twins], bool(twins)
 
 
 def _is_dense(tensor: Tensor) -> bool:

@@ -1,18 +1,18 @@
 """Finds out whether a script's optimizers may work against each other, as those of a GAN do."""
 
-import gc
 from itertools import combinations
 
 from torch import nn
 from torch.optim import Optimizer
 
+from p2pnode.loop.objects import instances
+
 
 def has_opponents(module: nn.Module) -> bool:
     """Whether two optimizers of this process train separate parts of the module. A script attaches only one."""
     own = set(module.parameters())
-    optimizers = [each for each in gc.get_objects() if issubclass(type(each), Optimizer)]
     parts = [
         own.intersection(parameter for group in getattr(each, "param_groups", ()) for parameter in group["params"])
-        for each in optimizers
+        for each in instances(Optimizer)
     ]
     return any(one.isdisjoint(other) for one, other in combinations(filter(None, parts), 2))

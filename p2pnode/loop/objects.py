@@ -1,0 +1,42 @@
+"""Finds objects that a script has made, without harm to its other threads.
+
+No list of all objects may exist while another thread runs. Python cannot finish a tuple that such a list holds, and
+torch before 2.10 frees a tensor that only C++ owned, whoever has found it since.
+"""
+
+import gc
+import inspect
+from collections.abc import Iterator
+from itertools import chain, starmap
+from typing import TypeVar
+
+import torch
+from torch import Tensor
+
+T = TypeVar("T")
+
+
+def instances(kind: type[T]) -> list[T]:
+    """The objects of a class that is written in Python, and of its subclasses. For tensors, use `tensors`."""
+    return [each for each in gc.get_referrers(*_family(kind)) if issubclass(type(each), kind)]
+
+
+def tensors() -> list[Tensor]:
+    """The tensors of this process. Before torch 2.10, those that a Python object or a caller's variable holds."""
+    if torch.__version__ >= "2.10":
+        return instances(Tensor)
+    # One call into C, so no thread runs in between. For a moment, it takes a pointer for each reference of the process.
+    held = next(starmap(gc.get_referents, starmap(gc.get_objects, [()])))
+    return list({id(each): each for each in chain(held, _variables()) if issubclass(type(each), Tensor)}.values())
+
+
+def _family(kind: type) -> set[type]:
+    return {kind}.union(*map(_family, type.__subclasses__(kind)))
+
+
+def _variables() -> Iterator[object]:
+    """The collector does not show what a running function holds. Before Python 3.13, the values then live as long."""
+    frame = inspect.currentframe()
+    while frame := frame and frame.f_back:
+        if frame.f_code.co_flags & inspect.CO_OPTIMIZED:
+            yield from list(frame.f_locals.values())
