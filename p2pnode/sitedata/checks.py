@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import torch
 from torch import Tensor
@@ -21,7 +21,7 @@ _SAMPLES_AT_ONCE = 32
 
 
 def require_finite(what: str, samples: Samples, columns: Sequence[str], task: Task, *, private: bool = False) -> None:
-    """Refuse NaN and infinity, unless model and loss cope with them.
+    """Refuse NaN and infinity, unless model and loss cope with the first batch that has that kind of gap.
 
     Raises:
         ConfigError: with the first such row and column.
@@ -31,14 +31,14 @@ def require_finite(what: str, samples: Samples, columns: Sequence[str], task: Ta
     if samples.tensors is not None and all(map(is_finite, tensors_in(samples.tensors))):
         return
     end = time.monotonic() + (_READING_S if samples.tensors is None else math.inf)
+    tried: set[tuple[str, int, str]] = set()
     for begin in range(0, len(samples), _SAMPLES_AT_ONCE):
         rows = torch.arange(begin, min(begin + _SAMPLES_AT_ONCE, len(samples)))
         batch = samples.take(rows)
-        for part, inner in zip(("features", "labels"), batch, strict=True):
-            if (tensor := next((one for one in tensors_in(inner) if not is_finite(one)), None)) is None:
-                continue
-            if _copes(task, *batch):
-                return
+        new = {kind: tensor for kind, tensor in _gaps(*batch) if kind not in tried}
+        tried.update(new)
+        if new and not _copes(task, *batch):
+            (part, *_), tensor = next(iter(new.items()))
             remedy = "correct or drop such rows"
             if part == "features" and not private:
                 remedy += ", or create the network with --recipe consensus --standardize, which fills empty cells"
@@ -46,6 +46,15 @@ def require_finite(what: str, samples: Samples, columns: Sequence[str], task: Ta
             raise ConfigError(f"{what}: its {part} have {place}. Remedy: {remedy}")
         if time.monotonic() > end:
             return
+
+
+def _gaps(features: Batch, labels: Batch) -> Iterator[tuple[tuple[str, int, str], Tensor]]:
+    """Each kind of gap in a batch, as its part, its tensor's place and its value; and the tensor with only those."""
+    for part, inner in (("features", features), ("labels", labels)):
+        for place, tensor in enumerate(tensors_in(inner)):
+            if not is_finite(tensor):
+                found = {"NaN": tensor.isnan(), "infinity": tensor.isinf()}
+                yield from (((part, place, value), tensor.where(at, 0)) for value, at in found.items() if at.any())
 
 
 def first_not_finite(tensor: Tensor, rows: Tensor, columns: Sequence[str]) -> str:

@@ -14,6 +14,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError
+from p2pnode.sitedata.checks import require_finite
 from p2pnode.sitedata.own_data import as_exported, at_site
 from p2pnode.testbed.testnet.provider import free_ports
 from p2pnode.training import weights
@@ -109,6 +110,24 @@ def test_data_that_would_spoil_training_are_refused(init):
         checked(home, (X, spoiled()), loss=lambda outputs, labels: (outputs - labels.nan_to_num()).square().mean()),
     ):
         assert allowed.site.counts.trains_on == 120
+
+
+def test_model_that_copes_with_one_kind_of_gap_does_not_end_the_check():
+    class Filling(nn.Linear):
+        def forward(self, x):
+            return super().forward(x.nan_to_num(posinf=math.inf))
+
+    def check(features, labels):
+        task = make_task("net", lambda: Filling(3, 3), (features, labels), nn.functional.mse_loss)
+        require_finite("data", task.train, (), task)
+
+    late = X.clone()
+    late[100, 2] = math.nan
+    check(spoiled() + late, X)
+    with pytest.raises(ConfigError, match="its labels have NaN in row 100"):
+        check(spoiled(), late)
+    with pytest.raises(ConfigError, match="its features have infinity in row 100"):
+        check(spoiled() + late.nan_to_num(math.inf), X)
 
 
 def test_node_notices_that_its_data_changed(init):
