@@ -332,7 +332,8 @@ class Rounds:
             self._leaders.refill()
 
     def _forget(self, step: int) -> None:
-        if step >= self._disk.forgotten + self.retention.batch:
+        step -= step % self.retention.batch  # where a file of the log ends, also after a restart
+        if step > self._disk.forgotten:
             for part in (self._disk, self._serving, self.unmasking):
                 part.forget(step)
             self._out.append(Forget(step))

@@ -5,9 +5,10 @@ from statistics import fmean
 import pytest
 
 from p2pnode.protocols.rounds.budget import Budget
-from p2pnode.protocols.rounds.effects import ApplyChoice, SendRound, SendUpdate
+from p2pnode.protocols.rounds.effects import ApplyChoice, Forget, SendRound, SendUpdate
 from p2pnode.protocols.rounds.messages import Lacks, RoundMessage
 from p2pnode.protocols.rounds.retention import Retention
+from p2pnode.storage.round_log import FILE_STEPS
 from p2pnode.testbed.simulation.rounds.network import RoundNetwork
 from tests.simulation.sites import LOCAL_STEPS, MBIT_20, Sites, run
 
@@ -136,3 +137,23 @@ def test_holder_that_trickles_cannot_keep_a_member_from_fetching_a_state():
     network = run((1,) * 4, 6, ("trickle=3600",), parameters=MODEL, kind=Forgetful)
     assert network.round_checks.adoptions == 1
     assert network.counts(2)[-1]
+
+
+class Restarting(RoundNetwork):
+    """The first member restarts in round 27. `forgets` has what it forgets from then on."""
+
+    forgets = None
+
+    def _perform(self, process, action):
+        if process.member == 0 and isinstance(action, ApplyChoice) and action.slot.step == 27 and self.forgets is None:
+            self.forgets = []
+            self.schedule_crash(0)
+            self._at_time(self.now + 0.1, self.restart, 0)
+        elif process.member == 0 and isinstance(action, Forget) and self.forgets is not None:
+            self.forgets.append(action.step)
+        super()._perform(process, action)
+
+
+def test_restarted_member_forgets_whole_files_of_its_log(monkeypatch):
+    monkeypatch.setattr(Retention, "of", lambda *_: Retention.within(100))
+    assert run((1,) * 4, 42, kind=Restarting).forgets == [FILE_STEPS, 2 * FILE_STEPS, 3 * FILE_STEPS]
