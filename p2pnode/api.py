@@ -87,7 +87,7 @@ def fit(
     Ctrl-C (SIGINT) and SIGTERM stop the node cleanly: it saves its model and the function returns.
 
     Args:
-        model: any module.
+        model: a module that is neither lazy nor sharded.
         data: the node's own training data: a `DataLoader`, a data set with a length, or a pair of tensors or arrays.
         loss: (outputs, labels) → the mean loss over the batch, a differentiable scalar. If a batch is a mapping, the
             model takes it as keyword arguments, and the loss gets it as labels.
@@ -97,7 +97,7 @@ def fit(
             loss calls one of torch's for classes. Also an object with update, compute and reset, or a dict of several.
         shared: whether all nodes have these same data, and train on a part each.
         optimizer: module → a `torch.optim.Optimizer` for the local steps, or a pair of one and its `lr_scheduler`,
-            which advances with each gradient step. None: SGD with the momentum and the lr of the genesis.
+            which advances with each step, or by epoch on plateaus. None: SGD with the genesis' momentum and lr.
             Lightning's forms work, too, and count epochs.
         optimiser: another spelling of `optimizer`.
         personal: the name of a layer, such as "head", or a list of names. Each site trains these for itself.
@@ -107,7 +107,7 @@ def fit(
     Raises:
         ConfigError: if the home is invalid, or the model differs from the genesis.
         UserCodeError: if user code (model, data, loss, metric or `on_step`) raised StopIteration, SystemExit or their
-            like. Its other exceptions are passed on.
+            like. Most other exceptions are passed on.
         RunFailed: if the node lost most of its steps. Skipped ones do not count if the model is certified.
         P2PNodeError: if the node failed.
     """

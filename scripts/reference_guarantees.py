@@ -11,8 +11,8 @@ _OTHER_NETWORKS = {"dsgd": Committee(8, 0), "circles": Committee(1000, 55)}
 _HEAD = """\
 # Guarantees of each recipe
 
-The table is for each [recipe](recipes.md) with its defaults. Options change it: `p2pnode plan` prints the same claims
-for your network. `scripts/docs reference` writes this page from the code.
+The table is for each [recipe](recipes.md) with its defaults and eight members, or 1,000 for `circles`.
+`p2pnode plan` prints the claims for your size and options. `scripts/docs reference` writes this page from the code.
 
 A **proven** claim has an argument in the code or in the cited paper, given what is **assumed**. No node can check the
 assumptions. For a claim that is **only measured**, this project has no proof, but

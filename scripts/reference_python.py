@@ -16,8 +16,8 @@ _HEAD = """\
 
 `scripts/docs reference` writes this page from the code. Other pages show [`attach` and the callbacks for Trainer and
 Lightning](../tutorials/own-loop.md), and [`fit` and `task`](../how-to/own-model.md). `p2pnode.aggregation` applies
-[rules](rules.md) to tensors. The exceptions are in `p2pnode.errors`. For a wrong argument, the functions below raise
-`ConfigError`, except that `goodhart` raises `ValueError`."""
+[rules](rules.md) to tensors. The exceptions are in `p2pnode.errors`. An unusable value raises
+`ConfigError`, or `ValueError` in `goodhart`; a wrong type may raise `TypeError`."""
 
 _WITH_ERRORS = (p2pnode.attach, p2pnode.fit)
 """A caller handles the exceptions of these. The others raise only for a wrong argument, which the message names."""

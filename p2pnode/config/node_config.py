@@ -61,11 +61,11 @@ class NodeConfig(Settings):
         readable_columns: makes this home refuse every network that would read another column of its table.
         table_header: the columns, in their order, of a table without a header row. With `readable_columns`, this home
             refuses a schema that names them otherwise.
-        checkpoint_every: steps between two checkpoints; 0 makes one when the node ends only.
-        checkpoint_every_s: seconds after which the next step gets a checkpoint; slow steps get one sooner. 0 turns
-            this off, as does `checkpoint_every = 0` alone.
+        checkpoint_every: steps between two checkpoints; 0 makes only those that the recipe needs, and one at the end.
+        checkpoint_every_s: seconds after which the next step gets a checkpoint at the latest. 0 turns this off, as
+            does `checkpoint_every = 0` alone.
         rounds_bytes_max: disk for the updates of past rounds of consensus. More lets a peer fall further behind, and
-            needs fewer checkpoints. By default what keeps the home within 12 times the trained parameters.
+            needs fewer checkpoints. The default aims at a home of 12 times the trained parameters.
         monitoring_time_share: the largest share of time for the dashboard's statistics; 0 turns them off.
         start_wait_s: seconds for which a node of consensus waits, once after its start, for members that still load.
             They count from when n−f members are ready. By default 900 for a script that attaches, or from 50 million
@@ -73,7 +73,7 @@ class NodeConfig(Settings):
         shutdown_grace_s: seconds for which a node stays after its last step, for peers that are not done.
         handshake_s: seconds after which an attempt to open a link fails.
         reconnect_s: the longest pause between two attempts, in seconds.
-        ban_s: seconds of a peer's first ban; each later one lasts twice as long as the last. 0 bans nobody.
+        ban_s: seconds of a peer's first ban; each later one lasts twice as long, up to a day. 0 bans nobody.
         score_half_life_s: seconds in which a peer's fault score halves.
         control_backlog_bytes_max: unsent bytes of messages above which the node closes a link. It repeats them on the
             next link.

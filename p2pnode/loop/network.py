@@ -76,7 +76,8 @@ def attach(
         keep_best: a new network gets `--keep-best`. It needs scores.
         patience: a new network stops after so many optimizer steps without a better score, and keeps its best model.
         unfreeze: names of frozen layers that the loop will unfreeze, or True for all. A new network exchanges them from
-            the start. None: all, if code in the block unfreezes a part of the model and they have at most 2²⁵ numbers.
+            the start. None: all, if code in the block unfreezes a part of the model and they have at most 2²⁵ numbers;
+            none with peft.
         copies: modules or lists of tensors, such as a moving average, that take the network's weights with the model.
             None: those that were copied from the freshly initialised model.
         show_common: whether a validation during a round, and the checkpoint after it, get the common model. A note says

@@ -130,11 +130,11 @@ def task(
             model takes it as keyword arguments, and the loss gets it as labels.
         test: test data, in the same forms. None: the training data.
         metric: (outputs, labels) of all test data → the quality, a number; higher is better. None: the accuracy, if the
-            loss calls one of torch's for classes. For several, and for streaming ones, see `Metric`.
+            loss calls one of torch's for classes. For several, and for streaming ones, see `fit`.
         name: its name in the genesis. None: the model's, after its file's if it is as vague as `model`.
         shared: whether all nodes have this data set and train on a part each. False: each node has its own data.
         optimizer: module → a `torch.optim.Optimizer` for the local steps, or a pair of one and its `lr_scheduler`,
-            which advances with each gradient step. None: SGD with these momentum, lr and lr_decay_every.
+            as in `fit`. None: SGD with these momentum, lr and lr_decay_every.
         optimiser: another spelling of `optimizer`.
         personal: the name of a layer, such as "head", or a list of names. Each site trains these for itself.
         steps, local_batch, momentum, lr, lr_decay_every: defaults, which the command line overrides.

@@ -40,7 +40,7 @@ def plan(
     ] = None,
     genesis: Annotated[
         Path | None,
-        typer.Option(help="Take the number of nodes and f from this genesis, and name the relays that it depends on."),
+        typer.Option(help="Take the nodes, f and recipe from this genesis, and name the relays that it depends on."),
     ] = None,
     as_json: options.AsJson = False,
 ) -> None:

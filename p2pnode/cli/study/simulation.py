@@ -111,8 +111,8 @@ def simulate(
 ) -> None:
     """Simulate networks under attack, and check every guarantee after every message.
 
-    The same seed gives the same run on any machine. If a guarantee fails, the
-    exit code is 1, and the command to repeat that run is printed.
+    The same seed gives the same run on any machine, or with --train on one. If a
+    guarantee fails, the exit code is 1, and a command to repeat it is printed.
 
     Examples:
 

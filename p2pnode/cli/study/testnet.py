@@ -57,7 +57,7 @@ class Committee:
         str | None,
         typer.Option(
             help="Attacks of the Byzantine nodes, a list; see `p2pnode list attacks`. Or your FILE.py:NAME. Default: "
-            "alie, and equivocate from the middle of the run."
+            "alie, equivocate from the middle of the run, and false-statistics where it applies."
         ),
     ] = None
     poisoned_share: Annotated[

@@ -412,7 +412,8 @@ class RecipeFields(Growing):
         Annotated[float, Field(ge=0, le=0.99)] | None,
         Setting(
             f"Nesterov momentum of the outer step in consensus; default: {consensus.Consensus().outer_momentum:g}; "
-            f"0 below {consensus.MOMENTUM_STEPS_MIN} local steps, with --privacy or several optimizers.",
+            f"0 below {consensus.MOMENTUM_STEPS_MIN} local steps, in the schedule of --privacy, or with several "
+            "optimizers.",
             Panel.ROUNDS,
             example=0.5,
             needs=(COMMON_MODEL,),
@@ -467,8 +468,8 @@ class RecipeFields(Growing):
     collusion: Annotated[
         Annotated[int, Field(ge=1, lt=MEMBERS_MAX)] | None,
         Setting(
-            "t, the members that together still cannot read a masked update. Needs 2f+2t+1 members; default: f and at "
-            "least 1, as far as the members allow. A new genesis states it.",
+            "t, the members that together still cannot read a masked update. Needs 2f+2t+1 and 3f+t members; default: "
+            "f and at least 1, as far as the members allow. A new genesis states it.",
             Panel.PRIVACY,
             example=2,
             needs=(

@@ -199,7 +199,8 @@ class TrainingFields(Growing):
     clip: Annotated[
         Annotated[float, Field(gt=0)] | None,
         Setting(
-            "Largest norm of a gradient; longer ones are scaled down to it. Default: no limit.",
+            "Largest norm of a gradient; longer ones are scaled down. Default: none, but for a table's MLP or shared "
+            "noise.",
             Panel.TRAINING,
             example=0.05,
             needs=(gradients("clip gradients"),),
