@@ -24,8 +24,8 @@ def relay(
     address: Annotated[
         str | None,
         typer.Option(
-            help="HOST:PORT at which the sites reach it, or wss://HOST[/PATH] behind a reverse proxy that adds TLS. "
-            "Default: the certificate's name, or this machine's address."
+            help="HOST:PORT at which the sites reach it, or wss://HOST/PATH behind a reverse proxy that adds TLS; the "
+            "path is optional. Default: the certificate's name, or this machine's address."
         ),
     ] = None,
     trusted_proxy: Annotated[

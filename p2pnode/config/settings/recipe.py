@@ -127,7 +127,7 @@ class RecipeFields(Growing):
     sub_rounds: Annotated[
         Annotated[int, Field(ge=1, le=64)] | None,
         Setting(
-            "Sub-rounds of each averaging agreement; default: as many as the recipe's guarantee needs.",
+            "Sub-rounds of each averaging agreement; the default follows the recipe, n and f.",
             Panel.ASYNCHRONOUS,
             example=3,
             idle=1,
@@ -297,8 +297,8 @@ class RecipeFields(Growing):
     circle: Annotated[
         Annotated[int, Field(ge=CIRCLE_MIN, lt=MEMBERS_MAX, multiple_of=2)] | None,
         Setting(
-            "Nodes with which each node exchanges vectors, other ones in each pass over the slices; default: the "
-            "recipe's, or all others.",
+            "An even number of nodes with which each exchanges vectors, others in each pass over the slices; default: "
+            "the recipe's, or all others.",
             Panel.ASYNCHRONOUS,
             example=CIRCLE_MIN,
             needs=(

@@ -4,6 +4,7 @@ import errno
 
 import pytest
 import typer
+from rich.markup import render
 
 from p2pnode.cli import app
 from p2pnode.cli.console import answer
@@ -29,6 +30,13 @@ def test_help_fits_one_screen_and_names_the_full_one(call, monkeypatch, name):
     assert len(short.splitlines()) <= SCREEN_LINES
     assert "--help-all" in short
     assert [one.name for one in COMMANDS[name].options if not one.hidden and one.opts[0][:12] not in full] == []
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_every_help_prints_and_loses_no_words_to_markup(call, name):
+    texts = [one.help or "" for one in (COMMANDS[name], *COMMANDS[name].params)]
+    assert [render(text).plain for text in texts] == texts
+    assert call(*name.split(), "--help")[0] == 0
 
 
 @pytest.mark.parametrize(("command", "honours"), [("simulate", "simulated"), ("plan", "planned")])
