@@ -98,14 +98,16 @@ def _found(module: nn.Module, home: Home) -> tuple[list[tuple[Tensor, Tensor]], 
 def _search(
     module: nn.Module, given: Mapping[str, Tensor], replaced: dict[torch.Size, list[Tensor]]
 ) -> tuple[list[tuple[Tensor, Tensor]], bool]:
-    own = {_memory(each) for each in module.parameters()}
-    pairs = [
-        (tensor, parameter)
-        for tensor in objects.tensors()
-        if type(tensor) in _PLAIN and _is_dense(tensor) and tensor.shape in replaced and _memory(tensor) not in own
-        for parameter in replaced[tensor.shape]
-        if _is_copy(tensor, parameter)
-    ]
+    passed_over = {0, *map(_memory, module.parameters())}  # reading a tensor without memory may end the process
+    pairs: list[tuple[Tensor, Tensor]] = []
+    for tensor in objects.tensors():
+        try:
+            if type(tensor) in _PLAIN and tensor.shape in replaced and _memory(tensor) not in passed_over:
+                pairs += [(tensor, each) for each in replaced.get(tensor.shape, ()) if _is_copy(tensor, each)]
+        except torch.OutOfMemoryError:
+            raise
+        except (RuntimeError, IndexError):  # torch refuses to read it, as an outdated view, or a thread reshapes it
+            continue
     if pairs and seem_trained(module, given):
         return [], any(isinstance(tensor, nn.Parameter) for tensor, _ in pairs)
     trainable = [pair for pair in pairs if pair[0].requires_grad and not any(map(torch.is_inference, pair))]

@@ -118,3 +118,26 @@ def test_copy_in_float8_follows(tmp_path):
     small = loop.model[0].weight.detach().to(torch.float8_e4m3fn)
     loop.run(homes_for(first, tmp_path, rounds=1)[0])
     assert torch.equal(small, first[0].weight.to(small.dtype))
+
+
+def outdated_view():
+    with torch.no_grad():
+        view = (weight := torch.randn(32, requires_grad=True)).view(8, 4)
+        weight.add_(1)
+    return view
+
+
+def without_memory():
+    (tensor := torch.randn(8, 4)).untyped_storage().resize_(0)  # as FSDP 1 frees one
+    return tensor
+
+
+@pytest.mark.parametrize("make", [outdated_view, without_memory, lambda: torch._efficientzerotensor(8, 4)])
+def test_tensor_that_cannot_be_read_does_not_end_the_search(tmp_path, make):
+    [home], model = homes_for(first := a_model(), tmp_path), a_model()
+    held, tensors = [make()], by_clones(model)
+    try:
+        enter(model, home)
+    finally:
+        held.clear()
+    assert all(map(torch.equal, tensors, first.parameters()))
