@@ -6,6 +6,7 @@ torch before 2.10 frees a tensor that only C++ owned, whoever has found it since
 
 import gc
 import inspect
+import sys
 from collections.abc import Iterator
 from itertools import chain, starmap
 from typing import TypeVar
@@ -35,8 +36,12 @@ def _family(kind: type) -> set[type]:
 
 
 def _variables() -> Iterator[object]:
-    """The collector does not show what a running function holds. Before Python 3.13, the values then live as long."""
+    """The collector does not show what a running function holds."""
     frame = inspect.currentframe()
     while frame := frame and frame.f_back:
         if frame.f_code.co_flags & inspect.CO_OPTIMIZED:
-            yield from list(frame.f_locals.values())
+            variables = frame.f_locals
+            yield from list(variables.values())
+            # Before Python 3.13, the frame keeps this copy and all its values. `locals()` returns the same one.
+            if type(variables) is dict and sys.getrefcount(variables) == 3:  # the frame, the name and the argument
+                variables.clear()

@@ -1,6 +1,7 @@
 import gc
 import sys
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from types import SimpleNamespace
@@ -66,6 +67,23 @@ def test_tensors_are_found_once_wherever_the_script_keeps_them():
     found = [id(each) for each in objects.tensors()]
     kept = [variable, slots.tensor, model.weight, model.weight.average, *holders[0], *holders[1], holders[2].tensor]
     assert [found.count(id(each)) for each in (*kept, closure(), graph)] == [1] * 9
+
+
+def test_callers_variables_are_freed_when_it_drops_them():
+    teacher = nn.Linear(1, 1)
+    alive = weakref.ref(teacher)
+    objects.tensors()
+    del teacher
+    assert alive() is None
+
+
+def test_caller_keeps_what_locals_gave_it():
+    def script(rate):
+        settings = locals()
+        objects.tensors()
+        return settings["rate"]
+
+    assert script(0.1) == 0.1
 
 
 def test_instances_of_subclasses_are_found_and_what_only_names_the_class_is_not():
