@@ -2,6 +2,7 @@
 
 import math
 import time
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 
 import torch
@@ -9,7 +10,7 @@ from torch import Tensor
 
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.errors import ConfigError
-from p2pnode.training.batches import Batch, call, is_finite, moved, tensors_in
+from p2pnode.training.batches import Batch, call, is_finite, map_tensors, moved, tensors_in
 from p2pnode.training.normalisation import set_modes
 from p2pnode.training.samples import Samples
 from p2pnode.training.task import Task
@@ -19,26 +20,28 @@ _READING_S = 1.0
 
 _SAMPLES_AT_ONCE = 32
 
+_GAPS = (torch.isnan, torch.isposinf, torch.isneginf)
+
 
 def require_finite(what: str, samples: Samples, columns: Sequence[str], task: Task, *, private: bool = False) -> None:
     """Refuse NaN and infinity, unless model and loss cope with the first batch that has that kind of gap.
 
     Raises:
-        ConfigError: with the first such row and column.
+        ConfigError: with the first row and column of that batch that they do not cope with.
     """
     if samples.workers:  # only its own processes may open such a data set
         return
     if samples.tensors is not None and all(map(is_finite, tensors_in(samples.tensors))):
         return
     end = time.monotonic() + (_READING_S if samples.tensors is None else math.inf)
-    tried: set[tuple[str, int, str]] = set()
+    tried: set[tuple[int, int, int]] = set()
     for begin in range(0, len(samples), _SAMPLES_AT_ONCE):
         rows = torch.arange(begin, min(begin + _SAMPLES_AT_ONCE, len(samples)))
         batch = samples.take(rows)
-        new = {kind: tensor for kind, tensor in _gaps(*batch) if kind not in tried}
-        tried.update(new)
+        new = set(_kinds_of_gaps(batch)) - tried
+        tried |= new
         if new and not _copes(task, *batch):
-            (part, *_), tensor = next(iter(new.items()))
+            part, tensor = _first_harmful(task, batch)
             remedy = "correct or drop such rows"
             if part == "features" and not private:
                 remedy += ", or create the network with --recipe consensus --standardize, which fills empty cells"
@@ -48,13 +51,34 @@ def require_finite(what: str, samples: Samples, columns: Sequence[str], task: Ta
             return
 
 
-def _gaps(features: Batch, labels: Batch) -> Iterator[tuple[tuple[str, int, str], Tensor]]:
-    """Each kind of gap in a batch, as its part, its tensor's place and its value; and the tensor with only those."""
-    for part, inner in (("features", features), ("labels", labels)):
-        for place, tensor in enumerate(tensors_in(inner)):
-            if not is_finite(tensor):
-                found = {"NaN": tensor.isnan(), "infinity": tensor.isinf()}
-                yield from (((part, place, value), tensor.where(at, 0)) for value, at in found.items() if at.any())
+def _kinds_of_gaps(batch: Batch) -> Iterator[tuple[int, int, int]]:
+    """A kind is a tensor's place in the batch, one of `_GAPS`, and in a matrix the column."""
+    for place, tensor in enumerate(tensors_in(batch)):
+        if not is_finite(tensor):
+            matrix = tensor if tensor.ndim == 2 else tensor.reshape(-1, 1)
+            found = torch.stack([is_gap(matrix).any(0) for is_gap in _GAPS])
+            yield from ((place, gap, column) for gap, column in found.nonzero().tolist())
+
+
+def _first_harmful(task: Task, batch: tuple[Batch, Batch]) -> tuple[str, Tensor]:
+    """The part and the tensor with the first gap that spoils the loss. The tensor has 0 for the gaps before it."""
+    gaps: dict[int, tuple[str, Tensor, Tensor]] = {}
+    count = 0
+    for part, inner in zip(("features", "labels"), batch, strict=True):
+        for tensor in tensors_in(inner):
+            if id(tensor) not in gaps and not is_finite(tensor):
+                at = ~tensor.isfinite()
+                numbers = (count + at.flatten().cumsum(0).view(at.shape)) * at  # from 1, and 0 where there is no gap
+                gaps[id(tensor)], count = (part, tensor, numbers), int(numbers.max())
+
+    def spoils(last: int) -> bool:
+        filled = {key: tensor.masked_fill(numbers > last, 0) for key, (_, tensor, numbers) in gaps.items()}
+        return not _copes(task, *map_tensors(lambda parts: filled.get(id(parts[0]), parts[0]), batch))
+
+    first = bisect_left(range(count), True, lo=1, key=spoils)
+    return next(
+        (part, one.where(numbers >= first, 0)) for part, one, numbers in gaps.values() if numbers.max() >= first
+    )
 
 
 def first_not_finite(tensor: Tensor, rows: Tensor, columns: Sequence[str]) -> str:

@@ -130,6 +130,28 @@ def test_model_that_copes_with_one_kind_of_gap_does_not_end_the_check():
         check(spoiled() + late.nan_to_num(math.inf), X)
 
 
+@pytest.mark.parametrize("row", [21, 100], ids=["same batch", "later batch"])
+@pytest.mark.parametrize(
+    ("harmless", "part", "column", "value", "message"),
+    [
+        (math.nan, 0, 1, math.inf, "features have infinity"),
+        (-math.inf, 0, 1, math.inf, "features have infinity"),
+        (math.nan, 0, 0, math.nan, "features have NaN"),
+        (math.nan, 1, 1, math.nan, "labels have NaN"),
+    ],
+)
+def test_refusal_names_the_gap_that_reaches_the_loss(harmless, part, column, value, message, row):
+    class Filling(nn.Linear):
+        def forward(self, x):
+            return super().forward(torch.cat([x[:, :1], x[:, 1:].nan_to_num(0, math.inf, 0)], 1))
+
+    data = spoiled(harmless), X.clone()
+    data[part][row, column] = value
+    task = make_task("net", lambda: Filling(3, 3), data, nn.functional.mse_loss)
+    with pytest.raises(ConfigError, match=f"its {message} in row {row}, column {column}"):
+        require_finite("data", task.train, (), task)
+
+
 def test_node_notices_that_its_data_changed(init):
     home, _ = init()
     checked(home, (X, Y)).site.begin(LogBook())
