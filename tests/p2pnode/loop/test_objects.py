@@ -51,7 +51,7 @@ def test_other_threads_may_run_right_after_the_collector_was_asked(search, capfd
         finally:
             sys.setprofile(None)
     assert results == [([],)]
-    assert all(each.dtype for each in found if isinstance(each, torch.Tensor))
+    assert all(each.dtype for each in found if type(each) is torch.Tensor)
     assert "Deallocating" not in capfd.readouterr().err
 
 
@@ -92,5 +92,5 @@ def test_instances_of_subclasses_are_found_and_what_only_names_the_class_is_not(
 
     held = [kind(nn.Linear(1, 1).parameters()) for kind in (SGD, AdamW, Own)]
     found = objects.instances(Optimizer)
-    assert set(held) <= set(found)
+    assert set(map(id, held)) <= set(map(id, found))
     assert all(isinstance(each, Optimizer) for each in found)
