@@ -8,7 +8,8 @@ import gc
 import inspect
 import sys
 from collections.abc import Iterator
-from itertools import chain, starmap
+from functools import partial
+from itertools import chain, compress, starmap, tee
 from typing import TypeVar
 
 import torch
@@ -19,7 +20,7 @@ T = TypeVar("T")
 
 def instances(kind: type[T]) -> list[T]:
     """The objects of a class that is written in Python, and of its subclasses. For tensors, use `tensors`."""
-    return [each for each in gc.get_referrers(*_family(kind)) if issubclass(type(each), kind)]
+    return list(_instances(kind))
 
 
 def tensors() -> list[Tensor]:
@@ -29,6 +30,12 @@ def tensors() -> list[Tensor]:
     # One call into C, so no thread runs in between. For a moment, it takes a pointer for each reference of the process.
     held = next(starmap(gc.get_referents, starmap(gc.get_objects, [()])))
     return list({id(each): each for each in chain(held, _variables()) if issubclass(type(each), Tensor)}.values())
+
+
+def _instances(kind: type[T]) -> Iterator[T]:
+    """Searches and filters in C, so no thread runs in between. An unfinished tuple may refer to the class too."""
+    found, same = tee(chain.from_iterable(starmap(gc.get_referrers, [_family(kind)])))
+    return compress(found, map(partial(type.__subclasscheck__, kind), map(type, same)))
 
 
 def _family(kind: type) -> set[type]:

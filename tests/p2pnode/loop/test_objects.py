@@ -22,7 +22,7 @@ def half_a_tuple():
     begun, go = threading.Event(), threading.Event()
 
     def items():
-        yield []
+        yield from (torch.Tensor, Optimizer)
         begun.set()
         go.wait()
 
@@ -39,8 +39,9 @@ def half_a_tuple():
 def test_other_threads_may_run_right_after_the_collector_was_asked(search, capfd):
     views, results = [torch.randn(4, 4).view(-1) for _ in range(3)], []  # only C++ holds their bases
 
-    def profile(_, event, function):
-        if event == "c_return" and not results and (function is next or function.__module__ == gc.__name__):
+    def profile(frame, event, function):
+        asked = event == "c_return" and (function is next or function.__module__ == gc.__name__)
+        if not results and (asked or (event == "return" and frame.f_code is objects.instances.__code__)):
             views.clear()
             results.append(finish())
 
@@ -50,7 +51,7 @@ def test_other_threads_may_run_right_after_the_collector_was_asked(search, capfd
             found = search()
         finally:
             sys.setprofile(None)
-    assert results == [([],)]
+    assert results == [(torch.Tensor, Optimizer)]
     assert all(each.dtype for each in found if type(each) is torch.Tensor)
     assert "Deallocating" not in capfd.readouterr().err
 
