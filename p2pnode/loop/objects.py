@@ -49,6 +49,7 @@ def _variables() -> Iterator[object]:
         if frame.f_code.co_flags & inspect.CO_OPTIMIZED:
             variables = frame.f_locals
             yield from list(variables.values())
-            # Before Python 3.13, the frame keeps this copy and all its values. `locals()` returns the same one.
-            if type(variables) is dict and sys.getrefcount(variables) == 3:  # the frame, the name and the argument
+            # Before Python 3.13, the frame keeps this copy and all its values. `locals()` returns the same one, and a
+            # debugger writes it back. The three references are the frame, the name and the argument.
+            if type(variables) is dict and sys.getrefcount(variables) == 3 and sys.gettrace() is None:
                 variables.clear()
