@@ -7,10 +7,10 @@ torch before 2.10 frees a tensor that only C++ owned, whoever has found it since
 import gc
 import inspect
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import chain, compress, starmap, tee
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
@@ -20,7 +20,8 @@ T = TypeVar("T")
 
 def instances(kind: type[T]) -> list[T]:
     """The objects of a class that is written in Python, and of its subclasses. For tensors, use `tensors`."""
-    return list(_instances(kind))
+    # `list` searches and filters in C, so no thread runs in between. An unfinished tuple may refer to the class too.
+    return list(_only(kind, chain.from_iterable(starmap(gc.get_referrers, [_family(kind)]))))
 
 
 def tensors() -> list[Tensor]:
@@ -29,12 +30,12 @@ def tensors() -> list[Tensor]:
         return instances(Tensor)
     # One call into C, so no thread runs in between. For a moment, it takes a pointer for each reference of the process.
     held = next(starmap(gc.get_referents, starmap(gc.get_objects, [()])))
-    return list({id(each): each for each in chain(held, _variables()) if issubclass(type(each), Tensor)}.values())
+    return list({id(each): each for each in _only(Tensor, chain(held, _variables()))}.values())
 
 
-def _instances(kind: type[T]) -> Iterator[T]:
-    """Searches and filters in C, so no thread runs in between. An unfinished tuple may refer to the class too."""
-    found, same = tee(chain.from_iterable(starmap(gc.get_referrers, [_family(kind)])))
+def _only(kind: type[T], objects: Iterable[Any]) -> Iterator[T]:
+    """Filters lazily, and without running Python code."""
+    found, same = tee(objects)
     return compress(found, map(partial(type.__subclasscheck__, kind), map(type, same)))
 
 
