@@ -4,6 +4,8 @@
 are five under `trimmed`, where `e` equivocated. Those of 8ecb17f are four under `consensus`; its `finished` folder has
 a certified model of the penguins (Horst, Hill and Gorman's palmerpenguins, CC0). e53cc0b has two networks of five with
 secure aggregation, on the task in its `tiny.py`: `masked` keeps the best round and balances, and `private` has ε = 8.
+8788f7f has two networks on the same task. `shared` has five members with shared noise at ε = 3, and `plain` has three
+members that use outer momentum.
 `COMMIT.txt` lists the commands, flags, names, settings, signatures and imports, with their defaults.
 `COMMIT.keys` lists what `survey.py` found in the release's output.
 """
@@ -18,6 +20,8 @@ from p2pnode.config.home import Home
 from p2pnode.testbed.testnet.testnet import free_ports
 from tests.own_code import modules_as_before  # noqa: F401  a fixture
 
+pytest.register_assert_rewrite("tests.releases.resuming")
+
 HERE = Path(__file__).parent
 
 
@@ -27,9 +31,9 @@ def release(request):
 
 
 @pytest.fixture
-def network():
-    """Which one, if the release has several."""
-    return "masked"
+def network(release):
+    """The network that a test uses if the release has several, and the test names none."""
+    return {"e53cc0b": "masked", "8788f7f": "plain"}.get(release)
 
 
 @pytest.fixture
@@ -43,7 +47,7 @@ def frozen(release, network, tmp_path, monkeypatch, modules_as_before):  # noqa:
 @pytest.fixture
 def homes(frozen):
     """The honest homes, on free ports."""
-    names = "abcde" if (frozen / "e").exists() and not any(frozen.glob("a/evidence/e.*")) else "abcd"
+    names = [name for name in "abcde" if (frozen / name).exists() and not any(frozen.glob(f"a/evidence/{name}.*"))]
     found, ports = [Home(frozen / name) for name in names], free_ports(5)
     for home in found:
         for file in (home.genesis, home.config):

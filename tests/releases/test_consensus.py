@@ -5,14 +5,16 @@ import json
 import pytest
 import uvloop
 
+from tests.releases.resuming import assert_one_certified_model, resume
 from tests.running_nodes import run_homes
 
 LOSS = 0.0712
-"""When that release resumes the network, and every round counts all four members."""
+"""When 8ecb17f resumes the network, and every round counts all four members."""
 
-pytestmark = pytest.mark.parametrize("release", ["8ecb17f"])
+of_first_consensus = pytest.mark.parametrize("release", ["8ecb17f"])
 
 
+@of_first_consensus
 def test_network_resumes_to_one_certified_model(homes, frozen, call):
     assert call("export", homes[0].path, frozen / "halfway.safetensors")[0] == 0
     halfway = json.loads(call("evaluate", frozen / "halfway.safetensors", "--json")[1])
@@ -21,13 +23,19 @@ def test_network_resumes_to_one_certified_model(homes, frozen, call):
     for result in uvloop.run(run_homes(homes)):
         assert (result.steps, result.certified, result.failure) == (40, True, None)
         assert (result.accuracy, result.loss) == pytest.approx((0.9778, LOSS), abs=1e-4)
-    exported = [frozen / f"{home.path.name}.safetensors" for home in homes]
-    for home, file in zip(homes, exported, strict=True):
-        assert call("export", home.path, file)[0] == 0
-        assert call("verify-model", file, "--genesis", frozen / "genesis.json")[0] == 0
-    assert len({file.read_bytes() for file in exported}) == 1
+    assert_one_certified_model(homes, frozen, call)
 
 
+@pytest.mark.parametrize(("release", "network"), [("8788f7f", "plain")])
+def test_network_with_outer_momentum_resumes_to_the_same_loss(homes, frozen, call):
+    """With f = 0 every round counts all three members, so the loss does not depend on timing."""
+    for result in resume(homes):
+        assert result.certified
+        assert result.loss == pytest.approx(0.07045, abs=1e-5)
+    assert_one_certified_model(homes, frozen, call)
+
+
+@of_first_consensus
 def test_certified_model_is_accepted_and_predicts_the_same(frozen, call, monkeypatch):
     monkeypatch.chdir(frozen / "finished")
     assert call("verify-model", "model.safetensors", "--genesis", "genesis.json")[0] == 0

@@ -25,7 +25,7 @@ from tests.running_nodes import make, run_all
 LOSS = 0.104
 """Of the frozen network of 8267d2e, when that release resumes it."""
 
-STEP_SIZES = {"ed30eb0": 0.5, "8267d2e": 0.5, "8ecb17f": 0.5, "e53cc0b": 0.2}
+STEP_SIZES = {"ed30eb0": 0.5, "8267d2e": 0.5, "8ecb17f": 0.5, "e53cc0b": 0.2, "8788f7f": 0.2}
 
 of_trimmed = pytest.mark.parametrize("release", ["ed30eb0", "8267d2e"])
 of_one_release = pytest.mark.parametrize("release", ["8267d2e"])
@@ -54,6 +54,13 @@ def test_genesis_keeps_hash_and_meaning_when_it_is_saved_again(frozen, release):
     genesis = Genesis.load(home.genesis)
     assert load_checkpoint(home.checkpoint, genesis.network) is not None
     assert genesis.training.step_size == pytest.approx(STEP_SIZES[release])
+
+
+@pytest.mark.parametrize(("release", "network"), [("8788f7f", "shared")])
+def test_genesis_with_shared_noise_keeps_its_hash_when_it_is_saved_again(frozen):
+    home = Home(frozen / "a")
+    Genesis.load(home.genesis).save(home.genesis)
+    assert load_checkpoint(home.checkpoint, Genesis.load(home.genesis).network) is not None
 
 
 @pytest.mark.parametrize(("flag", "value"), [("--steps", "+5"), ("--lr", 0.03), ("--momentum", 0.5)])

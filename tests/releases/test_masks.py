@@ -3,36 +3,22 @@
 import json
 
 import pytest
-import uvloop
 
+from p2pnode.config.genesis import Genesis
 from p2pnode.sitedata.trained_rows import read_privacy
-from tests.running_nodes import make, run_all
+from tests.releases.resuming import assert_one_certified_model, resume
 
-pytestmark = pytest.mark.parametrize("release", ["e53cc0b"])
-
-
-def resume(homes):
-    async def work():
-        nodes = [make(home) for home in homes]
-        assert all(8 <= node.worker.model_step < 20 for node in nodes)
-        results = await run_all(*nodes)
-        assert not any("file unusable" in dict(node._log.events) for node in nodes)
-        return results
-
-    results = uvloop.run(work())
-    assert [(result.steps, result.failure) for result in results] == [(40, None)] * 5
-    return results
+of_first_masks = pytest.mark.parametrize("release", ["e53cc0b"])
 
 
+@of_first_masks
 def test_balanced_network_resumes_to_one_model_of_its_best_round(homes, frozen, call):
     for result in resume(homes):
         assert result.accuracy == pytest.approx(0.9717, abs=0.01)  # masks round at random
-    exported = [frozen / f"{home.path.name}.safetensors" for home in homes]
-    for home, file in zip(homes, exported, strict=True):
-        assert call("export", home.path, file)[0] == 0
-    assert len({file.read_bytes() for file in exported}) == 1
+    assert_one_certified_model(homes, frozen, call)
 
 
+@of_first_masks
 @pytest.mark.parametrize("network", ["private"])
 def test_private_network_resumes_within_the_budget_that_it_began(homes):
     budgets = [json.loads(home.privacy.read_text()) for home in homes]
@@ -42,3 +28,20 @@ def test_private_network_resumes_within_the_budget_that_it_began(homes):
     for (rows, runs), budget in zip(map(read_privacy, homes), budgets, strict=True):
         assert runs == budget
         assert (rows.by_schema, rows.lost, rows.networks) == (True, False, list(budget)), "the same rows, now recorded"
+
+
+@pytest.mark.parametrize(("release", "network"), [("8788f7f", "shared")])
+def test_network_with_shared_noise_resumes_to_a_certified_model_within_its_budget(homes, frozen, call):
+    before = [json.loads(home.privacy.read_text()) for home in homes]
+    for result in resume(homes):
+        assert result.certified
+        assert result.accuracy == pytest.approx(0.97, abs=0.02)  # masks round at random
+        assert 2.99 < result.privacy["epsilon"] <= result.privacy["budget"] == 3
+        assert result.privacy["rests_on_shared_noise"]
+    assert_one_certified_model(homes, frozen, call)
+
+    network = Genesis.load(homes[0].genesis).network.hex()
+    for (rows, runs), released in zip(map(read_privacy, homes), before, strict=True):
+        assert list(runs) == [network]
+        assert runs[network].items() >= released[network].items(), "the key and the plan of the noise stay the same"
+        assert rows.model_dump().items() >= released["rows"].items()
