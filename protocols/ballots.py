@@ -192,7 +192,7 @@ class Ballots(ABC, Generic[C, N]):
         leads = self._leader(self.ballot) == self.party.me
         return [*self._sent.values(), *([offer] if offer is not None and leads else [])]
 
-    # Messages: each method returns whether the message is valid.
+    # Messages: each method returns whether the message is valid, and keeps nothing of an invalid one.
 
     def _take_ballot(self, sender: PeerId, message: Vote[C] | N) -> bool:
         match message:
@@ -202,8 +202,7 @@ class Ballots(ABC, Generic[C, N]):
             case Prepare(ballot, digest, signature):
                 return self._take_vote(self._prepares, prepare, sender, (ballot, digest, signature))
             case Commit(prepared, signature):
-                vote = prepared.ballot, prepared.change.digest, signature
-                return self._take_prepared(prepared) and self._take_vote(self._commits, commit, sender, vote)
+                return self._take_commit(sender, prepared, signature)
             case Decision():
                 if not verify_decision(message, *self._checks):
                     return False
@@ -222,12 +221,15 @@ class Ballots(ABC, Generic[C, N]):
         self._offers[sender] = offer
         return True
 
-    def _take_prepared(self, prepared: Prepared[C]) -> bool:
-        if self._prepared is not None and prepared.ballot <= self._prepared.ballot:
-            return True
-        if not prepared.holds(*self._checks):
+    def _take_commit(self, sender: PeerId, prepared: Prepared[C], signature: Signature) -> bool:
+        """Keep the vote, and its proof if that is the latest one. The vote counts by its own signature."""
+        is_latest = self._prepared is None or prepared.ballot > self._prepared.ballot
+        if is_latest and not prepared.holds(*self._checks):
             return False
-        self._prepared = prepared
+        if not self._take_vote(self._commits, commit, sender, (prepared.ballot, prepared.change.digest, signature)):
+            return False
+        if is_latest:
+            self._prepared = prepared
         return True
 
     def _take_vote(

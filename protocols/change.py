@@ -26,9 +26,14 @@ DOCUMENT_BYTES_MAX = 8192
 STOP_MARGIN = 16
 """Steps that a member still takes without a decision. Training goes on while the decision takes no longer."""
 
+STOP_SPREAD = STOP_MARGIN
+"""If no member skips steps, f+1 honest stops are at most so many steps before the last honest one.
+
+That member stopped for step p + `STOP_MARGIN` while it was in step p. At least f+1 honest members took part in step
+p−1, so they stop for step p or a later one."""
+
 STOP_SPREAD_MAX = 160
-"""Honest members differ by less at the end of a network: by `STOP_MARGIN`, and by the steps that they may skip after a
-power cut. So Byzantine members cannot put off a change by more."""
+"""The same for the asynchronous recipes, in which a member skips steps after a power cut."""
 
 _INTEGER = struct.Struct(">Q")
 
@@ -118,12 +123,16 @@ class Offer:
 
     @property
     def change(self) -> Change:
-        return Change(self.carried.document, max(step for _, step, _ in self.stops))
+        return Change(self.carried.document, max(self.steps))
+
+    @property
+    def steps(self) -> list[int]:
+        return [step for _, step, _ in self.stops]
 
     def holds(self, network: bytes, committee: Committee, verify: Verify) -> bool:
         stops = [(member, stop(network, step).statement, signature) for member, step, signature in self.stops]
         return (
-            are_close([step for _, step, _ in self.stops], committee)
+            are_close(self.steps, committee)
             and all_hold(stops, committee.gather_quorum, committee, verify)
             and self.carried.holds(network, committee, verify)
         )
@@ -140,7 +149,7 @@ else:  # classes, for `isinstance`
 ChangeMessage: TypeAlias = Approval | Stop | Wish | Offer | Renewal | Prepare | Commit | Decision
 
 
-def are_close(steps: Sequence[int], committee: Committee) -> bool:
-    """Whether f+1 stops, one of an honest member, are at most `STOP_SPREAD_MAX` steps before the last one."""
+def are_close(steps: Sequence[int], committee: Committee, spread: int = STOP_SPREAD_MAX) -> bool:
+    """Whether f+1 stops, one of an honest member, are at most `spread` steps before the last one."""
     supported = sorted(steps, reverse=True)[committee.ready_amplification_quorum - 1 :]
-    return bool(supported) and max(steps) - supported[0] <= STOP_SPREAD_MAX
+    return bool(supported) and max(steps) - supported[0] <= spread

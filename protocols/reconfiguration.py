@@ -11,7 +11,8 @@ Guarantees, for n ≥ 3f+1 over authenticated links, with S the step of the deci
 * the step is agreed: no honest member completes step S or a later one. Of n−f stops, n−2f are honest. So at most 2f
   members take part in step S, and a step needs n−f. Nor has anyone completed it before: one of its n−2f honest
   participants would be among the stops. A recipe that waits for fewer members must wait for 2f+1 at least;
-* no late end: f+1 stops are near S, so it is near the step of an honest member;
+* no late end: S is at most `STOP_MARGIN` + `STOP_SPREAD` steps after the step in which an honest member signed its
+  stop. Where members skip steps, ballots after the first f+1 allow `STOP_SPREAD_MAX` in place of `STOP_SPREAD`;
 * owners decide: a quorum of members approved the document;
 * progress: if n−f honest members approve one document, and the delay of messages has a bound, all honest members
   decide. Approvals of several documents exclude nothing, and a document that loses is void.
@@ -38,6 +39,8 @@ from p2pnode.protocols.change import (
     DOCUMENT_BYTES_MAX,
     STOP_KEY,
     STOP_MARGIN,
+    STOP_SPREAD,
+    STOP_SPREAD_MAX,
     Approval,
     Carried,
     Change,
@@ -124,6 +127,7 @@ class Reconfiguration(Ballots[Change, Offer]):
         acceptable: whether a document applies to this network, whatever step S ≤ `steps` it takes effect in. All honest
             members must agree on it.
         memory: the last that was to be stored.
+        skips_steps: whether an honest member may be in a step although n−f have not taken part in the one before.
 
     Raises:
         UsageError: if the committee is too small.
@@ -136,6 +140,8 @@ class Reconfiguration(Ballots[Change, Offer]):
         present_step: Callable[[], int],
         acceptable: Callable[[bytes], bool],
         memory: Memory | None = None,
+        *,
+        skips_steps: bool = False,
     ) -> None:
         if not RECONFIGURATION.covers(party.committee):
             raise UsageError(f"a network changes only with {RECONFIGURATION}, not with {party.committee}")
@@ -145,6 +151,7 @@ class Reconfiguration(Ballots[Change, Offer]):
         self._own_stop: Stop | None = None
         self.steps = steps
         self._present_step = present_step
+        self._skips_steps = skips_steps
         self._judge = acceptable
         self._judged: dict[Digest, bool] = {}
         """Whether each document that was checked is acceptable."""
@@ -221,14 +228,14 @@ class Reconfiguration(Ballots[Change, Offer]):
         messages: list[ChangeMessage] = [*approvals, *stops, *self._said()]
         return [SendChange(message, peer) for message in messages]
 
-    # Messages: each method returns whether the message is valid.
+    # Messages: each method returns whether the message is valid, and keeps nothing of an invalid one.
 
     def _take(self, sender: PeerId, message: ChangeMessage) -> bool:
         match message:
             case Approval(document, signature):
                 return self._take_approval(sender, document, signature)
-            case Stop(step, signature, carried):
-                return self._take_stop(sender, step, signature) and self._take_carried(carried)
+            case Stop():
+                return self._take_stop(sender, message)
             case _:
                 return self._take_ballot(sender, message)
 
@@ -244,21 +251,17 @@ class Reconfiguration(Ballots[Change, Offer]):
         self._add_approval(sender, document, signature)
         return True
 
-    def _take_stop(self, sender: PeerId, step: int, signature: Signature) -> bool:
+    def _take_stop(self, sender: PeerId, message: Stop) -> bool:
+        """Keep a member's first stop, and learn of a carried document from it. One such document is enough."""
         if sender in self._stops:
             return True
+        step, signature, carried = message.step, message.signature, message.carried
         if step > self.steps or not self.party.verify(sender, stop(self.party.network, step).statement, signature):
             return False
-        self._stops[sender] = step, signature
-        return True
-
-    def _take_carried(self, carried: Carried) -> bool:
-        """Learn of a carried document. One is enough."""
-        if self._carried is not None:
-            return True
-        if not carried.holds(*self._checks):
+        if carried != self._carried and not carried.holds(*self._checks):
             return False
-        if self._acceptable(carried.document):
+        self._stops[sender] = step, signature
+        if self._carried is None and self._acceptable(carried.document):
             self._carried = carried
         return True
 
@@ -302,9 +305,20 @@ class Reconfiguration(Ballots[Change, Offer]):
         return offer.holds(*self._checks) and offer.change.step <= self.steps
 
     def _supports(self, offer: Offer | Renewal) -> bool:
-        return self._acceptable(offer.change.document)
+        # A late offer is no fault of its leader, since earlier releases allow `STOP_SPREAD_MAX` in every ballot.
+        in_time = not isinstance(offer, Offer) or are_close(offer.steps, self.party.committee, self._spread)
+        return in_time and self._acceptable(offer.change.document)
 
     # Parts of the rules.
+
+    @property
+    def _spread(self) -> int:
+        """The steps by which the last stop of an offer may follow an honest stop, in the present ballot.
+
+        One of the first f+1 leaders is honest. So liars alone cannot bring about a ballot with the wide spread.
+        """
+        is_wide = self._skips_steps and self.ballot >= self.party.committee.ready_amplification_quorum
+        return STOP_SPREAD_MAX if is_wide else STOP_SPREAD
 
     def _acceptable(self, document: bytes) -> bool:
         digest = document_digest(document)
@@ -331,6 +345,6 @@ class Reconfiguration(Ballots[Change, Offer]):
         stops = sorted((step, member, signature) for member, (step, signature) in self._stops.items())
         for begin in range(len(stops) - committee.gather_quorum + 1):
             chosen = stops[begin : begin + committee.gather_quorum]
-            if are_close([step for step, _, _ in chosen], committee):
+            if are_close([step for step, _, _ in chosen], committee, self._spread):
                 return tuple(sorted((member, step, signature) for step, member, signature in chosen))
         return ()

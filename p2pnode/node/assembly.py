@@ -132,5 +132,8 @@ def assemble(
             engine = ClosingEngine(steps, rounds)
     changes = None
     if can_change(genesis):
-        changes = Reconfiguration(party, last, lambda: engine.present_step, partial(applies, genesis), start.changes)
+        acceptable, skips_steps = partial(applies, genesis), recipe.consensus is None
+        changes = Reconfiguration(
+            party, last, lambda: engine.present_step, acceptable, start.changes, skips_steps=skips_steps
+        )
     return Assembly(NodeCore(party, engine, partials, scores, start.grace_s, changes), steps, rounds)

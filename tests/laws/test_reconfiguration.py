@@ -1,15 +1,17 @@
 """The six laws of `test_laws.py`, for the protocol that is about no vectors, and has timers."""
 
+from copy import deepcopy
+from dataclasses import replace
 from random import Random
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pnode.protocols.change import Change, Renewal, Wish
+from p2pnode.protocols.change import Approval, Carried, Change, Commit, Decision, Offer, Prepare, Renewal, Stop, Wish
 from p2pnode.protocols.effects import ReportFault
 from p2pnode.protocols.reconfiguration import BallotTimer, Reconfiguration
 from tests.changes import approval, commit, decision, offer, prepare, prepared, stop
-from tests.ideal import party
+from tests.ideal import JUNK, party
 from tests.laws.test_laws import weight
 
 ME, PEERS = 1, (0, 2, 3)
@@ -90,6 +92,44 @@ def test_decided_member_has_no_more_effects(moves_taken):
     one.handle(0, decision(0, CHANGES[0]))
     assert one.done
     assert not any(take(one, move) for move in moves_taken)
+
+
+def forgeries(message):
+    """The message with one false part at a time."""
+
+    def false(signatures):
+        return (*signatures[:-1], (*signatures[-1][:-1], JUNK))
+
+    if isinstance(message, Approval | Stop | Prepare | Commit):
+        yield replace(message, signature=JUNK)
+    if isinstance(message, Stop | Offer):
+        yield replace(message, carried=Carried(message.carried.document, false(message.carried.approvals)))
+    if isinstance(message, Offer):
+        yield replace(message, stops=false(message.stops))
+    if isinstance(message, Commit | Renewal):
+        yield replace(message, prepared=replace(message.prepared, signatures=false(message.prepared.signatures)))
+    if isinstance(message, Decision):
+        yield replace(message, signatures=false(message.signatures))
+
+
+def kept(one):
+    """All that a member has, but for the peers that it ignores, and its count of the documents that it has judged."""
+    left_out = ("party", "_ignored", "_judged", "_new_documents")
+    return deepcopy({name: value for name, value in vars(one).items() if name not in left_out})
+
+
+def test_rejected_message_leaves_nothing_behind():
+    rejected = set()
+    for seed in range(400):
+        one, random = member(), Random(seed)
+        for move in random.sample(CORRECT, random.choice((0, 1, 3, 8))):
+            take(one, move)
+        _, sender, message = random.choice([move for move in CORRECT if not isinstance(move[2], Wish)])
+        before = kept(one)
+        if any(isinstance(e, ReportFault) for e in one.handle(sender, random.choice([*forgeries(message)]))):
+            rejected.add(type(message))
+            assert kept(one) == before, f"seed {seed}"
+    assert rejected == {Approval, Stop, Offer, Renewal, Prepare, Commit, Decision}
 
 
 def test_flood_leaves_memory_bounded():

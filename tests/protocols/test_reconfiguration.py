@@ -7,6 +7,7 @@ import pytest
 from p2pnode.protocols import change
 from p2pnode.protocols.change import (
     STOP_MARGIN,
+    STOP_SPREAD,
     STOP_SPREAD_MAX,
     Carried,
     Change,
@@ -40,8 +41,9 @@ ADD = b"add e"
 CHANGE, OTHER = Change(ADD, 20), Change(b"remove d", 18)
 
 
-def member(me=0, n=4, f=1, step=4, signer=None, memory=None):
-    return Reconfiguration(party(me, n, f, signer), STEPS, lambda: step, lambda document: document != b"no", memory)
+def member(me=0, n=4, f=1, step=4, signer=None, memory=None, **more):
+    context = party(me, n, f, signer)
+    return Reconfiguration(context, STEPS, lambda: step, lambda document: document != b"no", memory, **more)
 
 
 def said(effects, kind=object):
@@ -196,9 +198,33 @@ def test_new_leader_waits_for_locks_and_renews_the_latest():
 
 def test_leader_leaves_out_a_stop_that_is_far_from_the_others():
     one, all_four = member(0, n=5, step=10), carried(ADD, 1, 2, 3, 4)
-    steps = {1: 27 + STOP_SPREAD_MAX, 2: 20, 3: 22, 4: 24}
+    steps = {1: 27 + STOP_SPREAD, 2: 20, 3: 22, 4: 24}
     effects = [e for peer in steps for e in one.handle(peer, replace(stop(peer, steps[peer], ADD), carried=all_four))]
     assert [offered.change for offered in said(effects, Offer)] == [Change(ADD, 10 + STOP_MARGIN)]
+
+
+@pytest.mark.parametrize(
+    ("skips_steps", "ballot", "spread"),
+    [(False, 1, STOP_SPREAD), (False, 5, STOP_SPREAD), (True, 1, STOP_SPREAD), (True, 2, STOP_SPREAD_MAX)],
+)
+def test_member_prepares_no_offer_whose_last_stop_is_far_from_all_honest_ones(skips_steps, ballot, spread):
+    for last, accepted in ((20 + spread, True), (21 + spread, False)):
+        one = member(0, skips_steps=skips_steps)
+        enter(one, ballot)
+        stops = tuple((peer, step, stop(peer, step, ADD).signature) for peer, step in ((1, last), (2, 20), (3, 20)))
+        effects = one.handle(ballot % 4, Offer(ballot, carried(ADD, 1, 2, 3), stops))
+        assert bool(said(effects, Prepare)) == accepted
+        assert (ReportFault(ballot % 4, Fault.MALFORMED) in effects) == (last > 20 + STOP_SPREAD_MAX)
+
+
+@pytest.mark.parametrize("is_carried", [False, True])
+def test_stop_with_a_false_proof_does_not_count(is_carried):
+    one = member(0)
+    if is_carried:
+        one.handle(2, stop(2, 20, ADD))
+    assert one.handle(1, replace(stop(1, 30, ADD), carried=Carried(ADD, ()))) == [ReportFault(1, Fault.MALFORMED)]
+    effects = one.handle(2, stop(2, 20, ADD)) + one.handle(3, stop(3, 20, ADD))
+    assert [offered.change for offered in said(effects, Offer)] == [Change(ADD, 20)]
 
 
 def test_member_with_a_lock_prepares_only_what_was_prepared_since():

@@ -648,7 +648,8 @@ def breaks_its_promise_to_stop(patch):
 
 
 def accepts_any_end(patch):
-    patch.setattr(p2pnode.protocols.change, "are_close", lambda steps, committee: True)
+    for module in (p2pnode.protocols.change, p2pnode.protocols.reconfiguration):
+        patch.setattr(module, "are_close", lambda *_: True)
 
 
 def trusts_approvals(patch):

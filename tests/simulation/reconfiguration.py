@@ -15,6 +15,7 @@ from random import Random
 
 from p2pnode.protocols import change
 from p2pnode.protocols.change import (
+    STOP_SPREAD,
     STOP_SPREAD_MAX,
     Approval,
     Carried,
@@ -271,7 +272,8 @@ class Liars:
     def a_step(self):
         """Early, late, or as an honest member's."""
         honest = [step for step, _ in self.stops.values()] or [0]
-        return self.world.random.choice((0, min(honest), max(honest), max(honest) + STOP_SPREAD_MAX, STEPS))
+        late = max(honest) + self.world.random.choice((STOP_SPREAD, STOP_SPREAD_MAX))
+        return self.world.random.choice((0, min(honest), max(honest), late, STEPS))
 
     def carried(self):
         quorum = self.world.committee.echo_quorum
@@ -459,7 +461,7 @@ class Consortium:
         owners = sum(document in member.approved for member in self.members.values()) + len(self.liars)
         self.require(owners >= self.committee.echo_quorum and document != UNACCEPTABLE, "owners", str(document))
         latest = max(member.step for member in self.members.values())
-        self.require(step <= latest + STOP_MARGIN + STOP_SPREAD_MAX, "no late end", f"{step} in step {latest}")
+        self.require(step <= latest + STOP_MARGIN + STOP_SPREAD, "no late end", f"{step} in step {latest}")
         self.check_step()
 
     def check_step(self):
