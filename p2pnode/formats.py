@@ -50,14 +50,14 @@ class Format:
 
 
 CARD = Format("card", 2)
-CHANGE = Format("change")
+CHANGE = Format("change", 2)
 CHECKPOINT = Format("checkpoint")
 CONDUCT = Format("conduct")
 DECISION = Format("decision")
 EVIDENCE = Format("evidence")
 HOME = Format("home")
 JOURNAL = Format("journal", 2)
-PRIVACY = Format("privacy", 2)
+PRIVACY = Format("privacy", 3)
 PROPOSALS = Format("proposals")
 RECORDING = Format("recording", 2)
 RESULTS = Format("results")

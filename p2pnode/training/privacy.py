@@ -205,7 +205,7 @@ class PrivateSums:
         """Update `spent` for all gradients before this number."""
         sums = until - self._first
         if sums > self._counted:
-            every = -(-self.budget.each.sums // _REPORTS)
+            every = max(1, -(-self.budget.each.sums // _REPORTS))
             self._counted = -(-sums // every) * every
             self.spent = self.budget.spent(self._counted)
 

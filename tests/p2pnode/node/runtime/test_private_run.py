@@ -79,7 +79,7 @@ def test_change_of_the_network_renews_no_budget(tmp_path):
     spent = open_run(tmp_path, first, {first.network: 8}).spent
     left = open_run(tmp_path, after, {first.network: 8})
     assert left.budget.each.sums == 12, "of the steps from 8 to 20"
-    assert left.budget.each.noise_multiplier == pytest.approx(noise, rel=0.02)
+    assert left.budget.each.noise_multiplier == noise
     assert left.spent == pytest.approx(spent, rel=0.02)
     assert len(left.sample(8, 200)), "the first step of the new network"
     again = open_run(tmp_path, after, {first.network: 8, after.network: 14})
@@ -94,10 +94,17 @@ def test_change_after_any_step_leaves_a_budget_for_the_others(tmp_path):
     open_run(tmp_path, first)
     for step in (1, 19, 20):
         left = open_run(tmp_path, follows(first, step, lr=0.01), {first.network: step})
-        assert left.budget.each.sums == max(1, 20 - step)
+        assert left.budget.each.sums == 20 - step
     for more in ({"steps": 21}, {"local_batch": 51}):
         with pytest.raises(ConfigError, match=r"the noise that hides the members' samples was chosen for .* Remedy"):
             follows(first, 8, **more)
+
+
+def test_step_that_the_earlier_network_began_is_not_paid_again(tmp_path):
+    first = a_genesis()
+    open_run(tmp_path, first)
+    left = open_run(tmp_path, follows(first, 8, lr=0.01), {first.network: 9})
+    assert (len(left.sample(8, 200)), len(left.sample(9, 200)) > 0, left.budget.each.sums) == (0, True, 11)
 
 
 def test_return_to_an_earlier_network_is_refused_if_its_end_would_exceed_the_budget(tmp_path):
