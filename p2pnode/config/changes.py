@@ -9,11 +9,12 @@ Members may know different addresses of a peer. So a change is valid or not what
 
 import json
 from collections import Counter
+from collections.abc import Collection
 from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any, ClassVar, Self
 
-from pydantic import Field, model_validator
+from pydantic import Field, SerializerFunctionWrapHandler, model_serializer, model_validator
 
 from p2pnode.config.genesis import Digest, Genesis, Member, Name, PreviousEpoch
 from p2pnode.config.relay_url import HIDDEN, RELAYS_MAX, RelayUrl
@@ -78,6 +79,8 @@ class ChangeDocument(CanonicalSettings):
         add: cards of new members, by name in ascending order.
         remove: names of members that leave, in ascending order.
         replace: new cards of members that get another key, address or relays, by name in ascending order.
+        proven: names of removed members that are proven to equivocate, in ascending order. Under shared noise, f falls
+            only for these. A node approves the change only if it holds these proofs itself; see `unproven`.
         f: how many members may lie or be away.
         steps: learning steps of the whole run, those taken so far included. If more are taken when the change takes
             effect, the run ends there.
@@ -90,6 +93,7 @@ class ChangeDocument(CanonicalSettings):
     add: tuple[Member, ...] = Field((), strict=False)
     remove: tuple[Name, ...] = Field((), strict=False)
     replace: tuple[Member, ...] = Field((), strict=False)
+    proven: tuple[Name, ...] = Field((), strict=False)
     f: int | None = None
     steps: int | None = None
     local_batch: int | None = None
@@ -97,11 +101,26 @@ class ChangeDocument(CanonicalSettings):
     lr: float | None = None
     lr_decay_every: int | None = None
 
+    @model_validator(mode="before")
+    @classmethod
+    def _read_version(cls, values: Any) -> Any:  # noqa: ANN401  as given
+        return CHANGE.content(values, "the change") if isinstance(values, dict) else values
+
+    @model_serializer(mode="wrap")
+    def _write_version(self, write: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """`proven` came with version 2. Earlier releases read a change without it."""
+        values: dict[str, Any] = write(self)
+        if values.get("proven"):
+            return values | {"version": CHANGE.version}
+        return {key: value for key, value in values.items() if key != "proven"}
+
     @model_validator(mode="after")
     def _names_ascend(self) -> Self:
         lists = [card.name for card in self.add], self.remove, [card.name for card in self.replace]
-        if any(one >= other for names in lists for one, other in pairwise(names)):
+        if any(one >= other for names in (*lists, self.proven) for one, other in pairwise(names)):
             raise ValueError("the names in a list must ascend, each once")
+        if staying := [name for name in self.proven if name not in self.remove]:
+            raise ValueError(f"{staying[0]} is proven to equivocate, and is not removed")
         name, count = Counter(chain(*lists)).most_common(1)[0] if any(lists) else ("", 0)
         if count > 1:
             raise ValueError(f"{name} is in two lists; to give a member another key, replace it")
@@ -117,12 +136,16 @@ CHANGEABLE = tuple(name for name in SCHEDULE if name in ChangeDocument.model_fie
 """The settings of training that a change can carry."""
 
 
-def next_genesis(genesis: Genesis, change: ChangeDocument, step: int) -> Genesis:
+def next_genesis(genesis: Genesis, change: ChangeDocument, step: int, *, decided: bool = False) -> Genesis:
     """The genesis of the network that follows if a change takes effect after so many steps.
 
     It is a function of the three, so that all members compute the same. Members keep their order; new ones come last.
     A change that is possible after one step of this network is possible after any, since nobody knows when the members
     will decide it.
+
+    Args:
+        decided: whether a quorum has signed the change. Under shared noise, earlier releases let f fall for any removed
+            member, and their certificates must still verify. `p2pnode.node.admission` refuses such a network.
 
     Raises:
         ConfigError: if the change is not possible. That depends on no address in the old genesis.
@@ -149,7 +172,7 @@ def next_genesis(genesis: Genesis, change: ChangeDocument, step: int) -> Genesis
     }
     changed = Genesis.checked(values, "the change")
     _require_noise(genesis, changed)
-    _require_same_trust(genesis, changed)
+    _require_same_trust(genesis, changed, len(change.remove if decided else change.proven))
     _require_holders(changed, len(genesis.members) - len(change.remove) - _renewed(genesis, change))
     if not change.replace and changed.model_copy(update={"previous": genesis.previous}).network == genesis.network:
         raise ConfigError("the change changes nothing. Remedy: choose other values than those in force")
@@ -169,7 +192,7 @@ def _renewed(genesis: Genesis, change: ChangeDocument) -> int:
 def succession(genesis: Genesis, change: Change) -> Succession:
     """Which members stay after a decided change, and with which f."""
     document = ChangeDocument.decode(change.document, "a change of the network")
-    return _succession(genesis, next_genesis(genesis, document, change.step))
+    return _succession(genesis, next_genesis(genesis, document, change.step, decided=True))
 
 
 def handover_risk(genesis: Genesis, following: Genesis) -> str | None:
@@ -208,7 +231,27 @@ def expulsion(genesis: Genesis, name: str) -> ChangeDocument:
 
     One less of those that are left may be, so f falls by one, too. A theorem that covers n and f covers n−1 and f−1.
     """
-    return ChangeDocument(network=genesis.network.hex(), remove=(name,), f=max(0, genesis.f - 1))
+    change = ChangeDocument(network=genesis.network.hex(), remove=(name,), f=max(0, genesis.f - 1))
+    return with_proofs(genesis, change, [name])
+
+
+def with_proofs(genesis: Genesis, change: ChangeDocument, equivocators: Collection[str]) -> ChangeDocument:
+    """Returns the change, naming the proven equivocators that it removes if its lower f depends on them.
+
+    Any other change stays as it is, so that members with an earlier release can read it.
+    """
+    if not genesis.recipe.shared_noise or change.f is None or change.f >= genesis.f:
+        return change
+    return change.model_copy(update={"proven": tuple(name for name in change.remove if name in equivocators)})
+
+
+def unproven(change: ChangeDocument, equivocators: Collection[str]) -> list[str]:
+    """Returns the members that a change calls proven, although they are not among these equivocators.
+
+    A node approves no change that has any. A quorum of approvals includes an honest one, so the proofs exist. The
+    document cannot hold them: an equivocator could give each member another proof, and no document would get a quorum.
+    """
+    return [name for name in change.proven if name not in equivocators]
 
 
 def can_change(genesis: Genesis) -> bool:
@@ -258,18 +301,27 @@ def _require_noise(genesis: Genesis, changed: Genesis) -> None:
             )
 
 
-def _require_same_trust(genesis: Genesis, changed: Genesis) -> None:
-    """With shared noise, each site's ε rests on the members that it agreed to. So a quorum can only remove some."""
+def _require_same_trust(genesis: Genesis, changed: Genesis, fall_max: int) -> None:
+    """With shared noise, each site's ε rests on the keys and the f that it agreed to. So a quorum only removes members.
+
+    If an honest member leaves and f falls, the tolerated liars are f+1. They can then give each honest member another
+    coin, and cancel the noise between the sums.
+    """
     if not genesis.recipe.shared_noise:
         return
     keys, kept = ({member.public_key for member in one.members} for one in (genesis, changed))
-    if kept - keys or changed.f < genesis.f - len(keys - kept):
-        what = "a new key could help to read gradients" if kept - keys else "a lower f would leave them less noise"
-        raise ConfigError(
-            f"the change: the sites share their noise, and {what}. Each site must agree to that. Remedy: let the run "
-            "finish, and make the change in the next one, as by `p2pnode next propose HOME --continue --add NAME`. "
-            "That run needs a larger --privacy, since the budget is for all runs"
-        )
+    if kept - keys:
+        danger, option = "a new key could help to read gradients", "--add NAME"
+    elif changed.f < genesis.f - fall_max:
+        danger = f"with f = {changed.f}, the Byzantine members that they tolerate could read gradients without it"
+        danger, option = f"{danger}. So f falls only for a proven equivocator", "--remove NAME --f F"
+    else:
+        return
+    raise ConfigError(
+        f"the change: the sites share their noise, and {danger}. Each site must agree to this change. Remedy: let the "
+        f"run finish, and make the change in the next one, as by `p2pnode next propose HOME --continue {option}`. "
+        "That run needs a larger --privacy, since the budget is for all runs"
+    )
 
 
 def _require_holders(changed: Genesis, staying: int) -> None:
@@ -347,7 +399,7 @@ def describe(genesis: Genesis, change: ChangeDocument) -> list[str]:
     """What a change would do to this network, in plain words."""
     present = {member.name: member for member in genesis.members}
     told = [f"{card.name} joins at {_with_tokens(genesis, card).where}" for card in change.add]
-    told += [f"{name} leaves" for name in change.remove]
+    told += [f"{name} leaves" + ", as it is proven to equivocate" * (name in change.proven) for name in change.remove]
     for card in change.replace:
         new_key = card.public_key != present[card.name].public_key
         told.append(f"{card.name} " + "gets a new key, " * new_key + f"is at {_with_tokens(genesis, card).where}")

@@ -78,7 +78,7 @@ class Home(_Folder):
     )
     votes = _RunFile("votes", "What the node remembers of votes on a change of the network. Keep it with the journal.")
     changes = _RunFile(
-        "changes", "Folder of the decisions that changed the network, for members that were away or join later."
+        "changes", "Folder of the decisions that changed the network, each with the genesis that it ended."
     )
     approved = _File("approved", "Folder of the changes that the owner approves, for the node to take up.")
     proposals = _RunFile("proposals.json", "The open changes of the network, as the node knows them, JSON.")

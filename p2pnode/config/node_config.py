@@ -55,6 +55,8 @@ class NodeConfig(Settings):
         evaluate_samples: test samples of an evaluation; the last one takes all.
         share_scores: whether the members get this site's scores of the common model, if the genesis shares any.
         require_secure_aggregation: whether this home refuses every network without secure aggregation.
+        f_min: makes this home refuse every network that tolerates fewer Byzantine members. During a run, it is one
+            less for each removed member against which the home holds a proof of equivocation.
         epsilon_max: makes this home refuse every network without privacy, or with a larger ε.
         delta_max: the largest δ that goes with `epsilon_max`.
         trust_shared_noise: whether shared noise meets `epsilon_max`, although it rests on the other members.
@@ -113,6 +115,7 @@ class NodeConfig(Settings):
     evaluate_samples: Annotated[int, Field(ge=1)] = 500
     share_scores: bool = True
     require_secure_aggregation: bool = False
+    f_min: Annotated[int, Field(ge=0)] = 0
     epsilon_max: Annotated[float, Field(gt=0)] | None = None
     delta_max: Annotated[float, Field(gt=0, lt=1)] = 1e-5
     trust_shared_noise: bool = False

@@ -10,8 +10,8 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.findings import Finding
 
 
-def violations(config: NodeConfig, genesis: Genesis) -> Iterator[Finding]:
-    """Where the network falls short of the policy."""
+def violations(config: NodeConfig, genesis: Genesis, expelled: int = 0) -> Iterator[Finding]:
+    """Where the network falls short of the policy. Its run has lost so many proven equivocators as are `expelled`."""
     training, schema = genesis.training, genesis.training.data
 
     def refusal(code: str, key: str, text: str, wanted: str) -> Finding:
@@ -20,6 +20,9 @@ def violations(config: NodeConfig, genesis: Genesis) -> Iterator[Finding]:
 
     if config.require_secure_aggregation and not genesis.recipe.secure_aggregation:
         yield refusal("masks", "require_secure_aggregation", "updates are not masked", "with secure aggregation")
+    if genesis.f + expelled < config.f_min:
+        text = f"the network tolerates {genesis.f} Byzantine members"
+        yield refusal("f", "f_min", text, f"with f ≥ {config.f_min - expelled}")
     if config.epsilon_max is not None:
         if training.privacy is None or training.privacy > config.epsilon_max:
             text = "updates have no noise" if training.privacy is None else f"ε is {training.privacy:g}"
@@ -46,7 +49,7 @@ def policy_of(genesis: Genesis, config: NodeConfig) -> dict[str, Any]:
     training, schema = genesis.training, genesis.training.data
     entries: dict[str, Any] = {}
     if genesis.recipe.secure_aggregation:
-        entries["require_secure_aggregation"] = True
+        entries |= {"require_secure_aggregation": True, "f_min": genesis.f}  # more than f liars can lift the masks
     if training.privacy is not None:
         entries |= {"epsilon_max": training.privacy, "delta_max": training.delta}
     if genesis.recipe.shared_noise:

@@ -14,6 +14,8 @@ from p2pnode.config.recipe import require_own_local_steps
 from p2pnode.config.weakening import weakened
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding, unless_bad
+from p2pnode.node.membership.decisions import called_proven, ended_genesis
+from p2pnode.node.membership.equivocators import expelled
 from p2pnode.node.repetition import repetitions
 from p2pnode.storage.run_files import genesis_in
 from p2pnode.storage.runs import Runs
@@ -41,10 +43,29 @@ def findings(home: Home, config: NodeConfig, genesis: Genesis) -> Iterator[Findi
     Raises:
         JournalError: if the home's record of signatures is lost or damaged, so that it can enter no network.
     """
-    yield from policy.violations(config, genesis)
+    runs = Runs(home) if home.key.exists() else None
+    run = None if runs is None else runs.of(genesis)
+    yield from policy.violations(config, genesis, 0 if run is None else expelled(run.files, genesis))
     yield from _of_own_settings(config, genesis)
-    if home.key.exists():
-        yield from _of_history(home, config, genesis)
+    if runs is not None:
+        yield from _of_history(runs, config, genesis)
+
+
+def weakened_by_change(run: Home, config: NodeConfig, before: Genesis, after: Genesis) -> Iterator[Finding]:
+    """Yields the ways in which a change during this run protects the site less.
+
+    A member that leaves takes no protection away. Nor does a lower f, as far as proven equivocators have left.
+    """
+    liars_gone = max(expelled(run, after) - expelled(run, before), len(called_proven(run, before.network)))
+    for note in weakened(before, after, config):
+        if note.code == "weaker.members-gone" or (note.code == "weaker.f" and before.f - after.f <= liars_gone):
+            continue
+        if note.code == "weaker.f" and after.recipe.shared_noise:  # members with an earlier release have decided it
+            text = f"f falls to {after.f} without a proof of equivocation, so the shared noise may not hide this site"
+            remedy = "let all members upgrade, and begin a new run by `p2pnode next propose`"
+            yield Finding("privacy.lower-f", "bad", text, remedy)
+        else:
+            yield note
 
 
 def _of_own_settings(config: NodeConfig, genesis: Genesis) -> Iterator[Finding]:
@@ -55,9 +76,9 @@ def _of_own_settings(config: NodeConfig, genesis: Genesis) -> Iterator[Finding]:
             yield Finding.of("settings.local-steps", "bad", error)
 
 
-def _of_history(home: Home, config: NodeConfig, genesis: Genesis) -> Iterator[Finding]:
-    runs, (key, used_steps) = Runs(home), signed_steps(home.journal)
-    run = runs.of(genesis)
+def _of_history(runs: Runs, config: NodeConfig, genesis: Genesis) -> Iterator[Finding]:
+    home, run = runs.home, runs.of(genesis)
+    key, used_steps = signed_steps(home.journal)
     # The node follows a change that it knows of, and enters the next network instead.
     is_over = run is not None and (run.files.changes / genesis.network.hex()).exists()
     if not is_over and (genesis.training.privacy is not None or home.privacy.exists()):
@@ -69,6 +90,11 @@ def _of_history(home: Home, config: NodeConfig, genesis: Genesis) -> Iterator[Fi
     before = next((one for one in last if one is not None and one.first_network != genesis.first_network), None)
     if before is not None:
         yield from weakened(before, genesis, config)
+    elif genesis.previous is not None and genesis.network not in used_steps:
+        files, previous = home if run is None else run.files, bytes.fromhex(genesis.previous.network)
+        known = (*last, ended_genesis(files, previous))
+        if (ended := next((one for one in known if one is not None and one.network == previous), None)) is not None:
+            yield from weakened_by_change(files, config, ended, genesis)
     yield from repetitions(runs, genesis, used_steps)
 
 

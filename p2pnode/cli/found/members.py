@@ -294,6 +294,7 @@ def _summary(network: NetworkView) -> dict[str, Any]:
             {
                 "proposal": digest,
                 "changes": describe(genesis, one.change),
+                "weakens": [note.as_json() for note in network.weakened_by(one.change)],
                 "approved": list(one.approved),
                 "missing": network.missing_approvals(one.approved),
                 "waits_for_node": one.change.digest in network.wanted and network.name not in one.approved,
@@ -313,6 +314,7 @@ def _text(found: dict[str, Any]) -> str:
     for one in found["proposals"]:
         lines.append(f"\nproposal {one['proposal'][:SHORT_DIGITS]}")
         lines += [f"  {change}" for change in one["changes"]]
+        lines += [f"  note: {note['text']}" for note in one["weakens"]]
         lines.append(f"  approved by {', '.join(one['approved']) or 'nobody yet'}; {still_missing(one['missing'])}")
         if one["waits_for_node"]:
             lines.append("  this node has not sent its approval yet")

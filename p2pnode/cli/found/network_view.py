@@ -17,6 +17,8 @@ from p2pnode.config.changes import (
     handover_risk,
     next_genesis,
     require_new_addresses,
+    unproven,
+    with_proofs,
     without_known_tokens,
 )
 from p2pnode.config.genesis import Genesis
@@ -25,7 +27,8 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding, Refusal
-from p2pnode.node.admission import admit
+from p2pnode.node.admission import admit, weakened_by_change
+from p2pnode.node.membership.equivocators import equivocators
 from p2pnode.node.membership.founding.terms import SHORT_DIGITS
 from p2pnode.storage import proposals as files
 from p2pnode.storage.checkpoint import load_checkpoint
@@ -87,6 +90,18 @@ class NetworkView:
         last = load_checkpoint(self.run.checkpoint, self.genesis.first_network)
         return last is not None and last.step >= self.genesis.training.steps
 
+    @property
+    def equivocators(self) -> set[str]:
+        return set() if self.run is None else equivocators(self.run, self.genesis)
+
+    def weakened_by(self, change: ChangeDocument) -> list[Finding]:
+        """Returns the ways in which a proposal would protect this site less. An impossible one has none."""
+        if self.name not in change.remove:
+            with suppress(ConfigError):
+                following = next_genesis(self.genesis, change, self.genesis.first_step)
+                return list(weakened_by_change(self.run or self.home, self.config, self.genesis, following))
+        return []
+
     def missing_approvals(self, approved: Iterable[str]) -> int:
         """The number of members that must approve a change, besides these."""
         return max(0, self.genesis.committee.echo_quorum - len(set(approved)))
@@ -107,7 +122,7 @@ class NetworkView:
         """A new proposal for this network. Raises `ConfigError` if a value or an address is wrong."""
         change = check(ChangeDocument, {"network": self.genesis.network.hex(), **values}, "the change")
         require_new_addresses(self.genesis, change)
-        return without_known_tokens(self.genesis, change)
+        return with_proofs(self.genesis, without_known_tokens(self.genesis, change), self.equivocators)
 
     def following(self, change: ChangeDocument, if_finished: str) -> tuple[Genesis, list[Finding]]:
         """The network after a change, and the gate's notes.
@@ -121,6 +136,11 @@ class NetworkView:
         if not extends(self.genesis, change) and self.has_finished:
             raise ConfigError(
                 f"home {self.home.path}: the run has finished, so this would have no effect. Remedy: {if_finished}"
+            )
+        if accused := unproven(change, self.equivocators):
+            raise ConfigError(
+                f"the change calls {accused[0]} a proven equivocator, and this home holds no proof of that. Remedy: "
+                "run the node, as its peers send it their proofs. If none arrives, the claim is false"
             )
         try:
             following = next_genesis(self.genesis, change, self.genesis.first_step)
@@ -163,7 +183,8 @@ class NetworkView:
         later = "change the members between two runs, by `p2pnode next propose`"
         for f in reversed(range(self.genesis.f if change.f is None else change.f)):
             with suppress(ConfigError):
-                next_genesis(self.genesis, change.model_copy(update={"f": f}), self.genesis.first_step)
+                lower = with_proofs(self.genesis, change.model_copy(update={"f": f}), self.equivocators)
+                next_genesis(self.genesis, lower, self.genesis.first_step)
                 return replace(finding, remedy=f"give --f {f}, or {later}")
         return replace(finding, remedy=later)
 

@@ -14,6 +14,8 @@ from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.protocols.rounds.plan import ROUND_MEMBERS_MAX
 from p2pnode.user_code import is_code_reference
 
+_LOWER_F = "the network tolerates {new.f} Byzantine members, and no longer {old.f}. More can steer the model"
+
 TASKS_WITHOUT_FILES = ("digits", "regression")
 
 
@@ -65,8 +67,13 @@ class NetworkFields(Growing):
             weakens=(
                 Weakening(
                     "f",
-                    lambda old, new: new.f < old.f,
-                    "the network tolerates {new.f} Byzantine members, and no longer {old.f}",
+                    lambda old, new: new.f < old.f and not new.secure_aggregation,
+                    _LOWER_F,
+                ),
+                Weakening(
+                    "f",
+                    lambda old, new: new.f < old.f and new.secure_aggregation,
+                    f"{_LOWER_F}, and read this site's updates in spite of the masks",
                 ),
             ),
         ),

@@ -35,6 +35,8 @@ class ChangeDriver(Driver):
         self._began_finished = core.engine.position.step >= genesis.training.steps
         self._unsaved: Memory | None = None
         self._stop_at: int | None = None
+        self._proven: Collection[PeerId] = ()
+        self._proofs_seen = 0
         self._asked: set[PeerId] = set()
         """Members in another network that are being asked how this one ended."""
 
@@ -65,17 +67,20 @@ class ChangeDriver(Driver):
         return True
 
     def batch_ended(self) -> None:
-        """Propose an early stop at once, as fast rounds would outrun `serve_owner`. All honest members do so."""
+        """Propose an expulsion or an early stop at once, as fast rounds would outrun `serve_owner`."""
+        if len(self._proven) > self._proofs_seen:
+            self._proofs_seen = len(self._proven)
+            self._approve()
         scores = self._shell.worker.scores
         if self._stop_at is None and scores is not None and (stop_at := scores.stop_at) is not None:
             self._stop_at = stop_at
             self._shell.log.info("stops early", reason=f"{self._genesis.stop_after} scores in a row were no better")
-            self._approve(())
+            self._approve()
 
-    def _approve(self, proven: Collection[PeerId]) -> None:
+    def _approve(self) -> None:
         able = 1 + self._shell.mesh.reach(Approval) >= self._genesis.committee.gather_quorum
         stop_at = self._stop_at if self._engine.position.step + STOP_MARGIN < self._genesis.training.steps else None
-        for document in self._owner.new_approvals(proven, stop_at) if able else ():
+        for document in self._owner.new_approvals(self._proven, stop_at) if able else ():
             self._shell.post(OwnerApproves(document))
 
     def save_last_state(self, *, finished: bool) -> None:
@@ -97,9 +102,9 @@ class ChangeDriver(Driver):
         An approval waits until n−f members know how to change the network: fewer could stop for a change, and never
         decide it. The caller adds to `proven` the members that equivocate.
         """
-        shell, owner = self._shell, self._owner
+        shell, owner, self._proven = self._shell, self._owner, proven
         while (changes := self._core.changes) is not None:
-            self._approve(proven)
+            self._approve()
             await shell.threads.in_journal(partial(owner.tell, changes.approvals, self._engine.position.step))
             await asyncio.sleep(_SERVE_OWNER_EVERY_S)
 

@@ -23,6 +23,7 @@ from p2pnode.protocols.rounds.messages import RoundMessage, Vouch
 from p2pnode.storage.journal import REMEDY
 from p2pnode.storage.proposals import forget
 from p2pnode.storage.run_changes import continue_run, take_up
+from p2pnode.storage.run_files import genesis_in
 from p2pnode.storage.signer import DurableSigner
 
 
@@ -36,7 +37,7 @@ def successor(genesis: Genesis, decision: Decision) -> Genesis:
     if not verify_decision(decision, genesis.network, genesis.committee, keys):
         raise ConfigError("a change of the network: its members did not decide it. Remedy: ask another member for it")
     change = ChangeDocument.decode(decision.change.document, "a change of the network")
-    return next_genesis(genesis, change, decision.change.step)
+    return next_genesis(genesis, change, decision.change.step, decided=True)
 
 
 def require_not_past(genesis: Genesis, offered: Genesis) -> None:
@@ -78,6 +79,7 @@ def enter(home: Home, genesis: Genesis, decision: Decision) -> Genesis:
     take_up(home, genesis)
     path = _path(home, genesis.network)
     make_folder(home.changes)
+    replace_file(_genesis_path(home, genesis.network), lambda fd: write_all(fd, genesis.public.text.encode()))
     replace_file(path, lambda fd: write_all(fd, encode(decision)))
     continue_run(home, genesis, following)
     replace_file(home.genesis, lambda fd: write_all(fd, following.text.encode()))
@@ -110,6 +112,19 @@ def load_decision(home: Home, network: bytes) -> bytes | None:
         return _path(home, network).read_bytes()
     except OSError:
         return None
+
+
+def ended_genesis(home: Home, network: bytes) -> Genesis | None:
+    """The genesis of a network that the home has left by a decision. Earlier releases kept none."""
+    return genesis_in(_genesis_path(home, network))
+
+
+def called_proven(home: Home, network: bytes) -> tuple[str, ...]:
+    """The members that the quorum which ended this network removed as proven equivocators."""
+    with suppress(WireError, ConfigError):
+        if (data := load_decision(home, network)) is not None:
+            return ChangeDocument.decode(decision_of(data).change.document, "a change of the network").proven
+    return ()
 
 
 def save_vouch(home: Home, network: bytes, slot: Slot, state: Digest) -> None:
@@ -169,6 +184,10 @@ def load_memory(home: Home, network: bytes, signer: DurableSigner) -> Memory:
 
 def _path(home: Home, network: bytes) -> Path:
     return home.changes / network.hex()
+
+
+def _genesis_path(home: Home, network: bytes) -> Path:
+    return _path(home, network).with_suffix(".genesis")
 
 
 def _vouch_path(home: Home, network: bytes) -> Path:

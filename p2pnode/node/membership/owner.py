@@ -4,10 +4,11 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from p2pnode.config.changes import ChangeDocument, applies, expulsion, extends
+from p2pnode.config.changes import ChangeDocument, applies, expulsion, extends, unproven
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.monitoring.log import Log
+from p2pnode.node.membership.equivocators import equivocators
 from p2pnode.protocols.header import PeerId
 from p2pnode.protocols.reconfiguration import Reconfiguration
 from p2pnode.storage.proposals import Proposal, Proposals, approved, save_proposals
@@ -31,6 +32,7 @@ class Owner:
         self._home = home
         self._genesis = genesis
         self._log = log
+        self._equivocators = equivocators(home, genesis)
         self._seen: set[bytes] = set()
         self._told: Mapping[bytes, tuple[PeerId, ...]] | None = None
         self._told_step = 0
@@ -39,13 +41,16 @@ class Owner:
     def new_approvals(self, proven: Iterable[PeerId], stop_at: int | None = None) -> list[bytes]:
         """The encoded changes of this network that the owner approves since the last call.
 
+        A change that calls a member a proven equivocator waits until the node has the proof.
+
         Args:
             proven: members that are proven to equivocate. The genesis may have the owner's word that they leave.
             stop_at: the step at which the genesis' `stop_after` ends the run.
         """
-        wanted = self._approved()
+        self._equivocators.update(self._genesis.members[peer].name for peer in proven)
+        wanted = {digest: one for digest, one in self._approved().items() if not unproven(one, self._equivocators)}
         if self._genesis.expel:
-            changes = [expulsion(self._genesis, self._genesis.members[peer].name) for peer in proven]
+            changes = [expulsion(self._genesis, name) for name in sorted(self._equivocators)]
             wanted |= {change.digest: change for change in changes}
         if stop_at is not None:
             stop = ChangeDocument(network=self._genesis.network.hex(), steps=stop_at)

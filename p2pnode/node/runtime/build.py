@@ -251,10 +251,16 @@ def open_run(home: Home, config: NodeConfig, log: Log) -> Genesis:
     """
     genesis = load_genesis(home, config)
     log.info(OPENED, network=genesis.first_network.hex())
-    for note in admit(home, config, genesis):
-        log.warning("other terms", code=note.code, reason=note.message)
+
+    def pass_gate(entered: Genesis) -> None:
+        for note in admit(home, config, entered):
+            log.warning("other terms", code=note.code, reason=note.message)
+
+    pass_gate(genesis)
     take_up(home, genesis, lambda text: log.warning("files kept", reason=text))
-    return latest_genesis(home, genesis)
+    if (latest := latest_genesis(home, genesis)).network != genesis.network:  # as after a crash during a change
+        pass_gate(latest)
+    return latest
 
 
 def _built_in_learner(

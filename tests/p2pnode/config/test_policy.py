@@ -42,7 +42,7 @@ CHANGES = {
     "delta": ({"delta": 1e-5}, "delta"),
     "encryption": ({"vectors": "plain"}, None),
     "scores": ({"score_every": 2}, None),
-    "f": ({"f": 0}, None),
+    "f": ({"f": 0}, "f"),
     "members-added": ({"n": 8}, None),
     "keys": ({"members": OTHER_KEYS}, None),
     "columns": ({"schema": {"group": "hiv"}}, "columns"),

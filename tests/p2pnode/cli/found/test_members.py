@@ -89,7 +89,8 @@ def test_owner_sees_and_approves_what_others_propose(call, rejected, network):
     knows(home, (one, ("b", "c")), (other, ("b",)))
     name = one.digest.hex()
     out = call("members", "show", home.path)[1]
-    assert f"proposal {name[:32]}\n  b leaves\n  f = 0 (now 1)\n  approved by b, c; 2 more must approve\n" in out
+    assert f"proposal {name[:32]}\n  b leaves\n  f = 0 (now 1)\n  note: the network tolerates 0 Byzantine" in out
+    assert "steer the model\n  approved by b, c; 2 more must approve\n" in out
     assert "  lr = 0.05 (now 0.1)\n  approved by b; 3 more must approve\n" in out
     code, out, _ = call("members", "approve", home.path, name[:6].upper())
     assert (code, "b leaves; f = 0 (now 1)\n1 more must approve" in out) == (0, True)

@@ -1,0 +1,55 @@
+"""Finds the members of a run against which a home holds a proof of equivocation. It checks each proof itself."""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import NamedTuple
+
+from p2pnode.config.genesis import Genesis, Member
+from p2pnode.config.home import Home
+from p2pnode.config.keys import SignatureVerifier
+from p2pnode.errors import WireError
+from p2pnode.network.codec import decode_evidence
+from p2pnode.protocols.faults import Fault
+from p2pnode.storage.run_files import genesis_in
+
+
+class _Conviction(NamedTuple):
+    """A member, and the network in which it equivocated."""
+
+    member: Member
+    network: str
+
+
+def equivocators(run: Home, genesis: Genesis) -> set[str]:
+    """Returns the names of this network's members that equivocated in it, or in the network just before it.
+
+    The earlier proof counts, since a liar could otherwise escape by giving its vote to another change. An older one
+    does not, so that the members can admit a site again after they have expelled it.
+
+    Args:
+        run: the home with the files of this network's run.
+    """
+    networks = {genesis.network.hex(), None if genesis.previous is None else genesis.previous.network}
+    names = {member.public_key: member.name for member in genesis.members}
+    keys = (member.public_key for member, network in _convictions(run, genesis) if network in networks)
+    return {names[key] for key in keys if key in names}
+
+
+def expelled(run: Home, genesis: Genesis) -> int:
+    """Returns how many proven equivocators have left the run before this network. A new key is no departure."""
+    present = {one for member in genesis.members for one in (member.name, member.public_key)}
+    keys = {member.public_key for member, _ in _convictions(run, genesis) if member.name not in present}
+    return len(keys - present)
+
+
+def _convictions(run: Home, genesis: Genesis) -> Iterator[_Conviction]:
+    """A damaged file proves nothing. `p2pnode.node.runtime.fault_log` writes the files, and reports damaged ones."""
+    for path in sorted(run.evidence.glob(f"*.{Fault.EQUIVOCATED.value}.evidence")):
+        then = genesis_in(path.with_name(f"{path.name.partition('.')[0]}.genesis.json"))
+        if then is None or then.first_network != genesis.first_network:
+            continue
+        keys = SignatureVerifier([bytes.fromhex(member.public_key) for member in then.members])
+        with suppress(OSError, WireError):
+            proof = decode_evidence(path.read_bytes())
+            if proof.holds(then.network, keys):
+                yield _Conviction(then.members[proof.accused], then.network.hex())
