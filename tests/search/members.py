@@ -8,7 +8,7 @@ always constants, so a closure must not hold state.
 it meets, and misses a fault that needs another one.
 """
 
-import copy
+import operator
 from collections import deque
 from dataclasses import fields, is_dataclass
 from enum import Enum
@@ -16,80 +16,112 @@ from functools import cache
 from types import BuiltinFunctionType, FunctionType, MethodType, NoneType
 
 _CONSTANTS = (NoneType, int, float, str, bytes, range, frozenset, Enum, type, FunctionType, BuiltinFunctionType)
+_PLAIN = frozenset(_CONSTANTS)
+"""Most fields have exactly one of these types, and need no further call."""
+_SEQUENCES = (list, tuple, deque, bytearray)
 
 
 def frozen(value, shared=()):
     """Returns a hashable value that is equal for two objects if all their fields are equal, at any depth."""
-    enclosing = []
-
-    def freeze(one):
-        if isinstance(one, _CONSTANTS):
-            return one
-        if any(one is constant for constant in shared):
-            return "shared", id(one)
-        if id(one) in enclosing:
-            return "enclosing", enclosing.index(id(one))
-        enclosing.append(id(one))
-        if isinstance(one, dict):
-            content = frozenset((key, freeze(item)) for key, item in one.items())
-        elif isinstance(one, set):
-            content = frozenset(one)
-        elif isinstance(one, list | tuple | deque | bytearray):
-            content = tuple(map(freeze, one))
-        elif isinstance(one, MethodType):
-            content = one.__func__, freeze(one.__self__)
-        else:
-            content = frozenset((name, freeze(item)) for name, item in _fields(one).items())
-        enclosing.pop()
-        return type(one), content
-
-    return freeze(value)
+    return _Walker(shared).freeze(value, ())
 
 
 def copied(value, shared=()):
     """Returns a deep copy. Two fields that name one object still do so, and immutable parts are not duplicated."""
-    copies = {id(constant): constant for constant in shared}
+    return _Walker(shared).copy(value, {})
 
-    def duplicate(one):
-        if isinstance(one, _CONSTANTS):
+
+class _Walker:
+    """Freezes and copies objects. It remembers the immutable ones that it has frozen, and walks them only once."""
+
+    def __init__(self, shared):
+        self._known = {id(one): (one, ("shared", id(one))) for one in shared}
+        """Each constant by its id, with its frozen form. The entry keeps the object alive, and so its id unique."""
+
+    def freeze(self, one, enclosing):
+        """`enclosing` has the ids of the objects that contain this one, so that a cycle ends."""
+        kind = type(one)
+        if _is_constant(kind):
+            return one
+        if id(one) in self._known:
+            return self._known[id(one)][1]
+        if isinstance(one, set):
+            return kind, frozenset(one)
+        if id(one) in enclosing:
+            return "enclosing", enclosing.index(id(one))
+        enclosing += (id(one),)
+        if isinstance(one, dict):
+            items = one
+        elif isinstance(one, _SEQUENCES):
+            items = dict(enumerate(one))
+        elif kind is MethodType:
+            items = {"function": one.__func__, "self": one.__self__}
+        else:
+            items = _fields(one)
+        pairs = [(key, item if type(item) in _PLAIN else self.freeze(item, enclosing)) for key, item in items.items()]
+        result = kind, frozenset(pairs)
+        if _is_unchangeable(kind) and all(
+            _is_constant(type(item)) or id(item) in self._known for item in items.values()
+        ):
+            self._known[id(one)] = one, result
+        return result
+
+    def copy(self, one, copies):
+        """`copies` has the copy of each object that was met before, by the id of the original."""
+        if _is_constant(type(one)) or id(one) in self._known:
             return one
         if id(one) not in copies:
-            copies[id(one)] = rebuild(one)
+            copies[id(one)] = self._rebuild(one, copies)
         return copies[id(one)]
 
-    def rebuild(one):
-        if isinstance(one, MethodType):
-            return MethodType(one.__func__, duplicate(one.__self__))
-        if isinstance(one, tuple):
-            items = [duplicate(item) for item in one]
-            same = all(new is old for new, old in zip(items, one, strict=True))
-            return one if same else tuple.__new__(type(one), items)
-        if isinstance(one, dict | list | deque):
-            twin = copies[id(one)] = copy.copy(one)
-            for key, item in one.items() if isinstance(one, dict) else enumerate(one):
-                twin[key] = duplicate(item)
-            return twin
+    def _rebuild(self, one, copies):
+        kind = type(one)
         if isinstance(one, set | bytearray):
             return one.copy()
-        twin, before = copies.setdefault(id(one), object.__new__(type(one))), _fields(one)
-        after = {name: duplicate(item) for name, item in before.items()}
-        if _is_frozen_dataclass(type(one)) and all(after[name] is before[name] for name in before):
+        if kind is MethodType:
+            return MethodType(one.__func__, self.copy(one.__self__, copies))
+        if isinstance(one, tuple):
+            items = [self.copy(item, copies) for item in one]
+            return one if all(map(operator.is_, items, one)) else tuple.__new__(kind, items)
+        if isinstance(one, dict | list | deque):
+            twin = copies[id(one)] = one.copy()
+            for key, item in one.items() if isinstance(one, dict) else enumerate(one):
+                if type(item) not in _PLAIN:
+                    twin[key] = self.copy(item, copies)
+            return twin
+        twin = copies[id(one)] = object.__new__(kind)
+        before = _fields(one)
+        after = {name: item if type(item) in _PLAIN else self.copy(item, copies) for name, item in before.items()}
+        if _is_unchangeable(kind) and all(map(operator.is_, after.values(), before.values())):
             return one
-        for name, item in after.items():
-            object.__setattr__(twin, name, item)
+        if _slots(kind):
+            for name, item in after.items():
+                object.__setattr__(twin, name, item)
+        else:
+            vars(twin).update(after)
         return twin
-
-    return duplicate(value)
 
 
 def _fields(one):
     """Returns the attributes of an object. A frozen dataclass gives only its fields, and not its cached properties."""
     if _is_frozen_dataclass(type(one)):
         return {field.name: getattr(one, field.name) for field in fields(one)}
-    slots = _slots(type(one))
-    if not slots and not hasattr(one, "__dict__"):
+    if slots := _slots(type(one)):
+        return {name: getattr(one, name) for name in slots if hasattr(one, name)} | getattr(one, "__dict__", {})
+    if not hasattr(one, "__dict__"):
         raise TypeError(f"the fields of {one!r} are hidden; pass it as shared")
-    return {name: getattr(one, name) for name in slots if hasattr(one, name)} | getattr(one, "__dict__", {})
+    return vars(one)
+
+
+@cache
+def _is_constant(kind):
+    return issubclass(kind, _CONSTANTS)
+
+
+@cache
+def _is_unchangeable(kind):
+    """Returns whether an object of this type always names the same parts. The parts themselves may change."""
+    return issubclass(kind, tuple) or _is_frozen_dataclass(kind)
 
 
 @cache
@@ -121,6 +153,25 @@ class Numbering:
         return len(self._values)
 
 
+class Bits(Numbering):
+    """Gives each hashable value one bit, so that a set of values is an integer."""
+
+    def bit(self, value):
+        return 1 << self.number(value)
+
+    def set_of(self, values):
+        return sum({self.bit(value) for value in values})
+
+    def values(self, bits):
+        """Returns the values of a set, in the order of their numbers."""
+        found = []
+        while bits:
+            lowest = bits & -bits
+            found.append(self._values[lowest.bit_length() - 1])
+            bits ^= lowest
+        return found
+
+
 class LocalStates:
     """Numbers the states of one member. `states[number]` returns the object, which the caller must not change.
 
@@ -131,19 +182,23 @@ class LocalStates:
     """
 
     def __init__(self, shared=()):
-        self._shared = tuple(shared)
+        self._walker = _Walker(shared)
         self._keys, self._objects, self._calls = Numbering(), [], {}
 
     def number(self, state):
         """Returns the number of this state. The caller must not change the object afterwards."""
-        number = self._keys.number(frozen(state, self._shared))
+        number = self._keys.number(self.frozen(state))
         if number == len(self._objects):
             self._objects.append(state)
         return number
 
+    def frozen(self, value):
+        """Returns the same as the function `frozen`, with the shared objects of these states."""
+        return self._walker.freeze(value, ())
+
     def copy(self, number):
         """Returns a copy of the state, which the caller may change."""
-        return copied(self._objects[number], self._shared)
+        return self._walker.copy(self._objects[number], {})
 
     def call(self, number, function, *arguments):
         """Runs `function(state, *arguments)` on a copy, once. Returns the number of the next state, and the result.
