@@ -30,14 +30,19 @@ def run(kind, seed, attacks=ATTACKS):
 
 @pytest.mark.parametrize(("seed", "kind"), list(enumerate(CHANGES, 5)))
 def test_next_network_continues_the_last_state(seed, kind):
-    assert len(run(kind, seed).moved) == (4 if kind == "raise-f" else 3)
+    network = run(kind, seed)
+    old, new = network.genesis, network.following.genesis
+    staying = {member.public_key for member in new.members}
+    assert network.moved.keys() == {one for one in network.scenario.honest if old.members[one].public_key in staying}
+    assert network.following.finished == set(network.following.scenario.honest)
+    assert new.first_step == network.decision.change.step
 
 
-def test_only_changes_that_keep_enough_members_are_possible():
-    assert possible_changes(4, 1, 1) == ("join", "expel", "lower-f")
+def test_product_says_which_changes_are_possible():
     assert possible_changes(5, 1, 1) == tuple(CHANGES)
-    assert possible_changes(4, 0, 0) == ("join", "leave", "replace", "raise-f")
-    assert possible_changes(4, 2, 1) == ()
+    assert set(CHANGES) - set(possible_changes(4, 1, 1)) == {"leave"}
+    assert set(CHANGES) - set(possible_changes(4, 0, 0)) == {"expel", "lower-f"}
+    assert possible_changes(3, 1, 1) == ()
 
 
 def stalls(kind, seed):

@@ -50,10 +50,11 @@ def test_next_network_has_the_noise_of_its_own_members():
     assert broken([0], (("steer-coin",),), changes=("expel",)) is None
 
 
-def test_only_removals_are_possible():
-    assert possible_changes(6, 1, 1, 1, shared_noise=True) == ("leave", "expel", "lower-f")
-    assert "lower-f" in possible_changes(3, 0, 1, 1)
-    assert possible_changes(3, 0, 1, 1, shared_noise=True) == (), "f would fall although nobody leaves"
+def test_no_new_key_is_possible():
+    of_the_schedule = ("fewer-steps", "batch", "rate")
+    assert possible_changes(6, 1, 1, 1, shared_noise=True) == ("leave", "expel", "lower-f", "move", *of_the_schedule)
+    assert "lower-f" in possible_changes(5, 0, 1, 1)
+    assert "lower-f" not in possible_changes(5, 0, 1, 1, shared_noise=True), "no member is proven to equivocate"
 
 
 @pytest.mark.parametrize(
@@ -61,7 +62,7 @@ def test_only_removals_are_possible():
     [
         ({"options": MASKED}, "the sites share no noise. Remedy: add --shared-noise"),
         ({"options": ()}, "the sites share no noise. Remedy: add --shared-noise"),
-        ({"changes": ("join",)}, "shared noise allows only removals. Remedy: choose one of expel"),
+        ({"changes": ("join",)}, "shared noise allows no new key. Remedy: choose one of expel"),
         ({"nodes": 7, "f": 2}, "the masks resist only 1"),
         ({"parameters": (10**9,)}, "too many for its integers"),
     ],

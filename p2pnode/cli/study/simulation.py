@@ -54,7 +54,11 @@ class Runs:
     """What happens in each run."""
 
     attack: Annotated[
-        str, typer.Option(help="Attacks of the Byzantine nodes, as in `testnet`; twins; or all, one per run.")
+        str,
+        typer.Option(
+            help="Attacks of the Byzantine nodes, as in `testnet`; twins; restored, where one of them is an honest "
+            "node that goes back to a backup; or all, one per run."
+        ),
     ] = "all"
     schedule: Annotated[
         str,
@@ -82,8 +86,9 @@ class Runs:
     change: Annotated[
         str | None,
         typer.Option(
-            help="For consensus: the members change after about 17 rounds, and then take --steps more: join, leave, "
-            "replace, expel, raise-f, lower-f; or all that the network allows, one per run."
+            help="For consensus: the network changes early or at the end of a run, and takes up to about --steps "
+            "more rounds: join, leave, expel, lower-f, replace, raise-f, move, fewer-steps, more-steps, batch, rate; "
+            "or all that the network allows, one per run."
         ),
     ] = None
     seeds: Annotated[int, typer.Option(min=1, help="Number of runs.")] = 100
@@ -134,7 +139,7 @@ def simulate(
 
 def _sweep(committee: Committee, chosen: Choices, runs: Runs) -> "Sweep":
     from p2pnode.testbed.simulation.rounds.changes import CHANGES, possible_changes
-    from p2pnode.testbed.simulation.scenario import ADJACENT, training_settings
+    from p2pnode.testbed.simulation.scenario import ADJACENT, TWINS, training_settings
     from p2pnode.testbed.simulation.sweep import (
         ALL,
         ATTACKS_IN_TURN,
@@ -176,7 +181,7 @@ def _sweep(committee: Committee, chosen: Choices, runs: Runs) -> "Sweep":
         possible = possible_changes(committee.nodes, committee.byzantine, f, t, shared_noise=chosen.shared_noise)
         changes = possible or tuple(CHANGES)  # `checked` says why not
     if changes:
-        in_turn = tuple(attacks for attacks in in_turn if "twins" not in attacks)
+        in_turn = tuple(attacks for attacks in in_turn if TWINS not in attacks)
     return Sweep(
         committee.nodes,
         committee.byzantine,

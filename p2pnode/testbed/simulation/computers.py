@@ -98,8 +98,7 @@ class NodeComputers:
         if self.training is None:
             f = scenario.exchanging.f
             return RandomLearner(self._seed, index, scenario.recipe, f, scenario.steps, self._aggregator)
-        attacks = () if member in self._honest else [attack for attack in scenario.attacks if attack != "twins"]
-        learner = self.training.learner(index % scenario.nodes, attacks)
+        learner = self.training.learner(index % scenario.nodes, scenario.attacks_of(member))
         self._trainers[member] = learner
         return learner
 

@@ -292,7 +292,7 @@ class SimulatedNetwork:
     # Processes.
 
     def _populate(self) -> list[Process]:
-        members = [*self._members, *(self.scenario.byzantine_members if "twins" in self.scenario.attacks else ())]
+        members = [*self._members, *self.scenario.twins]
         random, last_pass = self._stream("disks"), self.scenario.recipe.last_pass(self.scenario.steps)
         most = max(1, reserved_steps_max(last_pass))
         return [

@@ -224,7 +224,7 @@ def build_core(
         protocol = StepProtocol(context, recipe, first_step=disk.first_step, said=proposed, age=age, **options)
     for slot, (digest, vector) in disk.outbox.items():
         vectors.put(slot, digest, vector)
-    attacks = [attack for attack in scenario.attacks if attack != "twins" and member in scenario.byzantine_members]
+    attacks = scenario.attacks_of(member)
     handler = None
     if attacks:
         handler = ByzantineNode(protocol, vectors, disk.sign_anything, attacks, scenario.byzantine_members, seed)

@@ -16,6 +16,12 @@ from p2pnode.protocols.header import PeerId
 ONE_BROADCAST = "one-broadcast"
 """Name of the recipe that consists of a single broadcast."""
 
+TWINS, RESTORED = "twins", "restored"
+
+SIMULATED_ATTACKS = (TWINS, RESTORED)
+"""Faults of honest code, which only the simulator has. Twins are two nodes with one key. With `RESTORED`, the first
+Byzantine member is an honest node whose disk goes back to earlier copies."""
+
 ADJACENT = "adjacent"
 
 PLACEMENTS: dict[str, Callable[[int, int, Random], Iterable[int]]] = {
@@ -34,7 +40,8 @@ class Scenario:
         nodes: n, of which `byzantine` are Byzantine.
         f: number of Byzantine nodes that the protocols tolerate.
         asked: the recipe's name and its options, as on the command line.
-        attacks: attacks that all Byzantine nodes combine: `p2pnode.testbed.attacks.registry.ATTACKS` and "twins".
+        attacks: attacks that all Byzantine nodes combine: `p2pnode.testbed.attacks.registry.ATTACKS`, and
+            `SIMULATED_ATTACKS`.
         schedule: a key of `p2pnode.testbed.simulation.schedules.SCHEDULES`.
         train: settings for real models; None for small random vectors.
         real_signatures: use Ed25519 instead of ideal signatures.
@@ -42,7 +49,8 @@ class Scenario:
         placement: a key of `PLACEMENTS`.
         placed: the Byzantine members; None for the last ones.
         parameters: the nominal size of the model in rounds without `train`; 0 for the size of the small vectors.
-        change: a key of `p2pnode.testbed.simulation.rounds.changes.CHANGES`. `steps` are then those after the change.
+        change: a key of `p2pnode.testbed.simulation.rounds.proposals.CHANGES`. About `steps` rounds follow it,
+            unless it comes at the end of the run.
         keep_best: as in a genesis, with `train`.
     """
 
@@ -82,6 +90,23 @@ class Scenario:
         if self.placed is not None:
             return self.placed
         return tuple(PeerId(i) for i in range(self.nodes - self.byzantine, self.nodes))
+
+    @property
+    def restored(self) -> PeerId | None:
+        """The member whose disk goes back to a backup. It counts among the Byzantine members."""
+        return self.byzantine_members[0] if RESTORED in self.attacks and self.byzantine else None
+
+    @property
+    def twins(self) -> tuple[PeerId, ...]:
+        """The members that run two nodes with one key."""
+        liars = tuple(member for member in self.byzantine_members if member != self.restored)
+        return liars if TWINS in self.attacks else ()
+
+    def attacks_of(self, member: PeerId) -> list[str]:
+        """Returns the attacks that the code of this member runs."""
+        if member not in self.byzantine_members or member == self.restored:
+            return []
+        return [attack for attack in self.attacks if attack not in SIMULATED_ATTACKS]
 
     @property
     def alone(self) -> bool:

@@ -38,7 +38,15 @@ from p2pnode.testbed.simulation.links import Delivery
 from p2pnode.testbed.simulation.network import SimulatedNetwork
 from p2pnode.testbed.simulation.rounds.changes import CHANGES, ChangingNetwork, possible_changes
 from p2pnode.testbed.simulation.rounds.network import network_class
-from p2pnode.testbed.simulation.scenario import ADJACENT, PLACEMENTS, Scenario, one_broadcast
+from p2pnode.testbed.simulation.scenario import (
+    ADJACENT,
+    PLACEMENTS,
+    RESTORED,
+    SIMULATED_ATTACKS,
+    TWINS,
+    Scenario,
+    one_broadcast,
+)
 from p2pnode.testbed.simulation.schedules import SCHEDULES, TIMELY_SCHEDULE
 from p2pnode.testbed.worker_processes import end_with_parent, worker_context
 from p2pnode.user_code import user_code_errors
@@ -53,7 +61,7 @@ ATTACKS_IN_TURN: tuple[tuple[str, ...], ...] = (
     ("equivocate", "selective"),
     ("withhold",),
     ("forge", "selective"),
-    ("twins",),
+    (TWINS,),
     ("alie",),
     ("nan", "equivocate"),
     ("random", "withhold", "false-start"),
@@ -78,6 +86,7 @@ ROUND_ATTACKS_IN_TURN = (
     ("just-in-time",),
     ("just-in-time=0.5", "stall"),
     ("request-flood",),
+    (RESTORED, "split", "equivocate"),
 )
 """The same for `consensus`."""
 
@@ -199,8 +208,9 @@ class Sweep:
             )
         if not 0 <= self.f < self.nodes:
             raise ConfigError(f"f = {self.f}: of {self.nodes} nodes one at least is honest. Remedy: choose a smaller f")
+        named = [name for attacks in self.attacks for name in attacks if name not in SIMULATED_ATTACKS]
         try:
-            check_attacks(name for attacks in self.attacks for name in attacks if name != "twins")
+            check_attacks(named)
         except ConfigError as error:
             raise ConfigError(f"{error}; or twins, or {ALL} of them in turn") from error
         for schedule in self.schedules:
@@ -220,7 +230,6 @@ class Sweep:
             )
         self._check_settings()
         self.scenario(0).recipe.gradient_steps(self.steps)  # raises if there are none
-        named = [name for attacks in self.attacks for name in attacks if name != "twins"]
         require_rounds(named, self.recipe)
         require_masks(named, masked=self.plan().collusion > 0, shared_noise=self.plan().shares_noise)
         self._check_shared_noise()
@@ -253,20 +262,29 @@ class Sweep:
         option = f"--schedule {TIMELY_SCHEDULE}" if TIMELY_SCHEDULE in self.schedules else nominal
         if option and self.recipe != "consensus":
             raise ConfigError(f"{option}: {self.recipe} has no rounds. Remedy: add --recipe consensus, or leave it out")
+        if any(RESTORED in attacks for attacks in self.attacks) and self.recipe != "consensus":
+            raise ConfigError(
+                f"--attack {RESTORED}: only the disks of consensus can go back to a backup. Remedy: add --recipe "
+                "consensus, or choose another attack"
+            )
         if nominal and self.train is not None:
             raise ConfigError(f"{nominal}: it needs the simulator's own small model. Remedy: leave out --train")
-        if self.changes and any("twins" in attacks for attacks in self.attacks):
+        if self.changes and any(TWINS in attacks for attacks in self.attacks):
             raise ConfigError("--change: twins cannot move to the next network. Remedy: choose another attack")
+        if self.changes:
+            self._check_changes()
+
+    def _check_changes(self) -> None:
         plan = self.plan()
         possible = possible_changes(self.nodes, self.byzantine, self.f, plan.collusion, shared_noise=plan.shares_noise)
-        only_removals = ", where shared noise allows only removals" * plan.shares_noise
+        no_new_keys = ", where shared noise allows no new key" * plan.shares_noise
         for change in self.changes:
             if require_known("change", change, (ALL, *CHANGES)) not in possible:
                 raise ConfigError(
-                    f"--change {change}: no guarantee covers it with {self.nodes} nodes, {self.byzantine} Byzantine "
-                    f"and f = {self.f}{only_removals}. Remedy: choose "
+                    f"--change {change}: the members cannot decide it with {self.nodes} nodes, {self.byzantine} "
+                    f"Byzantine and f = {self.f}{no_new_keys}. Remedy: choose "
                     + (f"one of {', '.join(possible)}, or " * bool(possible))
-                    + "more nodes with at most f Byzantine ones"
+                    + "other numbers of nodes"
                 )
 
     def machine(self, workers: int = 1) -> ComputeConfig:

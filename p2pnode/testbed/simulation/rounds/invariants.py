@@ -1,7 +1,7 @@
 """Checks the guarantees of rounds during a simulated run. It computes every threshold by itself."""
 
 from collections import Counter, defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 from p2pnode.node.rounds.payloads import RoundWork
 from p2pnode.protocols.effects import Certificate, Echo, Proposal
@@ -51,6 +51,11 @@ class RoundChecker:
                 self._once(prepared.change.digest, "commit", me, slot, prepared.ballot)
             case Seal(model):
                 self._once(model, "seal", me)
+
+    def lists(self, slot: Slot, certificates: Iterable[Certificate]) -> None:
+        """Check that honest nodes hold certificates of only one update of each origin, even of a Byzantine one."""
+        for header in (certificate.signed.header for certificate in certificates):
+            self._once(header.digest, "certificate", header.origin, slot)
 
     def decided(self, me: PeerId, slot: Slot, choice: Choice) -> None:
         if self.choices.setdefault(slot, choice) != choice:

@@ -10,6 +10,7 @@ from p2pnode.masking.scheme import NoisyScheme
 from p2pnode.node.rounds.masked.updates import MaskedUpdates
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.protocols.header import STEP_MAX, Digest, PeerId, Signature, SigningRequest, Slot
+from p2pnode.protocols.reconfiguration import Memory
 from p2pnode.protocols.rounds.plan import TRAINING, Plan
 from p2pnode.storage.round_log import Forgotten, Record
 from p2pnode.testbed.simulation.process import Disk
@@ -51,6 +52,9 @@ class SimulatedLog:
     def flushed(self, slot: Slot, kind: int) -> list[Payload]:
         return [one.data for one in self._records if (one.slot, one.kind) == (slot, kind)]
 
+    def go_back_to(self, backup: "SimulatedLog") -> None:
+        self.durable, self._records, self._unwritten = dict(backup.durable), list(backup._records), []
+
     def release(self, before: Slot) -> None:
         """All is in memory anyway."""
 
@@ -67,6 +71,26 @@ class RoundDisk(Disk):
         self.log = SimulatedLog()
         self.unsigned = 0
         """The first step without a signature."""
+        self.change_memory: Memory | None = None
+
+    @property
+    def signatures(self) -> int:
+        """The number of durable signatures that exclude others."""
+        return len(self._durable)
+
+    def backup(self) -> "RoundDisk":
+        """Returns a copy of all that is durable."""
+        backup = RoundDisk(self.sign_anything)
+        backup.go_back_to(self)
+        return backup
+
+    def go_back_to(self, backup: "RoundDisk") -> None:
+        """Replace the journal of signatures, the log, the checkpoint, the proofs and the votes on a change."""
+        self._durable, self._pending = dict(backup._durable), {}
+        self._min_step, self.unsigned = backup._min_step, backup.unsigned
+        self.log.go_back_to(backup.log)
+        self.checkpoint, self.evidence = backup.checkpoint, dict(backup.evidence)
+        self.change_memory = backup.change_memory
 
     def reserve(self, claim: SigningRequest) -> bool:
         if not claim.exclusive:

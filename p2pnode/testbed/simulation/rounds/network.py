@@ -41,7 +41,7 @@ from p2pnode.protocols.rounds.effects import (
     StateReady,
 )
 from p2pnode.protocols.rounds.handover import Succession
-from p2pnode.protocols.rounds.messages import PREFIX_BYTES, Lacks, ModelCertificate, RoundMessage
+from p2pnode.protocols.rounds.messages import PREFIX_BYTES, Lacks, Listing, ModelCertificate, RoundMessage
 from p2pnode.protocols.rounds.plan import CLOSING, OPENING, TRAINING, Plan
 from p2pnode.protocols.rounds.retention import log_room, with_room_for_masks
 from p2pnode.protocols.rounds.sequence import Rounds
@@ -54,6 +54,7 @@ from p2pnode.testbed.simulation.learners import LENGTH, ComputeConfig, Simulated
 from p2pnode.testbed.simulation.links import Delivery, SteadyDelays
 from p2pnode.testbed.simulation.network import SimulatedNetwork
 from p2pnode.testbed.simulation.process import SCORE_HALF_LIFE_S, Disk, Learner, Process
+from p2pnode.testbed.simulation.rounds.backups import Backups
 from p2pnode.testbed.simulation.rounds.invariants import RoundChecker
 from p2pnode.testbed.simulation.rounds.machine import STATE_BYTES, HashReplica, RoundDisk
 from p2pnode.testbed.simulation.rounds.masks import MaskChecker
@@ -86,6 +87,8 @@ class RoundNetwork(PacedNetwork):
     _first_step = 0
     _troubles: tuple[str, ...] = ("", "", "joins", "errs")
     """What may happen to one honest node."""
+    _further_rounds: tuple[int, ...] = (OPENING, CLOSING)
+    """The kinds of rounds that a run may have beside those of its steps."""
     _optimizer_models: tuple[int, ...] = (0, 2, 3)
     """Nominal sizes of a member's optimizer, in models. The larger it is, the fewer rounds fit on the member's disk."""
 
@@ -105,6 +108,7 @@ class RoundNetwork(PacedNetwork):
         self._committed = committed
         self._work: dict[Disk, RoundWork] = {}
         self._learners: dict[Disk, Learner] = {}
+        self.backups: dict[Disk, Backups] = {}
         self._draws = random = self._stream("rounds")
         self._format = UpdateFormat(scenario.recipe.consensus.codec, LENGTH)
         self._victim = random.choice(scenario.honest)
@@ -112,7 +116,7 @@ class RoundNetwork(PacedNetwork):
         self._joins = trouble == "joins"
         self._errs_in = Slot(random.randrange(scenario.steps), TRAINING) if trouble == "errs" else None
         self._fetches_state = bool(trouble)
-        kinds = [kind for kind in (OPENING, CLOSING) if random.random() < 0.25 and not self._joins]
+        kinds = [kind for kind in self._further_rounds if random.random() < 0.25 and not self._joins]
         lengths = {TRAINING: self._format.nbytes} | {kind: 8 + kind for kind in kinds}
         patience = scenario.recipe.patience_s, scenario.recipe.patience_max_s
         self._plan = Plan(self._first_step, scenario.steps, lengths, STATE_BYTES, *patience)
@@ -175,12 +179,31 @@ class RoundNetwork(PacedNetwork):
         if scheme is not None and self.mask_checks is None:
             checker = NoiseChecker if self.scenario.recipe.shares_noise else MaskChecker
             self.mask_checks = checker(scheme, self._network, self.round_checks, self._stream("masks"))
-        return Process(member, disk, learner, self._core(member, disk, learner.length))
+        process = Process(member, disk, learner, self._core(member, disk, learner.length))
+        if member == self.scenario.restored:
+            self.backups[disk] = Backups(disk, self._stream("backups"))
+        return process
 
     def _restore(self, process: Process) -> None:
         process.disk.cut_power()
         if isinstance(self.mask_checks, NoiseChecker):
             self.mask_checks.restarted(process.member)
+
+    def _handle(self, process: Process, epoch: int) -> None:
+        super()._handle(process, epoch)
+        if process.disk in self.backups and (backup := self.backups[process.disk].due()) is not None:
+            seconds = self._crashes.expovariate(0.5) * self.speeds.message_s  # so its last messages may arrive
+            self._at_time(self.now + seconds, self._put_back, process, backup)
+
+    def _put_back(self, process: Process, backup: RoundDisk) -> None:
+        """Stop a node, replace its disk by a backup, and start it again. It may then meet the other twin."""
+        assert isinstance(process.disk, RoundDisk)
+        if not process.left:
+            self._stop(process)
+            process.disk.go_back_to(backup)
+            for liar in self.scenario.twins:
+                self._endpoints[liar, process.member] = [self._crashes.choice(self._of[liar])]
+            self._revive(process)
 
     def _core(self, member: PeerId, disk: Disk, length: int) -> NodeCore:
         assert isinstance(disk, RoundDisk)
@@ -199,16 +222,16 @@ class RoundNetwork(PacedNetwork):
         self._work[disk] = work
         rounds = Rounds(party, plan, replica.position, kept, partials.offset)
         scores = PeerScores(committee.n, bans_max(committee, recipe), self._ban_s, SCORE_HALF_LIFE_S)
-        attacks = [attack for attack in scenario.attacks if attack != "twins" and member not in self._honest]
+        attacks = scenario.attacks_of(member)
         engine = RoundEngine(
             rounds, partials, None if attacks else EvidencePool(party, disk.evidence), self._succession
         )
         if attacks:
             liars, shown = scenario.byzantine_members, None if self.mask_checks is None else self.mask_checks.shown
             engine.handler = round_attacker(rounds, work, recipe, disk.sign_anything, attacks, liars, self.seed, shown)
-        return NodeCore(party, engine, partials, scores, self.grace_s, self._changes(engine))
+        return NodeCore(party, engine, partials, scores, self.grace_s, self._changes(engine, disk))
 
-    def _changes(self, engine: RoundEngine) -> Reconfiguration | None:
+    def _changes(self, engine: RoundEngine, disk: RoundDisk) -> Reconfiguration | None:
         """A node's part in changing the network. Here nobody proposes a change."""
         return None
 
@@ -286,9 +309,7 @@ class RoundNetwork(PacedNetwork):
         match action:
             case SendRound(message, to):
                 if me in self._honest:
-                    self.round_checks.said(me, message)
-                    if self.mask_checks is not None:
-                        self.mask_checks.said(me, message, to or ())
+                    self._check_said(process, message, to or ())
                 self._send(process, to or (), message, RoundReceived(me, message))
             case SendUpdate(to, slot, digest) if self._has_dropped(process, slot):
                 self._perform(process, SendRound(RoundMessage(slot, Lacks(digest)), (to,)))
@@ -316,6 +337,13 @@ class RoundNetwork(PacedNetwork):
                 self._at_time(process.busy_until, self._run_job, process, process.epoch, action, work.job(action))
             case _:
                 super()._perform(process, action)
+
+    def _check_said(self, process: Process, message: RoundMessage, to: tuple[PeerId, ...]) -> None:
+        self.round_checks.said(process.member, message)
+        if isinstance(message.body, Listing) and (current := process.rounds.round) is not None:
+            self.round_checks.lists(current.slot, current.certificates.values())
+        if self.mask_checks is not None:
+            self.mask_checks.said(process.member, message, to)
 
     def _run_job(self, process: Process, epoch: int, job: RoundJob, compute: Callable[[], Outcome]) -> None:
         if process.epoch != epoch:

@@ -17,6 +17,7 @@ from p2pnode.masking.scheme import NoisyScheme, Scheme
 from p2pnode.masking.seeds import Stream
 from p2pnode.network.codec import decode_kept
 from p2pnode.node.rounds.masked.record import toss_in
+from p2pnode.node.rounds.masked.updates import Opened
 from p2pnode.node.rounds.payloads import SUMMED, VOTES
 from p2pnode.protocols.ballots import Votes
 from p2pnode.protocols.header import PeerId, Slot
@@ -62,6 +63,14 @@ class NoiseChecker(MaskChecker):
                 if left_out := sorted(set(to) - self._informed[me][slot]):
                     raise Violation("no veto", f"{me} names its pieces to {left_out} without its shares in {slot}")
         super().said(me, message, to)
+
+    def opened(self, me: PeerId, slot: Slot, opened: Opened | None) -> None:
+        """Check also that the sum has the n−2f honest shares of noise for which their size was chosen."""
+        super().opened(me, slot, opened)
+        honest = [origin for origin in self._sum(me, slot).origins if origin in self._rounds.logs]
+        needed = self.scheme.n - 2 * self.scheme.f
+        if len(honest) < needed:
+            raise Violation("enough noise", f"{me} opens a sum with {len(honest)} of {needed} honest shares in {slot}")
 
     @cached_property
     def _sizes(self) -> tuple[float, int, int]:
