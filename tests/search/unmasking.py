@@ -34,7 +34,8 @@ The liar's payload is in the decision, and has false seeds for one honest member
   once, in one order. No search has all scopes, so a fault that needs a combination which none has is missed.
 * Two states that differ only in the order of a dictionary count as one. With t > 1, pieces arrive in one order,
   and the bytes that a member serves are not compared between the arrivals of its first and its last piece.
-* The member proceeds after each input, and not after a batch. The worker computes and reports a job in one step.
+* The member proceeds after each input, and not after a batch. Only the forgetting of a round comes between
+  the computation of a job and its report.
 
 **The search leaves out** the ballots, the check of a payload's proofs, the download of updates, and the strength of
 the cryptography. It also leaves out `Rounds`, the driver, `Downloads`, `Serving` and the links, and assumes what they
@@ -43,12 +44,18 @@ log before they send; they try each source; and they drop bytes with another dig
 bytes can do harm only under a false digest, which the search checks. The disk loses no flushed record.
 """
 
+from typing import NamedTuple
+
 from tests.search.graph import Move, Search
 from tests.search.unmasking_messages import Scope
 from tests.search.unmasking_moves import MemberMoves
 from tests.search.unmasking_rounds import DecidedRounds, Network
 
-_START = "start"
+
+class _Start(NamedTuple):
+    """The state before a member is chosen."""
+
+    moves: tuple
 
 
 class UnmaskingSearch(Search):
@@ -56,25 +63,22 @@ class UnmaskingSearch(Search):
 
     def __init__(self, network, scope, members=None):
         self._network, self._scope, self._members = network, scope, members or network.honest
-        self._moves = {}
 
     def __str__(self):
         members = ", ".join(f"{me} (victim)" if me == self._network.victim else str(me) for me in self._members)
         return f"unmasking: {self._network}; members {members}; {self._scope or 'no further scope'}"
 
     def first(self):
-        """Begins anew, so that no result of an earlier search outlives a change of the code."""
+        """Begins anew. Only the states hold results of real calls, so none of these outlives a search."""
         rounds = DecidedRounds(self._network)
-        self._moves = {me: MemberMoves(rounds, me, self._scope) for me in self._members}
-        return _START
+        firsts = {me: MemberMoves(rounds, me, self._scope).first() for me in self._members}
+        return _Start(tuple(Move(f"member {me} starts", first, fair=True) for me, first in firsts.items()))
 
     def moves(self, state):
-        if state is _START:
-            return [Move(f"member {me} starts", moves.first(), fair=True) for me, moves in self._moves.items()]
-        return self._moves[state.me].moves(state)
+        return state.moves if isinstance(state, _Start) else state.member.moves(state)
 
     def is_finished(self, state):
-        return state is not _START and self._moves[state.me].is_finished(state)
+        return not isinstance(state, _Start) and state.member.is_finished(state)
 
 
 COIN, MASKS = Network(coin=True), Network(coin=False)
@@ -86,11 +90,12 @@ _VOTES = Scope.REORDERING | Scope.FALSE_VOTES
 _ALL_REQUESTS = Scope.REQUESTS | Scope.FALSE_REQUESTS
 
 SMALL = (
-    UnmaskingSearch(COIN, _VOTES, members=(0,)),
+    UnmaskingSearch(COIN, Scope.FALSE_VOTES, members=(0,)),
+    UnmaskingSearch(COIN, Scope.REORDERING, members=(4,)),
     UnmaskingSearch(COIN, Scope.STRAYS, members=(1, *_VICTIM)),
     UnmaskingSearch(COIN, Scope.FALSE_ANSWERS, _VICTIM),
     UnmaskingSearch(COIN, Scope.TWO_ROUNDS, members=(4,)),
-    UnmaskingSearch(MASKS, Scope.FALSE_VOTES | Scope.STRAYS, members=(1,)),
+    UnmaskingSearch(MASKS, _VOTES, members=(1,)),
     UnmaskingSearch(MASKS, _ALL_REQUESTS, members=(4,)),
     UnmaskingSearch(MASKS, Scope.TWO_ROUNDS | Scope.REQUESTS, members=(1,)),
     UnmaskingSearch(Network(coin=False, idle=(2,)), Scope.STRAYS, _VICTIM),

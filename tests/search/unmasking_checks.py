@@ -102,6 +102,8 @@ class Checks:
         """Checks a download, which accepts any bytes with this digest. Returns the sources that have the piece."""
         if (members := self.lacked_pieces(slot).get(digest)) is None:
             raise Broken("one sum", f"{self._me} fetches what is not its piece of the decided sum in {slot}")
+        if len({source.peer for source in sources}) <= self._network.f:
+            raise Broken("no veto", f"{self._me} asks so few peers for a piece that all of them may be liars")
         nbytes = len(self._rounds.truths[slot].piece_data[digest])
         return {one.peer for one in sources if one == Source(one.peer, slot, digest, nbytes)} - set(members)
 

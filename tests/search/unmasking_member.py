@@ -100,8 +100,9 @@ class Member:
         network, plan, keys = self._rounds.network, self._rounds.plan, self._rounds.members[self._me]
         kept, committee = recover(log), Committee(network.n, network.f)
         party = Context(self._me, committee, keys.network, dtype=0, length=0, signer=None, verify=None)
-        holdings = Holdings(kept)
-        core = Core(Unmasking(party, plan, kept, holdings, committee.receivers(self._me)), holdings)
+        holdings, connected = Holdings(kept), set()
+        core = Core(Unmasking(party, plan, kept, holdings, connected), holdings)
+        connected.update(committee.receivers(self._me))
         core.unmasking.enter(slot)
         worker = MaskedWork(_Replica(plan), log, MaskedUpdates(keys), kept)
         return self.cores.number(core), self.workers.number(worker)
@@ -183,9 +184,12 @@ class _Replica:
         return []
 
 
-def compute(worker, job):
-    """Returns the job's event, and the bytes that it wrote."""
-    event = worker.computed(worker.compute(job))
+def compute(worker, job, forgets=None):
+    """Returns the job's event, and the bytes that it wrote. Before its report, the node `forgets` earlier steps."""
+    outcome = worker.compute(job)
+    if forgets is not None:
+        forget_in_worker(worker, forgets)
+    event = worker.computed(outcome)
     return event, _flush(worker.log)
 
 

@@ -25,7 +25,7 @@ class Scope(Flag):
     FALSE_ANSWERS = auto()
     """The liar sends true and false seeds."""
     REQUESTS = auto()
-    """An honest peer requests the seeds of the liar's update."""
+    """The victim requests the seeds of the liar's update."""
     FALSE_REQUESTS = auto()
     """The liar requests seeds of its own update, of an honest one, and of one under a false origin."""
     STRAYS = auto()
@@ -56,7 +56,8 @@ class Inbox:
         helpers: the f+t honest peers on which progress may rest. At least f+1 of them are outside each set with `me`.
         votes: the honest shares, and then the honest digests.
         answers: the honest answers to a request for the seeds of the liar's update.
-        others: all that may arrive at any time, and on which no progress may rest.
+        requests: the victim's requests for these seeds, which the member must answer.
+        others: all else that may arrive at any time, and on which no progress may rest.
     """
 
     def __init__(self, rounds, me, slot, scope):
@@ -67,16 +68,16 @@ class Inbox:
         senders = peers if Scope.ALL_PEERS in scope else self.helpers
         self.votes = self._votes(senders, slot)
         self.answers = self._answers(senders, slot)
-        self.others = []
+        self.requests, self.others = [], []
+        if Scope.REQUESTS in scope and me != network.victim:
+            slots = [EARLIER, LATER] if Scope.TWO_ROUNDS in scope else [slot]
+            self.requests = [self._request(network.victim, one, network.liar) for one in slots if one <= slot]
         if Scope.FALSE_VOTES in scope:
             self.others += self._false_votes(slot)
         if Scope.MISPLACED_VOTES in scope:
             self.others += self._misplaced_votes(slot)
         if Scope.FALSE_ANSWERS in scope and me == network.victim:
             self.others += self._false_answers(slot)
-        if Scope.REQUESTS in scope and me != network.victim:
-            slots = [EARLIER, LATER] if Scope.TWO_ROUNDS in scope else [slot]
-            self.others += [self._request(network.victim, one, network.liar) for one in slots if one <= slot]
         if Scope.FALSE_REQUESTS in scope:
             self.others += self._false_requests(slot)
         if Scope.STRAYS in scope:
@@ -143,7 +144,8 @@ class Inbox:
         liar = self._network.liar
         if slot == EARLIER:
             return self._votes([liar], LATER)
-        return self._votes([*self.helpers, liar], EARLIER) + self._answers(self.helpers, EARLIER)
+        early = Message(self.helpers[0], slot, WantSeeds(liar, FALSE), "an update that has not arrived here")
+        return [*self._votes([*self.helpers, liar], EARLIER), *self._answers(self.helpers, EARLIER), early]
 
     def _malformed(self, slot):
         network, honest, truth = self._network, self.helpers[0], self._rounds.truths[slot]

@@ -24,7 +24,7 @@ class Phase(Enum):
 class State(NamedTuple):
     """One member's real objects, and what the search knows about the member. A restart keeps the first eight fields."""
 
-    me: int
+    member: "MemberMoves"
     core: int
     worker: int
     slot: Slot
@@ -65,7 +65,7 @@ class MemberMoves:
         self._check_offers, self._check_bytes = cache(self._check_offers), cache(self._check_bytes)
 
     def first(self):
-        return State(self._me, *self._member.start(self._slots[0]), self._slots[0])
+        return State(self, *self._member.start(self._slots[0]), self._slots[0])
 
     def is_finished(self, state):
         return state.slot == LATER and self._has_done_its_part(state) and not state.owed
@@ -134,11 +134,11 @@ class MemberMoves:
             following = self._deliver(state._replace(asked=state.asked - {answer.sender}), answer)
             yield Move(answer, following, answer.sender in state.asked and self._needs_peers(state))
         for message in inbox.others:
-            is_owed = isinstance(message.body, WantSeeds) and message.sender != self._network.liar
-            if is_owed and not (state.forgotten and message.slot == EARLIER):
-                yield Move(message, self._deliver(state._replace(owed=state.owed | {message.slot}), message), False)
-            else:
-                yield Move(message, self._deliver(state, message), fair=False)
+            yield Move(message, self._deliver(state, message), fair=False)
+        for request in inbox.requests:
+            is_kept = not (state.forgotten and request.slot == EARLIER)
+            owing = state._replace(owed=state.owed | {request.slot}) if is_kept else state
+            yield Move(request, self._deliver(owing, request), fair=False)
 
     def _may_expect(self, state, kind):
         """Returns whether progress may rest on the helpers' votes of this kind. They may be waiting like the member."""
@@ -153,12 +153,13 @@ class MemberMoves:
             for peer in self._helpers:
                 following = self._step(state._replace(asked=state.asked - {peer}), "ask", (peer,))
                 yield Move(f"the link to {peer} breaks and returns", following, fair=False)
-        yield Move("the member restarts", self._restart(state, state.slot), fair=False)
+        yield Move("the member restarts", self._restart(state), fair=False)
 
-    def _restart(self, state, slot):
-        core, worker = self._member.restart(state.worker, slot)
+    def _restart(self, state):
+        core, worker = self._member.restart(state.worker, state.slot)
         announced = frozenset(vote for vote in state.announced if (vote[0], Pieces) in state.announced)
-        return State(self._me, core, worker, slot, state.decided, state.fetched, state.forgotten, announced)
+        state = State(self, core, worker, state.slot, state.decided, state.fetched, state.forgotten, announced)
+        return self._forget(state) if state.forgotten else state
 
     def _changes_of_round(self, state):
         if state.slot == EARLIER:
@@ -166,7 +167,12 @@ class MemberMoves:
             return
         yield Move("the member enters its round again", self._step(state, "enter", LATER), fair=False)
         if not state.forgotten:
-            yield Move("the member forgets the earlier round", self._forget(state), fair=False)
+            forgotten = self._forget(state)
+            yield Move("the member forgets the earlier round", forgotten, fair=False)
+            if state.jobs and state.jobs[0].slot == EARLIER:
+                computing = forgotten._replace(worker=state.worker, jobs=state.jobs[1:])
+                following = self._work(computing, calls.compute, state.jobs[0], LATER.step)
+                yield Move("the member forgets the earlier round just before a job of it ends", following, fair=False)
 
     def _enter(self, state):
         entered = state._replace(slot=LATER, phase=Phase.UNDECIDED, heard=frozenset(), asked=frozenset())
@@ -220,8 +226,8 @@ class MemberMoves:
                     raise Broken("bounded work", f"{self._me} sums the masks of {slot} twice at a time")
                 return state._replace(jobs=(*state.jobs, effect))
             case SealSeeds(peer, slot, origin):
-                if (peer, slot, origin) in state.sealed:
-                    raise Broken("bounded work", f"{self._me} encrypts the same seeds for {peer} twice")
+                if (peer, slot, origin) in state.sealed or origin >= self._network.n:
+                    raise Broken("bounded work", f"{self._me} encrypts more than one answer per member for {peer}")
                 return state._replace(jobs=(*state.jobs, effect), sealed=state.sealed | {(peer, slot, origin)})
             case SendRound(RoundMessage(slot, body), to):
                 return self._send(state, slot, body, self._peers if to is None else to)
