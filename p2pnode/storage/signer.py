@@ -168,7 +168,7 @@ class DurableSigner:
             self._raise_floor(forget_before)
             recent = self._recent = self._recent or RecentSignatures(self._recent_path, self._token)
             until = max(until, self.reserved_until)
-            records = [*self._records(), _RESERVED.pack(_TAG_RESERVED, until, self._token)]
+            records = [*self._flushed_records(), _RESERVED.pack(_TAG_RESERVED, until, self._token)]
             self._since = []
         self._journal.rewrite(records)
         with self._lock:
@@ -183,8 +183,7 @@ class DurableSigner:
         assert self._recent is None
         with self._lock:
             self._raise_floor(before)
-            unflushed = set(self._unwritten)  # what they are about may not be durable yet
-            records = [record for record in self._records() if record not in unflushed]
+            records = self._flushed_records()
         self._journal.rewrite(records)
 
     def close(self) -> None:
@@ -192,7 +191,7 @@ class DurableSigner:
         if self._recent is not None:
             self._recent.close()
             with suppress(DiskError, JournalError):
-                self._journal.rewrite(self._records())
+                self._journal.rewrite(self._flushed_records())
                 self._recent_path.unlink(missing_ok=True)
                 release_recent(self._token)
         self._journal.close()
@@ -202,6 +201,11 @@ class DurableSigner:
         self.min_step = max(self.min_step, step)
         self._signed = {slot_key: entry for slot_key, entry in self._signed.items() if entry[0] >= self.min_step}
         self._other_steps = {network: kept for network, kept in self._other_steps.items() if network in self.paused}
+
+    def _flushed_records(self) -> list[bytes]:
+        """The records that a rewrite stores. The others wait for `flush`: their votes may not be durable yet."""
+        unflushed = set(self._unwritten)
+        return [record for record in self._records() if record not in unflushed]
 
     def _records(self) -> Iterator[bytes]:
         """All that the journal must know."""

@@ -8,6 +8,7 @@ import pytest
 
 from p2pnode.config.keys import NodeKey, SignatureVerifier
 from p2pnode.errors import ConfigError, DiskError, JournalCorrupt, JournalError, JournalMissing
+from p2pnode.protocols.change import stop
 from p2pnode.protocols.header import FLOAT32, STEP_MAX, Header, Slot
 from p2pnode.protocols.rounds.messages import listing
 from p2pnode.storage import recent_signatures, witness
@@ -118,6 +119,18 @@ def test_signer_is_dirty_from_a_new_commitment_to_the_flush(path, commit):
 # Reserved steps.
 
 
+@pytest.mark.parametrize("rewrite", ["reserve_steps", "close", "forget"])
+def test_only_a_flush_stores_a_vote(path, boot, rewrite):
+    """The node stores its votes first. With a stop in the journal and no votes, it would refuse to start."""
+    signer, vote = DurableSigner(KEY, path, NETWORK), stop(NETWORK, 20)
+    if rewrite != "forget":
+        signer.reserve_steps(8)
+    signer.sign(vote)
+    getattr(signer, rewrite)(*(() if rewrite == "close" else (16,)))
+    with running(path) as restarted:
+        assert restarted.reserved(vote.slot_key) is None
+
+
 def test_list_of_certificates_needs_no_flush_and_no_forgotten_step_gets_one(path):
     with running(path) as signer:
         signer.forget(3)
@@ -162,6 +175,7 @@ def test_killed_process_knows_what_it_signed_for_reserved_steps(path, boot):
 def test_nothing_new_is_signed_for_reserved_steps_after_a_power_cut(path, boot):
     signer = DurableSigner(KEY, path, NETWORK)
     signer.sign(claim(2))
+    signer.flush()
     signer.reserve_steps(9)
     signer.sign(claim(3))
     kill(signer)
