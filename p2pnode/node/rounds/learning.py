@@ -166,6 +166,7 @@ class LearningReplica:
 
     def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
         assert slot == self.position
+        self._unsaved = False  # after a failure here, the state is of no round, and must not replace the checkpoint
         kind, must_save, only_noise = slot.exchange, False, self._shares_noise and self._idles
         if self._scores is not None and (length := self._trailers.get(kind)):
             trailers = {member: update[-length:].tobytes() for member, update in updates.items()}
@@ -203,6 +204,7 @@ class LearningReplica:
 
     def adopt(self, slot: Slot, state: Payload) -> None:
         assert len(state) == self.plan.state_bytes
+        self._unsaved = False  # as in `apply`
         for array in self.state():
             scratch.copy(state[: array.nbytes], array.view(np.uint8))
             state = state[array.nbytes :]

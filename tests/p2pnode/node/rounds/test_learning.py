@@ -143,3 +143,20 @@ def test_update_keeps_no_byte_of_the_buffer_that_it_is_written_to(digits, codec,
         return site.propose(site.position, lambda: False, np.full(site.plan.update_bytes[TRAINING], stale, np.uint8))
 
     assert np.array_equal(written_over(0), written_over(255))
+
+
+def test_state_of_a_round_that_failed_halfway_is_not_saved(digits):
+    """A node saves when it stops, also after an error."""
+    stored = []
+    sites = [replica(digits, node, store=stored.append) for node in range(5)]
+    first, slot = sites[0], sites[0].position
+
+    def fails_halfway(*_):
+        first.model.vector[0] += 1
+        raise MemoryError
+
+    first.model.advance = fails_halfway
+    with pytest.raises(MemoryError):
+        first.apply(slot, {node: site.propose(slot, lambda: False) for node, site in enumerate(sites)})
+    first.save()
+    assert stored == []
