@@ -172,7 +172,7 @@ def next_genesis(genesis: Genesis, change: ChangeDocument, step: int, *, decided
     }
     changed = Genesis.checked(values, "the change")
     _require_noise(genesis, changed)
-    _require_same_trust(genesis, changed, len(change.remove if decided else change.proven))
+    _require_same_trust(genesis, changed, change.remove if decided else change.proven)
     _require_holders(changed, len(genesis.members) - len(change.remove) - _renewed(genesis, change))
     if not change.replace and changed.model_copy(update={"previous": genesis.previous}).network == genesis.network:
         raise ConfigError("the change changes nothing. Remedy: choose other values than those in force")
@@ -301,18 +301,19 @@ def _require_noise(genesis: Genesis, changed: Genesis) -> None:
             )
 
 
-def _require_same_trust(genesis: Genesis, changed: Genesis, fall_max: int) -> None:
+def _require_same_trust(genesis: Genesis, changed: Genesis, liars: Collection[str]) -> None:
     """With shared noise, each site's ε rests on the keys and the f that it agreed to. So a quorum only removes members.
 
     If an honest member leaves and f falls, the tolerated liars are f+1. They can then give each honest member another
-    coin, and cancel the noise between the sums.
+    coin, and cancel the noise between the sums. So f falls only for `liars` whose keys are gone, under any name.
     """
     if not genesis.recipe.shared_noise:
         return
     keys, kept = ({member.public_key for member in one.members} for one in (genesis, changed))
+    liars_gone = sum(member.name in liars and member.public_key not in kept for member in genesis.members)
     if kept - keys:
         danger, option = "a new key could help to read gradients", "--add NAME"
-    elif changed.f < genesis.f - fall_max:
+    elif changed.f < genesis.f - liars_gone:
         danger = f"with f = {changed.f}, the Byzantine members that they tolerate could read gradients without it"
         danger, option = f"{danger}. So f falls only for a proven equivocator", "--remove NAME --f F"
     else:

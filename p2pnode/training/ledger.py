@@ -145,10 +145,12 @@ class Ledger:
             yield Finding("privacy.spent", "bad", f"privacy = {budget:g}: {text} {whole:.4g}", _NEW_HOME)
 
     def _continued(self, genesis: Genesis) -> PrivateRun | None:
-        """Returns the rest of the run that this network continues; None if the node had no part in the one before."""
+        """Returns the rest of the run that this network continues; None if the node is new in that run."""
         if genesis.previous is None:
             return None
         network, training = bytes.fromhex(genesis.previous.network), genesis.training
+        if network not in self.runs:  # the site may have left the run, and returns
+            network = genesis.first_network
         earlier = self.runs.get(network)
         if earlier is None or earlier.key != self.key.hex():
             return None

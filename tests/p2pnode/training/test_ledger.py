@@ -73,3 +73,15 @@ def test_second_successor_of_a_network_gets_no_second_budget():
         runs[genesis.network] = ledger.entry(genesis, 100, SAMPLES)
         used[genesis.network] = reached
     assert [finding.code for finding in ledger.conflicts(other)] == ["privacy.spent"]
+
+
+def test_site_that_returns_near_the_end_goes_on_with_its_noise():
+    first, runs, used = first_genesis("own noise"), {}, {}
+    ledger = Ledger(KEY, runs, used)
+    runs[first.network], used[first.network] = ledger.entry(first, 100, SAMPLES), STEPS - 4
+    without = next_genesis(first, ChangeDocument(network=first.network.hex(), lr=0.1), STEPS - 4)
+    again = next_genesis(without, ChangeDocument(network=without.network.hex(), lr=0.2), STEPS - 2)
+    assert not list(ledger.conflicts(again))
+    assert ledger.entry(again, 100, SAMPLES) == runs[first.network].model_copy(
+        update={"first_step": STEPS - 2, "steps": 2}
+    )

@@ -76,6 +76,17 @@ def test_under_shared_noise_f_falls_only_by_as_many_as_are_proven(tmp_path):
         network.change(remove=leavers, proven=("node6",), f=1)
 
 
+def test_liar_whose_key_stays_under_another_name_lowers_no_f(tmp_path):
+    network = Consortium(tmp_path, shared=True)
+    liar = network.genesis.members[4]
+    for where, name in (("add", "newcomer"), ("replace", "node3")):
+        card = {
+            where: (liar.model_copy(update={"name": name, "certificate": network.keys["node4"].certificate(name)}),)
+        }
+        with pytest.raises(ConfigError, match="f falls only for a proven equivocator"):
+            next_genesis(network.genesis, network.change(remove=("node4",), proven=("node4",), f=0, **card), 1)
+
+
 def test_only_a_change_that_names_a_proof_has_a_new_version(tmp_path):
     for shared in (False, True):
         change = expulsion(Consortium(tmp_path / str(shared), shared=shared).genesis, "node4")
