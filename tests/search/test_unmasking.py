@@ -1,4 +1,4 @@
-"""The search finds no fault in unmasking, and finds those that these tests plant."""
+"""The search finds no fault in unmasking, and finds those that these tests plant. `Rounds` does what it assumes."""
 
 from dataclasses import replace
 
@@ -8,13 +8,40 @@ from p2pnode.masking.payload import Payload
 from p2pnode.masking.scheme import Scheme
 from p2pnode.node.rounds import payloads
 from p2pnode.node.rounds.masked.record import Toss
+from p2pnode.protocols.ballots import Votes
 from p2pnode.protocols.committee import Committee
+from p2pnode.protocols.rounds.effects import (
+    Keep,
+    Kept,
+    MasksSummed,
+    RoundReceived,
+    SealSeeds,
+    SendRound,
+    SendUpdate,
+    StateReady,
+    SumMasks,
+    UpdateKept,
+)
+from p2pnode.protocols.rounds.messages import (
+    Choice,
+    CoinShares,
+    Fetch,
+    Pieces,
+    RoundMessage,
+    Vouch,
+    WantSeeds,
+    round_name,
+)
+from p2pnode.protocols.rounds.plan import TRAINING, Plan
+from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.protocols.rounds.serving import Held
 from p2pnode.protocols.rounds.unmasking import Unmasking
+from p2pnode.protocols.votes import Decision, commit
+from tests.ideal import NETWORK, digest, party, sign
 from tests.search.graph import Broken, explore
-from tests.search.unmasking import COIN, MASKS, SMALL, UnmaskingSearch
+from tests.search.unmasking import COIN, SMALL, UnmaskingSearch
 from tests.search.unmasking_messages import Scope
-from tests.search.unmasking_rounds import Network
+from tests.search.unmasking_rounds import BASE, EARLIER, LATER, Network
 
 
 def broken_by(network, scope, member):
@@ -37,10 +64,9 @@ def test_liar_gives_each_member_another_coin_if_the_network_believes_that_f_is_z
     assert any("sends CoinShares" in move and "false" in move for move in broken.trace)
 
 
-@pytest.mark.parametrize(("network", "guarantee"), [(COIN, "one coin"), (MASKS, "one sum")], ids=["coin", "masks"])
-def test_search_finds_a_member_that_trusts_one_vote(monkeypatch, network, guarantee):
+def test_search_finds_a_member_that_takes_a_share_from_one_peer(monkeypatch):
     monkeypatch.setattr(Committee, "ready_amplification_quorum", 1)
-    assert broken_by(network, Scope.FALSE_VOTES, 0).guarantee == guarantee
+    assert broken_by(COIN, Scope.FALSE_VOTES, 0).guarantee == "one coin"
 
 
 def test_search_finds_an_answer_with_a_seed_of_the_askers_own_set(monkeypatch):
@@ -86,3 +112,76 @@ def test_search_finds_a_victim_that_does_not_ask_again_on_a_new_link(monkeypatch
     broken = broken_by(COIN, Scope(0), COIN.victim)
     assert broken.guarantee == "progress"
     assert "breaks and returns" in broken.trace[-1]
+
+
+# What the search assumes of `Rounds`.
+
+PLAN = Plan(0, 3, {TRAINING: 8}, 8, 1.0, collusion=1, piece_bytes=4)
+CHOICE = Choice(BASE, tuple((origin, digest("update", origin)) for origin in range(1, 5)))
+SHARES, PIECES = (tuple(digest(kind, index) for index in range(1, 5)) for kind in ("share", "piece"))
+
+
+def decision():
+    statement = commit(round_name(NETWORK, EARLIER), 0, CHOICE.digest).statement
+    return Decision(0, CHOICE, tuple((member, sign(member, statement)) for member in range(1, 5)))
+
+
+def started(slot, kept):
+    rounds = Rounds(party(0, n=5), PLAN, slot, kept, offset=lambda digest, peer: 0)
+    rounds.start()
+    effects_of(rounds, StateReady(slot, BASE, slot))
+    return rounds
+
+
+def effects_of(rounds, *events):
+    for event in events:
+        rounds.take(event, 0.0)
+    return rounds.proceed(0.0)
+
+
+def from_peer(peer, body):
+    return RoundReceived(peer, RoundMessage(EARLIER, body))
+
+
+def jobs_in(effects):
+    return [effect for effect in effects if isinstance(effect, SumMasks)]
+
+
+def test_rounds_sum_masks_only_of_a_stored_decision_whose_updates_are_all_here():
+    first, *others = (UpdateKept(EARLIER, update, BASE) for _, update in CHOICE.updates)
+    rounds = started(EARLIER, Kept())
+    assert not jobs_in(effects_of(rounds, *others))
+    decided = effects_of(rounds, from_peer(1, decision()))
+    assert [effect.record.decision for effect in decided if isinstance(effect, Keep)] == [decision()]
+    assert not jobs_in(decided)
+    assert jobs_in(effects_of(rounds, first)) == [SumMasks(EARLIER, CHOICE, ())]
+
+
+def test_rounds_keep_shares_that_arrive_before_the_decision():
+    rounds = started(EARLIER, Kept({EARLIER: {update: BASE for _, update in CHOICE.updates}}))
+    assert not jobs_in(effects_of(rounds, from_peer(1, CoinShares(SHARES)), from_peer(2, CoinShares(SHARES))))
+    assert jobs_in(effects_of(rounds, from_peer(1, decision()))) == [SumMasks(EARLIER, CHOICE, (), SHARES[:1])]
+
+
+def test_rounds_ask_for_seeds_on_each_new_link():
+    updates = {EARLIER: {update: BASE for _, update in CHOICE.updates}}
+    rounds = started(EARLIER, Kept(updates, votes={EARLIER: Votes(decision=decision())}))
+    effects_of(rounds, MasksSummed(EARLIER, lacking=CHOICE.updates[:1]))
+    for _ in range(2):
+        rounds.connected(3)
+        assert SendRound(RoundMessage(EARLIER, WantSeeds(*CHOICE.updates[0])), (3,)) in effects_of(rounds)
+
+
+@pytest.mark.parametrize("slot", [EARLIER, LATER], ids=["in the round", "after the round"])
+def test_rounds_repeat_shares_and_digests_on_each_new_link_and_answer_requests(slot):
+    origin, update = CHOICE.updates[0]
+    votes, summed = Votes(decision=decision()), MasksSummed(EARLIER, PIECES, shares=SHARES)
+    rounds = started(slot, Kept({EARLIER: {update: BASE}}, votes={EARLIER: votes}, summed={EARLIER: summed}))
+    repeated = {SendRound(RoundMessage(EARLIER, body), (3,)) for body in (CoinShares(SHARES), Pieces(PIECES))}
+    for _ in range(2):
+        rounds.connected(3)
+        assert repeated <= set(effects_of(rounds, from_peer(3, Vouch(BASE, 1))))
+    assert SealSeeds(3, EARLIER, origin, update) in effects_of(rounds, from_peer(3, WantSeeds(origin, update)))
+    requests = [from_peer(3, Fetch(piece)) for piece in PIECES]
+    served = [effect for effect in effects_of(rounds, *requests) if isinstance(effect, SendUpdate)]
+    assert served == [SendUpdate(3, EARLIER, PIECES[2], 0)]

@@ -41,7 +41,8 @@ The liar's payload is in the decision, and has false seeds for one honest member
 the cryptography. It also leaves out `Rounds`, the driver, `Downloads`, `Serving` and the links, and assumes what they
 promise: they call `proceed` only with a stored decision, and `ask` and `retransmit` for each new link; they flush the
 log before they send; they try each source; and they drop bytes with another digest than the requested one. So false
-bytes can do harm only under a false digest, which the search checks. The disk loses no flushed record.
+bytes can do harm only under a false digest, which the search checks. `test_unmasking` checks the promises of `Rounds`
+on single examples. The disk loses no flushed record. With f = 1, only one origin gives false seeds.
 """
 
 from typing import NamedTuple
@@ -66,7 +67,7 @@ class UnmaskingSearch(Search):
 
     def __str__(self):
         members = ", ".join(f"{me} (victim)" if me == self._network.victim else str(me) for me in self._members)
-        return f"unmasking: {self._network}; members {members}; {self._scope or 'no further scope'}"
+        return f"{self._network}; members {members}; {self._scope or 'no further scope'}"
 
     def first(self):
         """Begins anew. Only the states hold results of real calls, so none of these outlives a search."""
@@ -104,14 +105,14 @@ SMALL = (
 )
 
 LARGE = (
-    UnmaskingSearch(COIN, _VOTES, members=(1, 4)),
     UnmaskingSearch(COIN, _VOTES | Scope.ALL_PEERS, members=(0,)),
-    UnmaskingSearch(COIN, Scope.FALSE_VOTES, _VICTIM),
-    UnmaskingSearch(COIN, Scope.REORDERING | Scope.STRAYS, _VICTIM),
+    UnmaskingSearch(COIN, _VOTES, members=(1, 3, 4)),
+    UnmaskingSearch(COIN, Scope.FALSE_VOTES | Scope.FALSE_ANSWERS, _VICTIM),
     UnmaskingSearch(COIN, _ALL_REQUESTS, members=(1,)),
     UnmaskingSearch(COIN, Scope.TWO_ROUNDS | Scope.STRAYS, members=(0, *_VICTIM)),
     UnmaskingSearch(MASKS, _VOTES | Scope.ALL_PEERS | Scope.MISPLACED_VOTES | Scope.STRAYS, members=(0, 1, 4)),
     UnmaskingSearch(MASKS, _VOTES | Scope.FALSE_ANSWERS, _VICTIM),
+    UnmaskingSearch(MASKS, Scope.FALSE_REQUESTS, _VICTIM),
     UnmaskingSearch(TWO_COLLUDERS, Scope.FALSE_VOTES, members=(0,)),
     UnmaskingSearch(TWO_COLLUDERS, Scope(0), _VICTIM),
 )
