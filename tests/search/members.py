@@ -51,18 +51,17 @@ class _Walker:
             return "enclosing", enclosing.index(id(one))
         enclosing += (id(one),)
         if isinstance(one, dict):
-            items = one
-        elif isinstance(one, _SEQUENCES):
-            items = dict(enumerate(one))
+            pairs = [(key, item if type(item) in _PLAIN else self.freeze(item, enclosing)) for key, item in one.items()]
+            return kind, frozenset(pairs)
+        if isinstance(one, _SEQUENCES):
+            names, items = (), one
         elif kind is MethodType:
-            items = {"function": one.__func__, "self": one.__self__}
+            names, items = (), (one.__func__, one.__self__)
         else:
-            items = _fields(one)
-        pairs = [(key, item if type(item) in _PLAIN else self.freeze(item, enclosing)) for key, item in items.items()]
-        result = kind, frozenset(pairs)
-        if _is_unchangeable(kind) and all(
-            _is_constant(type(item)) or id(item) in self._known for item in items.values()
-        ):
+            names, items = (attributes := _fields(one)), attributes.values()
+        result = kind, *names, *[item if type(item) in _PLAIN else self.freeze(item, enclosing) for item in items]
+        if _is_unchangeable(kind) and all(_is_constant(type(item)) or id(item) in self._known for item in items):
+            result = frozenset([result])  # unlike a tuple, it remembers its hash
             self._known[id(one)] = one, result
         return result
 
