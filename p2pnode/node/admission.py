@@ -14,7 +14,7 @@ from p2pnode.config.recipe import require_own_local_steps
 from p2pnode.config.weakening import weakened
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding, unless_bad
-from p2pnode.node.membership.decisions import called_proven, ended_genesis
+from p2pnode.node.membership.decisions import called_proven, ended_networks
 from p2pnode.node.membership.equivocators import expelled
 from p2pnode.node.repetition import repetitions
 from p2pnode.storage.run_files import genesis_in
@@ -52,17 +52,20 @@ def findings(home: Home, config: NodeConfig, genesis: Genesis) -> Iterator[Findi
 
 
 def weakened_by_change(run: Home, config: NodeConfig, before: Genesis, after: Genesis) -> Iterator[Finding]:
-    """Yields the ways in which a change during this run protects the site less.
+    """Yields the ways in which changes during this run protect the site less.
 
     A member that leaves takes no protection away. Nor does a lower f, as far as proven equivocators have left.
     """
-    liars_gone = max(expelled(run, after) - expelled(run, before), len(called_proven(run, before.network)))
+    liars_gone = max(expelled(run, after) - expelled(run, before), called_proven(run, before, after))
     for note in weakened(before, after, config):
         if note.code == "weaker.members-gone" or (note.code == "weaker.f" and before.f - after.f <= liars_gone):
             continue
-        if note.code == "weaker.f" and after.recipe.shared_noise:  # members with an earlier release have decided it
+        if note.code == "weaker.f" and after.recipe.shared_noise:  # earlier releases can decide that
             text = f"f falls to {after.f} without a proof of equivocation, so the shared noise may not hide this site"
-            remedy = "let all members upgrade, and begin a new run by `p2pnode next propose`"
+            remedy = (
+                "if the members have expelled an equivocator, copy its two files from another site's folder evidence. "
+                "Otherwise let all members upgrade, and begin a new run by `p2pnode next propose`"
+            )
             yield Finding("privacy.lower-f", "bad", text, remedy)
         else:
             yield note
@@ -90,12 +93,30 @@ def _of_history(runs: Runs, config: NodeConfig, genesis: Genesis) -> Iterator[Fi
     before = next((one for one in last if one is not None and one.first_network != genesis.first_network), None)
     if before is not None:
         yield from weakened(before, genesis, config)
-    elif genesis.previous is not None and genesis.network not in used_steps:
-        files, previous = home if run is None else run.files, bytes.fromhex(genesis.previous.network)
-        known = (*last, ended_genesis(files, previous))
-        if (ended := next((one for one in known if one is not None and one.network == previous), None)) is not None:
-            yield from weakened_by_change(files, config, ended, genesis)
+    if genesis.previous is not None and genesis.network not in used_steps:
+        files = home if run is None else run.files
+        known = [*ended_networks(files), *(one for one in last if one is not None)]
+        if (accepted := _last_accepted(known, genesis, key, used_steps)) is not None:
+            yield from weakened_by_change(files, config, accepted, genesis)
     yield from repetitions(runs, genesis, used_steps)
+
+
+def _last_accepted(
+    known: list[Genesis], genesis: Genesis, key: bytes, used_steps: Mapping[bytes, int]
+) -> Genesis | None:
+    """Returns the last network of this run in which the node has signed, or else the first one with its key.
+
+    The home may have followed several changes since then, or have refused one of them.
+    """
+    earlier = [
+        one
+        for one in sorted(known, key=lambda one: (one.first_step, -one.f))
+        if one.first_network == genesis.first_network
+        and one.network != genesis.network
+        and one.first_step <= genesis.first_step
+        and any(member.public_key == key.hex() for member in one.members)
+    ]
+    return next((one for one in reversed(earlier) if one.network in used_steps), earlier[0] if earlier else None)
 
 
 def _of_new_keys(

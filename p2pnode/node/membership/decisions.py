@@ -26,6 +26,9 @@ from p2pnode.storage.run_changes import continue_run, take_up
 from p2pnode.storage.run_files import genesis_in
 from p2pnode.storage.signer import DurableSigner
 
+_GENESIS = ".genesis"
+"""The suffix of the file beside a decision that has the genesis which it ended."""
+
 
 def successor(genesis: Genesis, decision: Decision) -> Genesis:
     """The genesis that follows by this decision.
@@ -79,7 +82,7 @@ def enter(home: Home, genesis: Genesis, decision: Decision) -> Genesis:
     take_up(home, genesis)
     path = _path(home, genesis.network)
     make_folder(home.changes)
-    replace_file(_genesis_path(home, genesis.network), lambda fd: write_all(fd, genesis.public.text.encode()))
+    replace_file(path.with_suffix(_GENESIS), lambda fd: write_all(fd, genesis.public.text.encode()))
     replace_file(path, lambda fd: write_all(fd, encode(decision)))
     continue_run(home, genesis, following)
     replace_file(home.genesis, lambda fd: write_all(fd, following.text.encode()))
@@ -114,17 +117,19 @@ def load_decision(home: Home, network: bytes) -> bytes | None:
         return None
 
 
-def ended_genesis(home: Home, network: bytes) -> Genesis | None:
-    """The genesis of a network that the home has left by a decision. Earlier releases kept none."""
-    return genesis_in(_genesis_path(home, network))
+def ended_networks(home: Home) -> list[Genesis]:
+    """Returns the genesis of each network that the home has left by a decision. Earlier releases kept none."""
+    return [genesis for path in sorted(home.changes.glob(f"*{_GENESIS}")) if (genesis := genesis_in(path)) is not None]
 
 
-def called_proven(home: Home, network: bytes) -> tuple[str, ...]:
-    """The members that the quorum which ended this network removed as proven equivocators."""
+def called_proven(home: Home, before: Genesis, after: Genesis) -> int:
+    """Returns how many members the stored decisions between these networks have removed as proven equivocators."""
+    count = 0
     with suppress(WireError, ConfigError):
-        if (data := load_decision(home, network)) is not None:
-            return ChangeDocument.decode(decision_of(data).change.document, "a change of the network").proven
-    return ()
+        while before.network != after.network and (data := load_decision(home, before.network)) is not None:
+            before = successor(before, decision := decision_of(data))
+            count += len(ChangeDocument.decode(decision.change.document, "a change of the network").proven)
+    return count
 
 
 def save_vouch(home: Home, network: bytes, slot: Slot, state: Digest) -> None:
@@ -184,10 +189,6 @@ def load_memory(home: Home, network: bytes, signer: DurableSigner) -> Memory:
 
 def _path(home: Home, network: bytes) -> Path:
     return home.changes / network.hex()
-
-
-def _genesis_path(home: Home, network: bytes) -> Path:
-    return _path(home, network).with_suffix(".genesis")
 
 
 def _vouch_path(home: Home, network: bytes) -> Path:

@@ -22,6 +22,7 @@ from p2pnode.protocols.faults import Equivocation, Fault
 from p2pnode.protocols.header import FLOAT32, Header, SignedHeader, Slot
 from p2pnode.storage.proposals import Proposal, Proposals, approve, approved, save_proposals
 from p2pnode.storage.run_changes import take_up
+from p2pnode.storage.signer import DurableSigner
 from tests.loopback import LogBook, found_network
 
 MASKS = {"name": "consensus", "secure_aggregation": True}
@@ -50,6 +51,13 @@ class Consortium:
         """Returns the notes with which the home enters the network after this change."""
         self.genesis = enter(self.home, self.genesis, self.decision(document))
         return admit(self.home, NodeConfig.load(self.home.config), self.genesis)
+
+    def sign(self):
+        """The node takes part in the network's first step."""
+        signer = DurableSigner(self.keys["node0"], self.home.journal, self.genesis.network)
+        signer.sign(Header(self.genesis.network, 0, Slot(self.genesis.first_step), FLOAT32, 1, bytes(32)).proposal())
+        signer.flush()
+        signer.close()
 
     def convict(self, name, signer=None):
         genesis = self.genesis
@@ -136,9 +144,32 @@ def test_site_does_not_follow_a_quorum_that_weakens_its_shared_noise(tmp_path):
         open_run(network.home, NodeConfig.load(network.home.config), LogBook())
 
 
-def test_site_that_was_away_follows_an_expulsion_under_shared_noise(tmp_path):
-    network = Consortium(tmp_path, shared=True)
-    assert network.follow(expulsion(network.genesis, "node4")) == []
+@pytest.mark.parametrize("copied", [False, True], ids=["by its decision", "by a copied genesis"])
+def test_second_change_does_not_hide_a_lower_f(tmp_path, copied):
+    network = Consortium(tmp_path, 6, shared=True)
+    with pytest.raises(Refusal):
+        network.follow(network.change(remove=("node5",), f=0))
+    decision = network.decision(network.change(lr=0.01))
+    third = successor(network.genesis, decision) if copied else enter(network.home, network.genesis, decision)
+    third.save(network.home.genesis)
+    with pytest.raises(Refusal) as refused:
+        admit(network.home, NodeConfig.load(network.home.config), third)
+    assert codes_of(refused) == ["privacy.lower-f"]
+
+
+def test_site_is_told_of_a_lower_f_until_it_has_taken_part(tmp_path):
+    network = Consortium(tmp_path)
+    network.sign()
+    network.follow(network.change(remove=("node4",), f=0))
+    assert [note.code for note in network.follow(network.change(lr=0.01))] == ["weaker.f"]
+    network.sign()
+    assert network.follow(network.change(lr=0.02)) == []
+
+
+def test_site_that_was_away_follows_two_expulsions_under_shared_noise(tmp_path):
+    network = Consortium(tmp_path, 9, 2, shared=True)
+    for name in ("node8", "node7"):
+        assert network.follow(expulsion(network.genesis, name)) == []
 
 
 def test_site_is_told_what_a_lower_f_weakens_before_and_after_the_decision(call, tmp_path):
