@@ -18,7 +18,7 @@ from p2pnode.config.settings import Settings
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding
 from p2pnode.training.accountant import Spending, epsilon, require_budget_left
-from p2pnode.training.privacy import Budget, plan_budget, require_small_delta, sample_rate
+from p2pnode.training.privacy import Budget, plan_budget, sample_rate
 
 _NEW_HOME = "join by a new home, with data that no other run has seen"
 
@@ -120,7 +120,6 @@ class Ledger:
             return run
         if continued is None:
             return self._planned(genesis, training, samples)
-        require_small_delta(training, samples)
         return continued.model_copy(update={"sample_rate": kept_rate})
 
     def budget(self, genesis: Genesis, entry: PrivateRun, local_batch: int) -> Budget:

@@ -120,3 +120,22 @@ def test_signatures_of_a_removed_member_count_until_its_last_step(tmp_path):
     assert believed(Slot(5)) == {4}
     apply(genesis, homes[:4], 6, remove=("node4",), f=0)
     assert believed(Slot(6)) == set()
+
+
+@pytest.mark.parametrize(
+    ("training", "values", "notices"),
+    [({"privacy": 4.0, "delta": 1 / 320}, {"remove": ("node4",)}, 0), ({}, {"local_batch": 5000}, 1)],
+    ids=["more samples than 1/δ", "fewer samples than a batch"],
+)
+def test_node_starts_after_a_change_that_does_not_suit_its_samples(tmp_path, training, values, notices):
+    genesis, (home, *_) = found_network(tmp_path, 5, training={"task": "digits", **training})
+
+    async def start():
+        node = make(home)
+        node.stop()
+        await node.run()
+        return node._log.of("not as set up")
+
+    uvloop.run(start())
+    apply(genesis, [home], 3, **values)
+    assert ["It takes them all" in details["reason"] for details in uvloop.run(start())] == [True] * notices

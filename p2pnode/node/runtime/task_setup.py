@@ -240,7 +240,7 @@ def build_trainer(
     task = given if isinstance(given, SiteTask) else site_task(home, genesis, config, given, me)
     training, indices = _own_training(genesis, config, task), task.rows
     padded = training.pad_batch and (config.local_batch or genesis.training.local_batch)
-    return trainer_class(genesis.resolved_recipe)(
+    trainer = trainer_class(genesis.resolved_recipe)(
         task if prepare is None else prepare(task),
         indices,
         genesis.seed,
@@ -253,6 +253,16 @@ def build_trainer(
         micro_batches=config.micro_batches,
         private=private(padded or training.local_batch, len(indices)) if private else None,
     )
+    if (
+        config.local_batch is None
+        and training.local_batch < genesis.training.local_batch
+        and not _may_be_small(genesis, task)
+    ):
+        trainer.notices.add(
+            f"local_batch: since its change, the network takes {genesis.training.local_batch} samples, and this node "
+            f"has {len(indices)}. It takes them all. Remedy: none, or set local_batch in its node.toml"
+        )
+    return trainer
 
 
 def require_trainable(genesis: Genesis, config: NodeConfig, task: SiteTask) -> SiteTask:
@@ -265,9 +275,15 @@ def require_trainable(genesis: Genesis, config: NodeConfig, task: SiteTask) -> S
 
 def _own_training(genesis: Genesis, config: NodeConfig, task: SiteTask) -> Training:
     batch = config.local_batch or genesis.training.local_batch
-    if task.is_table or genesis.training.pad_batch:  # a small site takes all its rows
+    # A node must not refuse a change that the members have decided, as it could not go back.
+    if _may_be_small(genesis, task) or (genesis.previous is not None and config.local_batch is None):
         batch = min(batch, len(task.rows))
     return genesis.training.model_copy(update={"local_batch": batch})
+
+
+def _may_be_small(genesis: Genesis, task: SiteTask) -> bool:
+    """Whether the network expects sites with less than a batch. Such a site takes all its rows."""
+    return bool(task.is_table or genesis.training.pad_batch)
 
 
 def _configured_task(home: Home, genesis: Genesis, config: NodeConfig) -> Task:
