@@ -2,14 +2,14 @@
 
 **A state** is one honest member: its `Unmasking`, its `MaskedWork` with the log, its waiting jobs, and what it has sent
 and received since its last restart. The payloads, boxes, shares and pieces are real, for a model of six parameters.
-The liar's payload is in the decision, and has false seeds for one honest member, the victim.
+The liar is member 2. Its payload is in the decision, and has false seeds for member 3, the victim.
 
 **A move** is one of these. `Scope` says which of them a search has.
 
 * The member learns the decision. Any message may arrive before that.
 * A message arrives, or a piece that the member requested. Or the worker finishes its oldest job.
 * All peers enter the round on a new link, and request every piece.
-* A link breaks and returns. The answers that were due on it are lost, and the real `ask` must request them again.
+* A link of the victim breaks and returns. It loses the answers that were due, and the real `ask` must ask again.
 * The member restarts from its log, by the real `recover`. It loses its jobs and all messages. No step writes more than
   one record, so this covers a restart between any two writes. The number of restarts has no bound.
 * The member enters the next round, with or without the sum of this one. Later it forgets the earlier round.
@@ -93,12 +93,13 @@ _ALL_REQUESTS = Scope.REQUESTS | Scope.FALSE_REQUESTS
 SMALL = (
     UnmaskingSearch(COIN, Scope.FALSE_VOTES, members=(0,)),
     UnmaskingSearch(COIN, Scope.REORDERING, members=(4,)),
-    UnmaskingSearch(COIN, Scope.STRAYS, members=(1, *_VICTIM)),
+    UnmaskingSearch(COIN, Scope.STRAYS, _VICTIM),
     UnmaskingSearch(COIN, Scope.FALSE_ANSWERS, _VICTIM),
     UnmaskingSearch(COIN, Scope.TWO_ROUNDS, members=(4,)),
     UnmaskingSearch(MASKS, _VOTES, members=(1,)),
     UnmaskingSearch(MASKS, _ALL_REQUESTS, members=(4,)),
     UnmaskingSearch(MASKS, Scope.TWO_ROUNDS | Scope.REQUESTS, members=(1,)),
+    UnmaskingSearch(MASKS, Scope.TWO_ROUNDS, _VICTIM),
     UnmaskingSearch(Network(coin=False, idle=(2,)), Scope.STRAYS, _VICTIM),
     UnmaskingSearch(Network(coin=False, idle=(2, 4)), Scope.STRAYS, _VICTIM),
     UnmaskingSearch(TWO_COLLUDERS, Scope(0), members=(4,)),

@@ -54,6 +54,7 @@ class Inbox:
 
     Attributes:
         helpers: the f+t honest peers on which progress may rest. At least f+1 of them are outside each set with `me`.
+            At f = 0 they are t+1, which the victim needs for its seeds.
         votes: the honest shares, and then the honest digests.
         answers: the honest answers to a request for the seeds of the liar's update.
         requests: the victim's requests for these seeds, which the member must answer.
@@ -62,6 +63,7 @@ class Inbox:
 
     def __init__(self, rounds, me, slot, scope):
         self._rounds, self._network, self._me = rounds, rounds.network, me
+        assert Scope.REORDERING in scope or Scope.ALL_PEERS not in scope
         network = rounds.network
         peers = sorted(set(network.honest) - {me}, key=lambda peer: (peer - me) % network.n)
         self.helpers = tuple(peers[: max(network.f, 1) + network.t])

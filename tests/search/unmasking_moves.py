@@ -22,7 +22,7 @@ class Phase(Enum):
 
 
 class State(NamedTuple):
-    """One member's real objects, and what the search knows about the member. A restart keeps the first eight fields."""
+    """One member's real objects, and what the search knows about the member. A restart resets all from `phase` on."""
 
     member: "MemberMoves"
     core: int
@@ -260,7 +260,8 @@ class MemberMoves:
         return core, offers.served, min(wanted, default=None)
 
     def _check_bytes(self, worker, served):
-        for peer, slot, digest in served:
+        """Lets one peer fetch each piece that the member grants. Returns the next worker."""
+        for (slot, digest), peer in {(slot, digest): peer for peer, slot, digest in served}.items():
             worker, data = self._workers.call(worker, calls.send_bytes, peer, slot, digest)
             self._checks.served(slot, digest, data)
         return worker
