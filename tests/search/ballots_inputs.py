@@ -49,6 +49,7 @@ class Inputs(ABC):
     def __init__(self, search, name, other_names):
         self.search, self.name, self.other_names = search, name, other_names
         self.liar, self.ballots = search.liar, range(search.ballots)
+        self.beyond = search.ballots, search.ballots + 1
         self.liar_leads = (self.liar, self.liar + N)
         """The liar's first two ballots. A member checks and keeps their offers before it enters them."""
         self.of = cache(self.of)
@@ -92,10 +93,9 @@ class Inputs(ABC):
         return self._without_quorum(me) if quorum is None else self._after_quorum(me, quorum)
 
     def _without_quorum(self, me):
-        inputs, peer = list(self.own_inputs(me)), self.peer(me)
+        inputs = list(self.own_inputs(me))
         for ballot in self.ballots:
-            wishes = (self.liar, Wish(ballot)), (peer, Wish(ballot))
-            inputs.append(Input(f"wishes for ballot {ballot}", wishes, _before(ballot), enters=ballot))
+            inputs.append(Input(f"wishes for ballot {ballot}", self._wishes(me, ballot), _before(ballot), ballot))
             alone = (self.liar, Wish(FAR)), (None, BallotTimer(ballot, ends=True))
             inputs.append(Input(f"the liar's wish, and the end of ballot {ballot}", alone, is_probe=True))
             if leader(ballot) == me:
@@ -110,6 +110,11 @@ class Inputs(ABC):
             for offer in self.unfit_offers(ballot):
                 label = f"an unfit offer of {self.search.learn(offer.change)} in ballot {ballot}"
                 inputs.append(Input(label, ((leader(ballot), offer),), _during(ballot), is_probe=True))
+            early = ((leader(ballot), self.offers(ballot + N)[0]),)
+            inputs.append(Input("an offer for its leader's next turn", early, is_probe=True, is_idle=True))
+        for ballot in self.beyond:
+            for offer in (*self.offers(ballot), *self.unfit_offers(ballot)):
+                inputs += self._beyond(me, f"an offer of {self.search.learn(offer.change)}", offer)
         return inputs
 
     def _after_quorum(self, me, vote):
@@ -136,7 +141,18 @@ class Inputs(ABC):
             if leader(later) != me:
                 renewal = ((leader(later), Renewal(later, prepared)),)
                 inputs += self._timely(me, later, f"a renewal of {what} for ballot {later}", renewal)
+        for later in self.beyond:
+            inputs += self._beyond(me, f"a renewal of {what}", Renewal(later, prepared))
         return inputs
+
+    def _beyond(self, me, label, offer):
+        """Yields a probe that takes the member beyond the searched ballots, and gives it an offer there."""
+        if leader(offer.ballot) != me:
+            events = *self._wishes(me, offer.ballot), (leader(offer.ballot), offer)
+            yield Input(f"wishes for ballot {offer.ballot}, and {label}", events, enters=offer.ballot, is_probe=True)
+
+    def _wishes(self, me, ballot):
+        return (self.liar, Wish(ballot)), (self.peer(me), Wish(ballot))
 
     def _timely(self, me, ballot, label, events):
         """Returns an input for its own ballot. In other ballots it is a probe, unless the search is wide."""

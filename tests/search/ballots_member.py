@@ -49,6 +49,7 @@ class Input:
         applies: whether the search gives the input to this protocol object.
         enters: the ballot that the member must enter. After any other input, it must stay in its ballot.
         is_probe: whether the search only checks the member's answer, and does not go on from the next state.
+        is_idle: whether the member must answer with no vote.
     """
 
     label: str
@@ -56,6 +57,7 @@ class Input:
     applies: Callable = lambda _: True
     enters: int | None = None
     is_probe: bool = False
+    is_idle: bool = False
 
 
 RESTART = Input("restart", ())
@@ -70,6 +72,14 @@ class Effects:
     timers: list = field(default_factory=list)
     blamed: list = field(default_factory=list)
     decision: object = None
+
+
+class Status(NamedTuple):
+    """What a protocol tells its caller. Only reconfiguration has an `end`, and `waits` for a decision there."""
+
+    done: bool
+    end: int | None = None
+    waits: bool = False
 
 
 class Local(NamedTuple):
@@ -91,10 +101,13 @@ class Local(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """The result of one input. It holds for every journal that has the entries `read`."""
+    """The result of one input. It holds for every journal that has the entries `read`.
+
+    `stored` is None if the code asked to store nothing.
+    """
 
     read: tuple
-    protocol: object
+    status: Status
     memory: int
     stored: int | None
     written: frozenset
@@ -229,11 +242,10 @@ class Member:
         journal, cast = local.journal | outcome.written, local.cast | outcome.cast
         after = Local(outcome.memory, stored, journal, cast, local.has_lost_votes)
         with self._explained(local, given):
-            self.signer.load(journal)
-            self.search.check_member(outcome.protocol, cast)
+            self.search.check_status(outcome.status, cast)
         if given.is_probe or (local.has_lost_votes and given is not RESTART and after[1:] != local[1:]):
             successors = [after._replace(memory=UNEXPLORED)] if cast != local.cast else []
-        elif outcome.protocol.done and given is not RESTART:  # only the decision matters from now on
+        elif outcome.status.done and given is not RESTART:  # only the decision matters from now on
             decision = frozenset(vote for vote in cast if vote.kind == "decide")
             decided = self.first._replace(stored=stored, cast=decision)
             decided = self._decided.setdefault((decision, self.records[stored].decision), decided)
@@ -282,10 +294,14 @@ class Member:
                 effects.timers = [one for one in effects.timers if one.timer != event]
             self.search.feed(protocol, sender, event, effects)
         wishes = [message.ballot for message, _ in effects.sent if isinstance(message, Wish)]
-        if protocol.ballot != ballot or max(wishes, default=0) > ballot + 1:
+        may_leave = (None, BallotTimer(ballot, ends=True)) in given.events or bool(effects.blamed)
+        if protocol.ballot != ballot or max(wishes, default=0) > ballot + may_leave:
             detail = f"it belongs in ballot {ballot}, but is in ballot {protocol.ballot} and wishes {wishes}"
             raise Broken("members keep together", detail)
         cast = self.search.votes_in(protocol, effects)
+        if given.is_idle and cast:
+            raise Broken("a vote needs an offer", "it votes on the offer of another ballot")
+        status = self.search.status(protocol)
         read, written = tuple(self.signer.read.items()), frozenset(self.signer.written.items())
         stored = None if effects.record is None else self.records.number(effects.record)
         timers = frozenset(one for one in effects.timers if one.timer.ballot == ballot)
@@ -296,14 +312,14 @@ class Member:
             memory = DOWN if is_forgotten and given is not RESTART else self._number(protocol, timers, local.memory)
         if given is RESTART or (given.enters is not None and local.memory in self._blank):
             self._blank.add(memory)
-        return Outcome(read, protocol, memory, stored, written, cast)
+        return Outcome(read, status, memory, stored, written, cast)
 
     def _is_probed(self, local):
         """Returns whether the probes apply to this memory. If they do, it also receives all invalid messages, once."""
         if local.memory not in self._probed:
             protocol = self._memories[local.memory][0]
             situation = local.stored, protocol.ballot, self.origins[local][1]
-            self._probed[local.memory] = self.search.scope is Scope.WIDE or situation not in self._situations
+            self._probed[local.memory] = situation not in self._situations
             self._situations.add(situation)
             if self._probed[local.memory]:
                 self._check_invalid(local, protocol)

@@ -23,6 +23,7 @@ any valid offer. A crash with messages unsent needs no state of its own, since s
 * it never contradicts itself, and prepares against its lock only after a later quorum of prepares;
 * it reports no honest member, and a real peer accepts every message that it sends;
 * it enters a ballot if f+1 others wish it, and never on the wishes of the liar and itself alone;
+* it wishes to leave a ballot only when the time of that ballot is over, or when it has caught the liar;
 * it keeps nothing of an invalid message;
 * progress, by the runs of `ballots_progress`. They start from each combination of stored records. Each memory and
   each journal of a member also starts one run, beside some states of the others, and not beside all.
@@ -34,11 +35,11 @@ any valid offer. A crash with messages unsent needs no state of its own, since s
 * Any other member restarts after each write. It then takes the wishes for a ballot, and at most two inputs.
 * Votes come in batches, from the liar and one fixed peer. The search does not tell apart which members signed a proof.
 * A probe is an input whose answer is checked, and whose next state is not searched. The liar's stray votes and unfit
-  offers are probes. So are valid messages of another ballot than the member's, except for a remembering member in the
-  scope `WIDE`.
-* In `WIDE`, each memory gets the probes and the invalid messages. In `NORMAL`, one memory gets them for each stored
-  record, ballot and last input. `NARROW` has neither; it also has one new offer in each ballot, and starts one run for
-  each stored record.
+  offers are probes, and so are offers in the two ballots after the searched ones. Valid messages of another ballot
+  than the member's are probes too, except for a remembering member in the scope `WIDE`.
+* For each stored record, ballot and last input, only the first memory gets the probes and the invalid messages.
+* The scope `NARROW` has neither. It also has only one new offer in each ballot. It starts one run from each disk of a
+  member, and none from a memory or from each combination of records.
 
 **Left out.** There are no larger committees, no ballots beyond the given number, and no liar that stays active while
 the members finish. Signatures are ideal, and messages are not encoded.
@@ -50,7 +51,7 @@ from itertools import combinations, product, zip_longest
 from p2pnode.protocols.votes import Commit, Prepare, Renewal
 from tests.ideal import party
 from tests.search.ballots_inputs import QUORUM, F, N
-from tests.search.ballots_member import DOWN, UNEXPLORED, Effects, Member, Scope, Vote
+from tests.search.ballots_member import DOWN, UNEXPLORED, Effects, Member, Scope, Status, Vote
 from tests.search.ballots_progress import Run, check_outages
 from tests.search.graph import Broken, Move, Search
 
@@ -116,6 +117,9 @@ class BallotSearch(Search):
     def check_change(self, change, ballot):
         """Raises `Broken` if this change must not be decided in this ballot."""
 
+    def status(self, protocol):
+        return Status(protocol.done)
+
     def first_journal(self, me):
         return frozenset()
 
@@ -151,7 +155,7 @@ class BallotSearch(Search):
         possible = [self._possible(member, one, quorums) for member, one in zip(self.members, state, strict=True)]
         for voters in combinations(range(len(state)), QUORUM - F):
             for vote in sorted(frozenset.intersection(*(possible[one] for one in voters)) - quorums):
-                if vote.kind in ("prepare", "commit"):
+                if vote.kind in ("prepare", "commit") and vote.ballot < self.ballots:
                     following = tuple(
                         counted | {vote} if one in voters else counted for one, counted in enumerate(state)
                     )
@@ -173,17 +177,27 @@ class BallotSearch(Search):
         return frozenset().union(*(cast for cast in self._casts_of(member, quorums) if counted <= cast))
 
     def _casts_of(self, member, quorums):
-        """Returns the member's states by the votes that it has cast in them, and checks these votes."""
+        """Returns and checks each set of votes that the member can cast, with the states from which runs may start."""
         if (member.me, quorums) not in self._casts:
             casts = self._casts[member.me, quorums] = {}
             for local in member.states(quorums):
-                casts.setdefault(local.cast, []).append(local)
-            for cast, states in casts.items():
-                try:
-                    self.check_votes(cast, quorums)
-                except Broken as broken:
-                    raise Broken(broken.guarantee, f"{broken.detail}: {member.history(states[0])}") from None
+                if local.cast not in casts:
+                    self._check_cast(member, local, quorums)
+                    casts[local.cast] = []
+                if self._may_start_run(local):
+                    casts[local.cast].append(local)
         return self._casts[member.me, quorums]
+
+    def _check_cast(self, member, local, quorums):
+        try:
+            self.check_votes(local.cast, quorums)
+        except Broken as broken:
+            raise Broken(broken.guarantee, f"{broken.detail}: {member.history(local)}") from None
+
+    def _may_start_run(self, local):
+        if local.has_lost_votes and self.abstains:
+            return False
+        return local.memory == DOWN if self.scope is Scope.NARROW else local.memory != UNEXPLORED
 
     # Safety.
 
@@ -221,9 +235,9 @@ class BallotSearch(Search):
                 raise Broken("no honest member is blamed", f"its peers reject its {type(message).__name__}")
             self._accepted.add((sender, message))
 
-    def check_member(self, protocol, cast):
+    def check_status(self, status, cast):
         """Raises `Broken` if a running member does not stand by the votes that it has cast."""
-        if not protocol.done and any(vote.kind == "decide" for vote in cast):
+        if not status.done and any(vote.kind == "decide" for vote in cast):
             raise Broken("a decision is final", "it has forgotten its decision")
 
     def check_votes(self, cast, quorums):
@@ -263,9 +277,7 @@ class BallotSearch(Search):
         by_record, singles = zip(
             *(self._candidates(member, counted, quorums) for member, counted in pairs), strict=True
         )
-        if self.scope is Scope.NARROW:
-            singles = [list(one.values()) for one in by_record]
-        else:
+        if self.scope is not Scope.NARROW:
             for states in product(*(one.values() for one in by_record)):
                 if (records := tuple(local.stored for local in states)) not in self._finishing:
                     self._finishing.add(records)
@@ -281,15 +293,14 @@ class BallotSearch(Search):
         for cast in sorted(casts, key=len, reverse=True):  # after more votes, the signer refuses more
             has_decided = any(vote.kind == "decide" for vote in cast)
             for local in casts[cast] if has_decided or counted <= cast else ():
-                if local.memory != UNEXPLORED and not (local.has_lost_votes and self.abstains):
-                    states.append(local)
-                    if local.memory == DOWN:
-                        by_record.setdefault("any decision" if has_decided else local.stored, local)
+                if local.memory == DOWN:
+                    by_record.setdefault("any decision" if has_decided else local.stored, local)
+                states.append(local)
         return by_record, states
 
     def _untried(self, member, states):
         for local in states:
-            key = member.me, local if self.scope is Scope.WIDE or local.memory == DOWN else local.memory
+            key = member.me, local if local.memory == DOWN else local.memory
             if key not in self._checked:
                 self._checked.add(key)
                 yield local

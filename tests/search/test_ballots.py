@@ -1,5 +1,6 @@
 """The small searches of the ballots find no fault in the real code, and find each fault that a test plants."""
 
+from copy import copy
 from dataclasses import replace
 
 import pytest
@@ -15,13 +16,13 @@ from tests.search.graph import Broken, explore
 
 @pytest.mark.parametrize("search", SMALL, ids=str)
 def test_the_ballots_keep_their_guarantees(search):
-    explore(search)
+    explore(search := copy(search))  # a search keeps its states, and `SMALL` outlives the test
     assert len(search.decidable) == 2
 
 
 def broken_guarantee(search):
     with pytest.raises(Broken) as raised:
-        explore(search)
+        explore(copy(search))
     return raised.value.guarantee
 
 
@@ -77,10 +78,10 @@ def narrow(ballots, remembering=()):
 @pytest.mark.parametrize(
     ("plant", "search", "guarantee"),
     [
-        (small_quorum, RoundSearch(1, liar=1), "nothing invalid is kept"),
-        (lock_ignored, narrow(2), "a lock holds"),
-        (stale_renewal, narrow(3), "a lock holds"),
-        (late_commit, narrow(2), "a lock holds"),
+        (small_quorum, SMALL[-1], "nothing invalid is kept"),
+        (lock_ignored, SMALL[-1], "a lock holds"),
+        (stale_renewal, SMALL[-1], "a lock holds"),
+        (late_commit, SMALL[-1], "a lock holds"),
         (lock_lost_at_a_restart, narrow(2), "a lock holds"),
         (never_abstains, narrow(2, remembering=(2,)), "a lock holds"),
         (nothing_repeated, narrow(1), "progress"),
