@@ -22,7 +22,9 @@ These are left out:
 
 * There is one slot, one liar and two vectors. Signatures are ideal, and the signer's disk is never lost.
 * An `Exposure` may spare a member some faults. Each search names what it spares.
-* Members forget after each call whom they have reported, so a fault that reads `_reported_faults` is missed.
+* A member that gets invalid messages has reported the liar for them from the start of each life. Any other member
+  forgets such reports after each call. So no life has reported only some kinds of invalid messages.
+* Inputs that are expected to do nothing are tried in a row. Two of them that undo each other's change are missed.
 * Progress is checked in two orders of messages from each state, not in all.
 * The callers of a broadcast are not run: routing by slot and origin, the transfer of vectors, and timers.
 """

@@ -31,6 +31,9 @@ from tests.search.members import Bits, LocalStates
 
 NAMES = {A: "A", B: "B"}
 
+LIVES_MAX = 40_000
+"""A member with more lives has state that grows with the traffic, and its search would never end."""
+
 
 class Input(NamedTuple):
     """A call of the protocol's method with this name, or a restart."""
@@ -48,7 +51,8 @@ RESTART = Input("restart")
 class Fact(NamedTuple):
     """The member made a "proposal", "echo", "ready" or "delivery" of a digest, or "lost" its own vector.
 
-    With the kind "sent", it sent the message `what` to the honest member `to`.
+    With the kind "sent", it sent the message `what` to the honest member `to`. With the kind "certificate", it sent
+    that member a valid certificate for the digest `what`.
     """
 
     kind: str
@@ -125,6 +129,9 @@ class Member:
         for digest, signed in self.cast.headers.items():
             self._votes[signed.header.proposal().statement] = Fact("proposal", digest)
             self._votes[signed.header.echo().statement] = Fact("echo", digest)
+        reports = {(self.cast.liar, fault) for fault in Fault if fault is not Fault.EQUIVOCATED}
+        self._standing_reports = reports if search.exposures[me].invalid else set()
+        self._forgotten_reports = reports - self._standing_reports
         self.lives, self.inputs, self.facts = LocalStates([self._party]), Bits(), Bits()
         self.first = self._restarted({}, has_proposed=False)
         self._tried, self._steps = {}, {}
@@ -148,6 +155,8 @@ class Member:
                 if batch and self._do_nothing(life, batch):
                     untried &= ~batch
             self._try_each(life, untried)
+            if len(self.lives) > LIVES_MAX:
+                raise Broken("bounded", f"member {self.me} has more than {LIVES_MAX:,} lives")
             for whole, *_ in steps.values():
                 self._effective_before.setdefault(whole.following, sum(steps))
         return self._steps[life]
@@ -173,9 +182,8 @@ class Member:
                 life = life or self.lives.copy(number)
                 facts, sent = self._call(life, given)
                 steps = [Step(self.lives.number(life), facts, sent)]
-                steps += [
-                    Step(self._restarted(disk, life.has_proposed)) for disk in self._signer.disks_before_writes[1:]
-                ]
+                torn_disks = self._signer.disks_before_writes[1:]
+                steps += [Step(self._restarted(disk, life.has_proposed)) for disk in torn_disks]
                 life = life if steps[0].following == number else None
             if steps != [Step(number)]:
                 bit = self.inputs.bit(given)
@@ -185,6 +193,7 @@ class Member:
     def _restarted(self, disk, has_proposed):
         self._signer.begin(disk := dict(disk))
         protocol = self._search.make(self._party, FIRST, self.cast.origin)
+        protocol._reported_faults |= self._standing_reports
         return self.lives.number(Life(protocol, disk, self.me == self.cast.origin, has_proposed))
 
     def _call(self, life, given):
@@ -198,13 +207,13 @@ class Member:
             if may_start and not life.may_start and given.arguments == (B,):
                 facts.append(Fact("lost", A))
             if given.method == "handle" and first is not None and not done and not life.accused:
-                self._check_detection(first, *given.arguments)
+                self._check_detection(first, given.arguments[1])
             self._search.check_life(life)
         except Broken as broken:
             raise Broken(broken.guarantee, f"in {given}, member {self.me} {broken.detail}") from None
         except Exception as error:
             raise Broken("no exception", f"in {given}, member {self.me} raises {error!r}") from error
-        protocol._reported_faults.clear()
+        protocol._reported_faults -= self._forgotten_reports
         return self.facts.set_of(facts) if facts else 0, tuple(sent)
 
     def _run(self, life, given):
@@ -287,7 +296,7 @@ class Member:
                 raise Broken("evidence", "reports an equivocation without a valid proof")
             life.accused = True
 
-    def _check_detection(self, first, sender, message):
+    def _check_detection(self, first, message):
         """Checks a member that knew the header `first`, and has not reported an equivocation after this message."""
         if not self.cast.origin_lies or type(message) not in self._search.carriers:
             return

@@ -9,7 +9,8 @@ Each recovery runs in two orders, and must succeed in both:
 
 * promptly: the origin starts first, messages arrive in the order of their sending, and vectors as soon as possible;
 * reluctantly: each round's messages arrive backwards. Vectors and the origin's start wait until no message is left.
-  An origin that has heard from an honest peer since its restart starts first nevertheless.
+  An origin that has heard from an honest peer since its restart starts first nevertheless. Until its start, signed echo
+  keeps only each peer's first message, so it would drop the one that the peer repeats.
 
 The lives of one member that send the same in a round stay together as one *group*. A state has one group for each
 member, and so stands for all combinations of their lives. It has a move for each way in which the groups split in the
@@ -173,11 +174,10 @@ class Recovery:
         for number in lives:
             number, sent = self._feed(member, number, messages)
             if settles:
-                life = member.lives[number]
-                inputs = [start] if life.may_start else []
-                inputs += [bit for digest, bit in arrivals.items() if digest in life.awaited]
-                number, more = self._feed(member, number, inputs)
-                sent += more
+                number, started = self._feed(member, number, [start] if member.lives[number].may_start else [])
+                awaited = [bit for digest, bit in arrivals.items() if digest in member.lives[number].awaited]
+                number, received = self._feed(member, number, awaited)
+                sent += started + received
             outcomes.append((number, sent))
         return self._split(member, outcomes, vectors)
 

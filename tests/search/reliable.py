@@ -98,7 +98,7 @@ SMALL = (
 )
 
 LARGE = (
-    ReliableSearch(lying_origin(4), "faults reach one member", [EVERYTHING, CALM, CALM]),
+    ReliableSearch(lying_origin(4), "all restart, the other faults reach one member", [EVERYTHING, RESTARTS, RESTARTS]),
     ReliableSearch(lying_peer(4)),
     ReliableSearch(lying_origin(5), "one header, valid messages, no restarts", [CALM, CALM, NO_VOTES, NO_VOTES]),
     DirectEchoSearch(lying_origin(4)),

@@ -93,16 +93,23 @@ class SignedEchoSearch(BroadcastSearch):
 
 SMALL = (
     SignedEchoSearch(lying_origin(4)),
-    SignedEchoSearch(lying_peer(4)),
+    SignedEchoSearch(lying_peer(4), "one message before the start"),
     SignedEchoSearch(lying_origin(5), "one header, no restarts", [CALM._replace(invalid=True), CALM, CALM, CALM]),
     SignedEchoSearch(lying_peer(4, quorum=4), "quorum of 4, valid messages, no restarts", [CALM] * 3),
 )
 
 LARGE = (
     SignedEchoSearch(lying_origin(4)),
-    SignedEchoSearch(lying_peer(4), "two messages before the start", early=2),
+    SignedEchoSearch(lying_peer(4), early=3),
     SignedEchoSearch(lying_origin(5)),
-    SignedEchoSearch(lying_peer(5), "only the origin restarts", [EVERYTHING, CALM, CALM, CALM], early=0),
+    SignedEchoSearch(
+        lying_peer(5),
+        "faults reach only the origin, no message before its start",
+        [EVERYTHING, CALM, CALM, CALM],
+        early=0,
+    ),
     SignedEchoSearch(lying_origin(6, quorum=5), "quorum of 5, faults reach one member", [EVERYTHING, *[CALM] * 4]),
-    SignedEchoSearch(lying_peer(6, quorum=5), "quorum of 5, valid messages, no restarts", [CALM] * 5, early=0),
+    SignedEchoSearch(
+        lying_peer(6, quorum=5), "quorum of 5, valid messages after the start, no restarts", [CALM] * 5, early=0
+    ),
 )

@@ -1,5 +1,7 @@
 """The real reliable broadcast passes the small searches, and the searches find faults that are planted in it."""
 
+from copy import copy
+
 import pytest
 
 from p2pnode.protocols.committee import Committee
@@ -15,7 +17,7 @@ WITH_RESTARTS = ReliableSearch(lying_origin(4), exposures=[RESTARTS, CALM, NO_VO
 
 @pytest.mark.parametrize("search", SMALL, ids=str)
 def test_every_state_keeps_the_guarantees_and_can_finish(search):
-    assert explore(search).finished
+    assert explore(copy(search)).finished  # the copy takes the memos with it
 
 
 def counts_a_vote_twice(patch):
@@ -55,5 +57,5 @@ FAULTS = {
 def test_search_finds_a_planted_fault(monkeypatch, plant, search, guarantee):
     plant(monkeypatch)
     with pytest.raises(Broken) as found:
-        explore(search)
+        explore(copy(search))
     assert found.value.guarantee == guarantee, found.value

@@ -1,5 +1,6 @@
 """The real signed echo broadcast passes the small searches, and the searches find faults that are planted in it."""
 
+from copy import copy
 from dataclasses import replace
 from itertools import pairwise
 
@@ -18,7 +19,7 @@ HONEST_ORIGIN = SignedEchoSearch(lying_peer(4), exposures=[CALM] * 3, early=0)
 
 @pytest.mark.parametrize("search", SMALL, ids=str)
 def test_every_state_keeps_the_guarantees_and_can_finish(search):
-    assert explore(search).finished
+    assert explore(copy(search)).finished  # the copy takes the memos with it
 
 
 def accepts_a_repeated_signer(patch):
@@ -73,7 +74,7 @@ FAULTS = {
 def test_search_finds_a_planted_fault(monkeypatch, plant, search, guarantee):
     plant(monkeypatch)
     with pytest.raises(Broken) as found:
-        explore(search)
+        explore(copy(search))
     assert found.value.guarantee == guarantee, found.value
 
 
