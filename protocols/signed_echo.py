@@ -178,7 +178,7 @@ class SignedEchoBroadcast(Broadcast):
             and all(one < other for one, other in pairwise((-1, *members, committee.n)))
             and self.origin not in members
             and self._fits(signed.header)
-            and (self._knows(signed.header) or self._verifies(signed))
+            and (signed == self.signed or self._verifies(signed))
             and all(
                 self._is_my_echo(signed.header, member, signature) or self.party.verify(member, statement, signature)
                 for member, signature in echoes

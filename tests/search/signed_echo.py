@@ -13,8 +13,6 @@ The search checks:
 Beside the limits of every search of a broadcast, only `early` messages reach the origin before its start, and the only
 invalid ones among them have junk signatures. A recovery has no such limit. Any honest peer may forward a signed header
 or a valid certificate at any time, which only adds behaviour.
-
-The liar sends no certificate whose header has a forged signature: see `_has_forged_signature`.
 """
 
 from itertools import product
@@ -62,13 +60,7 @@ class SignedEchoSearch(BroadcastSearch):
         headers = [self.cast.headers[digest] for digest in sorted(proposed)]
         out_of_turn = [kind(signed) for signed in headers for kind in (HeaderEcho, ready)]
         certificates = self.liar.invalid_certificates(proposed, echoed)
-        certificates = [one for one in certificates if not self._has_forged_signature(one.signed)]
         return self.liar.invalid(proposed, echoed) + certificates + out_of_turn
-
-    def _has_forged_signature(self, signed):
-        """The protocol keeps a certificate with such a header, if it knows the header. A test records that fault."""
-        genuine = self.cast.headers[signed.header.digest]
-        return signed.header == genuine.header and signed != genuine
 
     def check_life(self, life):
         """A round forwards a member's certificate, so an invalid one would get that member reported."""

@@ -78,7 +78,6 @@ def test_search_finds_a_planted_fault(monkeypatch, plant, search, guarantee):
     assert found.value.guarantee == guarantee, found.value
 
 
-@pytest.mark.xfail(strict=True, reason="`_holds` checks no signature on a header that the member knows")
 def test_member_keeps_no_certificate_whose_header_has_a_forged_signature():
     member = SignedEchoBroadcast(party(1), FIRST, 0)
     member.handle(0, Proposal(ONE))
