@@ -14,14 +14,12 @@ from typing import NamedTuple
 from p2pnode.protocols.ballots import BallotTimer
 from p2pnode.protocols.votes import Wish
 from tests.ideal import party, sign
+from tests.search.ballots_memories import Memories, copy_of
 from tests.search.graph import Broken
 from tests.search.members import Numbering
 
 DOWN, UNEXPLORED = -1, -2
 """These take the place of a memory's number: the member must restart, or the search does not go on from here."""
-
-CONSTANTS = frozenset({"party", "slot", "_present_step", "_judge", "_judged", "_new_documents"})
-"""The fields that no input changes, and a cache with its counter. All other fields belong to the member's state."""
 
 
 class Scope(Enum):
@@ -160,8 +158,10 @@ class Member:
         self.first = Local(DOWN, self.records.number(search.first_record), search.first_journal(me))
         self.origins = {self.first: None}
         """Each state that was found, with the state and the input that first led to it."""
-        self._memories, self._keys, self._values = [], Numbering(), Numbering()
-        self._blank, self._situations, self._probed = set(), set(), {}
+        self._memories = Memories()
+        self._blank = set()
+        """The memories that have had no input since their restart, other than wishes."""
+        self._situations, self._probed = set(), {}
         self._outcomes, self._effective, self._reached, self._decided = {}, {}, {}, {}
         self._successors = cache(self._successors)
 
@@ -178,7 +178,7 @@ class Member:
             effects = Effects()
             return self.search.restart(self.party, self.records[local.stored], effects), effects
         protocol, timers, _ = self._memories[local.memory]
-        return _copy(protocol), Effects(timers=list(timers), decision=protocol.decision)
+        return copy_of(protocol), Effects(timers=list(timers), decision=protocol.decision)
 
     def history(self, local):
         """Describes inputs that lead to this state."""
@@ -220,7 +220,7 @@ class Member:
         return [following for given in self._effective[key] for following in self._step(local, given)]
 
     def _applies(self, local, given):
-        protocol = self._memories[local.memory][0]
+        protocol = self._memories[local.memory].protocol
         if protocol.done or not given.applies(protocol):
             return False
         if given.is_probe:
@@ -305,11 +305,15 @@ class Member:
         read, written = tuple(self.signer.read.items()), frozenset(self.signer.written.items())
         stored = None if effects.record is None else self.records.number(effects.record)
         timers = frozenset(one for one in effects.timers if one.timer.ballot == ballot)
-        is_forgotten = protocol.done or ((written or stored is not None) and not self.remembers)
-        if given.is_probe:
+        has_written = bool(written) or stored is not None
+        if given is RESTART:
+            memory = self._memories.number(protocol, timers)
+        elif given.is_probe:
             memory = UNEXPLORED
+        elif protocol.done or (has_written and not self.remembers):
+            memory = DOWN
         else:
-            memory = DOWN if is_forgotten and given is not RESTART else self._number(protocol, timers, local.memory)
+            memory = self._memories.number(protocol, timers, self._memories[local.memory])
         if given is RESTART or (given.enters is not None and local.memory in self._blank):
             self._blank.add(memory)
         return Outcome(read, status, memory, stored, written, cast)
@@ -317,7 +321,7 @@ class Member:
     def _is_probed(self, local):
         """Returns whether the probes apply to this memory. If they do, it also receives all invalid messages, once."""
         if local.memory not in self._probed:
-            protocol = self._memories[local.memory][0]
+            protocol = self._memories[local.memory].protocol
             situation = local.stored, protocol.ballot, self.origins[local][1]
             self._probed[local.memory] = situation not in self._situations
             self._situations.add(situation)
@@ -332,51 +336,3 @@ class Member:
             twin._ignored.discard(self.search.liar)  # or the first message would shield the member from all others
             if vars(twin) != vars(protocol):
                 raise Broken("nothing invalid is kept", f"it keeps {label}: {self.history(local)}")
-
-    def _number(self, protocol, timers, before):
-        """Numbers a memory field by field. Most fields are those of the memory before, and need no hashing."""
-        old_protocol, _, old_fields = self._memories[before] if before != DOWN else (None, None, {})
-        fields = {
-            name: old_fields[name]
-            if name in old_fields and (value is (old := getattr(old_protocol, name)) or value == old)
-            else self._values.number(_freeze(value))
-            for name, value in vars(protocol).items()
-            if name not in CONSTANTS
-        }
-        number = self._keys.number((timers, *fields.values()))
-        if number == len(self._memories):
-            self._memories.append((protocol, timers, fields))
-        return number
-
-
-# The protocols keep frozen values in plain containers. `members.copied` and `members.frozen` would walk into those
-# values too, which takes several times as long. `_freeze` fails on a field that is mutable in any other way.
-
-
-def _copy(protocol):
-    twin = object.__new__(type(protocol))
-    twin.__dict__ = {
-        name: _copy_container(value) if type(value) in _CONTAINERS and name not in CONSTANTS else value
-        for name, value in vars(protocol).items()
-    }
-    return twin
-
-
-_CONTAINERS = frozenset({dict, set, list})
-
-
-def _copy_container(container):
-    twin = container.copy()
-    if type(twin) is dict:
-        for key, value in container.items():
-            if type(value) in _CONTAINERS:
-                twin[key] = value.copy()
-    return twin
-
-
-def _freeze(value):
-    if type(value) is dict:
-        return frozenset((key, _freeze(item)) for key, item in value.items())
-    if type(value) is list:
-        return tuple(value)
-    return frozenset(value) if type(value) is set else value

@@ -270,10 +270,8 @@ class ChangeSearch(BallotSearch):
         """Lets all honest owners approve, unless a member has sent its stop: that alone must lead to a decision."""
         if any(vote.kind == "stop" for local in states for vote in local.cast):
             return []
-        approvals = [(me, APPROVED) for me in self.honest]
-        if variant is None:
-            return approvals
-        return [(self.honest[0], UNAPPROVED), *approvals, (self.honest[1], CARRIED)]  # others must exclude nothing
+        # The approvals of other documents, before and after, must exclude nothing.
+        return [(self.honest[0], UNAPPROVED), *((me, APPROVED) for me in self.honest), (self.honest[0], CARRIED)]
 
     def first_to_decide(self):
         return F + 1 if self.training.skips_steps else 0
