@@ -158,11 +158,15 @@ class NodeKey:
         """32 bytes that only this key gives, for a purpose that no other code names."""
         return blake3.blake3(self._key.private_bytes_raw() + about, derive_key_context=purpose).digest()
 
-    def certificate(self, name: str) -> str:
-        """A self-signed X.509 certificate of this key, PEM, which the genesis pins."""
+    def certificate(self, name: str, serial: int | None = None) -> str:
+        """A self-signed X.509 certificate of this key, PEM, which the genesis pins.
+
+        Args:
+            serial: its serial number, for reproducible simulations. By default it is random.
+        """
         subject = _common_name(name)
         builder = x509.CertificateBuilder(
-            subject, subject, self._key.public_key(), x509.random_serial_number(), _LONG_AGO, _NEVER_EXPIRES
+            subject, subject, self._key.public_key(), serial or x509.random_serial_number(), _LONG_AGO, _NEVER_EXPIRES
         )
         return builder.sign(self._key, None).public_bytes(Encoding.PEM).decode()
 

@@ -4,8 +4,8 @@ Real cores run the old network to its end, and then the next one from the disks 
 which changes are possible, and which network follows. In between, a member that has left only says so, and with which
 state. A member that has finished stays until the change is decided.
 
-On top of its schedule, a run has faults that aim at the move: one member is cut off until the first has left, and
-others lose power. Liars lie in the change, ignore some peers, and claim to have left.
+On top of its schedule, a run has faults that aim at the move: one member is cut off until the first has left, or
+gets no votes on the change, and others lose power. Liars lie in the change, ignore some peers, and claim to have left.
 """
 
 from collections.abc import Callable, Sequence
@@ -92,6 +92,8 @@ class ChangingNetwork(AccountedNetwork):
         self._deaf: set[tuple[PeerId, PeerId]] = set()
         super().__init__(replace(scenario, steps=genesis.training.steps), seed, watch, genesis, BudgetChecker())
         self._away = aim.choice((None, *sorted(self._staying & self._honest)))
+        self._away_trains = self._stream("away").random() < 1 / 3
+        """Whether that member misses only the votes. It then trains in a step that belongs to the next network."""
         self._witness = aim.choice(scenario.honest)
         self.fault_stretch = aim.choice((1, 4, 4 * STOP_MARGIN))
 
@@ -122,7 +124,7 @@ class ChangingNetwork(AccountedNetwork):
 
     def _run_next_network(self) -> None:
         assert self.decision is not None
-        genesis = next_genesis(self.genesis, self.proposal.change, self.decision.change.step)
+        genesis = next_genesis(self.genesis, self.proposal.change, self.decision.change.step, decided=True)
         disks = {member: self._of[member][0].disk for member in self._staying}
         self.following = following = NextNetwork(self, genesis, disks, self._last_state, self._watch)
         try:
@@ -201,7 +203,8 @@ class ChangingNetwork(AccountedNetwork):
         me = process.member
         match action:
             case SendChange(message, to):
-                self._send(process, self.others(me) if to is None else (to,), message, ChangeReceived(me, message))
+                peers = tuple(peer for peer in (self.others(me) if to is None else (to,)) if peer != self._away)
+                self._send(process, peers, message, ChangeReceived(me, message))
             case Decided(decision):
                 self._decided(process, decision)
             case SendRound(RoundMessage(slot, Vouch())) if self._is_last(slot):
@@ -268,13 +271,14 @@ class ChangingNetwork(AccountedNetwork):
     # Faults that aim at the move.
 
     def connect(self, one: PeerId, other: PeerId) -> None:
-        if self._away not in (one, other):
+        if self._away_trains or self._away not in (one, other):
             super().connect(one, other)
 
     def _come_back(self) -> None:
         member, self._away = self._away, None
         if member is not None:
             for peer in self.others(member):
+                self.sever(member, peer)  # a new link repeats the votes
                 self.connect(member, peer)
 
     def _reach_end(self, process: Process) -> None:

@@ -60,11 +60,14 @@ def _expel(owners: Owners) -> Iterator[ChangeDocument]:
 
 
 def _lower_f(owners: Owners) -> Iterator[ChangeDocument]:
-    """Any number of honest and of faulty members leave. The faulty ones among them are proven to equivocate."""
+    """Any number of honest and of proven faulty members leave. Or a faulty one returns under another name."""
     lower = sorted({0, owners.genesis.f - 1}) if owners.genesis.f else []
     for f, honest, faulty in product(lower, range(len(owners.honest)), range(len(owners.faulty) + 1)):
         change = owners.document([*owners.honest[:honest], *owners.faulty[:faulty]], f=f)
         yield with_proofs(owners.genesis, change, owners.faulty)
+    for f, name in product(lower, owners.faulty[:1]):
+        renamed = card(name_of(len(owners.genesis.members)), key_name=name)
+        yield with_proofs(owners.genesis, owners.document([name], add=(renamed,), f=f), owners.faulty)
 
 
 def _replace(owners: Owners) -> Iterator[ChangeDocument]:
@@ -73,7 +76,7 @@ def _replace(owners: Owners) -> Iterator[ChangeDocument]:
         yield owners.document([name], add=owners.newcomers(1))
     for names in (*(owners.honest[:count] for count in range(1, len(owners.honest))), owners.faulty[:1]):
         if names:
-            yield owners.document(replace=tuple(card(name, generation=1) for name in sorted(names)))
+            yield owners.document(replace=tuple(card(name, f"new {name}") for name in sorted(names)))
 
 
 def _raise_f(owners: Owners) -> Iterator[ChangeDocument]:
