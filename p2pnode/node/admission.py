@@ -14,7 +14,7 @@ from p2pnode.config.recipe import require_own_local_steps
 from p2pnode.config.weakening import weakened
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding, unless_bad
-from p2pnode.node.membership.decisions import called_proven, ended_networks
+from p2pnode.node.membership.decisions import ended_networks
 from p2pnode.node.membership.equivocators import expelled
 from p2pnode.node.repetition import repetitions
 from p2pnode.storage.run_files import genesis_in
@@ -56,7 +56,7 @@ def weakened_by_change(run: Home, config: NodeConfig, before: Genesis, after: Ge
 
     A member that leaves takes no protection away. Nor does a lower f, as far as proven equivocators have left.
     """
-    liars_gone = max(expelled(run, after) - expelled(run, before), called_proven(run, before, after))
+    liars_gone = expelled(run, after) - expelled(run, before)
     for note in weakened(before, after, config):
         if note.code == "weaker.members-gone" or (note.code == "weaker.f" and before.f - after.f <= liars_gone):
             continue

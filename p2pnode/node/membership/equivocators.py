@@ -1,14 +1,16 @@
-"""Finds the members of a run against which a home holds a proof of equivocation. It checks each proof itself."""
+"""Finds the members of a run that are proven to equivocate, by the proofs and the decisions that a home holds."""
 
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
+from p2pnode.config.changes import ChangeDocument
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.home import Home
 from p2pnode.config.keys import SignatureVerifier
-from p2pnode.errors import WireError
+from p2pnode.errors import ConfigError, WireError
 from p2pnode.network.codec import decode_evidence
+from p2pnode.node.membership.decisions import decision_of, ended_networks, load_decision, successor
 from p2pnode.protocols.faults import Fault
 from p2pnode.storage.run_files import genesis_in
 
@@ -38,8 +40,18 @@ def equivocators(run: Home, genesis: Genesis) -> set[str]:
 def expelled(run: Home, genesis: Genesis) -> int:
     """Returns how many proven equivocators have left the run before this network. A new key is no departure."""
     present = {one for member in genesis.members for one in (member.name, member.public_key)}
-    keys = {member.public_key for member, _ in _convictions(run, genesis) if member.name not in present}
-    return len(keys - present)
+    liars = [*(member for member, _ in _convictions(run, genesis)), *_called_proven(run, genesis)]
+    return len({member.public_key for member in liars if member.name not in present} - present)
+
+
+def _called_proven(run: Home, genesis: Genesis) -> Iterator[Member]:
+    """Yields the members that a decision calls proven. An honest member of its quorum has checked each proof."""
+    for ended in ended_networks(run):
+        if ended.first_network == genesis.first_network and (data := load_decision(run, ended.network)) is not None:
+            with suppress(WireError, ConfigError):
+                successor(ended, decision := decision_of(data))  # it checks the quorum
+                proven = ChangeDocument.decode(decision.change.document, "a change of the network").proven
+                yield from (member for member in ended.members if member.name in proven)
 
 
 def _convictions(run: Home, genesis: Genesis) -> Iterator[_Conviction]:

@@ -167,9 +167,18 @@ def test_site_is_told_of_a_lower_f_until_it_has_taken_part(tmp_path):
 
 
 def test_site_that_was_away_follows_two_expulsions_under_shared_noise(tmp_path):
-    network = Consortium(tmp_path, 9, 2, shared=True)
+    network = Consortium(tmp_path, 9, 2, shared=True, f_min=2)
     for name in ("node8", "node7"):
         assert network.follow(expulsion(network.genesis, name)) == []
+
+
+def test_site_is_told_of_a_lower_f_if_the_proven_key_stays(tmp_path):
+    network = Consortium(tmp_path)
+    network.convict("node4")
+    certificate = network.keys["node4"].certificate("newcomer")
+    card = network.genesis.members[4].model_copy(update={"name": "newcomer", "certificate": certificate})
+    notes = network.follow(network.change(remove=("node4",), proven=("node4",), f=0, add=(card,)))
+    assert "weaker.f" in [note.code for note in notes]
 
 
 def test_site_is_told_what_a_lower_f_weakens_before_and_after_the_decision(call, tmp_path):
