@@ -117,6 +117,11 @@ class DurableSigner:
         """For each network in which the key signed anything, the first step for which it signed nothing yet."""
         return _Replay(list(self._records())[1:], self._journal.path).unsigned_steps
 
+    @property
+    def slot_keys(self) -> list[str]:
+        """The keys for which `reserved` returns a statement."""
+        return list(self._signed)
+
     def sign(self, claim: SigningRequest) -> Signature | None:
         """The signature, a batch signature if `sign_batch` made one; None if `reserve` fails."""
         if not self.reserve(claim):

@@ -4,6 +4,7 @@ A decision proves itself to whoever has the genesis of the network that it ended
 join, can take it from any member, and compute the next genesis themselves.
 """
 
+import re
 from contextlib import suppress
 from pathlib import Path
 
@@ -28,6 +29,9 @@ from p2pnode.storage.signer import DurableSigner
 
 _GENESIS = ".genesis"
 """The suffix of the file beside a decision that has the genesis which it ended."""
+
+_REMEMBERED = re.compile(rf"{STOP_KEY}|commit \d+|prepare [1-9]\d*")
+"""The slot keys of the votes on a change before which a node stores its memory. A prepare in ballot 0 changes none."""
 
 
 def successor(genesis: Genesis, decision: Decision) -> Genesis:
@@ -122,16 +126,6 @@ def ended_networks(home: Home) -> list[Genesis]:
     return [genesis for path in sorted(home.changes.glob(f"*{_GENESIS}")) if (genesis := genesis_in(path)) is not None]
 
 
-def called_proven(home: Home, before: Genesis, after: Genesis) -> int:
-    """Returns how many members the stored decisions between these networks have removed as proven equivocators."""
-    count = 0
-    with suppress(WireError, ConfigError):
-        while before.network != after.network and (data := load_decision(home, before.network)) is not None:
-            before = successor(before, decision := decision_of(data))
-            count += len(ChangeDocument.decode(decision.change.document, "a change of the network").proven)
-    return count
-
-
 def save_vouch(home: Home, network: bytes, slot: Slot, state: Digest) -> None:
     """Keep the digest of the state with which the node leaves this network, for the members that lag in it.
 
@@ -178,7 +172,7 @@ def load_memory(home: Home, network: bytes, signer: DurableSigner) -> Memory:
         data = home.votes.read_bytes() if home.votes.exists() else b""
     VOTES.refuse_newer_mark(data, home.votes)
     if not data.startswith(network):
-        if signer.reserved(STOP_KEY) is None:
+        if not any(map(_REMEMBERED.fullmatch, signer.slot_keys)):
             return Memory()
         raise JournalMissing(f"{home.votes}: lost, and this node has voted. {REMEDY}")
     try:

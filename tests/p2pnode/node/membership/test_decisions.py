@@ -20,7 +20,8 @@ from p2pnode.node.membership.decisions import (
     successor,
 )
 from p2pnode.node.membership.network_creation import MemberSpec, create_network
-from p2pnode.protocols.change import Change, Decision, commit
+from p2pnode.protocols.change import STOP_KEY, Change, Decision, commit, prepare
+from p2pnode.protocols.header import Slot
 from p2pnode.protocols.reconfiguration import Memory
 from tests.p2pnode.config.test_changes import change
 
@@ -121,7 +122,7 @@ def test_votes_are_remembered_for_their_network(founded, tmp_path):
 
 
 def test_node_that_voted_and_lost_its_memory_stops(tmp_path):
-    home, network, voted = Home(tmp_path), b"n" * 32, Signer(stop=b"before step 20")
+    home, network, voted = Home(tmp_path), b"n" * 32, Signer(STOP_KEY)
     with pytest.raises(JournalMissing, match="Remedy"):
         load_memory(home, network, voted)
     save_memory(home, network, Memory(ballot=3))
@@ -131,8 +132,17 @@ def test_node_that_voted_and_lost_its_memory_stops(tmp_path):
         load_memory(home, network, voted)
 
 
-class Signer:
-    """Has signed these statements, by slot key."""
+def test_only_votes_that_change_the_memory_need_it(tmp_path):
+    home, network = Home(tmp_path), b"n" * 32
+    harmless = [prepare(network, 0, b"").slot_key, f"{commit(network, 1, b'').slot_key} of {Slot(3).slot_key}"]
+    assert load_memory(home, network, Signer(*harmless)) == Memory()
+    for vote in (prepare(network, 1, b""), prepare(network, 100, b""), commit(network, 0, b"")):
+        with pytest.raises(JournalMissing, match="Remedy"):
+            load_memory(home, network, Signer(*harmless, vote.slot_key))
 
-    def __init__(self, **signed):
-        self.reserved = signed.get
+
+class Signer:
+    """Has signed statements with these slot keys."""
+
+    def __init__(self, *slot_keys):
+        self.slot_keys = slot_keys
