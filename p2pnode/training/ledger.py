@@ -37,6 +37,7 @@ class PrivateRun(Settings):
         steps: the number of steps in which the node takes gradients. A change of the network may leave none.
         first_step: the first of these steps.
         shared: with shared noise, what each step takes from δ. The home's ε then rests on that run's other members.
+        run: the hash of the run's first network, in hexadecimal, if this is a later one.
     """
 
     key: str
@@ -46,6 +47,7 @@ class PrivateRun(Settings):
     steps: Annotated[int, Field(ge=0)]
     first_step: Annotated[int, Field(ge=0)] = 0
     shared: Annotated[float, Field(ge=0, lt=1, exclude_if=lambda failure: not failure)] = 0.0
+    run: Annotated[str | None, Field(exclude_if=lambda run: run is None)] = None
 
     def spending(self, until: int) -> Spending:
         """What the steps before this one spent."""
@@ -147,14 +149,19 @@ class Ledger:
         """Returns the rest of the run that this network continues; None if the node is new in that run."""
         if genesis.previous is None:
             return None
-        network, training = bytes.fromhex(genesis.previous.network), genesis.training
-        if network not in self.runs:  # the site may have left the run, and returns
-            network = genesis.first_network
-        earlier = self.runs.get(network)
-        if earlier is None or earlier.key != self.key.hex():
+        training, named = genesis.training, (genesis.first_network, bytes.fromhex(genesis.previous.network))
+        parts = {
+            network: entry
+            for network, entry in self.runs.items()
+            if network != genesis.network
+            and entry.key == self.key.hex()
+            and (network in named or entry.run == genesis.first_network.hex())  # earlier releases stored no `run`
+        }
+        if not parts:
             return None
-        # The node may have paid for steps that the earlier network did not complete. It does not pay for them again.
-        first_step = max(genesis.first_step, earlier.first_step, self.used_steps.get(network, 0))
+        earlier = max(parts.values(), key=lambda entry: (entry.first_step, -entry.sample_rate))
+        # The node may have paid for steps that an earlier network did not complete. It does not pay for them again.
+        first_step = max(genesis.first_step, earlier.first_step, *(self.used_steps.get(one, 0) for one in parts))
         return PrivateRun(
             key=earlier.key,
             sample_rate=earlier.sample_rate,
@@ -163,6 +170,7 @@ class Ledger:
             steps=_gradient_steps(genesis, first_step),
             first_step=first_step,
             shared=0.0 if training.noise_multiplier is None else training.noise.failure,
+            run=genesis.first_network.hex(),
         )
 
     def _planned(self, genesis: Genesis, training: Training, samples: int) -> PrivateRun:
@@ -178,6 +186,7 @@ class Ledger:
             steps=steps,
             first_step=genesis.first_step,
             shared=each.failure,
+            run=None if genesis.previous is None else genesis.first_network.hex(),
         )
 
     def _spent_elsewhere(self, genesis: Genesis) -> tuple[Spending, ...]:

@@ -72,7 +72,7 @@ def test_second_successor_of_a_network_gets_no_second_budget():
     for genesis, reached in ((first, 100), (one, 110)):
         runs[genesis.network] = ledger.entry(genesis, 100, SAMPLES)
         used[genesis.network] = reached
-    assert [finding.code for finding in ledger.conflicts(other)] == ["privacy.spent"]
+    assert ledger.entry(other, 100, SAMPLES) == runs[one.network].model_copy(update={"first_step": 110, "steps": 90})
 
 
 def test_site_that_returns_near_the_end_goes_on_with_its_noise():
@@ -83,5 +83,24 @@ def test_site_that_returns_near_the_end_goes_on_with_its_noise():
     again = next_genesis(without, ChangeDocument(network=without.network.hex(), lr=0.2), STEPS - 2)
     assert not list(ledger.conflicts(again))
     assert ledger.entry(again, 100, SAMPLES) == runs[first.network].model_copy(
-        update={"first_step": STEPS - 2, "steps": 2}
+        update={"first_step": STEPS - 2, "steps": 2, "run": first.network.hex()}
     )
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_site_may_join_in_any_network_and_skip_any_others(kind):
+    networks = [first_genesis(kind)]
+    for step in (20, 180, 197, 198):
+        change = ChangeDocument(network=networks[-1].network.hex(), lr=networks[-1].training.lr / 2)
+        networks.append(next_genesis(networks[-1], change, step))
+    ends = [*(one.first_step + 1 for one in networks[1:]), STEPS]  # each network begins a step that it does not finish
+    for taken in ((1, 4), (1, 2, 4), (0, 2, 4), (1, 3, 4)):
+        runs, used = {}, {}
+        ledger = Ledger(KEY, runs, used)
+        for index in taken:
+            genesis, paid = networks[index], max(used.values(), default=0)
+            assert not list(ledger.conflicts(genesis)), taken
+            entry = runs[genesis.network] = ledger.entry(genesis, 100, SAMPLES)
+            used[genesis.network] = ends[index]
+            assert entry.first_step == max(genesis.first_step, paid)
+        assert len({(entry.sample_rate, entry.noise_multiplier) for entry in runs.values()}) == 1
