@@ -11,7 +11,7 @@ Each honest member lists the three honest updates after each restart. The liar's
 liar's list may name it. So two choices are valid: the three honest updates, or all four.
 
 The search leaves out honest lists that differ, except in the runs for progress. It also leaves out the passing over of
-the first leader, members without a base, and all that `Sequence` does around the ballots, such as serving decisions.
+the first leader, members without a base, and all that `Rounds` does around the ballots, such as serving decisions.
 """
 
 from dataclasses import replace
@@ -138,7 +138,7 @@ def _leads(protocol):
 
 
 class RoundSearch(BallotSearch):
-    """Calls `RoundBallots` as `Round` and `Sequence` do."""
+    """Calls `RoundBallots` as `Round` and `Rounds` do."""
 
     first_record, signer_step, ballot_seconds, abstains = Votes(), SLOT.step, BALLOT_S, True
 
