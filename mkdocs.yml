@@ -73,6 +73,7 @@ nav:
   - Explanation:
       - explanation/architecture.md
       - explanation/protocols.md
+      - explanation/proofs.md
       - explanation/threat-model.md
       - explanation/data-protection.md
       - explanation/limits.md

@@ -24,7 +24,7 @@ Crashes: the caller stores `Memory` when told to, before it sends anything else.
 Cost: five message delays after the last approval; at most 5(n−1) messages of each member and n−1 offers in the first
 ballot, 3(n−1) and n−1 offers in each further one.
 
-The stops, and their proof, are our own.
+The stops are our own. `docs/explanation/proofs.md` has the proofs.
 """
 
 from collections import Counter

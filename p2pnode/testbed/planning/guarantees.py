@@ -32,10 +32,13 @@ SHARED_PRIVACY = Claim("privacy", "t members learn only each round's sum, which 
 UNAIMED_NOISE = Claim("bounded updates", "no site's mean gradient is longer than --clip, and none can aim its noise")
 
 FEW_COLLUDERS = Claim("at most t colluders", "no more members pool their keys; the scheme has no outside audit")
-FEW_FAULTS = Claim("at most f faults", "at most f members are Byzantine or offline; signatures and digests hold")
+FEW_FAULTS = Claim(
+    "at most f faults", "at most f members are Byzantine, offline or restored from backups; signatures and digests hold"
+)
 NO_FAULTS = Claim("no faults", "all members are honest and online")
 NO_FALSE_VECTORS = Claim("no false vectors", "the mean is no defence against a member that sends one")
 BOUNDED_DELAYS = Claim("bounded delays", "rounds end only while messages between honest nodes arrive in time")
+SAME_BITS = Claim("same bits", "honest nodes start alike, and compute the same state from the same updates")
 GOOD_DRAW = Claim("a good draw", "no neighbourhood has more Byzantine members than it trims, which is only probable")
 SMALL_ROUNDING = Claim("small rounding", "the bounds are for the vectors as sent; quantization adds its own error")
 ONE_SUB_ROUND = Claim("one sub-round suffices", f"MoNNA's analysis of one needs {NEAREST_NEIGHBOUR_OVER_PLAIN}")
@@ -105,6 +108,7 @@ def _assumptions(recipe: Recipe, committee: Committee, training: Training | None
         NO_FAULTS: committee.f == 0,
         NO_FALSE_VECTORS: committee.f > 0 and _is_undefended(recipe),
         BOUNDED_DELAYS: recipe.consensus is not None,
+        SAME_BITS: recipe.consensus is not None,
         GOOD_DRAW: recipe.circle is not None,
         SMALL_ROUNDING: encoding != "float32",
         ONE_SUB_ROUND: short_monna and not NEAREST_NEIGHBOUR_OVER_PLAIN.covers(committee),

@@ -1,0 +1,36 @@
+"""The proofs in the manual rest on lines that the code still has. If one changes, read its proof again."""
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[1]
+PAGE = (ROOT / "docs" / "explanation" / "proofs.md").read_text(encoding="utf-8")
+
+LABEL = r"[A-Z][0-9]+"
+ROWS = re.findall(rf"^\| ({LABEL}) \|(.*)", PAGE, re.MULTILINE)
+"""The label of each quoted line, and the rest of its row."""
+
+
+def source_of(path, name):
+    """The text of a function in one line, or of a method if the name has a dot."""
+    text = (ROOT / path).read_text(encoding="utf-8")
+    node = ast.parse(text)
+    for part in name.split("."):
+        (node,) = (one for one in node.body if getattr(one, "name", None) == part)
+    return " ".join(ast.get_source_segment(text, node).split())
+
+
+@pytest.mark.parametrize(("label", "row"), ROWS, ids=[label for label, _ in ROWS])
+def test_quoted_line_is_in_its_function(label, row):
+    path, name, line = re.findall("`([^`]+)`", row)[:3]
+    assert line in source_of(path, name), f"({label}) has changed, so check the steps that cite it"
+
+
+def test_proofs_cite_each_quoted_line_and_no_other():
+    labels = [label for label, _ in ROWS]
+    cited = {label for group in re.findall(r"\(([^()]*)\)", PAGE) for label in re.findall(rf"\b{LABEL}\b", group)}
+    assert len(labels) == len(set(labels)) > 0
+    assert cited == set(labels)
