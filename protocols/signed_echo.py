@@ -55,7 +55,8 @@ class SignedEchoBroadcast(Broadcast):
         self.certificate: Certificate | None = None
         self._my_echo: Signature | None = None
         self._echoes: dict[PeerId, Signature] = {}
-        self._early: dict[PeerId, BroadcastMessage] = {}
+        self._early: dict[tuple[PeerId, type], BroadcastMessage] = {}
+        """Each peer's first message of each type, if it came before the origin's start."""
         self._held: set[Digest] = set()
 
     def _proposed(self, signed: SignedHeader) -> list[Effect]:
@@ -63,13 +64,13 @@ class SignedEchoBroadcast(Broadcast):
         return self._certify() + self._refused()
 
     def _refused(self) -> list[Effect]:
-        return [effect for member, early in self._early.items() for effect in self.handle(member, early)]
+        return [effect for (member, _), early in self._early.items() for effect in self.handle(member, early)]
 
     def handle(self, sender: PeerId, message: BroadcastMessage) -> list[Effect]:
         if self.done:
             return []
         if self.is_origin and not self._started:  # only a peer that knows us from before a crash sends first
-            self._early.setdefault(sender, message)
+            self._early.setdefault((sender, type(message)), message)
             return []
         match message:
             case Echo():

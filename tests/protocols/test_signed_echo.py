@@ -231,9 +231,10 @@ def test_restarted_origin_that_lost_its_vector_certifies_it_by_echoes():
     assert origin.payload_received(A) == [Deliver(ONE.header)]
 
 
-def test_origin_keeps_one_message_per_member_until_it_starts():
+def test_origin_keeps_one_message_of_each_type_per_member_until_it_starts():
     origin = at(0)
-    assert origin.handle(1, echo(1, ONE)) == origin.handle(1, UncertifiedHeader(OTHER)) == []
+    assert origin.handle(1, UncertifiedHeader(ONE)) == origin.handle(1, UncertifiedHeader(OTHER)) == []
+    assert origin.handle(1, echo(1, ONE)) == []
     assert origin.handle(2, echo(1, ONE)) == []
     assert origin.start(A) == [*PROPOSED, ReportFault(2, Fault.MALFORMED)]
     assert origin.handle(3, echo(3, ONE)) == [SendAll(certificate(ONE, [0, 1, 3])), Deliver(ONE.header)]

@@ -83,8 +83,6 @@ class Life:
         self.may_start = may_start
         self.has_proposed = has_proposed
         """Whether the origin has started in this life or an earlier one."""
-        self.heard_before_start = False
-        """Whether an honest peer's message has reached the origin, which has not started yet."""
         self.awaited = self.held = frozenset()
         """The vectors that the protocol waits for, and those that it was given."""
         self.fetches = self.delivered = self.accused = False
@@ -223,11 +221,9 @@ class Member:
         if method == "start":
             if not life.may_start or (arguments == (B,) and not life.has_proposed):
                 return []  # the origin starts once in a life, and the first vector that it proposes is called A
-            life.may_start = life.heard_before_start = False
+            life.may_start = False
             life.awaited, life.held = life.awaited - set(arguments), life.held | set(arguments)
             life.has_proposed = True
-        elif method == "handle" and life.may_start and arguments[0] != self.cast.liar:
-            life.heard_before_start = True
         return getattr(life.protocol, method)(*arguments)
 
     def _hand_over(self, life, digest):

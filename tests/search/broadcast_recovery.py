@@ -9,8 +9,6 @@ Each recovery runs in two orders, and must succeed in both:
 
 * promptly: the origin starts first, messages arrive in the order of their sending, and vectors as soon as possible;
 * reluctantly: each round's messages arrive backwards. Vectors and the origin's start wait until no message is left.
-  An origin that has heard from an honest peer since its restart starts first nevertheless. Until its start, signed echo
-  keeps only each peer's first message, so it would drop the one that the peer repeats.
 
 The lives of one member that send the same in a round stay together as one *group*. A state has one group for each
 member, and so stands for all combinations of their lives. It has a move for each way in which the groups split in the
@@ -158,8 +156,7 @@ class Recovery:
         links = [member.inputs.bit(Input("retransmit", (peer,))) for peer in member.cast.honest if peer != member.me]
         outcomes = []
         for number in lives:
-            life = member.lives[number]
-            starts = life.may_start and (prompt or life.heard_before_start)
+            starts = prompt and member.lives[number].may_start
             outcomes.append(self._feed(member, number, [start, *links] if starts else links))
         return self._split(member, outcomes, vectors)
 

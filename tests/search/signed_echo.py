@@ -92,7 +92,7 @@ SMALL = (
 
 LARGE = (
     SignedEchoSearch(lying_origin(4)),
-    SignedEchoSearch(lying_peer(4), early=3),
+    SignedEchoSearch(lying_peer(4), "two messages before the start", early=2),
     SignedEchoSearch(lying_origin(5)),
     SignedEchoSearch(
         lying_peer(5),
