@@ -56,7 +56,7 @@ class NodeConfig(Settings):
         share_scores: whether the members get this site's scores of the common model, if the genesis shares any.
         require_secure_aggregation: whether this home refuses every network without secure aggregation.
         f_min: makes this home refuse every network that tolerates fewer Byzantine members. During a run, it is one
-            less for each removed member against which the home holds a proof of equivocation.
+            less for each removed member that is proven to equivocate.
         epsilon_max: makes this home refuse every network without privacy, or with a larger ε.
         delta_max: the largest δ that goes with `epsilon_max`.
         trust_shared_noise: whether shared noise meets `epsilon_max`, although it rests on the other members.
