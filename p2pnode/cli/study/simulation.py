@@ -225,6 +225,12 @@ def _simulate(sweep: "Sweep", seeds: range, *, show: bool, as_json: bool) -> Non
     result = summary(sweep, tally, began)
     print_result(result, tables.simulation, as_json=as_json)
     lines = tables.violations(result)
+    if tally.excused:
+        lines.append(
+            f"In {tally.excused:,} of {tally.runs:,} runs, a guarantee failed that the change had given up: more "
+            "Byzantine nodes stayed than the new f tolerates, or too few members stayed to hand over the model. "
+            "These runs ended there, and do not count as violations."
+        )
     if (show or tally.broken) and not as_json:
         seed = tally.broken[0].seed if tally.broken else seeds[0]
         lines.append(f"\nend of the run with seed {seed}:\n{draw(sweep, seed)}")

@@ -369,6 +369,7 @@ class Tally:
         quiet_messages, quiet_bytes: traffic of the same runs without faults.
         convicted: number of runs in which an honest node holds a proof of equivocation.
         digests: hash of each run's trace, in order of seeds.
+        excused: number of runs that ended when they broke a guarantee which their change had given up.
     """
 
     runs: int = 0
@@ -383,6 +384,7 @@ class Tally:
     accuracies: list[float] = field(default_factory=list)
     digests: bytes = b""
     backdoor_rates: list[float] = field(default_factory=list)
+    excused: int = 0
 
     def add(self, other: "Tally") -> None:
         self.runs += other.runs
@@ -397,6 +399,7 @@ class Tally:
         self.accuracies += other.accuracies
         self.digests += other.digests
         self.backdoor_rates += other.backdoor_rates
+        self.excused += other.excused
 
     @property
     def accuracy_min(self) -> float | None:
@@ -457,7 +460,12 @@ def run_one(sweep: Sweep, seed: int, workers: int = 1, adopted: CommittedModel |
         network.computers.accuracies(),
         network.digest,
         network.computers.backdoor_rates() if has_backdoor(scenario.attacks) else [],
+        int(_unpromised(network) is not None),
     )
+
+
+def _unpromised(network: SimulatedNetwork) -> Violation | None:
+    return network.unpromised if isinstance(network, ChangingNetwork) else None
 
 
 def draw(sweep: Sweep, seed: int) -> str:
@@ -467,7 +475,8 @@ def draw(sweep: Sweep, seed: int) -> str:
     network = _simulator(scenario)(scenario, seed, last.append, sweep.machine())
     try:
         network.run()
-        ended = "every guarantee held"
+        excused = _unpromised(network)
+        ended = "every guarantee held" if excused is None else f"{excused} (the change gave up this guarantee)"
     except Violation as violation:
         ended = str(violation)
     members = max([sweep.nodes, *(max(one.source, one.to) + 1 for one in last)])  # some may have joined
@@ -572,6 +581,7 @@ def summary(sweep: Sweep, tally: Tally, began: float) -> dict[str, object]:
         "f": sweep.f,
         "runs": tally.runs,
         "violations": len(tally.broken),
+        **({"excused": tally.excused} if tally.excused else {}),
         "deliveries": tally.deliveries,
         "messages": tally.messages,
         "bytes": tally.sent_bytes,

@@ -33,24 +33,29 @@ class ChangeChecker:
         self.change: Change | None = None
         self._scenario = scenario
         self._proposal = proposal
+        self._undecided = set(scenario.honest)
         self._reached = Counter[PeerId]()
         self._stops: dict[tuple[PeerId, int], int] = {}
         """The step in which a member signed its stop. A crash can lose a stop that the member has not sent."""
         genesis = proposal.genesis
         following = next_genesis(genesis, proposal.change, genesis.first_step)
         keys = {member.public_key for member in following.members}
-        faulty = sum(genesis.members[member].public_key in keys for member in scenario.byzantine_members)
+        self._removed = {index for index, member in enumerate(genesis.members) if member.public_key not in keys}
+        faulty = len(set(scenario.byzantine_members) - self._removed)
         # Sites that share their noise agree to no lower f during a run. Other sites are told, and may refuse.
         was_told = not scenario.recipe.shares_noise and scenario.byzantine <= scenario.f
         self._exceeds_f = was_told and faulty > following.f
         self._may_stall = faulty > 0 and handover_risk(genesis, following) is not None
 
-    def is_promised(self, violation: Violation, *, in_next_network: bool) -> bool:
+    def is_promised(self, violation: Violation, *, in_next_network: bool, handed_over: bool) -> bool:
         """Whether the broken guarantee was promised to the sites, by the f that each agreed to.
 
         A change can leave the conditions of a guarantee in two ways, and the product warns of both. Without shared
         noise, more faulty members may stay than a lower f tolerates. And so few members may stay that a faulty one
-        among them can stall the run.
+        among them can stall the handover. That begins when an honest member has the last state.
+
+        Args:
+            handed_over: whether all honest members of the next network have had its state.
         """
         if self.change is None:
             return True
@@ -58,7 +63,8 @@ class ChangeChecker:
             return violation.guarantee in OF_ONE_SITE
         if self._exceeds_f:
             return violation.guarantee not in OF_THE_HANDOVER
-        return not (self._may_stall and violation.guarantee == "liveness")
+        in_handover = self.change.step in self._reached.values() and not handed_over
+        return not (self._may_stall and in_handover and violation.guarantee == "liveness")
 
     def reached(self, me: PeerId, step: int) -> None:
         self._reached[me] = max(self._reached[me], step)
@@ -70,6 +76,7 @@ class ChangeChecker:
 
     def decided(self, me: PeerId, change: Change) -> None:
         self.change = self.change or change
+        self._undecided.discard(me)
         if change != self.change:
             raise Violation("one history", f"{me} decides another change")
         members = self._proposal.genesis.members
@@ -86,3 +93,13 @@ class ChangeChecker:
                 f"the honest members signed their stops by step {signed_in}, and the change takes effect in step "
                 f"{change.step}; the bound is {DELAY_MAX} steps",
             )
+
+    def ended(self, *, has_moved: bool) -> None:
+        """Check that the honest members have decided the change, even if they could not finish.
+
+        Args:
+            has_moved: whether an honest member has left for the next network. It refuses removed members from then on,
+                so these may never learn the decision.
+        """
+        if undecided := sorted(self._undecided - self._removed if has_moved else self._undecided):
+            raise Violation("liveness", f"{undecided} never decide the change")

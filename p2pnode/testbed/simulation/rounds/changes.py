@@ -107,10 +107,18 @@ class ChangingNetwork(AccountedNetwork):
             super().run()
             self._run_next_network()
         except Violation as violation:
-            if self.change_checks.is_promised(violation, in_next_network=self.following is not None):
+            in_next_network = self.following is not None
+            handed_over = self.following is not None and self.following.has_state
+            if self.change_checks.is_promised(violation, in_next_network=in_next_network, handed_over=handed_over):
                 raise
             self.unpromised = violation
+        if self.following is not None or self._has_stalled:  # any other violation cuts the old network short
+            self.change_checks.ended(has_moved=bool(self.moved))
         self.budget.ended(self.genesis)
+
+    @property
+    def _has_stalled(self) -> bool:
+        return self.unpromised is not None and self.unpromised.guarantee == "liveness"
 
     @property
     def quiet_cost(self) -> Cost:

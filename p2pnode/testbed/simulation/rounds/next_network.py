@@ -42,11 +42,17 @@ class NextNetwork(AccountedNetwork):
             if disk.checkpoint is not None
         }
         """The step and the state of each checkpoint."""
+        self._holders: set[PeerId] = set()
         scenario = _scenario(old.scenario, genesis, places, Random(f"{old.seed} next attacks"))
         super().__init__(scenario, old.seed, watch, genesis, old.budget)
         self._fetches_state = True
         for step in range(genesis.first_step):
             self.checks.completed(step)
+
+    @property
+    def has_state(self) -> bool:
+        """Whether every honest member has brought or fetched a state of this network."""
+        return self._holders == self._honest
 
     def _timely(self) -> tuple[set[PeerId], Slot]:
         """A member that must fetch the state may miss rounds. Without rounds, nothing shows that faults are over."""
@@ -65,6 +71,8 @@ class NextNetwork(AccountedNetwork):
         state = self._work[process.disk].replica.state()[0].tobytes()
         if ready.slot == self._plan.first and state != self._state:
             raise Violation("one model", f"{process.member} begins with another state than the old network's last")
+        if ready.slot >= self._plan.first:
+            self._holders.add(process.member)
         super()._check_state(process, job, ready)
 
 
