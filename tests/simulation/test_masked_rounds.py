@@ -55,6 +55,11 @@ def checks_only_its_seeds(patch):
     patch.setattr(Payload, "check", lambda payload, me, seeds: len(seeds) == len(payload.scheme.held_by(me)))
 
 
+def echoes_without_any_true_seed(patch):
+    check = Payload.check
+    patch.setattr(Payload, "check", lambda payload, me, seeds: not seeds or check(payload, me, seeds))
+
+
 def passes_on_all_its_seeds(patch):
     def seal(payload, seeds, asker, public_key, random):
         sender, content = Sender(random(KEY_BYTES), payload.place), b"".join(bytes([k]) + seeds[k] for k in seeds)
@@ -105,6 +110,7 @@ def opens_any_two_updates(patch):
         (takes_one_signature_too_few, "false-length", "quorum"),
         (sums_with_one_signature_too_few, "false-length", "bound"),
         (checks_only_its_seeds, "out-of-range", "bound"),
+        (echoes_without_any_true_seed, "false-seeds", "no veto"),
         (passes_on_all_its_seeds, "two-sums", "secrecy"),
         (opens_the_sum_without_its_own_update, "two-sums", "one sum"),
         (trusts_one_member_for_a_piece, "false-piece", "exact sum"),

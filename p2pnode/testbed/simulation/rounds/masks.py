@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from p2pnode.config.keys import NodeKey
 from p2pnode.masking.payload import Payload
 from p2pnode.masking.scheme import KEY_BYTES, SEED_BYTES, VOTES, Scheme, chunks
-from p2pnode.masking.seeds import Mask, Seeds, Stream, unbox
+from p2pnode.masking.seeds import Mask, Seed, Seeds, Stream, unbox
 from p2pnode.node.rounds.masked.member import MaskingMember
 from p2pnode.node.rounds.masked.updates import Opened
 from p2pnode.protocols.effects import Certificate, Proposal
@@ -89,6 +89,17 @@ class MaskChecker:
                 if list(digests) != [digest for members, digest in true.items() if me not in members]:
                     raise Violation("one sum", f"{me} names pieces of another sum than the decided one in {slot}")
 
+    def echoed(self, me: PeerId, slot: Slot, origin: PeerId, digest: Digest) -> None:
+        """Check that a member's box has all its true seeds. Only then does a certificate mean that peers can help."""
+        payload, layout = self._payload(slot, origin, digest), self.scheme.layout
+        content = self._box(payload, me)
+        commitments = payload.data[layout.commitments].reshape(len(self._sets), -1)
+        held = [index for index, members in enumerate(self._sets) if me not in members]
+        for position, index in enumerate(held):
+            seed = Seed(content[position * SEED_BYTES : (position + 1) * SEED_BYTES])
+            if Mask(seed, payload.place, index).commitment() != commitments[index].tobytes():
+                raise Violation("no veto", f"{me} echoes the update of {origin} without all its true seeds in {slot}")
+
     def served(self, me: PeerId, peer: PeerId, slot: Slot, data: NDArray[np.uint8]) -> None:
         if slot.exchange == TRAINING and len(data) == self.scheme.piece_bytes:
             pieces = self._sum(me, slot).pieces
@@ -137,17 +148,19 @@ class MaskChecker:
         return np.stack([unmasked.x, *unmasked.masks])[:, : self.scheme.update.stop]
 
     def _check_proposed(self, me: PeerId, payload: Payload) -> None:
-        layout, data = self.scheme.layout, payload.data
         for index, seed in self._all_seeds(payload).items():
             if any(seed in known for known in self._forbidden):
                 raise Violation("fresh masks", f"{me} uses a seed for the second time")
             for lacking in self._sets[index]:
                 self._forbidden[lacking].add(seed)
-        for member, box in zip(self.members, data[layout.boxes].reshape(self.scheme.n, -1), strict=True):
-            content = unbox(
-                "payload", box.tobytes(), data[layout.sender].tobytes(), payload.place, member.me, member.secret
-            )
-            self._check_seeds(me, member.me, content)
+        for member in self.members:
+            self._check_seeds(me, member.me, self._box(payload, member.me))
+
+    def _box(self, payload: Payload, member: PeerId) -> bytes:
+        """Returns what a member reads in its box of a payload."""
+        layout, data = self.scheme.layout, payload.data
+        box, sender = data[layout.boxes].reshape(self.scheme.n, -1)[member], data[layout.sender]
+        return unbox("payload", box.tobytes(), sender.tobytes(), payload.place, member, self.members[member].secret)
 
     def _check_seeds(self, me: PeerId, peer: PeerId, content: bytes) -> None:
         if any(content[at : at + SEED_BYTES] in self._forbidden[peer] for at in range(len(content))):

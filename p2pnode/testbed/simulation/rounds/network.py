@@ -21,8 +21,9 @@ from p2pnode.node.rounds.payloads import Outcome, RoundWork, recover
 from p2pnode.node.rounds.replica import Replica
 from p2pnode.node.rounds.round_engine import RoundEngine
 from p2pnode.protocols.change import Change
+from p2pnode.protocols.effects import Echo
 from p2pnode.protocols.evidence import EvidencePool
-from p2pnode.protocols.header import PeerId, Slot
+from p2pnode.protocols.header import Digest, Header, PeerId, Slot
 from p2pnode.protocols.protocol import Context
 from p2pnode.protocols.reconfiguration import Reconfiguration
 from p2pnode.protocols.rounds.effects import (
@@ -41,7 +42,7 @@ from p2pnode.protocols.rounds.effects import (
     StateReady,
 )
 from p2pnode.protocols.rounds.handover import Succession
-from p2pnode.protocols.rounds.messages import PREFIX_BYTES, Lacks, Listing, ModelCertificate, RoundMessage
+from p2pnode.protocols.rounds.messages import BYTES, PREFIX_BYTES, Lacks, Listing, ModelCertificate, RoundMessage
 from p2pnode.protocols.rounds.plan import CLOSING, OPENING, TRAINING, Plan
 from p2pnode.protocols.rounds.retention import log_room, with_room_for_masks
 from p2pnode.protocols.rounds.sequence import Rounds
@@ -50,6 +51,7 @@ from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.testbed.attacks.byzantine_node import round_attacker
 from p2pnode.testbed.attacks.rounds.delays import HangUp, LinkAction, Throttle
 from p2pnode.testbed.simulation.computers import COMPUTE_S, CommittedModel
+from p2pnode.testbed.simulation.invariants import Violation
 from p2pnode.testbed.simulation.learners import LENGTH, ComputeConfig, SimulatedTrainer
 from p2pnode.testbed.simulation.links import Delivery, SteadyDelays
 from p2pnode.testbed.simulation.network import SimulatedNetwork
@@ -344,6 +346,17 @@ class RoundNetwork(PacedNetwork):
             self.round_checks.lists(current.slot, current.certificates.values())
         if self.mask_checks is not None:
             self.mask_checks.said(process.member, message, to)
+            if isinstance(echo := message.body, Echo) and echo.slot.exchange == TRAINING:
+                self.mask_checks.echoed(process.member, echo.slot, echo.origin, self._echoed(process.member, echo))
+
+    def _echoed(self, me: PeerId, echo: Echo) -> Digest:
+        """Returns the update on a member's disk that its echo signs. An equivocator may have sent it several."""
+        for slot, digest in self.round_checks.logs[me].durable:
+            if slot == echo.slot:
+                header = Header(self._network, echo.origin, slot, BYTES, self._update_bytes, digest)
+                if self._verify(me, header.echo().statement, echo.signature):
+                    return digest
+        raise Violation("availability", f"{me} echoes an update that is not on its disk in {echo.slot}")
 
     def _run_job(self, process: Process, epoch: int, job: RoundJob, compute: Callable[[], Outcome]) -> None:
         if process.epoch != epoch:
