@@ -218,6 +218,8 @@ class ChangingNetwork(AccountedNetwork):
             case SendRound(RoundMessage(slot, Vouch())) if self._is_last(slot):
                 self._reach_end(process)
                 super()._perform(process, action)
+            case Compute(Finish()) if me not in self._staying and process.rounds.sealing.certificate is not None:
+                super()._perform(process, action)  # as at the end of any run, it stays for the peers that lack it
             case Compute(Finish()) if process.core.changes is not None and process.core.changes.done:
                 self._leave(process)
             case Leave():
