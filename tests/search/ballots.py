@@ -142,9 +142,6 @@ class RoundSearch(BallotSearch):
 
     first_record, signer_step, ballot_seconds, abstains = Votes(), SLOT.step, BALLOT_S, True
 
-    def __str__(self):
-        return f"ballots of a round: {super().__str__()}"
-
     def make_inputs(self):
         return RoundInputs(self)
 

@@ -81,7 +81,9 @@ class BallotSearch(Search):
         self.honest = [one for one in range(N) if one != liar]
 
     def __str__(self):
-        return f"ballots {self.ballots}, liar {self.liar}, memory in {list(self.remembering)}, {self.scope.value}"
+        ballots = f"{self.ballots} ballot" + "s" * (self.ballots > 1)
+        going_on = f"only {list(self.remembering)} go on" if self.remembering else "all restart"
+        return f"n = {N}, {ballots}, member {self.liar} lies, {going_on} after a write, {self.scope.value} scope"
 
     # The protocol.
 

@@ -219,10 +219,9 @@ class ChangeSearch(BallotSearch):
         self.owners = {APPROVED: honest, CARRIED: honest[:2], UNAPPROVED: honest[:1], UNACCEPTABLE: honest}
 
     def __str__(self):
-        steps = (
-            f"steps {list(self.training.present)} of {self.training.steps}" + " with skips" * self.training.skips_steps
-        )
-        return f"reconfiguration: {super().__str__()}, documents {self.documents}, {steps}"
+        present, steps, skips_steps = self.training
+        documents = ", two documents" * (self.documents > 1)
+        return f"{super().__str__()}{documents}, learned in steps {list(present)} of {steps}" + ", skips" * skips_steps
 
     def make_inputs(self):
         return ChangeInputs(self)
