@@ -320,8 +320,8 @@ def _require_same_trust(genesis: Genesis, changed: Genesis, liars: Collection[st
         return
     raise ConfigError(
         f"the change: the sites share their noise, and {danger}. Each site must agree to this change. Remedy: let the "
-        f"run finish, and make the change in the next one, as by `p2pnode next propose HOME --continue {option}`. "
-        "That run needs a larger --privacy, since the budget is for all runs"
+        f"run finish, and make the change in the next one, as by `p2pnode next propose HOME --continue {option} "
+        "--privacy EPSILON`. That run needs a larger ε, since the budget is for all runs"
     )
 
 

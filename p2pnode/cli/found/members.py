@@ -314,7 +314,9 @@ def _text(found: dict[str, Any]) -> str:
     for one in found["proposals"]:
         lines.append(f"\nproposal {one['proposal'][:SHORT_DIGITS]}")
         lines += [f"  {change}" for change in one["changes"]]
-        lines += [f"  note: {note['text']}" for note in one["weakens"]]
+        for note in one["weakens"]:
+            label = "this node would refuse the next network, and exit" if note["verdict"] == "bad" else "note"
+            lines.append(f"  {label}: {note['text']}")
         lines.append(f"  approved by {', '.join(one['approved']) or 'nobody yet'}; {still_missing(one['missing'])}")
         if one["waits_for_node"]:
             lines.append("  this node has not sent its approval yet")

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Self
 import typer
 
 from p2pnode.cli.console import print_findings, print_result, print_status
+from p2pnode.config import policy
 from p2pnode.config.changes import (
     ChangeDocument,
     describe,
@@ -28,7 +29,7 @@ from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding, Refusal
 from p2pnode.node.admission import admit, weakened_by_change
-from p2pnode.node.membership.equivocators import equivocators
+from p2pnode.node.membership.equivocators import equivocators, expelled
 from p2pnode.node.membership.founding.terms import SHORT_DIGITS
 from p2pnode.storage import proposals as files
 from p2pnode.storage.checkpoint import load_checkpoint
@@ -95,11 +96,13 @@ class NetworkView:
         return set() if self.run is None else equivocators(self.run, self.genesis)
 
     def weakened_by(self, change: ChangeDocument) -> list[Finding]:
-        """Returns the ways in which a proposal would protect this site less. An impossible one has none."""
+        """Returns how a proposal would protect this site less, or break its policy. An impossible one does neither."""
         if self.name not in change.remove:
             with suppress(ConfigError):
                 following = next_genesis(self.genesis, change, self.genesis.first_step)
-                return list(weakened_by_change(self.run or self.home, self.config, self.genesis, following))
+                run = self.run or self.home
+                refusals = policy.violations(self.config, following, expelled(run, following))
+                return [*weakened_by_change(run, self.config, self.genesis, following), *refusals]
         return []
 
     def missing_approvals(self, approved: Iterable[str]) -> int:

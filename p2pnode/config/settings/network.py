@@ -107,7 +107,7 @@ class NetworkFields(Growing):
     expel: Annotated[
         bool,
         Setting(
-            "Remove a node as soon as it is proven to equivocate. Its owner is not asked.",
+            "Remove a node about 16 steps after it is proven to equivocate. Its owner is not asked.",
             Panel.DEFENCE,
             example=True,
             needs=(

@@ -190,6 +190,15 @@ def test_site_is_told_what_a_lower_f_weakens_before_and_after_the_decision(call,
     assert [(note.code, danger in note.text) for note in network.follow(change)] == [("weaker.f", True)]
 
 
+def test_site_is_shown_that_its_policy_would_refuse_a_proposal(call, tmp_path):
+    network = Consortium(tmp_path, f_min=1)
+    change, warning = network.change(remove=("node4",), f=0), "this node would refuse the next network, and exit"
+    save_proposals(network.home, Proposals(step=3, proposals=(Proposal(change=change, approved=("node1",)),)))
+    assert warning in call("members", "show", network.home.path)[1]
+    network.convict("node4")
+    assert warning not in call("members", "show", network.home.path)[1]
+
+
 def test_policy_refuses_a_lower_f_but_for_each_proven_equivocator_that_left(tmp_path):
     network = Consortium(tmp_path, 9, 2, f_min=2)
     network.convict("node8")
