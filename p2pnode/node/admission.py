@@ -4,10 +4,10 @@ Commands call it before they ask the owner, fetch weights, import a plug-in or r
 needs no key, and imports no code that the genesis names.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
 from p2pnode.config import policy
-from p2pnode.config.genesis import Genesis
+from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.home import Home
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.recipe import require_own_local_steps
@@ -51,12 +51,14 @@ def findings(home: Home, config: NodeConfig, genesis: Genesis) -> Iterator[Findi
         yield from _of_history(runs, config, genesis)
 
 
-def weakened_by_change(run: Home, config: NodeConfig, before: Genesis, after: Genesis) -> Iterator[Finding]:
-    """Yields the ways in which changes during this run protect the site less.
+def weakened_by_change(
+    run: Home, config: NodeConfig, before: Genesis, after: Genesis, accused: Collection[Member] = ()
+) -> Iterator[Finding]:
+    """Yields the ways in which changes during this run protect the site less. `accused` is as for `expelled`.
 
     A member that leaves takes no protection away. Nor does a lower f, as far as proven equivocators have left.
     """
-    liars_gone = expelled(run, after) - expelled(run, before)
+    liars_gone = expelled(run, after, accused) - expelled(run, before)
     for note in weakened(before, after, config):
         if note.code == "weaker.members-gone" or (note.code == "weaker.f" and before.f - after.f <= liars_gone):
             continue

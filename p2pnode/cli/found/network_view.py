@@ -101,8 +101,9 @@ class NetworkView:
             with suppress(ConfigError):
                 following = next_genesis(self.genesis, change, self.genesis.first_step)
                 run = self.run or self.home
-                refusals = policy.violations(self.config, following, expelled(run, following))
-                return [*weakened_by_change(run, self.config, self.genesis, following), *refusals]
+                accused = [member for member in self.genesis.members if member.name in change.proven]
+                refusals = policy.violations(self.config, following, expelled(run, following, accused))
+                return [*weakened_by_change(run, self.config, self.genesis, following, accused), *refusals]
         return []
 
     def missing_approvals(self, approved: Iterable[str]) -> int:

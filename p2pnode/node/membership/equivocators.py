@@ -1,6 +1,6 @@
 """Finds the members of a run that are proven to equivocate, by the proofs and the decisions that a home holds."""
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -37,10 +37,14 @@ def equivocators(run: Home, genesis: Genesis) -> set[str]:
     return {names[key] for key in keys if key in names}
 
 
-def expelled(run: Home, genesis: Genesis) -> int:
-    """Returns how many proven equivocators have left the run before this network. A new key is no departure."""
+def expelled(run: Home, genesis: Genesis, accused: Collection[Member] = ()) -> int:
+    """Returns how many proven equivocators have left the run before this network. A new key is no departure.
+
+    Args:
+        accused: the members that an open proposal calls proven. They will count as proven if it is decided.
+    """
     present = {one for member in genesis.members for one in (member.name, member.public_key)}
-    liars = [*(member for member, _ in _convictions(run, genesis)), *_called_proven(run, genesis)]
+    liars = [*(member for member, _ in _convictions(run, genesis)), *_called_proven(run, genesis), *accused]
     return len({member.public_key for member in liars if member.name not in present} - present)
 
 

@@ -1,6 +1,7 @@
 """Under shared noise, f falls only for a proven equivocator. Otherwise each site is told, and its policy may refuse."""
 
 import json
+from contextlib import nullcontext
 from itertools import combinations
 
 import pytest
@@ -190,13 +191,18 @@ def test_site_is_told_what_a_lower_f_weakens_before_and_after_the_decision(call,
     assert [(note.code, danger in note.text) for note in network.follow(change)] == [("weaker.f", True)]
 
 
-def test_site_is_shown_that_its_policy_would_refuse_a_proposal(call, tmp_path):
-    network = Consortium(tmp_path, f_min=1)
-    change, warning = network.change(remove=("node4",), f=0), "this node would refuse the next network, and exit"
+@pytest.mark.parametrize("has_proof", [False, True])
+@pytest.mark.parametrize("shared", [False, True])
+def test_site_is_shown_whether_its_policy_will_refuse_an_expulsion(call, tmp_path, shared, has_proof):
+    network = Consortium(tmp_path, shared=shared, f_min=1)
+    if has_proof:
+        network.convict("node4")
+    change, refuses = expulsion(network.genesis, "node4"), not (shared or has_proof)
     save_proposals(network.home, Proposals(step=3, proposals=(Proposal(change=change, approved=("node1",)),)))
-    assert warning in call("members", "show", network.home.path)[1]
-    network.convict("node4")
-    assert warning not in call("members", "show", network.home.path)[1]
+    shown = call("members", "show", network.home.path)[1]
+    assert ("this node would refuse the next network, and exit" in shown) == refuses
+    with pytest.raises(Refusal) if refuses else nullcontext():
+        network.follow(change)
 
 
 def test_policy_refuses_a_lower_f_but_for_each_proven_equivocator_that_left(tmp_path):
