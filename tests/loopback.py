@@ -12,7 +12,7 @@ from p2pnode.testbed.testnet.testnet import free_ports
 PATIENCE_S = 120.0
 """Only a failing test waits so long."""
 
-SETTINGS = {"device": "cpu", "threads": 1, "reconnect_s": 0.2, "shutdown_grace_s": 10.0}
+SETTINGS = {"device": "cpu", "threads": 1, "reconnect_s": 0.2, "shutdown_grace_s": 10.0, "start_wait_s": 0.0}
 """Default settings of nodes. Only a CPU computes vectors that are equal to the last bit."""
 
 

@@ -13,7 +13,8 @@ from p2pnode.config.settings import Address, Settings, load
 Seconds = Annotated[float, Field(gt=0, le=86400)]
 
 START_WAIT_S = 900.0
-"""The default `start_wait_s` where a start may be slow: ten minutes to load a model, and five to attach and hash it."""
+"""The default `start_wait_s`: ten minutes to load a model, and five to attach and hash it. People who agree to start a
+run at a certain time also need minutes."""
 
 LARGE_PARAMETERS = 50_000_000
 """A node that trains so many parameters may be slow to start. So may any script, whatever it trains."""
@@ -69,9 +70,9 @@ class NodeConfig(Settings):
         rounds_bytes_max: disk for the updates of past rounds of consensus. More lets a peer fall further behind, and
             needs fewer checkpoints. The default aims at a home of 12 times the trained parameters.
         monitoring_time_share: the largest share of time for the dashboard's statistics; 0 turns them off.
-        start_wait_s: seconds for which a node of consensus waits, once after its start, for members that still load.
-            They count from when n−f members are ready. By default 900 for a script that attaches, or from 50 million
-            trained parameters on; else 0.
+        start_wait_s: seconds for which a node of consensus waits, once after its start, for members that are not ready.
+            They count from when n−f members are. By default 900 when a run begins. After a restart, the default is 900
+            for a script that attaches, or from 50 million trained parameters on; else 0.
         shutdown_grace_s: seconds for which a node stays after its last step, for peers that are not done.
         handshake_s: seconds after which an attempt to open a link fails.
         reconnect_s: the longest pause between two attempts, in seconds.
@@ -151,10 +152,15 @@ class NodeConfig(Settings):
         return self
 
     def start_wait(self, parameters: int, *, script: bool) -> float:
-        """`start_wait_s`, or its default for a node that trains so many parameters."""
+        """`start_wait_s`, or its default after the restart of a node that trains so many parameters."""
         if self.start_wait_s is not None:
             return self.start_wait_s
         return START_WAIT_S if script or parameters >= LARGE_PARAMETERS else 0.0
+
+    @property
+    def first_wait(self) -> float:
+        """`start_wait_s`, or its default when a run begins. A short run could end before a late member has started."""
+        return START_WAIT_S if self.start_wait_s is None else self.start_wait_s
 
     @classmethod
     def load(cls, path: Path) -> "NodeConfig":

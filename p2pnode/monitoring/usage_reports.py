@@ -40,8 +40,8 @@ class UsageReporter:
                     "peer rarely counts",
                     peer=self._names[peer],
                     reason=f"its vector came in time for {report.counted} of {report.steps} steps, so the model is "
-                    "trained almost without it. Remedy: if it runs and its data matter, let the network wait with "
-                    "--patience",
+                    "trained almost without it. Remedy: if it is not running, start it. If it runs but is slow, let "
+                    "the network wait with --patience",
                 )
         summary = self._book.summary()
         if summary["problem"] and timed and self._may_warn(summary["problem"], now):

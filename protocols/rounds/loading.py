@@ -1,12 +1,12 @@
-"""Holds back a member's first update while its peers still load their models, so that none of them loses a round.
+"""Holds back a member's first update while its peers start or load their models, so that none of them loses a round.
 
 A member that has just started, or restarted, neither trains nor proposes until one of these holds:
 
 * every peer has vouched for its round, so all train at the same time;
 * f+1 peers have proposed, so an honest one has stopped waiting. This lets one member rejoin a running network;
-* `Plan.start_wait_s` has passed since n−f members had its state, so since the network could have begun.
+* `Plan.wait_at_start` has passed since n−f members had its state, so since the network could have begun.
 
-It then never waits again. So absent or Byzantine members delay a start by `start_wait_s` at most, all together.
+It then never waits again. So absent or Byzantine members delay a start by that time at most, all together.
 They cannot shorten the wait. A change of members is no start: the nodes run on, and do not wait for a joiner.
 """
 
@@ -73,7 +73,7 @@ class Loading:
             self._expired = True
         elif not self._expired:
             reason = (
-                f"it has not started, and may still load its model. The network begins without it in "
+                f"it has not started, cannot be reached, or still loads. The network begins without it in "
                 f"{self._seconds - QUIET_S:.0f} s. Remedy: start it. To begin without it sooner, set start_wait_s = 0 "
                 f"in node.toml at {self._party.committee.ready_amplification_quorum} sites, and restart these"
             )

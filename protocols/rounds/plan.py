@@ -39,6 +39,7 @@ class Plan:
         collusion: t of secure aggregation, the members that together cannot read an update; 0 without masks.
         piece_bytes: the length of a piece of the sum; see `p2pnode.protocols.rounds.unmasking`.
         start_wait_s: the longest wait at this member's start; see `p2pnode.protocols.rounds.loading`.
+        first_wait_s: the longest wait before this member's first vote in a run, if it is longer.
     """
 
     first_step: int
@@ -51,6 +52,14 @@ class Plan:
     collusion: int = 0
     piece_bytes: int = 0
     start_wait_s: float = 0.0
+    first_wait_s: float = 0.0
+
+    def wait_at_start(self, position: Slot, *, voted: bool) -> float:
+        """The longest wait for the others of a member that starts in this round, with or without votes on its disk."""
+        if voted or position != self.first:
+            return self.start_wait_s
+        follows_a_change = self.first_step > 0
+        return 0.0 if follows_a_change else max(self.start_wait_s, self.first_wait_s)
 
     def masks(self, slot: Slot) -> bool:
         """Whether the updates of this round are masked."""

@@ -135,8 +135,7 @@ class Rounds:
         self._out: list[RoundEffect] = []
         self._waits = Waits(self.position, lambda timer: self._out.append(timer))
         self._patience = Patience(plan, self.attendance, self._waits)
-        changed = plan.first_step > 0 and self.position == plan.first and not kept.votes
-        seconds = 0.0 if changed else plan.start_wait_s
+        seconds = plan.wait_at_start(self.position, voted=bool(kept.votes))
         self.loading = Loading(party, seconds, self.vouches, self.attendance.convicted, lambda one: self._emit([one]))
         self._lagging = Lagging(self.retention.rounds, self.vouches, self.downloads, self._waits, STUCK_S)
         self._ending = Ending(party.committee, plan, self.vouches, self._waits, STUCK_S)

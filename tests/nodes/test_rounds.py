@@ -11,6 +11,7 @@ from p2pnode.config.keys import SignatureVerifier
 from p2pnode.errors import DiskError
 from p2pnode.node.rounds.payloads import recover
 from p2pnode.node.runtime.recording import replay
+from p2pnode.protocols.rounds import loading
 from p2pnode.storage.round_log import RoundLog
 from p2pnode.testbed.attacks.byzantine_node import byzantine
 from tests.loopback import PATIENCE_S, found_network, until
@@ -46,6 +47,20 @@ def test_every_member_counts_in_every_round_and_a_recording_replays(tmp_path):
     replayed = replay(next(homes[0].recordings.iterdir()))
     assert replayed.difference is None
     assert replayed.actions > 30
+
+
+def test_new_run_waits_by_default_for_a_member_that_has_not_started_and_names_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(loading, "QUIET_S", 0.0)
+    _, homes = consensus(tmp_path, 4, 1, 2, start_wait_s=None)
+
+    async def work():
+        early = [make(home) for home in homes[:3]]
+        running = asyncio.ensure_future(run_all(*early))
+        await until(lambda: all(node._log.of("waits for start") for node in early), "they name the fourth", 30)
+        assert all("node3" in {one["peer"] for one in node._log.of("waits for start")} for node in early)
+        return [*await run_all(make(homes[3])), *await running]
+
+    assert [result.aggregated["node3"] for result in uvloop.run(work())] == [2] * 4
 
 
 def test_node_alone_keeps_a_bounded_log_and_journal(tmp_path):

@@ -25,7 +25,8 @@ from p2pnode.node.rounds.scores.scoreboard import FLATTERING, Scoreboard, Terms
 from p2pnode.node.runtime.spans import in_words
 from p2pnode.node.runtime.worker import OnStep, Worker
 from p2pnode.protocols.header import Digest, PeerId, Slot
-from p2pnode.protocols.rounds.plan import TRAINING
+from p2pnode.protocols.rounds.plan import OPENING, TRAINING
+from p2pnode.sitedata.cohort import ClaimRecorder
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.storage.cold_vectors import cold_vector
 from p2pnode.storage.run_files import about
@@ -92,10 +93,12 @@ class RoundWorker(Worker, LearningReplica):
         )
         self._note_start(self.model.vector)
         self.replica = self
-        self.plan = replace(self.plan, start_wait_s=config.start_wait(learner.length, script=learner.scripted))
+        start_wait_s = config.start_wait(learner.length, script=learner.scripted)
+        self.plan = replace(self.plan, start_wait_s=start_wait_s, first_wait_s=config.first_wait)
         learner.computing = phases.during("gradient")
         learner.overlap(Overlap(self._fixed_steps - 1, self._steps) if genesis.recipe.overlap else None)
         self._result = home.result
+        self._claims = ClaimRecorder(home, genesis)
         self._hurried = 0
         self._warned: set[str] = set()
         if risk := collusion_risk(self._recipe.exchanges[0].rule, genesis.f):
@@ -129,6 +132,7 @@ class RoundWorker(Worker, LearningReplica):
 
     def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
         idle = self._idles
+        self._record_claims(slot, updates)
         with self._phases.during("aggregation"):
             super().apply(slot, updates)
         if slot.exchange != TRAINING:
@@ -153,6 +157,13 @@ class RoundWorker(Worker, LearningReplica):
         self._end_step(self.model_step)
         if self._on_step is not None and (self.model_step == self._steps or self._shares_noise):
             self._undo_changes()
+
+    def _record_claims(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
+        """Keep what the members state about their data, before a checkpoint can pass this round."""
+        if slot.exchange == OPENING:
+            self._claims.opened({member: update.tobytes() for member, update in updates.items()})
+        elif slot.exchange == TRAINING and self.masked is None:
+            self._claims.stated_rows({member: self.model.format.claim(one).samples for member, one in updates.items()})
 
     def _undo_changes(self) -> None:
         """Members that signed different models would wait for each other. Earlier changes were part of an update.
@@ -179,7 +190,8 @@ class RoundWorker(Worker, LearningReplica):
                 "rounds missed",
                 f"the peers trained {missed} of {self._steps} rounds without this site's data, as it started late or "
                 f"was away: {in_words(((slot.step - missed + 1, slot.step),))}. It takes their model. Remedy: start "
-                "all sites together, and keep them running; in the next network, raise --patience",
+                "all sites within the time of start_wait_s, and keep them running. If this site ran but was slow, "
+                "raise --patience in the next run",
             )
 
     def restore(self, checkpoint: Checkpoint) -> None:

@@ -204,7 +204,7 @@ class Testnet:
             "threads": None if plan.script else threads_for(draft, plan.nodes),
             "evaluate_every": max(1, steps // plan.evaluations) if plan.evaluations else 0,
             "ban_s": plan.ban_s,
-            "start_wait_s": 0.0 if draft.training.has_coded_model else None,  # all start at once; some are killed
+            "start_wait_s": 0.0,  # all start at once; some are killed
             "handshake_s": max(NodeConfig.model_fields["handshake_s"].default, _LINK_S * math.comb(plan.nodes, 2)),
         }
         members = [

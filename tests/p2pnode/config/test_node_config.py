@@ -73,11 +73,12 @@ def test_unreadable_file_is_rejected(tmp_path):
         load(tmp_path, b"\xff")
 
 
-def test_only_scripts_and_large_models_wait_at_the_start_unless_the_owner_chooses():
+def test_all_wait_when_a_run_begins_and_slow_loaders_after_a_restart_unless_the_owner_chooses():
     def waits(**chosen):
         config = NodeConfig(name="a", listen="127.0.0.1:1", **chosen)
-        return [config.start_wait(size, script=script) for size, script in ((10, False), (10, True), (10**8, False))]
+        nodes = (10, False), (10, True), (10**8, False)
+        return [config.first_wait, *(config.start_wait(size, script=script) for size, script in nodes)]
 
-    assert waits() == [0, 900, 900]
-    assert waits(start_wait_s=0) == [0] * 3
-    assert waits(start_wait_s=30) == [30] * 3
+    assert waits() == [900, 0, 900, 900]
+    assert waits(start_wait_s=0) == [0] * 4
+    assert waits(start_wait_s=30) == [30] * 4

@@ -11,9 +11,9 @@ from tests.ideal import party
 STATE = bytes(32)
 
 
-def trains(step=0, first_step=0, *, kept=None, f=1, ahead=(), behind=(), convicted=()):
+def trains(step=0, first_step=0, *, kept=None, f=1, ahead=(), behind=(), convicted=(), restart_s=900.0):
     """Whether member 0 of four makes its update, once the peers `ahead` are in its round, and others in an earlier."""
-    plan = Plan(first_step, 9, {TRAINING: 8, CLOSING: 8}, 8, 5.0, start_wait_s=900.0)
+    plan = Plan(first_step, 9, {TRAINING: 8, CLOSING: 8}, 8, 5.0, start_wait_s=restart_s, first_wait_s=900.0)
     rounds = Rounds(party(0, 4, f), plan, slot := plan.at(step), kept or Kept(), None)
     rounds.attendance.convicted.update(convicted)
     rounds.start()
@@ -39,6 +39,14 @@ def test_change_of_members_is_no_start_but_a_later_restart_is():
     assert trains(3, first_step=3)
     assert not trains(3, first_step=3, kept=Kept(votes={Slot(3, TRAINING): Votes()}))
     assert not trains(4, first_step=3)
+
+
+def test_member_that_loads_quickly_waits_only_before_its_first_vote_of_a_run():
+    assert not trains(ahead=(1, 2), restart_s=0.0)
+    assert trains(ahead=(1, 2, 3), restart_s=0.0)
+    assert trains(ahead=(1, 2), restart_s=0.0, kept=Kept(votes={Slot(0, TRAINING): Votes()}))
+    assert trains(5, ahead=(1, 2), restart_s=0.0)
+    assert trains(3, first_step=3, restart_s=0.0)
 
 
 def test_no_wait_after_the_last_step_or_where_every_member_is_needed():
