@@ -90,6 +90,9 @@ class Home(_Folder):
     model = _RunFile("model.safetensors", "The weights by name of a script's or a certified run, for `p2pnode export`.")
     model_certificate = _RunFile("model.safetensors.certificate", "A quorum's signatures on the final model, JSON.")
     data = _RunFile("data.json", "The data with which the run began, in short, and the common statistics, JSON.")
+    cohort = _RunFile(
+        "cohort.json", "A summary of the site's table, and the members' claims about theirs, JSON, for the report."
+    )
     alone = _RunFile("alone.safetensors", "The model that this site trained alone on its table, for comparison.")
     description = _RunFile("model.json", "The configuration of a Hugging Face model, for `p2pnode export` to a folder.")
     base = _RunFile("base.json", "Where `p2pnode export` finds the frozen weights that the model leaves out.")

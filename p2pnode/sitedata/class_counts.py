@@ -21,6 +21,8 @@ from p2pnode.config.class_shares import CLASSES_MAX
 COUNT = np.dtype("<u4")
 """Of a report, for each class."""
 
+REPORT_BYTES = CLASSES_MAX * COUNT.itemsize
+
 _SUM = np.dtype("<u8")
 
 _SPREADS = 2.0
@@ -68,7 +70,7 @@ class CommonCounts:
     def __init__(self, counts: Sequence[float], warn: Callable[[str], None]) -> None:
         self._own = self._common = tuple(counts)
         self._warn = warn
-        self.length, self.result_length = CLASSES_MAX * COUNT.itemsize, CLASSES_MAX * _SUM.itemsize
+        self.length, self.result_length = REPORT_BYTES, CLASSES_MAX * _SUM.itemsize
 
     def shares(self) -> tuple[float, ...]:
         """See `p2pnode.training.balance.Shares`."""

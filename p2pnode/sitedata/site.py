@@ -19,6 +19,7 @@ from p2pnode.files import replace_file, write_all
 from p2pnode.formats import Format
 from p2pnode.monitoring.log import Log
 from p2pnode.sitedata import statistics
+from p2pnode.sitedata.cohort import Cohort, record_own
 from p2pnode.sitedata.comparison import Comparison
 from p2pnode.sitedata.description import Description, PeerData
 from p2pnode.sitedata.statistics import AGREED, Numbers, Scaler
@@ -179,6 +180,7 @@ class Site:
 
     Attributes:
         compare: trains alone, and compares with the final model; None if that is not wanted.
+        cohort: the summary of its table, which stays in the home; None if its data are no table.
     """
 
     def __init__(
@@ -196,6 +198,7 @@ class Site:
         self.notes = [*notes, *self._surprises()]
         self.show: Callable[[str], object] = lambda _: None
         self.compare: Callable[[], Comparison | None] | None = None
+        self.cohort: Cohort | None = None
         self._log: Log | None = None
 
     @property
@@ -231,6 +234,8 @@ class Site:
             self.opening.warn = partial(self.warn, log)
         if self._digest:
             _record(self.home, self.genesis, samples=self.counts.has, digest=self._digest)
+        if self.cohort is not None:
+            record_own(self.home, self.genesis, self.cohort)
 
     def note(self, note: str) -> None:
         """Tell the owner, now or when the node begins."""

@@ -108,8 +108,13 @@ def combine(payloads: Sequence[bytes], f: int, revision: int = REVISION) -> byte
     return np.array([_combined(reports, f, revision) for reports in columns], AGREED).tobytes()
 
 
+def is_plausible(mean: float, deviation: float) -> bool:
+    """Whether the column of a table can have these statistics. It cannot have NaN."""
+    return abs(mean) <= MAGNITUDE_MAX and 0 <= deviation <= MAGNITUDE_MAX
+
+
 def _combined(reports: Sequence[tuple[float, float]], f: int, revision: int) -> tuple[float, ...]:
-    valid = [(mean, spread) for mean, spread in reports if abs(mean) <= MAGNITUDE_MAX and 0 <= spread <= MAGNITUDE_MAX]
+    valid = [(mean, spread) for mean, spread in reports if is_plausible(mean, spread)]
     if not valid:
         return 0.0, 1.0, 0.0, 0.0, 0
     means, spreads = zip(*valid, strict=True)

@@ -273,7 +273,7 @@ def _keep_end(run: Run, genesis: Genesis) -> None:
     """Copy what the present run has finished with in this network, if it has. The genesis marks a complete copy."""
     home, steps, network = run.home, genesis.training.steps, genesis.network.hex()
     end = Home(run.folder / f"step-{steps}-{network[:8]}")
-    names = [NAMES.data]
+    names = [NAMES.data, NAMES.cohort]
     if network_of(home.model) == network:
         names += [NAMES.model, NAMES.description, NAMES.base]
     if network_of(home.model_certificate) == network:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode import compat
-from p2pnode.cli.inspect import site_page
+from p2pnode.cli.inspect import site_page, study
 from p2pnode.cli.inspect.runs import chosen_run, refuse_choice
 from p2pnode.cli.inspect.site_report import read_results, site_report
 from p2pnode.config.home import Home, NetworkFolder
@@ -42,18 +42,31 @@ def write(folder: Path, out: Path | None = None, run: int | None = None, step: i
     Raises:
         ConfigError: if the folder has no results, or a file cannot be read or written.
     """
+    return Path(make(folder, out, run, step)["report"])
+
+
+def make(
+    folder: Path, out: Path | None = None, run: int | None = None, step: int | None = None, csv: Path | None = None
+) -> dict[str, Any]:
+    """As `write`, and write the study's first table to `csv`. Returns the paths, and that table if there is one."""
     home = Home(folder)
     if home.config.exists():
         home = chosen_run(folder, run, step)
     else:
         refuse_choice(folder, run, step)
-    html = _page(_load(folder, home))
+    data = _load(folder, home)
+    html, table = _page(data), data.get("study_table")
     out = out or home.result.with_name(home.report.name)
+    if csv is not None:
+        if csv.resolve() == out.resolve():
+            raise ConfigError(f"--csv {csv}: that is the file of the report. Remedy: choose another file")
+        study.write_csv(table, folder, csv)
     try:
         out.write_text(html, encoding="utf-8")
     except OSError as error:
         raise ConfigError(f"--out {out}: {error.strerror}. Remedy: choose another file") from error
-    return out
+    made = {"report": str(out), "csv": csv and str(csv), "study_table": table}
+    return {key: value for key, value in made.items() if value is not None}
 
 
 def _load(folder: Path, home: Home) -> dict[str, Any]:
@@ -83,6 +96,7 @@ def _testnet(folder: Path) -> dict[str, Any]:
     return {
         "summary": summary,
         "histories": {name: compat.upgrade_history(read(file)) for name, file in histories.items() if file.exists()},
+        "study_table": study.of_testnet(folder, list(histories)),
     }
 
 
@@ -168,6 +182,7 @@ def _page(data: Mapping[str, Any]) -> str:
         "SETTING": "",
         "NOSCRIPT": "This report needs JavaScript.",
         "OPENING": page[page.index(_section("scores")) : page.index(_section("course"))],
+        "STUDY": site_page.study_table(data.get("study_table")),
         "CLOSING": "",
         "POLICY": f"default-src 'none'; script-src {hashes}; style-src 'unsafe-inline'; img-src data: blob:",
         "STYLE": (ASSETS / "page.css").read_text(encoding="utf-8"),

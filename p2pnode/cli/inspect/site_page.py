@@ -3,10 +3,12 @@
 Names and warnings may come from peers, so all text is escaped unless it is `Html`.
 """
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from html import escape
 from typing import Any, TypeAlias
 
+from p2pnode.cli.inspect.study import SOURCES
 from p2pnode.node.runtime.spans import in_words
 from p2pnode.sitedata.wording import counted
 
@@ -32,6 +34,56 @@ def opening(name: str, site: Json, joining: Json | None) -> Html:
 def closing(name: str, site: Json) -> Html:
     """The members, the certificate, and what left the site."""
     return _joined(_members(name, site), _certificate(site["certificate"]), _leaves(site))
+
+
+def study_table(content: Json | None) -> Html:
+    """The study's first table, of a site or a testnet. The first note says what has not been shared."""
+    if content is None:
+        return Html()
+    groups, (first, *notes) = content["groups"], content["notes"]
+    head = ["", *(_joined(group["site"], " ", _tag("small", SOURCES[group["source"]])) for group in groups)]
+    table = [_table("study", head, _study_rows(groups))] if groups else []
+    opening = _tag("p", first, class_="state late" if groups else "")
+    return _section("study", "The study’s first table", opening, *table, *(_tag("p", one) for one in notes), id="study")
+
+
+def _study_rows(groups: Sequence[Json]) -> Iterable[list[str]]:
+    def part(label: str, counts: Iterable[float | str]) -> list[str]:
+        cells = (_count(count, group["rows"]) for count, group in zip(counts, groups, strict=True))
+        return [_tag("span", label, class_="part"), *cells]
+
+    yield ["rows", *(_count(group["rows"]) for group in groups)]
+    yield ["rows left out for lack of a target", *(_count(group["left_out"]) for group in groups)]
+    *_, target = groups[0]["columns"]
+    for name, first in groups[0]["columns"].items():
+        columns, label = [group["columns"][name] for group in groups], name + " (the target)" * (name == target)
+        if "counts" in first:
+            yield [label, *[""] * len(groups)]
+            yield from (part(one, (column["counts"][one] for column in columns)) for one in first["counts"])
+        else:
+            yield [f"{label}, mean (SD)", *map(_mean_and_deviation, columns, groups)]
+        if name != target:
+            yield part("empty cells", (column["empty"] for column in columns))
+
+
+def _count(count: float | str, rows: float | str = 0) -> str:
+    """A count with its share of the rows, if they are known. A text in its place says why there is no count."""
+    if isinstance(count, str):
+        return _tag("span", count, class_="gap")
+    return f"{count:,}" if isinstance(rows, str) or not (rows and count) else f"{count:,} ({_percent(count / rows, 1)})"
+
+
+def _mean_and_deviation(column: Json, group: Json) -> str:
+    """Both have the decimals that give the deviation three digits. Extreme numbers get an exponent."""
+    mean, deviation = column["mean"], column["sample_sd" if group["source"] == "exact" else "population_sd"]
+    if isinstance(mean, str):
+        return _tag("span", mean, class_="gap")
+    if isinstance(deviation, str):
+        return f"{mean:.6g} (–)"
+    if not 1e-4 <= deviation < 1e9 or abs(mean) >= 1e12:
+        return f"{mean:.6g} ({deviation:.3g})"
+    decimals = max(0, 2 - math.floor(math.log10(deviation)))
+    return f"{mean:z,.{decimals}f} ({deviation:,.{decimals}f})"
 
 
 def _result(site: Json, joining: Json | None) -> Html:

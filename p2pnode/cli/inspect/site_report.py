@@ -12,6 +12,7 @@ from statistics import fmean
 from typing import Any
 
 from p2pnode import compat
+from p2pnode.cli.inspect import study
 from p2pnode.config.disclosure import disclosures
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home, load_genesis
@@ -51,7 +52,7 @@ def site_report(home: Home) -> dict[str, Any]:
     result.setdefault("name", home.path.resolve().name if config is None else config.name)
     saved = read_results(home.history) if home.history.exists() else {}
     history = compat.upgrade_history(saved) if "steps" in saved else None
-    site = None
+    site = study_table = None
     if home.genesis.exists():
         genesis = load_genesis(home, config)
         site = {
@@ -63,8 +64,9 @@ def site_report(home: Home) -> dict[str, Any]:
             "certificate": _certificate(home, genesis, plain),
             "leaves": [asdict(one) for one in disclosures(genesis, config)],
         }
+        study_table = study.of_site(home, genesis, result["name"])
         result["data_notes"] = ()  # they are among the warnings
-    return {"title": result["name"], "joining": _joining(result, plain), "site": site}
+    return {"title": result["name"], "joining": _joining(result, plain), "site": site, "study_table": study_table}
 
 
 def _without_folders(home: Home, config: NodeConfig | None) -> Callable[[str], str]:

@@ -99,6 +99,9 @@ def make_report(
     as_json: AsJson = False,
     run: RunNumber = None,
     step: EndStep = None,
+    csv: Annotated[
+        Path | None, typer.Option(help="Also write the study's first table to this file: rows, means and categories.")
+    ] = None,
 ) -> None:
     """Make a single HTML file with the results and plots of a testnet or an experiment.
 
@@ -108,4 +111,4 @@ def make_report(
     """
     from p2pnode.cli.inspect import report
 
-    print_result({"report": str(report.write(folder, out, run, step))}, lambda made: made["report"], as_json=as_json)
+    print_result(report.make(folder, out, run, step, csv), lambda made: made["report"], as_json=as_json)

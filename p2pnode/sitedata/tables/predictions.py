@@ -2,7 +2,7 @@
 
 import csv
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
@@ -37,8 +37,7 @@ class Predictions:
 
     def write_csv(self, file: TextIO, delimiter: str = ",") -> None:
         """Text that would be a formula gets an apostrophe in front."""
-        writer = csv.writer(file, delimiter=delimiter, lineterminator="\n")
-        writer.writerows([_inert(cell) if isinstance(cell, str) else cell for cell in row] for row in self._rows())
+        write_rows(self._rows(), file, delimiter)
 
     def save(self, path: Path) -> None:
         """Write xlsx, Parquet, TSV or else CSV, as the name says."""
@@ -73,6 +72,12 @@ class Predictions:
         batches = (zip(*batch.to_pydict().values(), strict=True) for batch in self.table.to_batches(8192))
         for row in chain([self.table.column_names], chain.from_iterable(batches)):
             yield [tidy(cell) if isinstance(cell, str) else cell for cell in row]
+
+
+def write_rows(rows: Iterable[Sequence[object]], file: TextIO, delimiter: str = ",") -> None:
+    """Write CSV. Text that would be a formula gets an apostrophe in front. All text must be printable."""
+    writer = csv.writer(file, delimiter=delimiter, lineterminator="\n")
+    writer.writerows([_inert(cell) if isinstance(cell, str) else cell for cell in row] for row in rows)
 
 
 def _inert(text: str) -> str:

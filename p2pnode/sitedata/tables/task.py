@@ -18,6 +18,7 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError, NonFinite
 from p2pnode.sitedata import measures
 from p2pnode.sitedata.baseline import train_alone
+from p2pnode.sitedata.cohort import summarize
 from p2pnode.sitedata.comparison import Coefficient, Comparison, Models, Scores, compare_scores
 from p2pnode.sitedata.site import Counts, Site, data_metadata, scale
 from p2pnode.sitedata.site_task import SiteTask
@@ -248,6 +249,7 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
     digest = blake3.blake3(np.ascontiguousarray(table.train).view(np.uint8).data).hexdigest(16)
     notes = (*table.notes, *_drift(table.train, schema, genesis.training))
     site = Site(home, genesis, Counts(table.samples, len(table.train), len(table.test)), digest, notes, opening)
+    site.cohort = summarize(schema, table.train, table.test, table.samples)
     task = Task(
         TABLE_TASK,
         partial(table_module, schema),

@@ -1,0 +1,167 @@
+"""Gathers the study's first table for the report of a site or a testnet, and writes it as CSV.
+
+The content is JSON: `groups` has the fields of each `study_table.Group`, and `notes` says how to read them. A run on
+tables without a record has no groups, and one note. Any other run has no content.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any, TypeAlias
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.home import Home, NetworkFolder
+from p2pnode.errors import ConfigError
+from p2pnode.sitedata import study_table
+from p2pnode.sitedata.cohort import Cohort, read_record
+from p2pnode.sitedata.statistics import VALUES_MIN
+from p2pnode.sitedata.study_table import Gap, Group
+from p2pnode.storage.run_files import genesis_in
+from p2pnode.storage.runs import Runs
+
+Json: TypeAlias = Mapping[str, Any]
+
+SOURCES = {
+    "exact": "all rows, exact",
+    "sent": "training rows, as sent",
+    "claimed": "training rows, as claimed",
+    "pooled": "training rows, from the claims",
+}
+"""The words below the name of a site, for each source of figures."""
+
+_CSV_HEAD = ("column", "category", "figure")
+
+_CSV_FIGURES = {
+    "mean": "mean",
+    "sample_sd": "sample standard deviation",
+    "population_sd": "population standard deviation",
+    "empty": "empty cells",
+}
+
+_NO_RECORD = "This run has no such table: an earlier release ran it, or its cohort.json is gone."
+
+_EXACT = (
+    "Exact figures cover all rows that have a target, for training and for testing, as the schema reads them: its "
+    "codes for missing values count as empty cells. Their SD is the sample standard deviation, with n − 1. "
+    "Percentages are of these rows."
+)
+
+_GAPS = {
+    Gap.NOT_SHARED: "the sites of this network do not send the figure",
+    Gap.NOT_RECEIVED: "the member or this site missed the round that carried the figure",
+    Gap.TOO_FEW: f"the column is nearly empty there; a site sends no mean of fewer than {VALUES_MIN} values",
+    Gap.INVALID: "the member sent something that no table can have",
+    Gap.UNKNOWN: "the figures at hand do not determine it",
+}
+
+
+def of_site(home: Home, genesis: Genesis, name: str) -> Json | None:
+    """The content for the site of this name.
+
+    Raises:
+        ConfigError: if its record is damaged.
+    """
+    if not genesis.training.is_of_tables:
+        return None
+    if (record := read_record(home, genesis)) is None:
+        return {"groups": [], "notes": [_NO_RECORD]}
+    groups = study_table.of_site(name, genesis, record)
+    sources = {group.source for group in groups}
+    notes = [
+        f"The column “{name}: {SOURCES['exact']}” is this site’s own, and has not been shared with any member. Small "
+        "counts may identify a person, so check it before you pass this report on."
+        + " The privacy budget does not cover it."
+        * (genesis.training.privacy is not None),
+        _EXACT,
+    ]
+    if "pooled" in sources:
+        notes += [
+            "The other columns have only what the members sent each other for training. They cover the training rows, "
+            "and their SD is the population standard deviation, with n. A peer’s figures are its own claims: nobody "
+            "can check them, and a Byzantine member can falsify them, and with them those of all sites.",
+            "The figures of all sites weight each site by its training rows, so they need that number from every "
+            "member. They are those of the pooled training rows unless a peer has empty cells in the column, which it "
+            "does not share. A column that is known to have empty cells gets none.",
+        ]
+    return _content(genesis, groups, notes)
+
+
+def of_testnet(folder: Path, honest: Sequence[str]) -> Json | None:
+    """The content for the testnet in this folder, from the homes of its honest nodes.
+
+    Raises:
+        ConfigError: if a record is damaged.
+    """
+    genesis = genesis_in(NetworkFolder(folder).genesis)
+    if genesis is None or genesis.training.data is None or not genesis.training.is_of_tables:
+        return None
+    cohorts = {name: _cohort(Home(folder / name), genesis) for name in honest}
+    if not any(cohorts.values()):
+        return {"groups": [], "notes": [_NO_RECORD]}
+    origin = (
+        "These figures come from the homes of the honest nodes, which only a testnet has in one place. The nodes have "
+        "not shared them with each other. Attackers are left out. Small counts may identify a person, so check them "
+        "before you pass this report on."
+    )
+    return _content(genesis, study_table.of_testnet(genesis.training.data, cohorts), [origin, _EXACT])
+
+
+def _cohort(home: Home, genesis: Genesis) -> Cohort | None:
+    """The home may have begun other runs since the testnet."""
+    run = Runs(home).of(genesis)
+    record = read_record(home if run is None else run.files, genesis)
+    return None if record is None else record.own
+
+
+def _content(genesis: Genesis, groups: Sequence[Group], notes: list[str]) -> Json:
+    schema, described = genesis.training.data, [asdict(group) for group in groups]
+    if schema is not None and schema.group is not None:
+        notes.append(f"The table counts rows. Several rows may have the same {schema.group!r}.")
+    used = {figure for _, _, _, *figures in _lines(described) for figure in figures if isinstance(figure, Gap)}
+    if used:
+        notes.append(" ".join(f"“{gap}”: {meaning}." for gap, meaning in _GAPS.items() if gap in used))
+    return {"groups": described, "notes": notes}
+
+
+def _lines(groups: Sequence[Json]) -> Iterator[list[Any]]:
+    """A line for each figure: the cells of `_CSV_HEAD`, and then its value in each group."""
+    yield ["", "", "rows", *(group["rows"] for group in groups)]
+    yield ["", "", "rows left out for lack of a target", *(group["left_out"] for group in groups)]
+    for name, first in groups[0]["columns"].items():
+        columns = [group["columns"][name] for group in groups]
+        for category in first.get("counts", ()):
+            yield [name, category, "count", *(column["counts"][category] for column in columns)]
+        for key, words in _CSV_FIGURES.items():
+            if key in first:
+                yield [name, "", words, *(column[key] for column in columns)]
+
+
+def write_csv(content: Json | None, folder: Path, file: Path) -> None:
+    """Write the table of the report on this folder, with unrounded figures.
+
+    Raises:
+        ConfigError: if there is no table, the file has other content, or it cannot be written.
+    """
+    from p2pnode.sitedata.tables.predictions import write_rows  # it loads Arrow
+
+    if content is None:
+        raise ConfigError(f"--csv: {folder} is no site or testnet that trained on tables. Remedy: leave out --csv")
+    if not (groups := content["groups"]):
+        raise ConfigError(f"--csv: {content['notes'][0]} Remedy: leave out --csv; the next run will have the table")
+    head = [*_CSV_HEAD, *(f"{group['site']}: {SOURCES[group['source']]}" for group in groups)]
+    try:
+        if _has_other_content(file):
+            raise ConfigError(f"--csv {file}: this would overwrite another kind of file. Remedy: name a new file")
+        with file.open("w", encoding="utf-8-sig", newline="") as opened:  # Excel needs the mark
+            write_rows([head, *_lines(groups)], opened)
+    except OSError as error:
+        raise ConfigError(f"--csv {file}: {error.strerror}. Remedy: choose another file") from error
+
+
+def _has_other_content(file: Path) -> bool:
+    """The option is easily mistaken for an input, and must not destroy a site's table."""
+    if not file.is_file() or not file.stat().st_size:
+        return False
+    start = ",".join(_CSV_HEAD).encode("utf-8-sig")
+    with file.open("rb") as opened:
+        return opened.read(len(start)) != start
