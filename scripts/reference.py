@@ -95,6 +95,10 @@ def _blocks() -> Iterator[str]:
         "Exit codes: 0 success, 1 the run failed, 2 a setting is wrong, 130 interrupted."
     )
     yield "## Commands"
+    yield (
+        "An option that takes a list may be repeated: `--ignore hiv --ignore ward` means `--ignore hiv,ward`. If you "
+        "repeat any other option, its last value counts, and a note names the dropped ones. Two targets are refused."
+    )
     commands = all_commands()
     yield from _commands(commands)
     options = {one.name: _prose(one.help) for one in commands["p2pnode init"].params}

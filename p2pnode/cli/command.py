@@ -1,4 +1,4 @@
-"""The class of all commands: a short help, and remedies that fit the command."""
+"""The class of all commands: a short help, one rule for repeated options, and remedies that fit the command."""
 
 import inspect
 from collections.abc import Mapping
@@ -9,7 +9,8 @@ from rich.table import Table
 from rich.text import Text
 from typer.core import TyperCommand
 
-from p2pnode.cli.console import answer
+from p2pnode.cli.console import answer, print_findings
+from p2pnode.cli.repeats import resolve_repeats
 from p2pnode.config.settings.declaration import Panel
 from p2pnode.config.settings.remedies import remedies_for
 
@@ -29,6 +30,16 @@ class Command(TyperCommand):
     def drops(self, ctx: Any) -> Mapping[str, str]:  # noqa: ANN401  typer keeps this class private
         """As in `remedies_for`."""
         return {}
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:  # noqa: ANN401
+        """Parse as typer does, and then apply the rules of `repeats`."""
+        words = args.copy()  # the parser consumes its list
+        rest = super().parse_args(ctx, args)
+        if not ctx.resilient_parsing:  # shell completion prints nothing but its words
+            repeats = resolve_repeats(self, ctx, words)
+            ctx.params.update(repeats.lists)
+            print_findings(repeats.notes)
+        return rest
 
     def invoke(self, ctx: Any) -> Any:  # noqa: ANN401
         with remedies_for({flag for one in self.options if not one.hidden for flag in one.opts}, self.drops(ctx)):

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Literal, get_args, get_origin
 import typer
 
 from p2pnode.cli.command import HELP_ALL, OPTIONS_IN_ONE_PANEL
+from p2pnode.cli.repeats import CommaList
 from p2pnode.config.settings.declaration import Choices, Setting
 from p2pnode.config.settings.table import OPTIONS, Entry, choose
 from p2pnode.findings import Finding, unless_bad
@@ -83,7 +84,8 @@ def _annotation(entry: Entry, *, hidden: bool) -> Any:  # noqa: ANN401
     setting = entry.setting
     kind = str if setting.parse else _plain_type(entry.field.annotation)
     option = typer.Option(help=setting.help, metavar=setting.metavar, hidden=hidden, show_default=kind is not bool)
-    return Annotated[kind if entry.open is not None else kind | None, option]
+    annotation = Annotated[kind if entry.open is not None else kind | None, option]  # type: ignore[valid-type]
+    return Annotated[annotation, CommaList(setting.alone)] if setting.is_list else annotation
 
 
 def _plain_type(annotation: Any) -> type:  # noqa: ANN401

@@ -1,5 +1,6 @@
 """The options that describe the sites' data: tables, their schema, and common statistics."""
 
+import shlex
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
@@ -10,6 +11,7 @@ import typer
 
 from p2pnode.cli.console import print_status
 from p2pnode.cli.options import names
+from p2pnode.cli.repeats import CommaList, OnlyOne
 from p2pnode.config.data_schema import DataSchema, is_of_tables
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.config.settings import check
@@ -33,19 +35,29 @@ Compare = Annotated[
     bool | None, typer.Option(help="Each site also trains alone, to see whether joining helped; default: for tables.")
 ]
 
+_ONE_TARGET = OnlyOne(
+    "a network predicts one column",
+    "give one --target, and name the other outcomes by --ignore, so that they do not become features. Train a network "
+    "for each outcome",
+)
+
 
 @dataclass(frozen=True)
 class Layout:
     """What to know of tables to infer their schema."""
 
     target: Annotated[
-        str | None, typer.Option(help="Column to predict; 'NAME>NUMBER' makes two classes of its numbers.")
+        str | None, typer.Option(help="Column to predict; 'NAME>NUMBER' makes two classes of its numbers."), _ONE_TARGET
     ] = None
     columns: Annotated[
-        str | None, typer.Option(help="Column names, a list: of tables without a header, or of your data frames.")
+        str | None,
+        typer.Option(help="Column names, a list: of tables without a header, or of your data frames."),
+        CommaList(),
     ] = None
-    ignore: Annotated[str | None, typer.Option(help="Columns to leave out, a list.")] = None
-    categories: Annotated[str | None, typer.Option(help="Columns whose values are categories, a list.")] = None
+    ignore: Annotated[str | None, typer.Option(help="Columns to leave out, a list."), CommaList()] = None
+    categories: Annotated[
+        str | None, typer.Option(help="Columns whose values are categories, a list."), CommaList()
+    ] = None
     model: Annotated[Literal["linear", "mlp"] | None, typer.Option(help="Model of tables; default: linear.")] = None
     decimal: Decimal = None
     encoding: Encoding = field(default=None, kw_only=True)
@@ -67,7 +79,9 @@ class Data(Layout):
     ] = None
     schema: Annotated[Path | None, typer.Option(help="Data schema, from `p2pnode schema`; default: inferred.")] = None
     classes: Annotated[
-        str | None, typer.Option(help="Class names of your own task, a list, in the order of the model's outputs.")
+        str | None,
+        typer.Option(help="Class names of your own task, a list, in the order of the model's outputs."),
+        CommaList(),
     ] = None
     standardize: Annotated[
         bool, typer.Option("--standardize", help="Scale and impute your own task's features by common statistics.")
@@ -156,10 +170,31 @@ def inferred_schema(tables: Sequence[Path], layout: Layout) -> DataSchema:
         names(one) if one else () for one in (layout.columns, layout.ignore, layout.categories)
     )
     hints = Hints(layout.target, header, ignore, categories, layout.decimal, layout.encoding, layout.group)
-    schema, notes = infer_schema(tables, hints)
+    try:
+        schema, notes = infer_schema(tables, hints)
+    except ConfigError:
+        if tables and _lists_columns(layout.target, tables[0], header, layout.encoding):
+            raise _ONE_TARGET.refusal(f"--target {shlex.quote(layout.target)}") from None
+        raise
     for note in notes:
         print_status("[yellow]note[/]", note)
     return schema.with_model(layout.model)
+
+
+def _lists_columns(target: str, table: Path, header: Sequence[str], encoding: str | None) -> bool:
+    """Whether a target is a list of the table's columns, and not the name of one column that has a comma."""
+    from p2pnode.sitedata.tables.files import read_cells
+
+    parts = [part for part in names(target) if part]
+    if len(parts) < 2:
+        return False
+    columns = [part.partition(">")[0].strip() for part in parts]
+    try:
+        cells = read_cells(table, [*parts, *columns], [header], encoding)
+    except ConfigError:
+        return False
+    found = (cells.has(part) or cells.has(column) for part, column in zip(parts, columns, strict=True))
+    return all(found) and not cells.has(target)
 
 
 def check_tables(schema: DataSchema, data: Data) -> list[bytes]:

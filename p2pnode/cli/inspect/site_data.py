@@ -13,6 +13,7 @@ from p2pnode.cli.flags import flatten_options
 from p2pnode.cli.inspect.comparison import coefficient_table
 from p2pnode.cli.inspect.comparison import joining as joining
 from p2pnode.cli.options import AsJson, names
+from p2pnode.cli.repeats import CommaList
 from p2pnode.errors import ConfigError
 from p2pnode.json_text import dump_json
 from p2pnode.sitedata.schema_file import schema_text
@@ -47,7 +48,7 @@ def predict(
     out: Annotated[
         Path | None, typer.Option(help="File to write, in any of these formats; default: print CSV.")
     ] = None,
-    keep: Annotated[str | None, typer.Option(help="Columns to copy to the result, a list.")] = None,
+    keep: Annotated[str | None, typer.Option(help="Columns to copy to the result, a list."), CommaList()] = None,
     decimal: Decimal = None,
     as_json: AsJson = False,
     encoding: Encoding = None,

@@ -12,13 +12,14 @@ from p2pnode.cli.console import answer, print_result, print_status
 from p2pnode.cli.operate.top import EVERY_S, homes_of
 from p2pnode.cli.operate.top import show as show_nodes
 from p2pnode.cli.options import names, one_of
+from p2pnode.cli.repeats import CommaList
 from p2pnode.config.home import Home
 from p2pnode.config.passphrase import passphrase_prompt
 from p2pnode.errors import EXIT_FAILED
 from p2pnode.json_text import dump_json
 from p2pnode.monitoring.client import query_node
 from p2pnode.monitoring.levels import LEVELS, Console
-from p2pnode.testbed.attacks.registry import check_attacks
+from p2pnode.testbed.attacks.registry import check_attacks, setting_of
 
 LOG_FORMATS = ("text", "json")
 PROBES = {"live": "/healthz", "ready": "/readyz"}
@@ -29,10 +30,12 @@ commands = typer.Typer()
 @commands.command("run")
 def run_home(
     home: options.HomeFolder,
-    attack: Annotated[str, typer.Option(help="For tests: be Byzantine, with attacks as in `testnet`.")] = "",
+    attack: Annotated[
+        str, typer.Option(help="For tests: be Byzantine, with attacks as in `testnet`."), CommaList(key=setting_of)
+    ] = "",
     task: options.UserCode = None,
     accomplices: Annotated[
-        str, typer.Option("--accomplices", "--liars", help="For tests: the other Byzantine nodes, a list.")
+        str, typer.Option("--accomplices", "--liars", help="For tests: the other Byzantine nodes, a list."), CommaList()
     ] = "",
     passphrase_file: options.PassphraseFile = None,
     log_level: Annotated[str, typer.Option(help=f"Lowest level to show: {', '.join(LEVELS)}.")] = "info",

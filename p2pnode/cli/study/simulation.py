@@ -11,6 +11,7 @@ from p2pnode.cli.console import answer, people, print_result
 from p2pnode.cli.draft.drafting import data_folder, draft_network
 from p2pnode.cli.flags import Only, flatten_options
 from p2pnode.cli.options import names
+from p2pnode.cli.repeats import CommaList
 from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.config.secure_aggregation import resolve_collusion
 from p2pnode.config.settings.declaration import Choices
@@ -18,6 +19,7 @@ from p2pnode.config.settings.table import OPTIONS, SCHEDULE, needs_rounds
 from p2pnode.errors import EXIT_FAILED, ConfigError
 from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.protocols.committee import Committee as Members
+from p2pnode.testbed.attacks.registry import setting_of
 from p2pnode.testbed.simulation.schedules import SCHEDULES, TIMELY_SCHEDULE
 from p2pnode.user_code import is_code_reference
 
@@ -59,6 +61,7 @@ class Runs:
             help="Attacks of the Byzantine nodes, as in `testnet`; twins; restored, where one of them is an honest "
             "node that goes back to a backup; or all, one per run."
         ),
+        CommaList(alone=("all",), key=setting_of),
     ] = "all"
     schedule: Annotated[
         str,

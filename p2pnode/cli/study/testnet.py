@@ -18,12 +18,21 @@ from p2pnode.cli.draft.drafting import data_folder, draft_network
 from p2pnode.cli.flags import flatten_options
 from p2pnode.cli.inspect import site_data
 from p2pnode.cli.options import AsJson, TensorboardDir, names, one_of
+from p2pnode.cli.repeats import CommaList
 from p2pnode.config.home import NetworkFolder
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.errors import EXIT_FAILED, EXIT_INTERRUPTED, ConfigError, P2PNodeError
 from p2pnode.findings import Finding
 from p2pnode.json_text import dump_json
-from p2pnode.testbed.attacks.registry import POISONS, PoisonTarget, check_attacks, parse, require_masks, require_rounds
+from p2pnode.testbed.attacks.registry import (
+    POISONS,
+    PoisonTarget,
+    check_attacks,
+    parse,
+    require_masks,
+    require_rounds,
+    setting_of,
+)
 from p2pnode.training.registry import TASKS
 from p2pnode.user_code import is_code_reference
 
@@ -59,6 +68,7 @@ class Committee:
             help="Attacks of the Byzantine nodes, a list; see `p2pnode list attacks`. Or your FILE.py:NAME. Default: "
             "alie, equivocate from the middle of the run, and false-statistics where it applies."
         ),
+        CommaList(key=setting_of),
     ] = None
     poisoned_share: Annotated[
         float, typer.Option(min=0, max=1, help="Share of poisons among the samples of every honest node.")

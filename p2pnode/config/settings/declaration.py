@@ -174,6 +174,8 @@ class Setting(Described):
         example: a value with an effect, for the search of pairs.
         metavar: names the flag's value in the help.
         parse: turns the flag's text into a value, if the type is no plain one.
+        is_list: whether the flag's text is a list with commas. Repeating the flag then extends the list.
+        alone: the words that such a flag takes in place of a list.
         idle: a value that means the same as leaving the setting out.
         needs: its conditions.
         default: gives the value of a new genesis, from the choices and facts. It may tell why.
@@ -189,6 +191,8 @@ class Setting(Described):
     example: object = None
     metavar: str | None = None
     parse: Callable[[str], object] | None = None
+    is_list: bool = False
+    alone: tuple[str, ...] = ()
     idle: object = None
     needs: tuple[Need, ...] = ()
     default: Callable[[Choices, Tell], object] | None = None

@@ -372,6 +372,8 @@ class TrainingFields(Growing):
             Panel.DATA,
             example=shares.EQUAL,
             parse=shares.parse,
+            is_list=True,
+            alone=(shares.AGREED, shares.EQUAL),
             needs=(
                 Need(
                     "balance",

@@ -165,7 +165,7 @@ def _resident_mib(pid: int) -> float | None:
 
 @dataclass(frozen=True, slots=True)
 class Network:
-    """A run of `p2pnode testnet`. Of an option that appears twice in `options`, the later one counts."""
+    """A run of `p2pnode testnet`."""
 
     out: Path
     seed: int
@@ -274,7 +274,8 @@ def command(
 
     def network(seed: int, **defaults: float) -> Network:
         chosen = {"engine": engine, "attack": ATTACK, "stall": stall, **defaults}
-        words = (f"--{name}={value}" for name, value in chosen.items())
+        typed = {word.partition("=")[0] for word in context.args}  # a second --attack would add to the first
+        words = (f"--{name}={value}" for name, value in chosen.items() if f"--{name}" not in typed)
         return Network(out / f"seed{seed}", seed, (*words, *context.args))
 
     try:

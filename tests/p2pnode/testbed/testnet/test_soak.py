@@ -162,6 +162,7 @@ def test_long_network_gets_its_length_from_the_minutes_and_the_testnets_options_
     assert CliRunner().invoke(soak.app, [*given[:3], "--minutes", "20", *given[3:]]).exit_code == 0
     assert [run.options[-len(given) - 1 :] for run in runs[:2]] == [("--steps=60", *given), ("--steps=120", *given)]
     assert runs[2].options[-len(given) - 3 :] == ("--steps=2400", *given, "--perturb", "random=200")
+    assert f"--attack={soak.ATTACK}" not in runs[2].options, "the testnet would run both attacks"
 
 
 @pytest.mark.parametrize("option", ["--perturb=random", "--perturb-seed=1", "--steps=9"])
