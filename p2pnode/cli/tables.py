@@ -13,7 +13,7 @@ from rich.progress import Progress as RichProgress
 from rich.table import Table
 from rich.text import Text
 
-from p2pnode.cli import scores
+from p2pnode.cli import scores, unequal_sites
 
 if TYPE_CHECKING:
     from p2pnode.testbed.testnet.testnet import NodeView, TestnetConfig
@@ -208,12 +208,14 @@ def closing(result: dict[str, Any], path: Path) -> Text:
         *([f"backdoor      {_backdoor(result)}"] if "backdoor_success" in result else []),
         *_metrics(result["honest"]),
         *(f"{label:<13} {text}" for label, text in scores.lines(result.get("scores")).items()),
+        *unequal_sites.calibration_lines(result["honest"], with_remedy="joining" not in result),
         f"disagreement  {number(result['disagreement'], '.4f')}",
         *_certified(result["honest"]),
         *[f"privacy       {_privacy(node['privacy'])}" for node in result["honest"][:1] if node["privacy"]],
         f"time          {result['seconds']:.1f} s, first step after {result['startup_seconds']:.1f} s, {rate} steps/s",
         *[f"{row['name']:<13} {_attacker(row, result)}" for row in result["attackers"]],
         *_usage_warnings(result["honest"]),
+        *unequal_sites.weight_lines(result["honest"]),
         f"evidence      {proof}",
         f"summary       {path}",
     ]

@@ -18,6 +18,7 @@ _GROUPS_MAX, _GROUP_ROWS = 10, 20
 _LOGIT_MAX = 12.0
 
 _CONFIDENCE = "the chance that the predicted class is right"
+_TARGET = "the target"
 
 
 @dataclass(frozen=True, eq=False)
@@ -137,7 +138,7 @@ def calibration(
 ) -> Calibration:
     """Of the second of two classes, of the likeliest of more, or of a number."""
     if not classes:
-        what, predicted, observed = "the target", outputs[:, 0], truth
+        what, predicted, observed = _TARGET, outputs[:, 0], truth
     elif len(classes) == 2:
         what, predicted, observed = f"the risk of {classes[1]!r}", outputs[:, 1], (truth == 1).astype(float)
     else:
@@ -162,6 +163,11 @@ def calibration(
         _logistic_slope(predicted, observed) if classes else _linear_slope(predicted, observed),
         tuple(agreement(np.flatnonzero(group == one)) for one in np.unique(group)),
     )
+
+
+def number_format(of: str) -> str:
+    """Returns the format of the means of a `Calibration`: shares are in percent."""
+    return ".4g" if of == _TARGET else ".1%"
 
 
 def remedy(of: str) -> str:

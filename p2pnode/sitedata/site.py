@@ -22,6 +22,7 @@ from p2pnode.sitedata import statistics
 from p2pnode.sitedata.cohort import Cohort, record_own
 from p2pnode.sitedata.comparison import Comparison
 from p2pnode.sitedata.description import Description, PeerData
+from p2pnode.sitedata.measures import Calibration
 from p2pnode.sitedata.statistics import AGREED, Numbers, Scaler
 from p2pnode.user_files import RECORD_FILE_BYTES_MAX, read_json
 
@@ -180,6 +181,7 @@ class Site:
 
     Attributes:
         compare: trains alone, and compares with the final model; None if that is not wanted.
+        calibration: measures the final model's calibration on the site's test rows; None if its data are no table.
         cohort: the summary of its table, which stays in the home; None if its data are no table.
     """
 
@@ -198,6 +200,7 @@ class Site:
         self.notes = [*notes, *self._surprises()]
         self.show: Callable[[str], object] = lambda _: None
         self.compare: Callable[[], Comparison | None] | None = None
+        self.calibration: Callable[[], tuple[Calibration | None, list[str]]] | None = None
         self.cohort: Cohort | None = None
         self._log: Log | None = None
 
@@ -264,13 +267,17 @@ class Site:
                 comparison = self.compare()
             except (TrainingError, ConfigError) as error:
                 self.warn(log, f"no comparison with training alone: {error}")
-        if comparison is not None and self.genesis.training.privacy is None:  # training alone adds no noise
-            log.info("compared", verdict=comparison.summary)
-            if (calibration := comparison.calibration) is not None:
-                log.info("calibration", of=calibration.of, **asdict(calibration.overall), guessing=comparison.guessing)
-            for advice in comparison.advice:
+        calibration, doubts = (None, []) if self.calibration is None else self.calibration()
+        if self.genesis.training.privacy is None:  # these figures have no noise
+            if comparison is not None:
+                log.info("compared", verdict=comparison.summary)
+            if calibration is not None:
+                guessing = {} if comparison is None else {"guessing": comparison.guessing}
+                log.info("calibration", of=calibration.of, **asdict(calibration.overall), **guessing)
+            for advice in doubts if comparison is None else comparison.advice:
                 log.warning("result", advice=advice)
-        return {"samples": self.counts, "data_notes": tuple(self.notes), "comparison": comparison}
+        notes = tuple(self.notes)
+        return {"samples": self.counts, "data_notes": notes, "comparison": comparison, "calibration": calibration}
 
     def _surprises(self) -> list[str]:
         found, before = [], _recorded(self.home, self.genesis)

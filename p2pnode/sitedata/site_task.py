@@ -13,6 +13,7 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.baseline import score, train_alone
 from p2pnode.sitedata.comparison import Comparison, Scores, compare_scores
+from p2pnode.sitedata.measures import Calibration
 from p2pnode.sitedata.site import Site
 from p2pnode.sitedata.trained_rows import Marks, Split
 from p2pnode.training.batches import tensors_in
@@ -85,6 +86,10 @@ class SiteTask(Task):
                 return None
             scores = self.score(alone)
         return compare_scores(scores, self.score(joined), self.classes)
+
+    def calibration(self, joined: nn.Module) -> tuple[Calibration | None, list[str]]:
+        """Returns the final model's calibration on the site's test data, and advice on it. Only a table has one."""
+        return None, []
 
     def score(self, module: nn.Module) -> Scores:
         """On the site's test data."""

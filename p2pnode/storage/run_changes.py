@@ -279,7 +279,8 @@ def _keep_end(run: Run, genesis: Genesis) -> None:
     if network_of(home.model_certificate) == network:
         names += [NAMES.model_certificate]
     if home.result.exists() and step_of(home.checkpoint) == steps:
-        names += [NAMES.result, NAMES.alone, *([] if NAMES.model in names else [NAMES.checkpoint])]
+        names += [NAMES.result, NAMES.tally, NAMES.work]
+        names += [NAMES.alone, *([] if NAMES.model in names else [NAMES.checkpoint])]
     if end.genesis.exists() or not {NAMES.model, NAMES.checkpoint} & set(names):
         return
     for name in names:

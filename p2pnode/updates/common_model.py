@@ -76,9 +76,18 @@ class CommonModel:
 
     def prior(self, claims: Sequence[Claim]) -> Array:
         """The weights of the counted members in a plain mean, of sum 1."""
+        return capped_weights(self._samples(claims), self._f)
+
+    def kept_of_size(self, member: PeerId, updates: Mapping[PeerId, Bytes]) -> float:
+        """Returns a counted member's `prior`, relative to its share of the counted members' samples."""
+        claims = {origin: self.format.claim(update) for origin, update in updates.items()}
+        members = self.counted(claims)
+        samples, place = self._samples([claims[one] for one in members]), members.index(member)
+        return float(capped_weights(samples, self._f)[place]) * sum(samples) / samples[place]
+
+    def _samples(self, claims: Sequence[Claim]) -> list[int]:
         average = self._average_samples
-        samples = [1 if average is None else claim.samples or math.ceil(average) for claim in claims]
-        return capped_weights(samples, self._f)
+        return [1 if average is None else claim.samples or math.ceil(average) for claim in claims]
 
     def move(self, step: int, direction: Direction, usual_length: float) -> None:
         """Take the outer step of a round. It needs no single update, so these may be masked.

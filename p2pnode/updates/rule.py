@@ -5,7 +5,6 @@ these alone. A second pass adds the updates up. No update is ever decoded whole.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from fractions import Fraction
 from functools import partial
 
 import numpy as np
@@ -13,15 +12,13 @@ import numpy as np
 from p2pnode.aggregation import contribution, reproducible
 from p2pnode.aggregation.reproducible import Array, clipping, product, squared_distances, total
 from p2pnode.aggregation.rule import PreAggregation, Rule
+from p2pnode.aggregation.weight_cap import weight_cap
 from p2pnode.protocols.header import PeerId
 from p2pnode.updates import kernels
 from p2pnode.updates.codecs.codec import Bytes
 from p2pnode.updates.outer_step import Products
 from p2pnode.updates.payload import Reader, UpdateFormat
 from p2pnode.vectors import Vector
-
-HEAVIEST_SHARE = Fraction(1, 3)
-"""What any f members may weigh together: as much as among 3f+1 equal ones. Near a half, a rule's error has no bound."""
 
 SAMPLED_MAX = 2048
 """Coordinates from which the shares under a rule on single coordinates are estimated. The model never depends on it."""
@@ -49,18 +46,9 @@ def counted(active: Mapping[PeerId, bool], f: int, revision: int) -> list[PeerId
 
 
 def capped_weights(samples: Sequence[int], f: int) -> Array:
-    """Weights of sum 1 in proportion to these numbers ≥ 1, of which f may be false.
-
-    The numbers are cut at the highest cap with which no f members exceed `HEAVIEST_SHARE`. Where even equal members
-    exceed it, all are equal.
-    """
-    ordered = sorted(samples, reverse=True)
-    low, high = ordered[-1], ordered[0]
-    while low < high:  # the share of the heaviest grows with the cap
-        cap = (low + high + 1) // 2
-        capped = [min(number, cap) for number in ordered]
-        low, high = (cap, high) if sum(capped[:f]) <= HEAVIEST_SHARE * sum(capped) else (low, cap - 1)
-    weights = np.array([float(min(number, low)) for number in samples])
+    """Weights of sum 1 in proportion to these numbers ≥ 1, of which f may be false. They are cut at `weight_cap`."""
+    cap = weight_cap(samples, f)
+    weights = np.array([float(min(number, cap)) for number in samples])
     return weights / total(weights)
 
 

@@ -9,7 +9,9 @@ from html import escape
 from typing import Any, TypeAlias
 
 from p2pnode.cli.inspect.study import SOURCES
+from p2pnode.export import contribution_words
 from p2pnode.node.runtime.spans import in_words
+from p2pnode.sitedata.measures import number_format
 from p2pnode.sitedata.wording import counted
 
 Json: TypeAlias = Mapping[str, Any]
@@ -93,6 +95,7 @@ def _result(site: Json, joining: Json | None) -> Html:
     facts = {
         **{f"{metric} here": _figure(metric, value) for metric, value in metrics.items() if value is not None},
         "samples here": samples and f"{samples['trains_on']} to train, {samples['tests_on']} to test",
+        "calibration here": site["calibration"] and _calibration(site["calibration"]),
         "members": f"{sum(bool(one['key']) for one in site['members'])}, of which {site['f']} may be faulty",
         "training": counted(site["steps"], unit) + local_steps,
         "recipe and rule": f"{site['recipe']}, {site['rule']}",
@@ -102,6 +105,7 @@ def _result(site: Json, joining: Json | None) -> Html:
     }
     pairs = (_tag("div", _tag("dt", term), _tag("dd", text)) for term, text in facts.items() if text)
     words, state = _outcome(site)
+    lacking = contribution_words.rarely_counted(site["contributions"]) if site["contributions"] else []
     remarks = [one["comparison"].get("summary") for one in (joining["sites"] if joining else ())]
     return _section(
         "summary",
@@ -109,7 +113,13 @@ def _result(site: Json, joining: Json | None) -> Html:
         _tag("p", words, id="outcome", class_=f"state {state}"),
         _tag("dl", *pairs, id="facts"),
         *(_tag("p", _sentence(text)) for text in (*remarks, *_absences(site)) if text),
+        *(_tag("p", _sentence(text), class_="state late") for text in lacking),
     )
+
+
+def _calibration(calibration: Json) -> str:
+    mean, form = calibration["overall"], number_format(calibration["of"])
+    return f"{mean['predicted']:{form}} predicted, {mean['observed']:{form}} observed"
 
 
 def _outcome(site: Json) -> tuple[str, str]:
@@ -207,17 +217,19 @@ def _members(me: str, site: Json) -> Html:
     unit, seen, signers = site["unit"], site["seen"], (site["certificate"] or {}).get("signers")
     total = sum(last - first + 1 for first, last in seen or ())
     of = f" of {total}" if seen and unit == "round" else ""  # a step may have several exchanges
+    record = site["contributions"]
     rows = [
         [
             one["name"] + " (this site)" * (one["name"] == me),
             _tag("code", one["key"]) if one["key"] else "it has left",
             f"{one['counted']}{of}",
-            _percent(one["weight"], 0),
+            *_part_in_model(one, record),
             *(["yes" if one["name"] in signers else "no"] if signers else []),
         ]
         for one in site["members"]
     ]
-    head = ["member", "key begins with", f"{unit}s counted", "weight", *(["in the certificate"] if signers else [])]
+    head = ["member", "key begins with", f"{unit}s counted", *([f"share of the model’s {unit}s"] if record else [])]
+    head += ["weight", *(["in the certificate"] if signers else [])]
     note = f"The counts cover only the {unit}s that this site saw" + (f": {in_words(seen, unit)}." if seen else ".")
     if site["skipped"] or (seen and seen[0][0] > 1):
         note += f" It does not know who counted in the other {unit}s; the reports of its peers say that."
@@ -225,10 +237,21 @@ def _members(me: str, site: Json) -> Html:
         " The weight is the share of a member’s updates that the rule kept; it keeps less of updates that differ much "
         "from the others."
     )
+    if record:
+        note += f" {contribution_words.for_the_report(record)}"
     if signers:
         note += " A certificate needs only a quorum, so a missing signature is no objection."
     table = _table("members", head, rows, id="members")
     return _section("members", "Members, and how much each counted", _tag("p", note, id="members-note"), table)
+
+
+def _part_in_model(member: Json, record: Json | None) -> list[str]:
+    """Returns the cells of share and weight. The history's weight stands in where the record has none."""
+    if record is None:
+        return [_percent(member["weight"], 0)]
+    part = record["members"].get(member["name"], {})
+    weight = member["weight"] if part.get("weight") is None and part.get("counted") else part.get("weight")
+    return [_percent(part.get("share"), 0), _percent(weight, 0)]
 
 
 def _certificate(found: Json | None) -> Html:

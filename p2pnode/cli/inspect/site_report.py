@@ -5,6 +5,7 @@ The report leaves the site's machine, so it names no folder of it.
 
 import re
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import asdict
 from datetime import UTC, datetime
 from pathlib import Path
@@ -22,6 +23,7 @@ from p2pnode.export.best_round import best_round
 from p2pnode.formats import RESULTS
 from p2pnode.monitoring.run_warnings import logged_warnings, with_result
 from p2pnode.node.membership.founding.terms import short_name
+from p2pnode.storage.run_files import step_of
 from p2pnode.user_files import RESULTS_BYTES_MAX, read_json
 
 _KEY_DIGITS = 16
@@ -59,6 +61,7 @@ def site_report(home: Home) -> dict[str, Any]:
             **_setting(genesis, plain),
             **_outcome(result, plain),
             "members": _members(genesis, result, history),
+            "contributions": _contributions(home, genesis),
             "curves": None if history is None else _curves(history),
             **_warnings(home, genesis, result, plain),
             "certificate": _certificate(home, genesis, plain),
@@ -118,6 +121,7 @@ def _outcome(result: Mapping[str, Any], plain: Callable[[str], str]) -> dict[str
         "ended": _date(result.get("last_step_at")),
         "failure": None if failure is None else plain(failure),
         "round": best_round(result),
+        "calibration": result.get("calibration"),
         **{key: result.get(key) for key in ("skipped", "seen", "missed")},
         **{
             key: result.get(key)
@@ -133,11 +137,24 @@ def _date(seconds: float | None) -> str | None:
 def _members(genesis: Genesis, result: Mapping[str, Any], history: Mapping[str, Any] | None) -> list[dict[str, Any]]:
     """The present members, and then those that left during the run."""
     keys = {member.name: member.public_key[:_KEY_DIGITS] for member in genesis.members}
-    counted, weights = result.get("aggregated", {}), {} if history is None else _weights(history)
+    aggregated, weights = result.get("aggregated", {}), {} if history is None else _weights(history)
+    # A round also lists members that abstained.
+    counted = aggregated if genesis.resolved_recipe.consensus is None else result.get("included", aggregated)
     return [
         {"name": name, "key": keys.get(name), "counted": counted.get(name, 0), "weight": weights.get(name)}
-        for name in {**keys, **counted}
+        for name in {**keys, **aggregated}
     ]
+
+
+def _contributions(home: Home, genesis: Genesis) -> dict[str, Any] | None:
+    """Returns the record that `export` writes beside the model."""
+    from p2pnode.export.contributions import contributions_in  # it loads torch
+
+    with suppress(P2PNodeError):  # the report names a damaged certificate in its own section
+        step = step_of(home.checkpoint) or genesis.training.steps
+        if (record := contributions_in(home, genesis, step)) is not None:
+            return record.as_json()
+    return None
 
 
 def _weights(history: Mapping[str, Any]) -> dict[str, float]:

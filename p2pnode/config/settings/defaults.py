@@ -1,5 +1,9 @@
 """The defaults of a new network that follow from its model or data, and what the owner is told of them."""
 
+from collections.abc import Sequence
+from statistics import median_high
+
+from p2pnode.aggregation.weight_cap import weight_cap
 from p2pnode.config import class_shares as shares
 from p2pnode.config.settings.declaration import Choices, Tell
 from p2pnode.findings import Finding
@@ -44,13 +48,27 @@ def average_samples(c: Choices, tell: Tell) -> float | None:
         tell(Finding("default.weighted", "note", text))
         return float(average)
     remedy = "adjust them to a site's patients by `p2pnode predict --calibrate TABLE`"
-    if weighable:
+    text = f"{sizes}, but count alike, so predictions lean towards small sites"
+    if weighable and f and not _weights_help(rows, f, masked=c.secure_aggregation):
+        limit = "no site outweighs the median site under masks" if c.secure_aggregation else "large sites are capped"
+        text += f". --average-samples would change little, as with f = {f} {limit}"
+    elif weighable:
         limit = ", up to a third of the weight for any f sites" if f else ""
         limit = ", but none more than the median site" if f and c.secure_aggregation else limit
         remedy = f"--average-samples {average} counts sites by their rows{limit}. Or {remedy}"
-    text = f"{sizes}, but count alike, so predictions lean towards small sites"
     tell(Finding("default.unweighted", "note", text, remedy))
     return None
+
+
+def _weights_help(rows: Sequence[int], f: int, *, masked: bool) -> bool:
+    """Whether capped weights at least halve the distance from equal weights to the sites' shares of the rows."""
+    cap = median_high(rows) if masked else weight_cap(rows, f)
+    capped = [min(count, cap) for count in rows]
+
+    def distance(weights: Sequence[float]) -> float:
+        return sum(abs(weight / sum(weights) - count / sum(rows)) for weight, count in zip(weights, rows, strict=True))
+
+    return distance(capped) <= distance([1] * len(rows)) / 2
 
 
 def balance(c: Choices, tell: Tell) -> bool:

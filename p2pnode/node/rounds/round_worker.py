@@ -8,7 +8,7 @@ import torch
 
 from p2pnode.config.consensus import collusion_risk
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
+from p2pnode.config.home import Home, member_index
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.secure_aggregation import collusion_note
 from p2pnode.errors import Interrupted
@@ -18,6 +18,7 @@ from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.node.rounds.certified.final_model import FinalModel
 from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.node.rounds.masked.member import MaskingMember
+from p2pnode.node.rounds.own_weight import OwnWeight
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.examiner import Examiner, TrainerExaminer
@@ -99,6 +100,8 @@ class RoundWorker(Worker, LearningReplica):
         learner.overlap(Overlap(self._fixed_steps - 1, self._steps) if genesis.recipe.overlap else None)
         self._result = home.result
         self._claims = ClaimRecorder(home, genesis)
+        self._me = member_index(home, genesis, config.name)
+        self._own_weight = OwnWeight(genesis)
         self._hurried = 0
         self._warned: set[str] = set()
         if risk := collusion_risk(self._recipe.exchanges[0].rule, genesis.f):
@@ -141,7 +144,10 @@ class RoundWorker(Worker, LearningReplica):
         if idle:
             self.work.complete(slot.step)
             return
-        self.tally.count(slot, updates, (member for member, used in self.contributions.items() if used.share != 0))
+        weights = {member: used.share for member, used in self.contributions.items() if used.share != 0}
+        self.tally.count(slot, updates, weights.keys(), weights, self.scores.best and self.scores.best.round)
+        if self._weighted and self._me in self.contributions:
+            self._check_own_weight(slot, updates)
         self.work.judge_round(slot.step, len(updates), len(self.contributions))
         if self.contributions:
             with self._phases.during("monitoring"):
@@ -164,6 +170,19 @@ class RoundWorker(Worker, LearningReplica):
             self._claims.opened({member: update.tobytes() for member, update in updates.items()})
         elif slot.exchange == TRAINING and self.masked is None:
             self._claims.stated_rows({member: self.model.format.claim(one).samples for member, one in updates.items()})
+
+    def _check_own_weight(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
+        """Record how far this round's weight followed the site's size."""
+        if self.masked is None:
+            bodies = {member: self._body(slot, update) for member, update in updates.items()}
+            self._own_weight.record(self.model.kept_of_size(self._me, bodies))
+        elif self.masked.kept is not None:
+            self._own_weight.record(self.masked.kept)
+        self._warn_of_own_weight(is_last=False)
+
+    def _warn_of_own_weight(self, *, is_last: bool) -> None:
+        if reason := self._own_weight.warning(is_last=is_last):
+            self._warn_once("weight capped", reason)
 
     def _undo_changes(self) -> None:
         """Members that signed different models would wait for each other. Earlier changes were part of an update.
@@ -200,6 +219,7 @@ class RoundWorker(Worker, LearningReplica):
 
     def finish(self) -> None:
         self.learner.overlap(None)
+        self._warn_of_own_weight(is_last=True)
         super().finish()
 
     def model_digest(self) -> Digest:

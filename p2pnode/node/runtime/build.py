@@ -286,6 +286,7 @@ def _built_in_learner(
     trainer = build_trainer(home, genesis, config, me, own, private=private)
     if own.untrained is not None:
         own.site.compare = partial(own.compare, trainer.module, config, stopped)
+    own.site.calibration = partial(own.calibration, trainer.module)
     trainer.notices.send_to(lambda text: log.warning("not as set up", reason=text))
     of_the_loader, of_this_node = trainer.batch_sizes
     if of_the_loader not in (None, of_this_node):

@@ -31,6 +31,7 @@ from p2pnode.protocols.change import document_digest
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.rounds.messages import RoundMessage
 from p2pnode.sitedata.comparison import Comparison
+from p2pnode.sitedata.measures import Calibration
 from p2pnode.sitedata.site import Counts
 from p2pnode.training.scoring import Evaluation
 
@@ -66,6 +67,7 @@ class Result:
         certified: whether a quorum signed this site's final model; None if the network signs none.
         samples, data_notes: how many samples the node has, trains on and tests on; and its warnings about them.
         comparison: of the final model with one that the site trained alone; None unless `compare` is on.
+        calibration: of the final model on this site's test rows; None unless the site has a table.
         scores, verdicts: the sites' scores of the common model, if there is one; and what they show to be wrong.
         computing_share: of the time between the latest process's first and last step, spent on local steps; else None.
         used_by_peers: how often and how much the peers used this site: `counted`, `weight`, and perhaps a `warning`.
@@ -98,6 +100,7 @@ class Result:
     samples: Counts | None = field(default=None, kw_only=True)
     data_notes: tuple[str, ...] = field(default=(), kw_only=True)
     comparison: Comparison | None = field(default=None, kw_only=True)
+    calibration: Calibration | None = field(default=None, kw_only=True)
     scores: dict[str, Any] | None = field(default=None, kw_only=True)
     verdicts: tuple[Verdict, ...] = field(default=(), kw_only=True)
     logged: tuple[RunWarning, ...] = field(default=(), kw_only=True, repr=False, compare=False)

@@ -4,18 +4,21 @@ The tally names the last slot that it has counted, so a round that the node repe
 names members, as their indices change. `tally.json` is durable with each checkpoint and at a stop. Each step also
 overwrites `tally.recent`, which nobody flushes: a killed process loses no count, and a power cut those since the
 checkpoint. The node never depends on these files.
+
+With `keep_best`, the exported model may be that of an earlier round. So the tally also keeps its counts as they were
+after the best round.
 """
 
 import os
 import time
-from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
 import blake3
-from pydantic import BaseModel, NonNegativeFloat, NonNegativeInt
+from pydantic import BaseModel, Field, NonNegativeFloat, NonNegativeInt
 
 from p2pnode import compat
 from p2pnode.config.genesis import Genesis
@@ -28,7 +31,8 @@ from p2pnode.monitoring.earlier_history import read_history
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.usage import PeerUsage
-from p2pnode.node.runtime.spans import Spans, extended
+from p2pnode.node.runtime.member_counts import MemberCounts
+from p2pnode.node.runtime.spans import Spans
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.user_files import RESULTS_BYTES_MAX, read_bytes, read_json
 
@@ -65,21 +69,23 @@ class Totals(BaseModel, frozen=True, allow_inf_nan=False):
         )
 
 
-class _Saved(BaseModel, allow_inf_nan=False):
+class _Saved(MemberCounts, frozen=True):
     network: str
-    last: tuple[int, int, int] = (-1, 0, 0)
-    aggregated: dict[str, NonNegativeInt] = {}
-    included: dict[str, NonNegativeInt] = {}
-    seen: Spans | None = None
+    at_best: MemberCounts | None = None
     totals: Totals = Totals()
-    usage: dict[str, PeerUsage] = {}
+    usage: dict[str, PeerUsage] = Field(default_factory=dict)
+
+    @property
+    def counts(self) -> MemberCounts:
+        if not self.aggregated:
+            return MemberCounts.empty()
+        return MemberCounts.model_construct(**{name: getattr(self, name) for name in MemberCounts.model_fields})
 
 
 class Tally:
     """The counts of one node. The worker's thread counts and saves; any thread may read.
 
     Attributes:
-        aggregated, included, seen: as in `Result`. Each count replaces them.
         measured: the totals of this process so far. The status sets them.
     """
 
@@ -87,13 +93,24 @@ class Tally:
         self._home, self._history, self._log = home, history, log
         self._network, self._steps = genesis.first_network.hex(), genesis.training.steps
         self._names = [member.name for member in genesis.members]
-        self._last = Slot(-1)
-        self.aggregated: dict[str, int] = {}
-        self.included: dict[str, int] = {}
-        self.seen: Spans | None = ()
+        self._counts = MemberCounts.empty()
+        self._at_best: MemberCounts | None = None
         self.measured = self._earlier = Totals()
         self._concluded: Totals | None = None
         self._history_at = time.monotonic()
+
+    @property
+    def aggregated(self) -> dict[str, int]:
+        """As in `Result`, like `included` and `seen`. Each count replaces them."""
+        return self._counts.aggregated
+
+    @property
+    def included(self) -> dict[str, int]:
+        return self._counts.included
+
+    @property
+    def seen(self) -> Spans | None:
+        return self._counts.seen
 
     def resume(self, first_step: int) -> None:
         """Go on from what the home has. The node repeats the steps from `first_step` on.
@@ -102,14 +119,14 @@ class Tally:
             NewerFormat: if a later release wrote a file.
         """
         home, new = self._home, _Saved(network=self._network)
-        result = self._load(home.result, self._read_result) if first_step >= self._steps else None
+        result = (
+            self._load(home.result, partial(_read_result, network=self._network)) if first_step >= self._steps else None
+        )
         durable = self._load(home.tally, _read_durable) or result or new
         recent = self._load(home.recent_tally, _read_recent) or new
         durable, recent = (one if one.network == self._network else new for one in (durable, recent))
         latest = recent if recent.last > durable.last else durable
-        self._last, self._earlier = Slot(*latest.last), latest.totals
-        self.aggregated, self.included = latest.aggregated, latest.included
-        self.seen = latest.seen if latest.aggregated else ()
+        self._counts, self._at_best, self._earlier = latest.counts, latest.at_best, latest.totals
         self._concluded = None if result is None else result.totals
         usage = {PeerId(peer): durable.usage[name] for peer, name in enumerate(self._names) if name in durable.usage}
         self._history.usage.restore(usage)
@@ -125,13 +142,27 @@ class Tally:
         """Of the run. A node that had finished when it started keeps those of its result."""
         return self._concluded or self._earlier.then(self.measured)
 
-    def count(self, slot: Slot, aggregated: Iterable[PeerId], included: Iterable[PeerId]) -> None:
-        """Count an aggregation, unless it was counted before a restart."""
-        if slot > self._last:
-            self._last = slot
-            self.seen = extended(self.seen, slot.step + 1, slot.step + 1)
-            self.aggregated = self._with(self.aggregated, aggregated)
-            self.included = self._with(self.included, included)
+    def count(
+        self,
+        slot: Slot,
+        aggregated: Iterable[PeerId],
+        included: Iterable[PeerId],
+        weights: Mapping[PeerId, float | None] | None = None,
+        best_round: int | None = None,
+    ) -> None:
+        """Count an aggregation, unless it was counted before a restart.
+
+        Args:
+            weights: those of the included members, where 1 is as much as in a plain mean; None if they are unknown.
+            best_round: the round of the best model so far, if the network keeps one.
+        """
+        if slot <= Slot(*self._counts.last):
+            return
+        if best_round is not None and self._counts.last_round <= best_round:
+            self._at_best = self._counts  # this also holds if the node missed the best round
+        names = self._names
+        parts = {names[peer]: None if weights is None else weights[peer] for peer in included}
+        self._counts = self._counts.after(slot, names, [names[peer] for peer in aggregated], parts)
 
     def end_step(self) -> None:
         """Let the counts outlast this process."""
@@ -160,26 +191,8 @@ class Tally:
             _write(self._home.history, {**self._history.snapshot(), **self._history.insight(), "evidence": []})
 
     def _saved(self) -> _Saved:
-        return _Saved.model_construct(
-            network=self._network,
-            last=(self._last.step, self._last.exchange, self._last.sub_round),
-            aggregated=self.aggregated,
-            included=self.included,
-            seen=self.seen,
-            totals=self.totals,
-        )
-
-    def _with(self, counts: Mapping[str, int], members: Iterable[PeerId]) -> dict[str, int]:
-        """In the order of the members, with former ones last."""
-        total = Counter(counts)
-        total.update(self._names[peer] for peer in members)
-        return {name: total[name] for name in (*self._names, *total) if name in total}
-
-    def _read_result(self, path: Path) -> _Saved:
-        """The counts of a finished run. A home of an earlier release has no others."""
-        result = read_json(path, RESULTS_BYTES_MAX, "make it readable")
-        counts = {now: result.get(now, result.get(former, {})) for former, now in compat.FIELDS["Result"].items()}
-        return _Saved.model_validate({"network": self._network, **counts, "seen": result.get("seen"), "totals": result})
+        counts = dict(self._counts)
+        return _Saved.model_construct(**counts, network=self._network, at_best=self._at_best, totals=self.totals)
 
     def _load(self, path: Path, read: Callable[[Path], Loaded]) -> Loaded | None:
         try:
@@ -195,6 +208,33 @@ class Tally:
                 lost="statistics of earlier steps; nothing signed",
             )
             return None
+
+
+def counts_up_to(home: Home, genesis: Genesis, last_round: int) -> MemberCounts | None:
+    """Returns the latest counts in a home that include no round after this one, or None if it has none.
+
+    The node may be running. A file that is missing, damaged or of a later release is left out.
+    """
+    network = genesis.first_network.hex()
+    readers: dict[Path, Callable[[Path], _Saved | None]] = {
+        home.tally: _read_durable,
+        home.recent_tally: _read_recent,
+        home.result: partial(_read_result, network=network),
+    }
+    found: list[MemberCounts] = []
+    for path, read in readers.items():
+        with suppress(ConfigError, ValueError):
+            if (saved := read(path)) is not None and saved.network == network:
+                found += [saved.counts] if saved.at_best is None else [saved.counts, saved.at_best]
+    # Of equally late counts `max` takes the first, and the result comes last because it has no weights.
+    return max((one for one in found if one.last_round <= last_round), key=lambda one: one.last_round, default=None)
+
+
+def _read_result(path: Path, network: str) -> _Saved:
+    """The counts of a finished run. A home of an earlier release has no others."""
+    result = read_json(path, RESULTS_BYTES_MAX, "make it readable")
+    counts = {now: result.get(now, result.get(former, {})) for former, now in compat.FIELDS["Result"].items()}
+    return _Saved.model_validate({"network": network, **counts, "seen": result.get("seen"), "totals": result})
 
 
 def _read_durable(path: Path) -> _Saved:

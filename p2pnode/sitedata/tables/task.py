@@ -31,6 +31,7 @@ from p2pnode.sitedata.wording import listed
 from p2pnode.training import weights
 from p2pnode.training.samples import Samples
 from p2pnode.training.task import Task
+from p2pnode.training.weighting import could_weight_by_size
 
 _DECAY, _LASSO = 1.0, 0.4
 """With n rows, all weights decay by the first over n, and each input's weights shrink by the second over √n."""
@@ -110,13 +111,15 @@ class TableTask(SiteTask):
         """Whether the network begins with a trained model. Its baselines then do, and try no other kind of model."""
         return self.site.genesis.training.scaling is not None
 
-    @torch.no_grad()
     def score(self, module: nn.Module) -> Scores:
         """On the site's test rows; errors are in the unit of the target."""
+        return Scores.of_outputs(self._predictions(module), self.truth, self.patients)
+
+    @torch.no_grad()
+    def _predictions(self, module: nn.Module) -> Numbers:
         device = next(module.eval().parameters()).device
         parts = [module(self.test.take(rows)[0].to(device)).cpu() for rows in self.test.batches(_ROWS_AT_ONCE)]
-        outputs = as_predictions(torch.cat(parts).double().numpy(), self.schema, self._scaler)
-        return Scores.of_outputs(outputs, self.truth, self.patients)
+        return as_predictions(torch.cat(parts).double().numpy(), self.schema, self._scaler)
 
     def trained(
         self, sites: Sequence["TableTask"], config: NodeConfig, stopped: Callable[[], bool], *, other: bool = False
@@ -180,18 +183,24 @@ class TableTask(SiteTask):
         layers = list(zip(parts[::2], parts[1::2], strict=True))
         return tuple(TableModel(self.schema, self._scaler, layers).coefficients())
 
+    def calibration(self, joined: nn.Module) -> tuple[measures.Calibration | None, list[str]]:
+        """As `SiteTask.calibration`. A model that has diverged has none."""
+        outputs = self._predictions(joined)
+        if not np.isfinite(outputs).all():
+            return None, []
+        calibration = measures.calibration(outputs, self.truth, self.classes, self.patients)
+        return calibration, self.doubts(calibration)
+
     def doubts(self, calibration: measures.Calibration) -> list[str]:
         """Advice if the predictions are too high or too low on average."""
         if not calibration.biased:
             return []
-        mean, form = calibration.overall, ".1%" if self.classes else ".4g"
-        genesis = self.site.genesis
-        training = genesis.training
-        alike = training.average_samples is None and training.privacy is None and len(genesis.members) > 1
+        mean, form = calibration.overall, measures.number_format(calibration.of)
+        weights = ". If the sites differ in size, --average-samples makes them count by their rows"
         return [
             f"the model puts {calibration.of} at {mean.predicted:{form}} on average, but the test rows have "
             f"{mean.observed:{form}}. {measures.remedy(calibration.of)}"
-            + (". If the sites differ in size, --average-samples makes them count by their rows" if alike else "")
+            + (weights if could_weight_by_size(self.site.genesis) else "")
         ]
 
 

@@ -495,6 +495,7 @@ def _node_row(node: NodeView) -> dict[str, Any]:
         "bytes_received",
         "peak_rss_mib",
         "used_by_peers",
+        "calibration",
         "verdicts",
         "findings",
     )

@@ -23,6 +23,7 @@ _ALWAYS_SHOWN = {
     *("run.no-progress", "run.waits-for-member", "run.peer-rarely-counts", "run.rounds-missed"),
     *("run.waits-for-start", "run.batch-size", "run.fewer-local-steps", "run.model-unchanged"),
     *("run.sites-differ", "run.statistics-differ", "run.changes-undone", "run.changes-dropped"),
+    *("run.weight-capped", "run.weights-slow-learning"),
 }
 """The warnings of a node that the caller of `fit` needs even without a console."""
 

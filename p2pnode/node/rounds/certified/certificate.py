@@ -78,15 +78,13 @@ class Certificate(Settings):
         text = dump_json({"version": FORMAT.version, **self.model_dump()}, indent=2) + "\n"
         replace_file(path, lambda fd: write_all(fd, text.encode()))
 
-    def signed_in(self, genesis: Genesis) -> Genesis:
-        """The network whose quorum signed the manifest: this one, or one that its members changed it into.
-
-        It trusts the keys in `genesis`. A quorum of them can sign any model or change, also after they were replaced.
-        Only a later genesis shows that, as a forged certificate would leave the true change out.
+    def networks_from(self, genesis: Genesis) -> list[Genesis]:
+        """Returns this network and those that its members changed it into, up to the network of the certificate.
 
         Raises:
-            NotCertified: if there is none.
+            NotCertified: if the certificate's decisions do not lead there.
         """
+        networks = [genesis]
         while (network := genesis.network.hex()) != self.network:
             if network not in self.changes:
                 raise NotCertified(
@@ -98,6 +96,19 @@ class Certificate(Settings):
                 genesis = successor(genesis, decision_of(bytes.fromhex(self.changes[network])))
             except (WireError, ConfigError) as error:
                 raise NotCertified(f"network {network[:8]} did not decide its change. Remedy: {_AGAIN}") from error
+            networks.append(genesis)
+        return networks
+
+    def signed_in(self, genesis: Genesis) -> Genesis:
+        """The network whose quorum signed the manifest: this one, or one that its members changed it into.
+
+        It trusts the keys in `genesis`. A quorum of them can sign any model or change, also after they were replaced.
+        Only a later genesis shows that, as a forged certificate would leave the true change out.
+
+        Raises:
+            NotCertified: if there is none.
+        """
+        genesis = self.networks_from(genesis)[-1]
         index = {member.name: place for place, member in enumerate(genesis.members)}
         signatures = sorted(
             (PeerId(index.get(name, -1)), bytes.fromhex(signed)) for name, signed in self.signatures.items()
@@ -120,7 +131,7 @@ class Verified:
         uncovered: the weights of which every site has its own.
         part: the submodule that a folder holds, if the signed model wraps it.
         adapter: whether a folder holds only an adapter. Its base model is then not checked.
-        unsigned_files: all else in a folder.
+        unsigned_files: all else in a folder, except the record of contributions.
         absent: signed weights that a folder leaves to its loader: copies of others, or biases of an adapter's base.
     """
 
@@ -143,6 +154,11 @@ def beside(model: Path) -> Path:
     return model / "model.certificate" if model.is_dir() else model.parent / f"{model.name}.certificate"
 
 
+def record_beside(model: Path) -> Path:
+    """Returns the path of the record of contributions of a model's file. A folder has it inside."""
+    return model / "model.contributions" if model.is_dir() else model.parent / f"{model.name}.contributions"
+
+
 def verify_model(model: Path, genesis: Genesis, certificate: Path | None = None) -> Verified:
     """Check that a quorum signed a file, or the weights in a folder. It needs no network, and no code of the model.
 
@@ -161,6 +177,7 @@ def verify_model(model: Path, genesis: Genesis, certificate: Path | None = None)
         part, difference, absent = folders.compare(manifest, file, tensors, trained)
     if difference:
         raise NotCertified(f"{model}: {difference}. Remedy: {_AGAIN}")
+    accounted_for = file, beside(model), record_beside(model)
     return Verified(
         model=str(model),
         digest=manifest.digest.hex(),
@@ -172,6 +189,6 @@ def verify_model(model: Path, genesis: Genesis, certificate: Path | None = None)
         uncovered=sorted(name for name, digest in manifest.weights.items() if digest is None),
         part=part,
         adapter=file != model and folders.is_adapter(file),
-        unsigned_files=sorted(path.name for path in model.glob("*") if path not in (file, beside(model))),
+        unsigned_files=sorted(path.name for path in model.glob("*") if path not in accounted_for),
         absent=absent,
     )

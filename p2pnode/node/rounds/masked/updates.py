@@ -36,6 +36,7 @@ class MaskedUpdates:
     Attributes:
         bound: (1,), β. It is part of the common state.
         opened: of the round that is about to be applied; None if too few members trained. `MaskedWork` sets it.
+        kept: the share of this member's weighted update that the bound left in the last round; None if it had none.
     """
 
     def __init__(self, member: MaskingMember, average_samples: float | None = None) -> None:
@@ -43,7 +44,10 @@ class MaskedUpdates:
         self.nbytes = member.scheme.nbytes
         self.bound = np.zeros(1, np.float64)
         self.opened: Opened | None = None
+        self.kept: float | None = None
         self._average_samples = average_samples
+        self._weighted_length: tuple[int, float] | None = None
+        """The round of this member's last weighted update, and its length."""
 
     def planned(self, plan: Plan) -> Plan:
         """The plan with masks."""
@@ -63,6 +67,7 @@ class MaskedUpdates:
             update.fill(0)
         elif self._average_samples is not None and claim.samples:
             update *= np.float32(claim.samples / self._average_samples)
+            self._weighted_length = step, math.sqrt(np.einsum("i,i", update, update, dtype=np.float64))
         payload = self.member.masked(step, update, float(self.bound[0]), out)
         update.fill(0)
         return payload
@@ -71,10 +76,18 @@ class MaskedUpdates:
         """Take the outer step along the opened sum, if there is one. Returns the members that counted."""
         if (opened := self.opened) is None:
             return {}
+        self.kept = self._kept_in(step, opened.total.median)
         mean = opened.total.mean(float(self.bound[0]))
         model.move(step, Chunks(mean), opened.total.median)
         self.bound[0] = opened.total.next_bound
         return dict.fromkeys(opened.members, UNKNOWN)
+
+    def _kept_in(self, step: int, median: float) -> float | None:
+        """Returns the factor by which `rounded` and `Sum.mean` together scale this member's update."""
+        if self._weighted_length is None or self._weighted_length[0] != step or not self._weighted_length[1]:
+            return None
+        bound = float(self.bound[0])
+        return max(bound, median) / max(bound, self._weighted_length[1])
 
 
 class NoisyUpdates(MaskedUpdates):

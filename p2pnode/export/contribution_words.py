@@ -1,0 +1,156 @@
+"""Puts a record of contributions into words, for the terminal and the report.
+
+A record here is the `as_json` of a `Contributions`. Its validation admits no text but the names of members.
+"""
+
+from collections.abc import Mapping
+from typing import Any, TypeAlias
+
+from p2pnode.node.runtime.spans import in_words
+from p2pnode.sitedata.wording import counted
+
+Record: TypeAlias = Mapping[str, Any]
+
+_MEMBERS_SHOWN_MAX = 16
+
+
+def after_export(result: Mapping[str, Any]) -> str:
+    """Returns the lines that `export` adds to its text."""
+    if (record := result["contributions"]) is None:
+        return (
+            "\ncounted  unknown: this home has no counts that end with the model's round. Another member's export may "
+            "say whose data the model has"
+        )
+    signatures = _signatures(record, certified="certificate" in result)
+    return f"{_lines(record)}\nrecord   {result['contributions_file']}: {signatures}"
+
+
+def after_verification(record: Record | None) -> str:
+    """Returns the lines that `verify-model` adds to its text."""
+    if record is None:
+        return (
+            "\ncounted  unknown: the model has no record of whose data it has. An earlier release exported it, or its "
+            ".contributions file was left behind. A signature does not show that its signer's data counted"
+        )
+    return f"{_lines(record)}\nrecord   fits the certificate and the genesis, but {_signatures(record, certified=True)}"
+
+
+def for_the_report(record: Record) -> str:
+    """Returns the sentences below the report's table of members."""
+    sentences = [f"Note that {_signatures(record, certified=record['model'] is not None)}."]
+    if record["masked"] or record["by_samples"]:
+        sentences.insert(0, f"In this run, the weight {_meaning_of_weight(record)}.")
+    if coverage := _coverage(record):
+        sentences.insert(0, f"The shares cover {coverage}.")
+    return " ".join(sentences)
+
+
+def _lines(record: Record) -> str:
+    labelled = [
+        *(("counted" if place == 0 else "", line) for place, line in enumerate(_member_lines(record))),
+        ("weight", _meaning_of_weight(record) if record["aggregations"] else None),
+        ("covers", _coverage(record)),
+        *(("warning", text) for text in (*rarely_counted(record), _absence(record))),
+    ]
+    return "".join(f"\n{label:<8} {text}" for label, text in labelled if text)
+
+
+def rarely_counted(record: Record) -> list[str]:
+    """Returns a sentence on the members that never counted, and one on those that seldom did."""
+    members, total, unit = record["members"], record["aggregations"], _unit(record)
+    never = [name for name in record["rarely_counted"] if not members[name]["counted"]]
+    seldom = [name for name in record["rarely_counted"] if members[name]["counted"]]
+    found = []
+    if never:
+        is_certain = unit == "round" and total == record["rounds"]
+        effect = "so this run trained the model without" if is_certain else "so the model may lack"
+        data = "its data" if len(never) == 1 else "their data"
+        found.append(f"{_few(never)} counted in none of {counted(total, unit)}, {effect} {data}")
+    if seldom:
+        most = max(members[name]["counted"] for name in seldom)
+        limit = "only" if len(seldom) == 1 else "at most"
+        found.append(f"{_few(seldom)} counted in {limit} {most:,} of {counted(total, unit)}")
+    return found
+
+
+def _absence(record: Record) -> str | None:
+    if not record["missed"]:
+        return None
+    rounds = counted(record["rounds"], record["unit"])
+    return f"{record['stated_by']} did not train in {record['missed']:,} of {rounds}, as it started late or was away"
+
+
+def _coverage(record: Record) -> str | None:
+    """Says which rounds the counts cover, unless they cover all of the model's rounds."""
+    author, unit, covered = record["stated_by"], record["unit"], record["covered"]
+    if not record["rounds"]:
+        return f"no {unit}: this is the initial model, so no member's data of this run are in it"
+    if covered == record["rounds"]:
+        return None
+    ranges = f" ({in_words(record['seen'], unit)})" if record["seen"] else ""
+    how_many = "only some" if covered is None else f"only {covered:,}" if covered else "none"
+    return (
+        f"{how_many} of the model's {counted(record['rounds'], unit)}{ranges}. {author} has no counts of "
+        f"{'the others' if record['aggregations'] else 'them'}; another member's export may have them"
+    )
+
+
+def _meaning_of_weight(record: Record) -> str:
+    """Says what the weights are, or why they are unknown."""
+    if record["unit"] == "step":
+        return f"is not recorded in this recipe. The counts are of {record['stated_by']}'s own aggregates only"
+    if record["masked"]:
+        return "is hidden by the masks: a member counted if its update was in the sum, after a cut to the common bound"
+    if all(member["weight"] is None for member in record["members"].values()):
+        return "was not recorded"
+    due = "its weight by samples, after any cap" if record["by_samples"] else "an equal weight"
+    return f"is how much of a member's updates the rule kept; 100% is {due}"
+
+
+def _signatures(record: Record, *, certified: bool) -> str:
+    """Says what of the record is signed."""
+    statement = f"the counts and weights are {record['stated_by']}'s own statement, and are not signed"
+    if not certified:
+        return statement
+    return f"{statement}. The members signed only the model, the run's number of {record['unit']}s, and who is a member"
+
+
+def _member_lines(record: Record) -> list[str]:
+    """In a large network, only the members that counted least get a line."""
+    members, total, unit = record["members"], record["aggregations"], _unit(record)
+    if not total:
+        return []
+    names = list(members)
+    if len(names) > _MEMBERS_SHOWN_MAX:
+        names.sort(key=lambda name: members[name]["counted"])
+    shown, others = names[:_MEMBERS_SHOWN_MAX], names[_MEMBERS_SHOWN_MAX:]
+    name_width, count_width = max(map(len, shown)), len(f"{total:,}")
+    found = []
+    for name in shown:
+        member = members[name]
+        line = f"{name:<{name_width}} in {member['counted']:>{count_width},} of {counted(total, unit)}"
+        line += f" ({_percent(member['counted'], total)})"
+        if member["weight"] is not None:
+            line += f", weight {member['weight']:.0%}"
+        if member["eligible"] not in (None, total):
+            line += f"; it was a member in {member['eligible']:,} of them"
+        found.append(line)
+    if others:
+        found.append(f"and {len(others):,} more, each in {members[others[0]]['counted']:,} or more; --json has all")
+    return found
+
+
+def _percent(part: int, total: int) -> str:
+    """Only none of the rounds reads 0%, and only all of them 100%."""
+    percent = round(100 * part / total)
+    return f"{min(99, max(1, percent)) if 0 < part < total else percent}%"
+
+
+def _unit(record: Record) -> str:
+    """A step may have several exchanges, and the record counts each."""
+    return "round" if record["unit"] == "round" else "exchange"
+
+
+def _few(names: list[str]) -> str:
+    more = len(names) - _MEMBERS_SHOWN_MAX
+    return ", ".join(names[:_MEMBERS_SHOWN_MAX]) + (f" and {more:,} more" if more > 0 else "")
