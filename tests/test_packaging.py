@@ -22,7 +22,7 @@ EXTRAS = {
     "lightning": ("integrations/lightning.py",),
     "ray": ("testbed/experiments/",),
     "tensorboard": ("monitoring/tensorboard.py",),
-    "transformers": ("integrations/transformers.py", "export/", "training/pretrained_files.py"),
+    "transformers": ("integrations/transformers.py", "export/", "training/pretrained_folders.py"),
 }
 """The source that may use the libraries of each extra."""
 

@@ -19,7 +19,7 @@ from p2pnode.export.records import load_record
 from p2pnode.files import replace_file, write_all
 from p2pnode.formats import Format
 from p2pnode.training import weights
-from p2pnode.training.pretrained_files import stored_files
+from p2pnode.training.pretrained_files import matching_folders
 from p2pnode.training.tensors import is_dense
 
 _FORMAT = Format("base files", 1)
@@ -33,7 +33,7 @@ _REMEDY = "add --task FILE.py:NAME, or export without the base by --compact"
 
 
 class File(BaseModel, frozen=True):
-    """A safetensors file. That of a hub's model has a `repository`, and lies in a folder named after its revision."""
+    """A safetensors file. That of a hub's model has a `repository`, and lies in the snapshot of its revision."""
 
     path: Path
     repository: str | None = None
@@ -41,8 +41,9 @@ class File(BaseModel, frozen=True):
     def fetched(self) -> Path:
         if self.path.exists() or self.repository is None:
             return self.path
-        hub = import_module("huggingface_hub")
-        return Path(hub.hf_hub_download(self.repository, self.path.name, revision=self.path.parent.name))
+        snapshot = next((each for each in self.path.parents if each.parent.name == "snapshots"), self.path.parent)
+        hub, name = import_module("huggingface_hub"), self.path.relative_to(snapshot).as_posix()
+        return Path(hub.hf_hub_download(self.repository, name, revision=snapshot.name))
 
 
 class Place(BaseModel, frozen=True):
@@ -110,7 +111,8 @@ def locate(module: nn.Module, whole: Mapping[str, Tensor], compact: Mapping[str,
         by_head[_head(tensor, tensor.dtype)].append(name)
     dtypes = {tensor.dtype for tensor in missing.values()} & set(_DTYPES.values())
     places: dict[str, Place] = {}
-    for file in (File(path=path, repository=repository) for path, repository in stored_files(module)):
+    files = [File(path=path, repository=each.repository) for each in matching_folders(module) for path in each.files]
+    for file in files:
         with suppress(OSError, SafetensorError, RuntimeError), safe_open(file.path, "pt") as opened:
             for key in opened.keys():  # noqa: SIM118  not a mapping
                 for name in (name for dtype in dtypes for name in by_head[_head(_mapped(file, key), dtype)]):

@@ -5,8 +5,9 @@ the user's code nor the base model of an adapter.
 """
 
 import json
+import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
@@ -14,6 +15,7 @@ from typing import Any, Literal
 
 import torch
 from pydantic import BaseModel
+from safetensors import SafetensorError
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError, disk_errors
@@ -21,10 +23,14 @@ from p2pnode.export.records import load_record
 from p2pnode.files import replace_file, write_all
 from p2pnode.formats import Format
 from p2pnode.training import weights
-from p2pnode.training.pretrained_files import made_here
+from p2pnode.training.pretrained_files import are_small, matching_folders, unmatched
+from p2pnode.training.pretrained_folders import candidate_folders
 from p2pnode.training.sharded import is_sharded, own_class
 
 _FORMAT = Format("model description", 1)
+
+_WEIGHTS_FILE = re.compile(r"(?:pytorch_)?model(?:\.(?:safetensors|bin)\.index)?(?:\.(.+))?\.(?:safetensors|bin|json)")
+"""Matches a single file of weights or the index of several, and captures the `variant` that loads it."""
 
 
 class Description(BaseModel, frozen=True):
@@ -34,7 +40,7 @@ class Description(BaseModel, frozen=True):
         configs: the content of the folder's JSON files.
         names: for each weight in the folder, its name in the trained module.
         prefix: begins the names of the model's weights in the trained module, which may wrap it.
-        origin: the name or path from which the model was loaded.
+        origin: the name or path from which the model was loaded. A path is absolute if its folder was found.
     """
 
     version: int = _FORMAT.version
@@ -52,15 +58,21 @@ class Description(BaseModel, frozen=True):
         return load_record(cls, _FORMAT, path, "run your script again, or add --task")
 
 
-def describe(module: nn.Module) -> Description | None:
-    """The outermost model of transformers or peft that holds all trainable parameters; None if there is none."""
+def describe(module: nn.Module, start: Path) -> Description | None:
+    """Describes the outermost model of transformers or peft that holds all trainable parameters, if there is one.
+
+    Args:
+        start: the network's file of initial weights, which may be missing.
+    """
     trainable = {parameter for parameter in module.parameters() if parameter.requires_grad}
     for name, layer in module.named_modules():
         classes = {each.__name__ for each in type(layer).__mro__}
         if classes & {"PeftModel", "PreTrainedModel"} and trainable <= set(layer.parameters()):
             prefix = f"{name}." if name else ""
             with suppress(AttributeError, KeyError, TypeError, ValueError):  # the weights must be saved all the same
-                return _of_adapter(layer, prefix) if getattr(layer, "peft_config", None) else _of_model(layer, prefix)
+                if getattr(layer, "peft_config", None):
+                    return _of_adapter(layer, prefix, start)
+                return _of_model(layer, prefix)
             break
     return None
 
@@ -94,10 +106,21 @@ def _of_model(model: Any, prefix: str) -> Description:  # noqa: ANN401  of trans
     if model.can_generate():
         configs["generation_config"] = json.loads(model.generation_config.to_json_string())
     names = {name: prefix + name for name in weights.untied(model)}
-    return Description(configs=configs, names=names, prefix=prefix, origin=model.name_or_path)
+    return Description(configs=configs, names=names, prefix=prefix, origin=_origin(model))
 
 
-def _of_adapter(model: Any, prefix: str) -> Description | None:  # noqa: ANN401  of peft
+def _origin(model: Any) -> str:  # noqa: ANN401  of transformers
+    """Returns the model's name on the hub, or its folder in a form that is valid in every working directory."""
+    name = str(model.name_or_path)
+    candidates = candidate_folders(name) if name else []
+    if all(folder.repository for folder in candidates):
+        return name
+    if len({folder.root for folder in candidates}) > 1:
+        candidates = [folder for folder in matching_folders(model) if folder in candidates] or candidates
+    return candidates[0].repository or str(candidates[0].root)
+
+
+def _of_adapter(model: Any, prefix: str, start: Path) -> Description | None:  # noqa: ANN401  of peft
     """None if the adapter is not all that was trained, or if peft computes what it saves, as for prompt tuning."""
     if len(model.peft_config) != 1:
         return None
@@ -113,13 +136,28 @@ def _of_adapter(model: Any, prefix: str) -> Description | None:  # noqa: ANN401 
     base = own_class(model if wrapper else model.get_base_model())
     if config.task_type is None:  # AutoPeftModel needs one of the two
         settings["auto_mapping"] = {"base_model_class": base.__name__, "parent_library": base.__module__}
+    for folder in matching_folders(model):
+        if folder.repository and folder.repository == settings.get("base_model_name_or_path"):
+            settings["revision"] = settings.get("revision") or folder.revision  # else AutoPeftModel would load `main`
     names = {wrapper + name: own[id(tensor)] for name, tensor in saved.items()}
     # Nobody can load resized embeddings or a new pooler again, so the adapter brings them.
-    random = {id(parameter) for parameter in made_here(model)} - set(map(id, saved.values()))
+    random = {id(parameter) for parameter in _possibly_random(model, own, start)} - set(map(id, saved.values()))
     for name, tensor in weights.untied(model).items():
         if id(tensor) in random and ".original_module." not in name:
             names[wrapper + name] = own[id(tensor)]
     return Description(configs={"adapter_config": settings}, names=names, prefix=prefix)
+
+
+def _possibly_random(model: nn.Module, names: Mapping[int, str], start: Path) -> set[nn.Parameter]:
+    """Returns the frozen parameters that the pretrained files lack, or that travelled since no file was found.
+
+    Args:
+        names: the name of each weight in the trained module, by its id.
+    """
+    missing = unmatched(model)
+    initial = set(weights.Stored(start)) if missing.unexplained and start.is_file() else set()
+    travelled = {each for each in missing.unexplained if weights.plain_name(names.get(id(each), "")) in initial}
+    return missing.new | travelled if are_small(travelled) else missing.new
 
 
 def _adapter_weights(model: Any, adapter: str) -> dict[str, Tensor]:  # noqa: ANN401  of peft
@@ -139,22 +177,48 @@ def _with_base(description: Description, tensors: Mapping[str, Tensor]) -> dict[
             "export: the adapter needs frozen weights that its pretrained model lacks, such as resized embeddings, and "
             "this run did not keep them. Remedy: add --task FILE.py:NAME, or call save_pretrained in your script"
         )
+    prefix = weights.plain_name(description.prefix)
+    own = {name.removeprefix(prefix): tensor for name, tensor in tensors.items()}
+    failures = []
+    for source, variant in _sources(description.origin):
+        try:
+            model = weights.load_weights(_loaded(description, source, variant), own, description.origin)
+        except ConfigError as error:  # among them, that the digest of the frozen weights differs
+            failures.append(error.with_traceback(None))  # its frames would keep the model in memory
+        else:
+            return {prefix + name: tensor for name, tensor in weights.untied(model).items()}
+    raise failures[0]
+
+
+def _sources(origin: str) -> Iterator[tuple[str, str | None]]:
+    """Yields each folder and variant on this machine that may be the base. Last comes what the hub may download."""
+    seen = set()
+    for folder in candidate_folders(origin) if origin else []:
+        for file in sorted(folder.path.glob("*model*"), key=lambda file: (len(file.name), file.name)):
+            named = _WEIGHTS_FILE.fullmatch(file.name)
+            if named and "-of-" not in file.name and (source := (str(folder.path), named[1])) not in seen:
+                seen.add(source)
+                yield source
+    if (origin, None) not in seen:
+        yield origin, None
+
+
+def _loaded(description: Description, source: str, variant: str | None) -> nn.Module:
+    """Loads pretrained weights into a model of this description. Raises `ConfigError` if transformers cannot."""
     try:
         config = description.configs["config"]
         library = import_module("transformers")
         kind = getattr(library, config["architectures"][0])
         dtype = "dtype" if hasattr(library.PretrainedConfig(), "dtype") else "torch_dtype"  # before release 4.56
         options = {"config": kind.config_class.from_dict(config), dtype: getattr(torch, config["dtype"])}
-        model = kind.from_pretrained(description.origin, ignore_mismatched_sizes=True, **options)
-    except (ImportError, AttributeError, KeyError, OSError, ValueError) as error:
+        model: nn.Module = kind.from_pretrained(source, variant=variant, ignore_mismatched_sizes=True, **options)
+    except (ImportError, AttributeError, KeyError, OSError, RuntimeError, SafetensorError, ValueError) as error:
         raise ConfigError(
             f"export: the folder needs the frozen weights of {description.origin or 'the model'}, which do not load "
-            f"({error}). Remedy: add --task FILE.py:NAME, or call save_pretrained in your script"
+            f"({error}). Remedy: if your script passes cache_dir, set HF_HUB_CACHE to that folder. Else add --task "
+            "FILE.py:NAME, or call save_pretrained in your script"
         ) from error
-    prefix = weights.plain_name(description.prefix)
-    own = {name.removeprefix(prefix): tensor for name, tensor in tensors.items()}
-    weights.load_weights(model, own, description.origin)
-    return {prefix + name: tensor for name, tensor in weights.untied(model).items()}
+    return model
 
 
 def _as_json(value: object) -> object:

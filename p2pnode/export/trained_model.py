@@ -63,10 +63,10 @@ class TrainedModel:
         """Write the weights by name; see `export_from_home`."""
         module = self.trainer.module
         metadata = {"task": self.task, "step": self.step, "network": self.network}
+        start = self.start or (Home(self.where).start if self.where.is_dir() else self.where)
         if folder:
-            pretrained.write_folder(out, _required(pretrained.describe(module), out), weights.untied(module))
+            pretrained.write_folder(out, _required(pretrained.describe(module, start), out), weights.untied(module))
         else:
-            start = self.start or (Home(self.where).start if self.where.is_dir() else self.where)
             about = {**metadata, **self.data, "seed": self.trainer.seed}
             weights.write_tensors(out, *_content(module, about, start if compact else None, plain=self.plain))
         return _exported(out, metadata)
@@ -153,7 +153,7 @@ def save_final(home: Home, genesis: Genesis, module: nn.Module, step: int, *, co
         compact: whether exports may lack a frozen base. If not, the home names the pretrained files that hold it. Only
             a base that neither these nor the code in `node.toml` can supply is copied.
     """
-    if (description := pretrained.describe(module)) is None:
+    if (description := pretrained.describe(module, home.start)) is None:
         home.description.unlink(missing_ok=True)
     else:
         description.save(home.description)

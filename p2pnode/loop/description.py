@@ -4,7 +4,7 @@ import json
 import os
 import shlex
 import subprocess
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -17,6 +17,9 @@ from p2pnode.loop.script_output import last_lines
 from p2pnode.storage.start_file import StartFile, scratch_folder
 
 FILE, REFUSAL = "description.json", "refusal.txt"
+
+FIRST_RUN = "first-run.json"
+"""Holds the `unexplained` digests of a script's first run, for its second."""
 
 _SHOWN_LINES = 20
 """Of the output of a script that fails."""
@@ -43,6 +46,7 @@ class Description:
         thawed: frozen numbers that are exchanged, since it may unfreeze them.
         has_data: whether it gave `attach` its data.
         public_bytes: of its initial weights that come unchanged from pretrained files, beside a frozen base.
+        unexplained: the digests of the frozen pretrained weights that do not travel, though no file holds them.
     """
 
     model: dict[str, Any]
@@ -57,23 +61,40 @@ class Description:
     thawed: int = 0
     has_data: bool = True
     public_bytes: int = 0
+    unexplained: dict[str, str] = field(default_factory=dict)
 
 
 def describe(
-    command: Sequence[str], variables: Mapping[str, str], steps: int = 0, near: Path | None = None
+    command: Sequence[str],
+    variables: Mapping[str, str],
+    steps: int = 0,
+    near: Path | None = None,
+    before_second_run: Callable[[], None] = lambda: None,
 ) -> tuple[Description, StartFile]:
     """The description of a script after so many optimizer steps, and the file of its initial weights.
 
+    A script with `unexplained` weights runs twice. Those that differ between the runs are random, and so they travel.
+
     Args:
         near: where that file will go.
+        before_second_run: is called if there is one.
 
     Raises:
         ConfigError: if `attach` refuses the script, or the command fails, or ends without attaching.
     """
     with scratch_folder(near) as folder:
-        home = Home(Path(folder))
-        _ask(command, {**variables, environment.PROBE: str(steps)}, home)
-        return Description(**json.loads((home.path / FILE).read_bytes())), StartFile(home.start)
+        home, variables = Home(Path(folder)), {**variables, environment.PROBE: str(steps)}
+        found = _described(command, variables, home)
+        if found.unexplained:
+            before_second_run()
+            (home.path / FIRST_RUN).write_text(json.dumps(found.unexplained), encoding="utf-8")
+            found = _described(command, variables, home)
+        return found, StartFile(home.start)
+
+
+def _described(command: Sequence[str], variables: Mapping[str, str], home: Home) -> Description:
+    _ask(command, variables, home)
+    return Description(**json.loads((home.path / FILE).read_bytes()))
 
 
 def check_script(command: Sequence[str], offer: Home) -> None:

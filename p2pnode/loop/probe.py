@@ -1,5 +1,6 @@
 """The script's side of `description.describe`: a site without a node."""
 
+import json
 import os
 import statistics
 import time
@@ -11,7 +12,7 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.json_text import dump_json
 from p2pnode.loop import balancing, environment, shards
-from p2pnode.loop.description import FILE, REFUSAL, Description
+from p2pnode.loop.description import FILE, FIRST_RUN, REFUSAL, Description
 from p2pnode.loop.fitness import require_loop_network
 from p2pnode.loop.live_model import LiveModel
 from p2pnode.loop.opponents import has_opponents
@@ -68,9 +69,16 @@ class Probe(Site):
     def _write_start(self) -> None:
         module, public = self._module, bool(os.environ.get(environment.PUBLIC))
         fingerprint = asdict(weights.fingerprint(module, self._description.personal))
-        parts, public_bytes = start_parts(module, {}, weights.frozen_base(module), public=public)
+        base = weights.frozen_base(module)
+        unexplained = weights.unexplained_digests(module, base)
+        if (file := self._home.path / FIRST_RUN).exists():
+            earlier = json.loads(file.read_bytes())
+            base -= {name for name, digest in unexplained.items() if earlier.get(name) != digest}
+        parts, public_bytes = start_parts(module, {}, base, public=public)
         write_parts(self._home.start, parts)
-        self._description = replace(self._description, model=fingerprint, public_bytes=public_bytes)
+        self._description = replace(
+            self._description, model=fingerprint, public_bytes=public_bytes, unexplained=unexplained
+        )
 
     def _check(self) -> None:
         """Refuse what a node would refuse at its start."""

@@ -13,13 +13,15 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+import torch
 from torch import Tensor, nn
 
 from p2pnode.config.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.formats import NewerFormat
 from p2pnode.training import weights
-from p2pnode.training.pretrained_files import is_plain, stored_files
+from p2pnode.training.pretrained_files import is_plain, matching_folders
+from p2pnode.training.pretrained_folders import Folder
 from p2pnode.user_text import one_line
 
 _ORIGIN_MAX = 300
@@ -58,18 +60,26 @@ def _in_pretrained_files(module: nn.Module, tensors: Mapping[str, Tensor]) -> di
     dtypes = defaultdict(set)
     for parameter in parameters.values():
         dtypes[parameter.shape].add(parameter.dtype)
+    stored = {folder: _stored_digests(folder, dtypes) for folder in matching_folders(module)}
+    shapes = {shape for held in stored.values() for shape in held.values()}
+    digests = {name: weights.tensor_digest(each) for name, each in parameters.items() if each.shape in shapes}
+    found = {folder: [name for name, digest in digests.items() if digest in held] for folder, held in stored.items()}
+    # Revisions share weights. The one that holds the most is the one that the other sites must load.
     origins: dict[str, str] = {}
-    shapes = set()
-    for path, repository in stored_files(module):
-        folder = path.parent.name
-        origin = f"the folder {folder}" if repository is None else f"{repository} at revision {folder}"
+    for folder in sorted(found, key=lambda folder: len(found[folder]), reverse=True):
+        origins = dict.fromkeys(found[folder], str(folder)) | origins
+    return origins
+
+
+def _stored_digests(folder: Folder, dtypes: Mapping[torch.Size, set[torch.dtype]]) -> dict[str, torch.Size]:
+    """Casts the folder's weights to the dtypes that are wanted for their shapes, and returns their shapes by digest."""
+    shapes: dict[str, torch.Size] = {}
+    for path in folder.files:
         with suppress(ConfigError):
             for stored in weights.Stored(path).values():
                 if stored.shape in dtypes and _is_distinctive(stored):
-                    shapes.add(stored.shape)
-                    origins |= {weights.tensor_digest(stored.to(dtype)): origin for dtype in dtypes[stored.shape]}
-    digests = {name: weights.tensor_digest(each) for name, each in parameters.items() if each.shape in shapes}
-    return {name: origins[digest] for name, digest in digests.items() if digest in origins}
+                    shapes |= {weights.tensor_digest(stored.to(dtype)): stored.shape for dtype in dtypes[stored.shape]}
+    return shapes
 
 
 def _is_distinctive(stored: Tensor) -> bool:

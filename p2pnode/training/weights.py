@@ -31,7 +31,7 @@ from p2pnode.training.flat_model import exchanged_parameters
 from p2pnode.training.meaning import meaning
 from p2pnode.training.normalisation import norm_layers
 from p2pnode.training.personal import CHECKPOINTED, frees_outputs, is_personal
-from p2pnode.training.pretrained_files import made_here
+from p2pnode.training.pretrained_files import are_small, unmatched
 from p2pnode.training.sharded import is_sharded
 from p2pnode.training.tensors import assign, dtype_name, is_dense, joined, obstacle, parts, raw, same, split
 
@@ -146,10 +146,26 @@ def without_values(
 def frozen_base(module: nn.Module) -> set[str]:
     """Names of the frozen parameters, which every member loads by itself.
 
-    Without those that are random: the copies that peft keeps of new layers, and what pretrained files lack.
+    The base excludes those that are random: the copies that peft keeps of new layers, and what pretrained files lack.
+    It also excludes small pretrained models whose files were not found, since a part of them may be random.
     """
-    random, tensors = {id(parameter) for parameter in made_here(module)}, untied(module)
-    return {name for name in _frozen(module) if id(tensors[name]) not in random}
+    missing = unmatched(module)
+    travelling = missing.new | missing.unexplained if are_small(missing.unexplained) else missing.new
+    return _frozen(module) - _names(module, travelling)
+
+
+def unexplained_digests(module: nn.Module, base: Collection[str]) -> dict[str, str]:
+    """Returns the digest of each pretrained weight in this base that no file is known to hold, by name.
+
+    Only a second run of the user's code shows whether it loads such a weight or draws it at random.
+    """
+    tensors, names = untied(module), _names(module, unmatched(module).unexplained)
+    return {name: tensor_digest(tensors[name]) for name in sorted(names) if name in base}
+
+
+def _names(module: nn.Module, parameters: Iterable[Tensor]) -> set[str]:
+    wanted = set(map(id, parameters))
+    return {name for name, tensor in untied(module).items() if id(tensor) in wanted}
 
 
 def _frozen(module: nn.Module) -> set[str]:
@@ -165,9 +181,9 @@ def constants(module: nn.Module) -> dict[str, Tensor]:
 
 
 def frozen_digests(module: nn.Module) -> dict[str, str]:
-    """The digest of each weight of the `frozen_base`, by name."""
-    tensors = untied(module)
-    return {name: joint_digest([tensors[name]]) for name in frozen_base(module)}
+    """Returns the digest of each frozen weight that is not known to be random, by name."""
+    tensors, names = untied(module), _frozen(module) - _names(module, unmatched(module).new)
+    return {name: tensor_digest(tensors[name]) for name in names}
 
 
 def left_out(module: nn.Module, weights: Collection[str]) -> set[str]:

@@ -134,7 +134,7 @@ def _public_note(spec: "TaskSpec", *, public: bool, travels: bool) -> str | None
     if public:
         return (
             "--public-weights has no effect: beside a frozen base, no weight comes unchanged from the safetensors "
-            "files of a model of transformers"
+            "files of a model of transformers. If your code passes cache_dir, set HF_HUB_CACHE to that folder"
         )
     if travels and spec.public_bytes >= _WORTH_A_NOTE_BYTES:
         return (

@@ -84,7 +84,7 @@ def script_spec(
     variables[environment.PUBLIC] = "1" * chosen.public_weights
     print_status("[bold]starting[/]", f"{shlex.join(command)}, once, to find its model")
     with reminding(lambda seconds: print_status("[bold]starting[/]", f"for {seconds} s")):
-        found, start = describe(command, variables, 0 if trial is None else trial.timed, near)
+        found, start = describe(command, variables, 0 if trial is None else trial.timed, near, _announce_second_run)
     if chosen.alpha is not None and not found.sharded:
         print_status(
             "[yellow]note[/]",
@@ -113,6 +113,13 @@ def script_spec(
     spec = TaskSpec(defaults, None, found.model, start, own_optimiser=True, personal=found.personal, scoring=scoring)
     spec = replace(spec, planned=found.steps is not None, opponents=found.opponents, balanced=found.balanced)
     return replace(spec, public_bytes=found.public_bytes), found
+
+
+def _announce_second_run() -> None:
+    print_status(
+        "[bold]starting[/]",
+        "the script once more, to see which frozen weights are random: they are in no safetensors file that was found",
+    )
 
 
 def refuse_with_script(options: Mapping[str, object]) -> None:

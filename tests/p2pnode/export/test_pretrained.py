@@ -14,7 +14,7 @@ from p2pnode.node.runtime.task_setup import describe_task, load_start
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
 from p2pnode.training import weights
 from p2pnode.training.custom.notices import seem_trained
-from p2pnode.training.pretrained_files import made_here
+from p2pnode.training.pretrained_files import unmatched
 from p2pnode.user_code import import_object
 from tests.loops import homes_for
 from tests.own_code import found_own, modules_as_before  # noqa: F401
@@ -228,4 +228,4 @@ def test_fresh_adapters_and_heads_do_not_seem_trained(code):
 def test_resized_embeddings_are_found_without_safetensors_files(code, tmp_path):
     modules = [import_object(f"{code}:{name}")() for name in ("more_tokens", "lora")]
     (tmp_path / "base/model.safetensors").rename(tmp_path / "base/pytorch_model.bin")
-    assert [[len(each) for each in made_here(module)] for module in modules] == [[20_002], []]
+    assert [[len(each) for each in unmatched(module).new] for module in modules] == [[20_002], []]
