@@ -70,12 +70,25 @@ class Difference:
 
 @dataclass(frozen=True)
 class Coefficient:
-    """What a term adds to a linear model's prediction, or to the log-odds of a class against the first one."""
+    """What a term adds to a linear model's prediction, or to the log-odds of a class against the first one.
+
+    Args:
+        column: the term's column; None for the intercept.
+        clip: of a term per unit, the bounds to which the model clips the column's numbers, in the column's unit.
+        fill: of a term per unit, the number that the model takes for a missing value.
+        missing, zero: the schema's texts that mean a missing value, or 0. One term of each column has them. An empty
+            cell is a missing value, unless `zero` has "".
+    """
 
     term: str
     of: str
     value: float
     odds_ratio: float | None
+    column: str | None = None
+    clip: tuple[float, float] | None = None
+    fill: float | None = None
+    missing: tuple[str, ...] = ()
+    zero: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

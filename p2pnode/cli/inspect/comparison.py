@@ -1,5 +1,6 @@
 """The terminal's answer to "was it worth joining?": measures, calibration and coefficients."""
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -103,13 +104,40 @@ def _advice(worth: Mapping[str, Any]) -> list[str]:
     return found
 
 
-def coefficient_table(terms: Sequence[Mapping[str, Any]]) -> Table:
-    """Entries as `Coefficient` has them."""
+def coefficient_table(terms: Sequence[Mapping[str, Any]]) -> Group:
+    """Shows entries of the form of `Coefficient`, and what `predict` does to the cells before it applies them."""
+    digits = _digits(terms)
     odds = any(term["odds_ratio"] is not None for term in terms)
     table = _table("term", *(("log-odds", "odds ratio") if odds else ("coefficient",)))
     for term in terms:
         if odds and term["term"] == "intercept":
             table.add_row(Text(f"class {term['of']}, against the first class", "italic"))
         ratio = ["" if term["odds_ratio"] is None else f"{term['odds_ratio']:.4g}"] if odds else []
-        table.add_row(Text(term["term"]), f"{term['value']:+.4g}", *ratio)
-    return table
+        table.add_row(Text(term["term"]), f"{term['value']:+.{digits}g}", *ratio)
+    return Group(table, *_preparation(terms, digits))
+
+
+def _digits(terms: Sequence[Mapping[str, Any]]) -> int:
+    """The significant digits that reproduce the predictions.
+
+    A column that lies far from 0, such as a year, needs more of them, because its term and the intercept cancel.
+    """
+    bounds = [term["clip"] for term in terms if term.get("clip")]
+    offset = max((abs(low + high) / (high - low) for low, high in bounds if high > low), default=1)
+    return 6 + int(math.log10(max(offset, 1)))
+
+
+def _preparation(terms: Sequence[Mapping[str, Any]], digits: int) -> Iterator[RenderableType]:
+    """The clipping bounds, the fill values and the codes. The results of earlier releases have none."""
+    if numbers := {term["column"]: (*term["clip"], term["fill"]) for term in terms if term.get("clip")}:
+        yield Text("\nTo predict, clip each number to these bounds, and fill in each missing one:")
+        table = _table("column", "clip below", "clip above", "fill with")
+        for column, values in numbers.items():
+            table.add_row(Text(column), *(f"{value:.{digits}g}" for value in values))
+        yield table
+    if any(term.get("column") for term in terms):
+        yield Text("A missing value also adds its column's term 'missing', if there is one.")
+    for key, meaning in (("missing", "a missing value"), ("zero", "0")):
+        for column, codes in {term["column"]: term[key] for term in terms if term.get(key)}.items():
+            texts = " or ".join(repr(code) if code else "an empty cell" for code in codes)
+            yield Text(f"In {column}, {texts} means {meaning}.")

@@ -87,14 +87,30 @@ function drawJoining(into, worth) {
     return [line, pair];
   }
 
+  // What `predict` does to the cells before it applies the coefficients. Results of earlier releases do not have it.
+  function preparation(terms, digits) {
+    const prepared = terms.filter((one) => one.of === terms[0].of && (one.clip || one.missing?.length));
+    if (!prepared.length) return [];
+    const texts = (codes) => codes.map((code) => code || "an empty cell").join(", ") || "–";
+    return [
+      element("p", "To predict, clip each number to these bounds, and fill in each missing one. A missing value also adds its column’s term “missing”, if there is one.", "note"),
+      table("Clipping and filling", ["column", "clip below", "clip above", "fill with", "means missing", "means 0"],
+        prepared.map((one) => [one.column, ...[one.clip?.[0], one.clip?.[1], one.fill].map((value) => number(value, digits)), texts(one.missing), texts(one.zero)])),
+    ];
+  }
+
   function coefficients(terms) {
     if (!terms?.length) return [];
+    // A column that lies far from 0, such as a year, needs more digits, because its term and the intercept cancel.
+    const offsets = terms.filter(({ clip }) => clip && clip[1] > clip[0]).map(({ clip: [low, high] }) => Math.abs(low + high) / (high - low));
+    const digits = 6 + Math.floor(Math.log10(Math.max(1, ...offsets)));
     const unit = accuracy ? "Each adds to the log-odds of its class against the first class." : "Each adds to the prediction.";
     return [
       element("h3", "Coefficients of the joined model"),
       element("p", `They are in the columns’ own units. ${unit} They have no standard errors, and show no causes.`, "note"),
       table("Coefficients", ["term", accuracy ? "class" : "target", "coefficient", ...(accuracy ? ["odds ratio"] : [])],
-        terms.map((one) => [one.term, one.of, number(one.value, 4), ...(accuracy ? [number(one.odds_ratio, 4)] : [])])),
+        terms.map((one) => [one.term, one.of, number(one.value, digits), ...(accuracy ? [number(one.odds_ratio, 4)] : [])])),
+      ...preparation(terms, digits),
     ];
   }
 

@@ -1,19 +1,22 @@
 """The model of a table, as its exported file holds it: weights, schema and statistics."""
 
 import math
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
+from typing import Literal, TypeAlias
 
 import numpy as np
 from safetensors import SafetensorError, safe_open
 
-from p2pnode.config.data_schema import DataSchema
+from p2pnode.config.data_schema import Column, DataSchema
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.comparison import Coefficient
 from p2pnode.sitedata.site import read_metadata
 from p2pnode.sitedata.statistics import Numbers, Scaler
-from p2pnode.sitedata.tables.rows import features, inputs_of, target_of
+from p2pnode.sitedata.tables.rows import SCALED_MAX, features, inputs_of, target_of
 from p2pnode.user_files import require_size
 
 _HIDDEN = {"linear": (), "mlp": (64,)}
@@ -21,12 +24,38 @@ _BYTES_MAX = 2**28
 _ROWS_AT_ONCE = 8192
 _REMEDY = "name the file that `p2pnode export HOME FILE` wrote"
 
+_MakeTerm: TypeAlias = Callable[[str, float], Coefficient]
+"""Makes a column's term from the words that follow its name, and from its value."""
+
 
 def layer_sizes(schema: DataSchema) -> list[tuple[int, int]]:
     """Inputs and outputs of each linear layer. A ReLU lies between two."""
     return list(
         pairwise((inputs_of(schema), *(schema.hidden or _HIDDEN[schema.model]), len(target_of(schema).classes) or 1))
     )
+
+
+@dataclass(frozen=True)
+class OutputTransform:
+    """Turns the last layer's outputs into predictions: activation(outputs · scale + shift).
+
+    `predict`, the coefficients and the ONNX graph all follow it. The activation has the name of its ONNX operator.
+    """
+
+    activation: Literal["Identity", "Softmax"]
+    scale: float = 1.0
+    shift: float = 0.0
+
+    @classmethod
+    def of(cls, schema: DataSchema, scaler: Scaler) -> "OutputTransform":
+        return cls("Softmax") if target_of(schema).classes else cls("Identity", scaler.scale[-1], scaler.centre[-1])
+
+    def apply(self, outputs: Numbers) -> Numbers:
+        linear = outputs * self.scale + self.shift
+        if self.activation == "Identity":
+            return linear
+        weights = np.exp(linear - linear.max(1, keepdims=True))
+        return np.asarray(weights / weights.sum(1, keepdims=True))
 
 
 @dataclass(frozen=True, eq=False)
@@ -78,49 +107,67 @@ class TableModel:
         return as_predictions(values, self.schema, self.scaler)
 
     def coefficients(self) -> list[Coefficient]:
-        """Those of a linear model in the columns' own units; none of an MLP.
+        """Those of a linear model in the columns' own units; none of an MLP. They determine its predictions.
 
         A category counts against its column's first one. The intercept is for first categories and numbers of 0.
         """
         if len(self.layers) > 1:
             return []
         ((weight, bias),), target = self.layers, target_of(self.schema)
+        transform = OutputTransform.of(self.schema, self.scaler)
+        weight, bias = weight * transform.scale, bias * transform.scale + transform.shift
         if target.classes:
-            weight, bias, outcomes = weight[1:] - weight[0], bias[1:] - bias[0], target.classes[1:]
-        else:
-            weight, bias = weight * self.scaler.scale[-1], bias * self.scaler.scale[-1] + self.scaler.centre[-1]
-            outcomes = (target.name,)
-        terms, inputs = [], iter(weight.T)
-        statistics = zip(self.scaler.centre, self.scaler.scale, strict=True)
-        for column in self.schema.columns:
-            name, own = column.name, [next(inputs) for _ in range(column.width)]
-            base, against = np.zeros_like(bias), "empty"
-            if not column.classes:
-                centre, scale = next(statistics)
-                terms.append((f"{name}, per unit", own[0] / scale))
-                bias, against = bias - own[0] * centre / scale, f"{centre:.4g}"
-            elif len(column.classes) == 1:
-                terms.append((f"{name} = {column.classes[0]}, against empty", own[0]))
-            else:
-                base, against, bias = own[0], column.classes[0], bias + own[0]
-                for category, one in zip(column.classes[1:], own[1:], strict=False):
-                    terms.append((f"{name} = {category}, against {against}", one - base))
-            if column.indicator:
-                terms.append((f"{name} missing, against {against}", own[-1] - base))
-        return [
-            Coefficient(term, of, float(values[i]), _odds_ratio(values[i]) if target.classes and at else None)
-            for i, of in enumerate(outcomes)
-            for at, (term, values) in enumerate([("intercept", bias), *terms])
-        ]
+            weight, bias = weight[1:] - weight[0], bias[1:] - bias[0]
+        found = []
+        for outcome, weights, intercept in zip(target.classes[1:] or (target.name,), weight, bias, strict=True):
+            terms, inputs = [], iter(weights.tolist())
+            statistics = zip(self.scaler.centre, self.scaler.scale, strict=True)
+            for column in self.schema.columns:
+                own = [next(inputs) for _ in range(column.width)]
+                term = partial(_term, column, outcome, has_odds=bool(target.classes))
+                if column.classes:
+                    offset, of_column = _category_terms(term, column, own)
+                else:
+                    offset, of_column = _number_terms(term, column, own, *next(statistics))
+                intercept += offset
+                terms += [replace(of_column[0], missing=column.missing, zero=column.zero), *of_column[1:]]
+            found += [Coefficient("intercept", outcome, float(intercept), None), *terms]
+        return found
 
 
-def _odds_ratio(log_odds: float) -> float | None:
-    return math.exp(log_odds) if log_odds < 700 else None
+def _term(column: Column, outcome: str, words: str, value: float, *, has_odds: bool) -> Coefficient:
+    odds_ratio = math.exp(value) if has_odds and value < 700 else None
+    return Coefficient(column.name + words, outcome, value, odds_ratio, column.name)
+
+
+def _number_terms(
+    term: _MakeTerm, column: Column, weights: list[float], centre: float, scale: float
+) -> tuple[float, list[Coefficient]]:
+    """Returns what a column of numbers adds to the intercept, and its terms."""
+    bounds = centre - SCALED_MAX * scale, centre + SCALED_MAX * scale
+    terms = [replace(term(", per unit", weights[0] / scale), clip=bounds, fill=centre)]
+    if column.indicator:
+        terms.append(term(f" missing, against {centre:.4g}", weights[-1]))
+    return -weights[0] * centre / scale, terms
+
+
+def _category_terms(term: _MakeTerm, column: Column, weights: list[float]) -> tuple[float, list[Coefficient]]:
+    """Returns what a column of categories adds to the intercept, and its terms."""
+    first, *others = column.classes
+    if not others:
+        terms = [term(f" = {first}, against empty", weights[0])]
+        return 0.0, [*terms, term(" missing, against empty", weights[-1])] if column.indicator else terms
+    terms = [
+        term(f" = {category}, against {first}", weight - weights[0])
+        for category, weight in zip(others, weights[1:], strict=False)
+    ]
+    if column.indicator:
+        missing = term(f" missing, against {first}", weights[-1] - weights[0])
+    else:  # An empty cell sets no input. That changes the prediction, but it is no effect that training has estimated.
+        missing = replace(term(f" missing, against {first}", -weights[0]), odds_ratio=None)
+    return weights[0], [*terms, missing]
 
 
 def as_predictions(outputs: Numbers, schema: DataSchema, scaler: Scaler) -> Numbers:
     """The last layer's outputs as probabilities, or in the unit of the target."""
-    if not target_of(schema).classes:
-        return outputs * scaler.scale[-1] + scaler.centre[-1]
-    weights = np.exp(outputs - outputs.max(1, keepdims=True))
-    return np.asarray(weights / weights.sum(1, keepdims=True))
+    return OutputTransform.of(schema, scaler).apply(outputs)
