@@ -20,6 +20,7 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 EXTRAS = {
     "discovery": ("network/discovery.py",),
     "lightning": ("integrations/lightning.py",),
+    "onnx": ("export/",),
     "ray": ("testbed/experiments/",),
     "tensorboard": ("monitoring/tensorboard.py",),
     "transformers": ("integrations/transformers.py", "export/", "training/pretrained_folders.py"),

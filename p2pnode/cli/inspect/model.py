@@ -2,17 +2,18 @@
 
 from dataclasses import asdict
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from p2pnode.cli import tables
-from p2pnode.cli.console import print_result
+from p2pnode.cli.console import print_result, print_status
 from p2pnode.cli.inspect.runs import EndStep, RunNumber, chosen_run, refuse_choice
 from p2pnode.cli.options import AsJson, DataDir, HomeFolder, UserCode
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.errors import ConfigError
+from p2pnode.export.file_formats import ExportFormat, is_onnx, misleading_name, refuse_onnx
 
 commands = typer.Typer()
 
@@ -20,7 +21,7 @@ commands = typer.Typer()
 @commands.command()
 def export(
     home: HomeFolder,
-    out: Annotated[str, typer.Argument(help="Safetensors file to write, or FOLDER/ for from_pretrained.")],
+    out: Annotated[str, typer.Argument(help="File to write, or FOLDER/ for from_pretrained.")],
     task: UserCode = None,
     compact: Annotated[
         bool, typer.Option("--compact", help="Leave out a frozen base, and copies of tied weights.")
@@ -28,12 +29,20 @@ def export(
     as_json: AsJson = False,
     run: RunNumber = None,
     step: EndStep = None,
+    file_format: Annotated[
+        ExportFormat | None,
+        typer.Option(
+            "--format", help="Default: safetensors. onnx includes the preprocessing, and needs the extra onnx."
+        ),
+    ] = None,
 ) -> None:
-    """Export a node's model to a safetensors file, or to a Hugging Face folder.
+    """Export a node's model to a safetensors file, an ONNX file, or a Hugging Face folder.
 
     Examples:
 
       p2pnode export a model.safetensors
+
+      p2pnode export a model.onnx --format onnx
 
       p2pnode export a adapter/
 
@@ -42,10 +51,17 @@ def export(
     from p2pnode.export.trained_model import export_from_home
 
     folder = out.endswith("/") or Path(out).is_dir()
+    if file_format == "onnx":
+        from p2pnode.export.onnx_export import export_onnx
+
+        _require_one_whole_file(out, folder=folder, compact=compact)
+        print_result(export_onnx(chosen_run(home, run, step), Path(out), task), _onnx_text, as_json=as_json)
+        _warn_of_name(out, file_format)
+        return
     result = export_from_home(chosen_run(home, run, step), Path(out), task, folder=folder, compact=compact)
-    text = f"weights  {out}: {result['task']} after {result['step']} steps"
-    if "best_round" in result:
-        text = f"weights  {out}: {result['task']} of round {result['best_round']}, the best of {result['step']}"
+    if not folder:
+        _warn_of_name(out, file_format)
+    text = f"weights  {out}: {_which_model(result)}"
     if "without" in result:
         text += f"\nwithout  {result['without']}: load it with strict=False"
     if "certificate" in result:
@@ -53,6 +69,37 @@ def export(
     if "uncertified" in result:
         text += f"\nunsigned {result['uncertified']}"
     print_result(result, lambda _: text, as_json=as_json)
+
+
+def _which_model(result: dict[str, Any]) -> str:
+    if "best_round" in result:
+        return f"{result['task']} of round {result['best_round']}, the best of {result['step']}"
+    return f"{result['task']} after {result['step']} steps"
+
+
+def _warn_of_name(out: str, file_format: ExportFormat | None) -> None:
+    if warning := misleading_name(Path(out), file_format):
+        print_status("[yellow]warning[/]", warning)
+
+
+def _require_one_whole_file(out: str, *, folder: bool, compact: bool) -> None:
+    if folder:
+        raise ConfigError(f"--format onnx: {out} is a folder. Remedy: name a file, such as {Path(out, 'model.onnx')}")
+    if compact:
+        raise ConfigError("--compact: an ONNX file needs all weights. Remedy: leave out --compact or --format onnx")
+
+
+def _onnx_text(result: dict[str, Any]) -> str:
+    lines = [f"onnx     {result['onnx']}: {_which_model(result)}"]
+    for side in ("inputs", "outputs"):
+        values = [f"{one['name']} {one['type']}[{', '.join(map(str, one['shape']))}]" for one in result[side]]
+        lines.append(f"{side:8} {tables.few(values, 3)}")
+    lines.append(f"source   the safetensors export with the SHA-256 {result['source_sha256']}")
+    if result["source_certified"]:
+        lines.append("unsigned the certificate covers that export, and not this file")
+    else:
+        lines.append("unsigned this file and that export have no certificate")
+    return "\n".join(lines)
 
 
 @commands.command()
@@ -75,6 +122,12 @@ def verify_model(
     """
     from p2pnode.node.rounds.certified.certificate import verify_model as verify
 
+    if is_onnx(file):
+        raise ConfigError(
+            f"{file}: this is an ONNX file, and a certificate covers only safetensors weights. Remedy: verify the "
+            "file that `p2pnode export HOME model.safetensors` writes. Its SHA-256 is source_sha256 in the ONNX "
+            "file's metadata; nobody signed that entry, so take the ONNX file only from a member that you trust"
+        )
     found = verify(file, Genesis.load(genesis), certificate)
     text = (
         f"valid    {file}: {found.task} after {found.step} steps of network {found.network[:8]}\n"
@@ -128,5 +181,6 @@ def evaluate(
         model = load_from_home(chosen_run(what, run, step), task)
     else:
         refuse_choice(what, run, step)
+        refuse_onnx(what)
         model = load_from_file(what, task, data_dir, device)
     print_result(model.measured(), tables.evaluation, as_json=as_json)

@@ -15,6 +15,7 @@ from p2pnode.cli.inspect.comparison import joining as joining
 from p2pnode.cli.options import AsJson, names
 from p2pnode.cli.repeats import CommaList
 from p2pnode.errors import ConfigError
+from p2pnode.export.file_formats import refuse_onnx
 from p2pnode.json_text import dump_json
 from p2pnode.sitedata.schema_file import schema_text
 
@@ -65,6 +66,7 @@ def predict(
     from p2pnode.sitedata.tables import predictions
     from p2pnode.sitedata.tables.model import TableModel
 
+    refuse_onnx(model)
     loaded = TableModel.load(model)
     if calibrate is not None:
         loaded, note = predictions.calibrated(loaded, calibrate, decimal, encoding)
@@ -97,6 +99,7 @@ def coefficients(
     """
     from p2pnode.sitedata.tables.model import TableModel
 
+    refuse_onnx(model)
     found = [asdict(one) for one in TableModel.load(model).coefficients()]
     if not found:
         raise ConfigError(f"{model}: an MLP has no coefficients. Remedy: train with --model linear")

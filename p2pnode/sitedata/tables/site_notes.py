@@ -14,6 +14,9 @@ from p2pnode.sitedata.tables.missing_codes import find_codes, written
 from p2pnode.sitedata.tables.values import Values
 from p2pnode.sitedata.wording import counted, listed
 
+ROWS_PER_UNLISTED = 10
+"""A column without listed categories is refused if it has so many rows for each of its different texts."""
+
 _ROWS_MIN = 10
 _SAMPLE_MAX = 20_000
 """Rows that are searched for copies."""
@@ -75,9 +78,9 @@ def require_known_categories(values: Values, column: Column, cells: Numbers) -> 
         ConfigError: if no row has a listed category, and many have other ones.
     """
     known = cells[~np.isnan(cells)]
-    if column.other and len(known) >= _ROWS_MIN and (known == len(column.categories)).all():
+    if column.other and len(known) >= ROWS_PER_UNLISTED and (known == len(column.categories)).all():
         unlisted = _unlisted(values, column, cells)
-        if len(known) >= _ROWS_MIN * len(unlisted):
+        if len(known) >= ROWS_PER_UNLISTED * len(unlisted):
             raise ConfigError(
                 f"{values.cells.path}, column {column.name!r}: it has {listed(unlisted)}, but none of "
                 f"{listed(column.categories)}. Remedy: recode it; the schema of a new network can list `aliases`"

@@ -1,0 +1,96 @@
+"""Checks an ONNX model against the model that it was made from, and writes it."""
+
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import numpy as np
+import onnx
+from numpy.typing import NDArray
+
+from p2pnode import __version__
+from p2pnode.errors import ConfigError
+from p2pnode.files import replace_file, write_all
+
+# onnxruntime reports its use to Microsoft, unless this is set before it loads. Nothing may leave a site unasked.
+os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
+import onnxruntime
+
+Arrays: TypeAlias = Mapping[str, NDArray[Any]]
+
+BY_HAND = "export without --format, load the weights in your own code, and call torch.onnx.export there"
+
+_ONLY_FATAL = 4
+"""The level of onnxruntime's log. Its errors arrive as exceptions."""
+
+
+@dataclass(frozen=True)
+class Converted:
+    """An ONNX model, and what it must compute.
+
+    Args:
+        examples: pairs of inputs and of the original model's outputs, both by name.
+        tolerance: the largest error of an output, as a share of its largest magnitude or of 1.
+        metadata: tells the model's user how to feed it.
+    """
+
+    model: onnx.ModelProto
+    examples: Sequence[tuple[Arrays, Arrays]]
+    tolerance: float
+    metadata: Mapping[str, str]
+
+
+def write_checked(out: Path, converted: Converted, metadata: Mapping[str, str]) -> None:
+    """Write the model atomically, with its own metadata and these.
+
+    Raises:
+        ConfigError: if onnxruntime cannot run it, or computes other outputs. Then nothing is written.
+    """
+    model = converted.model
+    model.producer_name, model.producer_version = "p2pnode", __version__
+    onnx.helper.set_model_props(model, {**metadata, **converted.metadata})
+    content = model.SerializeToString()
+    try:
+        results = run(content, [inputs for inputs, _ in converted.examples])
+    except Exception as error:  # the errors of onnxruntime have no common class
+        raise ConfigError(
+            f"{out}: onnxruntime cannot run the converted model ({str(error)[:300]!r}). Remedy: {BY_HAND}"
+        ) from error
+    for found, (_, outputs) in zip(results, converted.examples, strict=True):
+        for name, expected in outputs.items():
+            if not _agree(found[name], expected, converted.tolerance):
+                raise ConfigError(
+                    f"{out}: the converted model's output {name!r} differs from the model's, so nothing was written. "
+                    f"Remedy: check that the model draws no random numbers after eval(); or {BY_HAND}"
+                )
+    replace_file(out, lambda fd: write_all(fd, content))
+
+
+def run(content: bytes, batches: Sequence[Arrays]) -> list[Arrays]:
+    """Returns onnxruntime's outputs by name, for each batch of inputs."""
+    options = onnxruntime.SessionOptions()
+    options.log_severity_level = _ONLY_FATAL
+    session = onnxruntime.InferenceSession(content, options, providers=["CPUExecutionProvider"])
+    names = [output.name for output in session.get_outputs()]
+    return [dict(zip(names, session.run(names, dict(inputs)), strict=True)) for inputs in batches]
+
+
+def _agree(found: NDArray[Any], expected: NDArray[Any], tolerance: float) -> bool:
+    if found.shape != expected.shape or expected.dtype.kind != "f":
+        return np.array_equal(found, expected)
+    magnitude = np.abs(expected[np.isfinite(expected)]).max(initial=1)
+    return np.allclose(found, expected, rtol=0, atol=tolerance * magnitude, equal_nan=True)
+
+
+def signature(values: Sequence[onnx.ValueInfoProto]) -> list[dict[str, Any]]:
+    """The name, type and shape of a graph's inputs or outputs. An axis of any size has a name."""
+    return [
+        {
+            "name": value.name,
+            "type": onnx.TensorProto.DataType.Name(value.type.tensor_type.elem_type).lower(),
+            "shape": [axis.dim_param or axis.dim_value for axis in value.type.tensor_type.shape.dim],
+        }
+        for value in values
+    ]
