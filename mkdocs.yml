@@ -42,6 +42,7 @@ nav:
       - how-to/speed.md
       - how-to/large-models.md
       - how-to/scores.md
+      - how-to/use-elsewhere.md
       - how-to/privacy.md
       - how-to/runs.md
       - how-to/membership.md
