@@ -63,6 +63,7 @@ def code_of(text):
 @pytest.mark.parametrize(
     ("page", "file"),
     [
+        ("pictures", "pictures.py"),
         ("own-rule", "own_attack.py"),
         ("own-rule", "own_rule/middle/__init__.py"),
         ("own-rule", "own_rule/middle/kernel.py"),

@@ -18,8 +18,10 @@ from p2pnode.config.settings import check
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding
+from p2pnode.sitedata.picture_folders import NO_TABLE, refuse_pictures
 from p2pnode.sitedata.schema_file import load_schema
 from p2pnode.sitedata.wording import counted, listed
+from p2pnode.training.registry import TASKS
 
 if TYPE_CHECKING:
     from p2pnode.node.runtime.task_setup import TaskSpec
@@ -34,6 +36,9 @@ Encoding = Annotated[
 Compare = Annotated[
     bool | None, typer.Option(help="Each site also trains alone, to see whether joining helped; default: for tables.")
 ]
+
+_FILES_OF_TASKS = ("*-ubyte*", "*.bin", "cifar-10-batches-bin")
+"""What the built-in tasks read. A folder of several data sets may hold these beside pictures."""
 
 _ONE_TARGET = OnlyOne(
     "a network predicts one column",
@@ -127,6 +132,7 @@ def plan_own_data(data: Data, chosen: Choices, schema: DataSchema | None, spec: 
     Raises:
         ConfigError: if an option is only for tables, or only for the user's own code.
     """
+    refuse_unread_pictures(chosen)
     of_tables = "target", "ignore", "categories", "model", "decimal", "encoding", "group", "test_table"
     _refuse(data, of_tables, "there is no --table")
     if spec is None:
@@ -141,6 +147,19 @@ def plan_own_data(data: Data, chosen: Choices, schema: DataSchema | None, spec: 
             cause = f"nodes of {chosen.recipe} cannot agree on statistics"
             raise ConfigError(f"--standardize: {cause}. Remedy: choose --recipe consensus, or {stated}")
     return DataPlan(own)
+
+
+def refuse_unread_pictures(chosen: Choices) -> None:
+    """Check that `--data-dir` is no folder of pictures for a built-in task, which would train on other data.
+
+    Raises:
+        ConfigError: if it is.
+    """
+    is_inherited = bool(chosen.given) and "data_dir" not in chosen.given
+    if chosen.data_dir is None or is_inherited or chosen.task not in TASKS:
+        return
+    if not any(any(chosen.data_dir.glob(pattern)) for pattern in _FILES_OF_TASKS):
+        refuse_pictures(chosen.data_dir, f"the built-in task {chosen.task} does not read them")
 
 
 def _refuse(options: Data, unwanted: Sequence[str], reason: str) -> None:
@@ -164,6 +183,8 @@ def inferred_schema(tables: Sequence[Path], layout: Layout) -> DataSchema:
     """The schema of these tables. Prints its guesses."""
     from p2pnode.sitedata.tables.inference import Hints, infer_schema
 
+    for table in tables:  # first, as pictures have no column that --target could name
+        refuse_pictures(table, NO_TABLE)
     if not layout.target:
         raise ConfigError("--target is missing. Remedy: name the column to predict")
     header, ignore, categories = (

@@ -8,6 +8,7 @@ import typer
 
 from p2pnode.cli import options, tables
 from p2pnode.cli.console import answer, people, print_result
+from p2pnode.cli.draft.data_options import refuse_unread_pictures
 from p2pnode.cli.draft.drafting import data_folder, draft_network
 from p2pnode.cli.flags import Only, flatten_options
 from p2pnode.cli.options import names
@@ -164,6 +165,7 @@ def _sweep(committee: Committee, chosen: Choices, runs: Runs) -> "Sweep":
         raise ConfigError(f"{idle[0]}: no model is trained. Remedy: add --train, or leave it out")
     if train:
         data_folder(chosen.task, chosen.data_dir)
+        refuse_unread_pictures(chosen)
     settings = {one.name: chosen[one.name] for one in used if one.section == "training" and one.name != "task"}
     if train and chosen.shared_noise:
         settings |= _shared_schedule(chosen | {"recipe": recipe, "steps": runs.steps}, committee)

@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 
 from p2pnode.config.data_schema import COLUMNS_MAX
 from p2pnode.errors import ConfigError
+from p2pnode.sitedata.picture_folders import NO_TABLE, refuse_pictures
 from p2pnode.sitedata.tables.cells import (
     BYTES_MAX,
     CELLS_MAX,
@@ -69,6 +70,7 @@ def read_cells(
     try:
         require_at_most(path, path.stat().st_size, BYTES_MAX, "bytes")
         if not path.is_file():
+            refuse_pictures(path, NO_TABLE)
             raise ConfigError(f"{path}: not a file. Remedy: name a CSV, TSV, xlsx or Parquet file")
         with path.open("rb") as file:
             magic = file.read(16)
