@@ -16,6 +16,7 @@ import torch
 import p2pnode
 from p2pnode.integrations import options as rules
 from p2pnode.integrations.options import Run, Wish
+from p2pnode.loop.entry_points import LIGHTNING
 from p2pnode.training.sharded import OTHER_SHARDS
 
 
@@ -91,7 +92,7 @@ class P2PNodeCallback(Callback):
         wishes = [_wish(trainer, each) for each in judges if each.monitor not in (None, "step", "epoch")]
         self._run = run = Run(wishes, partial(_measured, trainer) if trainer.enable_validation else None, self._options)
         options = known | run.options
-        self.network = run.attach(pl_module, options)
+        self.network = run.attach(LIGHTNING, pl_module, trainer.optimizers, options)
         self.network.__enter__()
         self._attached, self._counted, self._steps_left = True, trainer.global_step, options["steps"] or 0
         run.compare(_limits(trainer, run))

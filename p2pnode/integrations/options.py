@@ -13,6 +13,7 @@ from torch import nn
 
 import p2pnode
 from p2pnode.errors import ConfigError
+from p2pnode.loop.entry_points import EntryPoint
 from p2pnode.loop.wishes import Wishes
 
 OWN_WEIGHTS = "it keeps weights of its own, which the node cannot set. Remedy: train without it"
@@ -76,10 +77,13 @@ class Run:
         self._judge: Wish | None = None  # before the first score, and with the user's own function
         self._showing = ExitStack()
 
-    def attach(self, model: nn.Module, options: Mapping[str, Any]) -> p2pnode.Network:
+    def attach(
+        self, entry: EntryPoint, model: nn.Module, optimizers: Sequence[object], options: Mapping[str, Any]
+    ) -> p2pnode.Network:
         """The network to enter. It reports only the wishes that the user has given it; `compare` names the others."""
         self.network = p2pnode.attach(model, None, **options)
-        self.network._wishes = Wishes(self._given.get("keep_best", False), self._given.get("patience"))
+        wishes = Wishes(self._given.get("keep_best", False), self._given.get("patience"))
+        self.network._serve_callback(entry, wishes, optimizers)
         return self.network
 
     @property

@@ -23,6 +23,7 @@ import p2pnode
 from p2pnode.errors import P2PNodeError
 from p2pnode.integrations import options as rules
 from p2pnode.integrations.options import Run, Wish
+from p2pnode.loop.entry_points import TRANSFORMERS
 from p2pnode.loop.ranks import Ranks
 from p2pnode.training.normalisation import norm_layers, set_modes
 from p2pnode.training.sharded import OTHER_SHARDS, is_gathering
@@ -79,7 +80,7 @@ class P2PNodeCallback(TrainerCallback):
         run = Run(_wishes(args, state, self._stoppers), measure, self._options)
         shrunk = args.auto_find_batch_size and (state.train_batch_size or 0) < args.train_batch_size
         run.named, self._run = self._run.named if shrunk else set(), run  # the trainer begins again after each try
-        network = self._enter(given["model"], known | run.options)
+        network = self._enter(given["model"], given.get("optimizer"), known | run.options)
         _training[self._home] = self
         threshold = any(each.early_stopping_threshold for each in self._stoppers)
         plateau = args.lr_scheduler_type in ("reduce_lr_on_plateau", "greedy")
@@ -139,25 +140,27 @@ class P2PNodeCallback(TrainerCallback):
         """
         self._leave(InterruptedError)
 
-    def _enter(self, model: torch.nn.Module, options: Mapping[str, Any]) -> p2pnode.Network:
+    def _enter(self, model: torch.nn.Module, optimizer: object, options: Mapping[str, Any]) -> p2pnode.Network:
         """The trainer calls `train()` before each step, so all BatchNorm layers train and the members pool them.
 
         The networks of earlier releases know the layers as the script left them.
         """
         modes, pooled = {layer: layer.training for layer in model.modules()}, norm_layers(model)
         if norm_layers(model.train()) != pooled:
-            network = self._attach(model, options)  # it may fail at one rank alone, which must not wait for the others
-            with closing(Ranks()) as ranks:
+            # It may fail at one rank alone, which must not wait for the others.
+            network = self._attach(model, optimizer, options)
+            with closing(Ranks(TRANSFORMERS)) as ranks:
                 try:
                     return network.__enter__()
                 except P2PNodeError as error:  # only rank 0 knows the cause, and all must try again or none
                     if not ranks.numbers("another than the genesis" in str(error))[0]:
                         raise
             set_modes(modes)
-        return self._attach(model, options).__enter__()
+        return self._attach(model, optimizer, options).__enter__()
 
-    def _attach(self, model: torch.nn.Module, options: Mapping[str, Any]) -> p2pnode.Network:
-        self.network = self._run.attach(model, {"home": self._home, **options})
+    def _attach(self, model: torch.nn.Module, optimizer: object, options: Mapping[str, Any]) -> p2pnode.Network:
+        optimizers = [] if optimizer is None else [optimizer]
+        self.network = self._run.attach(TRANSFORMERS, model, optimizers, {"home": self._home, **options})
         return self.network
 
     def _leave(self, error: type[BaseException] | None) -> None:

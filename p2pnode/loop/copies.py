@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from p2pnode.config.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.loop import objects
+from p2pnode.loop.entry_points import ATTACH, EntryPoint
 from p2pnode.loop.ranks import Ranks
 from p2pnode.loop.site import Site
 from p2pnode.training import weights
@@ -29,17 +30,19 @@ _PLAIN = (Tensor, nn.Parameter)
 
 FOLLOWED = (
     "the script has a copy of its fresh model, and that took the network's weights too. Remedy: none for a moving "
-    "average. Give attach copies=[…] to choose which do, or copies=[] for none"
+    "average. Give {entry.name} copies=[…] to choose which do, or copies=[] for none"
 )
 
 STALE = (
     "the script has a second model with the weights of the attached one. It keeps them, while that one takes the "
-    "network's. Remedy: give attach copies=[it] if it is a moving average, and else copies=[]"
+    "network's. Remedy: give {entry.name} copies=[it] if it is a moving average, and else copies=[]"
 )
 
 
 @contextmanager
-def following(module: nn.Module, named: Copies, home: Home, site: Site, ranks: Ranks) -> Iterator[None]:
+def following(
+    module: nn.Module, named: Copies, home: Home, site: Site, ranks: Ranks, entry: EntryPoint = ATTACH
+) -> Iterator[None]:
     """Surrounds the node's start. Afterwards the `named` copies have the model's weights; for None, the sure ones.
 
     In a run that resumes, a named copy keeps the weights that the script has given it.
@@ -55,9 +58,9 @@ def following(module: nn.Module, named: Copies, home: Home, site: Site, ranks: R
         for tensor, parameter in pairs:
             tensor.copy_(parameter)
     if pairs and named is None:
-        site.note(FOLLOWED)
+        site.note(FOLLOWED.format(entry=entry))
     if stale and first_run:
-        site.warn(STALE)
+        site.warn(STALE.format(entry=entry))
 
 
 def _paired(module: nn.Module, named: Copies) -> Iterator[tuple[Tensor, Tensor]]:

@@ -151,7 +151,8 @@ class Evaluator:
     def _call(self, position: Position) -> tuple[Score | None, ConfigError | None]:
         """All ranks have an error if rank 0 has one."""
         if self._evaluate is None:
-            raise ConfigError("evaluate: only rank 0 has this function. Remedy: give it to attach at every rank")
+            remedy = f"give it to {self._model.entry.name} at every rank"
+            raise ConfigError(f"evaluate: only rank 0 has this function. Remedy: {remedy}")
         self.running, score, error, exchanged = position, None, None, self._model.exchanged
         before, marks = self._model.snapshot(exchanged if self._may_write else []), marks_of(exchanged)
         try:

@@ -21,7 +21,7 @@ from p2pnode.loop.site import Position, Site, State
 from p2pnode.loop.steps import Attached, Steps, checked, held
 from p2pnode.loop.unfreezing import Unfreeze, thawed
 from p2pnode.loop.view import View
-from p2pnode.loop.watch import COUNT_STEPS, Watch
+from p2pnode.loop.watch import Watch
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.user_code import script_line
 
@@ -59,7 +59,7 @@ class Exchange:
         """Start the node, give the model the network's weights, and follow the script's steps."""
         model, options, home = self.model, self._options, self._home
         with ExitStack() as cleanup:
-            self._ranks = ranks = cleanup.enter_context(closing(Ranks()))
+            self._ranks = ranks = cleanup.enter_context(closing(Ranks(model.entry)))
             model.shards.connect(ranks)
             cleanup.callback(self._termination.close)
             cleanup.callback(self._stop_unless_finished)
@@ -67,7 +67,7 @@ class Exchange:
                 self._advance(self._open_site)
                 site, brought = self.site, checksum(model.exchanged)
                 self.evaluator = Evaluator(options.evaluate, model, ranks, site.warn)
-                with copies.following(model.module, options.copied, home, site, ranks):
+                with copies.following(model.module, options.copied, home, site, ranks, model.entry):
                     self._advance(partial(site.start, self.evaluator.lead if options.evaluate else None), whole=True)
             self.watch, self._looks = Watch(model), Looks(model, self.view, site, guesses=options.show_common)
             scene = (model, self.attached, self.watch, ranks, site.warn)
@@ -95,7 +95,7 @@ class Exchange:
         [due] = self._ranks.numbers(self.site.count_step())
         self._stepped = True
         if due:
-            plain = [checked(each, self.model.module) for each in optimizers]  # they may have new groups
+            plain = [self.checked(each) for each in optimizers]  # they may have new groups
             for check in self._checks:
                 check.before_round(plain)
             self._advance(partial(self.site.exchange, trains=True))
@@ -105,6 +105,10 @@ class Exchange:
                 self._take_outcome()
         return None
 
+    def checked(self, optimizer: object) -> Optimizer:
+        """As `steps.checked`, for this model."""
+        return checked(optimizer, self.model.module, self.model.entry)
+
     def leave(self, *, failed: bool) -> None:
         """Wait for the last round, and give the model the final weights. After an error, only stop the node."""
         self.inside = False
@@ -113,7 +117,7 @@ class Exchange:
             if not failed and not self._stepped and self.watch.changed:
                 self.site.warn(
                     "the script changed the weights after its last counted step, and the final model replaces them. "
-                    f"Remedy: load or constrain weights after the with block; {COUNT_STEPS}"
+                    f"Remedy: load or constrain weights after {self.model.entry.end}; {self.model.entry.count_steps}"
                 )
             if self.position.state == State.FINISHED:
                 self.watch.undo(last=True)
@@ -132,8 +136,7 @@ class Exchange:
     def require_running(self) -> None:
         if self.position.state != State.TRAINS:
             raise P2PNodeError(
-                "the node does not run, so this model is not the network's. Remedy: train inside `with "
-                "p2pnode.attach(…)`, and let errors and Ctrl-C leave that block"
+                f"the node does not run, so this model is not the network's. Remedy: {self.model.entry.stay_inside}"
             )
 
     def _advance(self, work: Callable[[], Position], *, whole: bool = False) -> None:
@@ -187,9 +190,10 @@ class Exchange:
         """Refuse now what the end of the round would refuse."""
         self._first_step = False
         if self.scaler is not None and not self.scaler_used:
-            self.site.warn("the loop ignores the common statistics. Remedy: train on network.scaler(features)")
+            scaler = f"{self.model.entry.network}.scaler"
+            self.site.warn(f"the loop ignores the common statistics. Remedy: train on {scaler}(features)")
         for optimizer in optimizers:
-            checked(optimizer, self.model.module)
+            self.checked(optimizer)
         self.model.require_same_parameters()
         with self.view.holding(None):
             if late := self.evaluator.catch_up():
@@ -212,7 +216,7 @@ class Exchange:
         if self.inside and (not self.will_ask or time.monotonic() - self._advanced_at >= UNDONE_S):
             self.site.warn(
                 f"the network has finished its {self.position.rounds} rounds, so further optimizer steps are undone. "
-                "Remedy: break out of the loop when network.finished is true, or give the network more --steps"
+                f"Remedy: {self.model.entry.stop_in_time}, or give the network more --steps"
             )
 
     def _stop_unless_finished(self) -> None:

@@ -17,7 +17,6 @@ from torch import Tensor, nn
 
 from p2pnode.errors import Interrupted, ShapeMismatch
 from p2pnode.loop.live_model import LiveModel
-from p2pnode.loop.watch import COUNT_STEPS
 from p2pnode.training.normalisation import load_statistics, running_statistics
 from p2pnode.training.overlap import NO_OVERLAP, RUNNING, Overlap, Phase, Progress
 from p2pnode.training.scoring import Evaluation
@@ -250,7 +249,8 @@ class LoopLearner:
                 if taken == self.taken:
                     self._warn(
                         f"the node has counted no optimizer step for {IDLE_S:g} s, and this site's round waits for "
-                        f"one. Remedy: none if the loop is only slow. Check that it still gets data; {COUNT_STEPS}"
+                        "one. Remedy: none if the loop is only slow. Check that it still gets data; "
+                        f"{self._model.entry.count_steps}"
                     )
                 taken = self.taken
             if answer.done():

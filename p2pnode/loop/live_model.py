@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError, ShapeMismatch
+from p2pnode.loop.entry_points import ATTACH, EntryPoint
 from p2pnode.loop.gathering import ShardedTransfers, Shards
 from p2pnode.loop.snapshot import Snapshot
 from p2pnode.training.flat_model import exchanged_parameters, trainable_parameters
@@ -34,6 +35,7 @@ class LiveModel:
 
     Attributes:
         module: without the wrappers of DDP and torch.compile.
+        entry: how the script has given it to the node. Remedies take their words from that.
         wrappers: those of torch.compile and DataParallel, which the script calls.
         length: d.
         shards: its sharded weights, if any. Only rank 0 can then `read`, `write` and `add_difference`.
@@ -46,6 +48,7 @@ class LiveModel:
 
     def __init__(self, model: nn.Module, personal: Personal = None, folder: Path | None = None) -> None:
         self.module, self._folder = _unwrapped(model), folder
+        self.entry: EntryPoint = ATTACH
         self.shards = Shards(self.module)
         self.personal = personal = personal_part(personal)
         self.wrappers = [
@@ -143,19 +146,19 @@ class LiveModel:
             ConfigError: if it has unfrozen, added or replaced one, or changed any weight's name, shape or dtype.
         """
         self.shards.reshard()
-        known = set(self._trainable.values())
+        known, entry = set(self._trainable.values()), self.entry
         for name, parameter in self.module.named_parameters():
             if parameter.requires_grad and parameter not in known:
                 raise ConfigError(
-                    f"model: {name} was unfrozen, added or replaced after attach, so the members do not exchange it. "
-                    "Remedy: give attach or P2PNodeCallback unfreeze=True, or the names of such layers, and create the "
-                    "network again. Add or replace layers before attach"
+                    f"model: {name} was unfrozen, added or replaced after the node's start, so the members do not "
+                    f"exchange it. Remedy: give {entry.name} unfreeze=True, or the names of such layers, and create "
+                    f"the network again. Add or replace layers before {entry.start}"
                 )
         if differing := self._layout ^ self._present_layout():
             raise ConfigError(
-                f"model: {min(name for name, _, _ in differing)} was added, removed, resized or cast after attach, so "
-                "the members' models differ. Remedy: cast, prune or extend the model before attach or after the block; "
-                "if its first pass does so, run one before attach"
+                f"model: {min(name for name, _, _ in differing)} was added, removed, resized or cast after the node's "
+                f"start, so the members' models differ. Remedy: cast, prune or extend the model before {entry.start} "
+                f"or after {entry.end}; if its first pass does so, run one before {entry.start}"
             )
 
     def require_even_ranks(self) -> None:

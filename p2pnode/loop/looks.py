@@ -33,10 +33,10 @@ _OPTIMIZER, _TRACER = getfile(torch.optim.Optimizer), getfile(torch.jit.TracerWa
 
 _READS_OWN = (
     "reads this site's own weights. Remedy: none if training uses them. For a checkpoint of the common model, save "
-    "after a validation, or inside `with network.common_model():`"
+    "after a validation, or inside `with {entry.network}.common_model():`"
 )
 
-_EXPLICIT = "Remedy: give attach evaluate=, or validate and save inside `with network.common_model():`"
+_EXPLICIT = "Remedy: give {entry.name} evaluate=, or validate and save inside `with {entry.network}.common_model():`"
 
 
 class Looks:
@@ -167,7 +167,7 @@ class Looks:
             self._unvalidated.add(place)  # it reads for training, as a moving average or Reptile does
             view.hide()
             if rare and not view.common:
-                self._tell_once("reads", self._note, f"{script_line()} {_READS_OWN}")
+                self._tell_once("reads", self._note, f"{script_line()} {_READS_OWN.format(entry=self._model.entry)}")
         elif not view.common and not self._is_replaced():
             if not (obstacle := self._obstacle(place)):
                 view.show(script_line())
@@ -176,7 +176,8 @@ class Looks:
                 "own",
                 self._warn,
                 f"{self._validated} validates this site's own weights, since {cause}. {script_line()} then saves "
-                f"{'those' if obstacle else 'the common model; show_common=False turns that off'}. {_EXPLICIT}",
+                f"{'those' if obstacle else 'the common model; show_common=False turns that off'}. "
+                f"{_EXPLICIT.format(entry=self._model.entry)}",
             )
 
     def _loading(self, *_: object) -> None:
@@ -233,7 +234,7 @@ class Looks:
             action,
             self._note,
             f"{(line := script_line())} {action} during a round, so it gets the last round's common model. Remedy: "
-            "none, unless training uses the result. Then give attach show_common=False",
+            f"none, unless training uses the result. Then give {self._model.entry.name} show_common=False",
         )
         return line
 

@@ -2,6 +2,7 @@
 
 import os
 import weakref
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from pathlib import Path
@@ -15,6 +16,7 @@ from p2pnode.config.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.loop import environment
 from p2pnode.loop.copies import Copies
+from p2pnode.loop.entry_points import EntryPoint
 from p2pnode.loop.evaluation import Evaluate, score_of
 from p2pnode.loop.exchange import Exchange, Options
 from p2pnode.loop.live_model import LiveModel
@@ -138,9 +140,10 @@ class Network:
             ConfigError: before the block, or if the network has none.
         """
         if (scaler := self._exchange.scaler) is None:
+            entry = self._exchange.model.entry
             raise ConfigError(
                 "network.scaler: there are no common statistics. Remedy: create the network with --standardize, give "
-                "attach(…, data=features), and use it inside the with block"
+                f"{entry.name}(…, data=features), and use it inside {entry.end}"
             )
         self._exchange.scaler_used = True
         return scaler
@@ -280,6 +283,18 @@ class Network:
         if self._evaluated is None:
             self.report(loss=score.loss, **score.metrics)
         return common
+
+    def _serve_callback(self, entry: EntryPoint, wishes: Wishes, optimizers: Sequence[object]) -> None:
+        """Before a callback enters: address its user in remedies, and report only these wishes.
+
+        Raises:
+            ConfigError: if an optimizer of the trainer has parameters outside the model. So the command that creates
+                a network from the script refuses it, too.
+        """
+        self._exchange.model.entry, self._wishes = entry, wishes
+        self._exchange.model.shards.reshard()  # a validation may have left gathered weights in the place of the shards
+        for optimizer in optimizers:
+            self._exchange.checked(optimizer)
 
     def __enter__(self) -> Self:
         if self._entered:

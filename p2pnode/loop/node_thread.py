@@ -33,7 +33,6 @@ from p2pnode.loop.progress import Progress
 from p2pnode.loop.reports import with_earlier_report, with_report
 from p2pnode.loop.signals import exit_on_signals
 from p2pnode.loop.site import Position, Site, State
-from p2pnode.loop.watch import COUNT_STEPS
 from p2pnode.monitoring.activity import reminding
 from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import open_log
@@ -53,7 +52,7 @@ from p2pnode.training.scoring import Evaluation
 from p2pnode.training.start_weights import Start
 from p2pnode.user_code import describe_error
 
-UNCOUNTED = f"the loop trained, but no step was counted, so this site contributed nothing. Remedy: {COUNT_STEPS}"
+UNCOUNTED = "the loop trained, but no step was counted, so this site contributed nothing"
 
 _OF_THE_TRAINER = ("local_batch", "autocast", "micro_batches")
 """Settings in `node.toml` that a loop makes by itself."""
@@ -88,7 +87,7 @@ class NodeThread(Site):
         self._config = NodeConfig.load(home.config)
         self._genesis = load_genesis(home, self._config)
         require_loop_network(self._genesis, home)
-        require_data(self._genesis, data)
+        require_data(self._genesis, data, model.entry.name)
         self._opening = partial(balancing.join, balancing.require_active(self._genesis), warn=self.warn)
         free = frees_outputs(model.module, model.personal)
         self._check_data = None if data is None else partial(data.at_site, personal=free)
@@ -169,14 +168,14 @@ class NodeThread(Site):
         return learner.ahead and self._counted == self._steps and learner.round + 2 == self._genesis.training.steps
 
     def exchange(self, *, trains: bool) -> Position:
-        learner = self._learner
+        learner, entry = self._learner, self._model.entry
         if not trains and not self._counted and checksum(self._model.exchanged) != self._at_start:
             self._uncounted = True
         if not trains and (left := self._genesis.training.steps - learner.round - learner.ahead - 1) > 0:
             self.warn(
                 f"the loop has ended with {left} rounds to go. The node stays for them without an update of its own, "
-                "and takes the final model. Remedy: train until network.finished, or give the network fewer --steps. "
-                "To stop early together, give attach evaluate= and patience=, or the trainer its early stopping"
+                f"and takes the final model. Remedy: {entry.train_on}, or give the network fewer --steps. To stop "
+                f"early together, give {entry.name} evaluate= and patience=, or the trainer its early stopping"
             )
         if learner.serve(trains=trains and not self._ends_ahead):
             if learner.stepped:
@@ -203,9 +202,10 @@ class NodeThread(Site):
 
     def hand_in(self, step: int, score: Score) -> None:
         if self._learner.ahead:
+            entry = self._model.entry
             self.warn(
                 "network.score: with --overlap, this model's round has left already, so the members may not get the "
-                "score. Remedy: give attach evaluate=, or check network.score_due after every step"
+                f"score. Remedy: give {entry.name} evaluate=, or check {entry.network}.score_due after every step"
             )
         self._examiner.handed = step, score
 
@@ -259,7 +259,7 @@ class NodeThread(Site):
         if self._completed < self._genesis.training.steps:
             self.warn(f"the members removed this site after round {self._completed}. The model is that round's")
         if self._uncounted and self.result.failure is None:
-            self.result = replace(self.result, failure=UNCOUNTED)
+            self.result = replace(self.result, failure=f"{UNCOUNTED}. Remedy: {self._model.entry.count_steps}")
             self.result.save(self._home)
         self.result.require_success()
         unscored = self.result.scores is None and self.result.loss is None
@@ -272,7 +272,7 @@ class NodeThread(Site):
 
     def _surprises(self, position: Position) -> Iterator[str]:
         """What the script or `node.toml` has set up, and this run will not do."""
-        left = self._steps_left(position)
+        left, entry = self._steps_left(position), self._model.entry
         if position.state == State.FINISHED:
             yield notices.FINISHED
         elif self._steps is not None and self._steps > left:
@@ -283,7 +283,7 @@ class NodeThread(Site):
         elif position.round:
             yield (
                 f"the model continues after round {position.round}, but optimizer and schedule are as the script made "
-                "them. Remedy: restore them from its own checkpoint, or advance the schedule by network.round"
+                f"them. Remedy: restore them from its own checkpoint, or advance the schedule by {entry.network}.round"
             )
         if self._samples is None and self._genesis.training.average_samples is not None:
             yield "the network weights sites by their samples, and this one counts as average. Remedy: give samples="

@@ -41,7 +41,7 @@ class Probe(Site):
         self, home: Home, model: LiveModel, timed: int, planned: int | None, data: LoopData | None, wishes: Wishes
     ) -> None:
         self._data, self._wishes, self._thawed = data, wishes, model.thawed_numbers
-        self._home, self._module, self._timed = home, model.module, timed
+        self._home, self._module, self._entry, self._timed = home, model.module, model.entry, timed
         self._description = Description(
             {},
             model.personal,
@@ -86,7 +86,7 @@ class Probe(Site):
         config = NodeConfig.load(home.config)
         genesis = load_genesis(home, config)
         require_loop_network(genesis, home)
-        require_data(genesis, self._data)
+        require_data(genesis, self._data, self._entry.name)
         balancing.require_active(genesis)
         load_start(home, genesis, self._module, personal)
         if self._data is not None:

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, distributed
 
 from p2pnode.errors import ConfigError, P2PNodeError
+from p2pnode.loop.entry_points import ATTACH, EntryPoint
 from p2pnode.training.sharded import is_sharded
 
 _WAIT = timedelta(days=365)
@@ -45,19 +46,19 @@ class Ranks:
         ConfigError: if the script runs as several ranks without a process group.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, entry: EntryPoint = ATTACH) -> None:
         grouped = distributed.is_available() and distributed.is_initialized()
         if not grouped and "RANK" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1":
             raise ConfigError(
-                f"attach: the script runs as {os.environ['WORLD_SIZE']} ranks, but has no process group. Remedy: call "
-                "torch.distributed.init_process_group before, and attach the DistributedDataParallel model"
+                f"{entry.name}: the script runs as {os.environ['WORLD_SIZE']} ranks, but has no process group. "
+                f"Remedy: {entry.group_ranks}"
             )
         self.rank: int = distributed.get_rank() if grouped else 0
         self.count: int = distributed.get_world_size() if grouped else 1
         self.several, self.leads = self.count > 1, self.rank == 0
         self._group = None
         if self.several:
-            text = "attach: this rank waits for the others. Remedy: attach at every rank, not only at rank 0"
+            text = f"{entry.name}: this rank waits for the others. Remedy: call {entry.start} at every rank"
             with saying_if_late(text):
                 self._group = distributed.new_group(backend="gloo", timeout=_WAIT)
 

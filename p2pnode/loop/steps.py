@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 
 from p2pnode.errors import ConfigError
 from p2pnode.loop import hooks
+from p2pnode.loop.entry_points import ATTACH, EntryPoint
 
 Attached: TypeAlias = Callable[[], Optimizer | None] | None
 """Returns the attached optimizer, while the script keeps it. None if the loop counts by itself."""
@@ -140,19 +141,16 @@ def _unwrapped(optimizer: object) -> object:
         seen.append(inner.pop())
 
 
-def checked(given: object, module: nn.Module) -> Optimizer:
+def checked(given: object, module: nn.Module, entry: EntryPoint = ATTACH) -> Optimizer:
     """The optimizer that changes the module, without its wrappers."""
     optimizer = _unwrapped(given)
     if not isinstance(optimizer, Optimizer):
-        raise ConfigError(
-            f"optimizer: a {type(optimizer).__name__}. Remedy: give one torch.optim.Optimizer, of several the one that "
-            "steps last; or give None, and call network.step() after each step"
-        )
+        raise ConfigError(f"optimizer: a {type(optimizer).__name__}. Remedy: {entry.one_optimizer}")
     trained = {each for each in held(optimizer) if each.requires_grad}
     if outside := trained - set(module.parameters()):
         raise ConfigError(
             f"optimizer: {len(outside)} of its {len(trained)} parameters are not in the model, so the members would "
-            "not exchange them. Remedy: attach a module that holds all, such as an nn.ModuleDict; personal= keeps a "
-            "part at this site"
+            f"not exchange them. Remedy: {entry.hold_all}. To keep a part of the model at this site, give {entry.name} "
+            "personal="
         )
     return optimizer

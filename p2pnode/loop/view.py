@@ -90,7 +90,8 @@ class View:
         if changed and trains:
             self._site().warn(
                 f"{self._line} got the common model, and the script then changed its weights. These numbers replace "
-                "the site's own. Remedy: change the weights before that line, or give attach show_common=False"
+                f"the site's own. Remedy: change the weights before that line, or give {self._model.entry.name} "
+                "show_common=False"
             )
 
     @contextmanager

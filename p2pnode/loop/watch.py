@@ -5,9 +5,6 @@ from torch import Tensor
 from p2pnode.loop.live_model import LiveModel, checksum
 from p2pnode.loop.snapshot import Snapshot
 
-COUNT_STEPS = "if the loop calls no optimizer's step(), write attach(model, None), and network.step() after each step"
-"""The remedy for steps that nothing counts."""
-
 
 class Watch:
     """Compares a model with the checksum of the last `outcome`, and keeps the final one.

@@ -23,7 +23,7 @@ from p2pnode.sitedata.spot_check import spot_check
 from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.training.samples import Samples
 
-_GIVE_DATA = "Remedy: write attach(…, data=features) with the raw features as floats, (rows, columns)"
+_FEATURES = "the raw features as floats, (rows, columns)"
 
 
 class LoopData:
@@ -82,21 +82,24 @@ class LoopData:
 
     def _numbers(self) -> list[Numbers]:
         if self._features is None:
-            raise ConfigError(f"data: the network standardizes columns. {_GIVE_DATA}")
+            raise ConfigError(f"data: the network standardizes columns. Remedy: as data=, give {_FEATURES}")
         require_no_infinity("data", self._features, self._columns)
         return list(self._features.double().numpy().T)
 
 
-def require_data(genesis: Genesis, data: LoopData | None) -> None:
+def require_data(genesis: Genesis, data: LoopData | None, entry: str = "attach") -> None:
     """Check that a loop shows its data if the genesis says anything of them.
+
+    Args:
+        entry: the function or class to which the script gives `data=`.
 
     Raises:
         ConfigError: if it does not.
     """
     schema = genesis.training.data
     if data is None and schema is not None and (schema.statistics or schema.columns or schema.classes):
-        remedy = _GIVE_DATA if schema.statistics else "Remedy: write attach(…, data=training_data)"
-        raise ConfigError(f"data is missing: the genesis has a schema that each site must check. {remedy}")
+        call = f"{entry}(…, data=features) with {_FEATURES}" if schema.statistics else f"{entry}(…, data=training_data)"
+        raise ConfigError(f"data is missing: the genesis has a schema that each site must check. Remedy: write {call}")
 
 
 def _require_same(what: str, own: Names | None, expected: Sequence[str]) -> None:

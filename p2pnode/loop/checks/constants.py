@@ -9,7 +9,7 @@ class ChangedConstants(Check):
             return
         remedy = "keep it outside the model, or accept that the sites' models differ in it"
         if name.endswith("running_mean"):
-            remedy = "call model.train() before attach, so that the members pool these statistics"
+            remedy = f"call model.train() before {self.model.entry.start}, so that the members pool these statistics"
         self.warn(
             f"model: training changes {name}, which the members do not exchange, and a restart resets. Remedy: {remedy}"
         )

@@ -23,6 +23,6 @@ class FirstRound(Check):
             self.warn(text)
         if self.ranks.numbers(own := checksum(filter(is_dense, self.model.exchanged))) != [own]:
             logging.getLogger("p2pnode").warning(
-                "attach: this rank has other weights than rank 0, and only those count. Remedy: train through "
-                "DistributedDataParallel; or start each member as a script of its own, without torchrun"
+                f"{self.model.entry.name}: this rank has other weights than rank 0, and only those count. Remedy: "
+                "train through DistributedDataParallel; or start each member as a script of its own, without torchrun"
             )

@@ -32,7 +32,7 @@ class Outsiders(Check):
             self.hooks.close()
 
     def _follow(self, optimizer: Optimizer, line: str) -> None:
-        inside = set(self.model.module.parameters())
+        inside, entry = set(self.model.module.parameters()), self.model.entry
         latest: dict[bool, int] = {}
 
         def note(parameter: Tensor, backward: int) -> None:
@@ -40,8 +40,8 @@ class Outsiders(Check):
             if latest.get(parameter not in inside) == backward:
                 self.warn(
                     f"{line}: {type(optimizer).__name__} trains parameters together with the model that are not part "
-                    "of it. So each site keeps its own, and the certified model lacks them. Remedy: attach a module "
-                    "that holds both, such as an nn.ModuleDict; personal= keeps a part at this site on purpose"
+                    "of it. So each site keeps its own, and the certified model lacks them. Remedy: "
+                    f"{entry.hold_all}. To keep a part of the model at this site, give {entry.name} personal="
                 )
 
         if outside := [each for each in held(optimizer) if isinstance(each, nn.Parameter) and each not in inside]:

@@ -16,7 +16,7 @@ from p2pnode.node.runtime.status import Result
 
 _REMEDY = (
     "Remedy: let each run of the script train one fold or trial, in a new network: another testnet, or `p2pnode next "
-    "propose HOME -- python SCRIPT`. Or give attach another home for each"
+    "propose HOME -- python SCRIPT`. Or use another home for each"
 )
 
 SECOND_FOLD = f"this script has trained the network to its end, and now trains another model in it. {_REMEDY}"

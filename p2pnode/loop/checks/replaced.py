@@ -27,7 +27,7 @@ class ReplacedModel(Check):
             self._steps += 1
             text = (
                 f"{script_line()} trains a new model of the attached one's shape, and the members do not get it. "
-                "Remedy: attach the model that trains. If a library makes it anew, keep it, as by skorch's partial_fit"
+                f"Remedy: {self.model.entry.choose_model}"
             )
             if self.attached is not None:
                 gc.collect()  # a schedule and its optimizer keep each other alive

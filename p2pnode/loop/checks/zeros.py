@@ -14,7 +14,7 @@ _LOST_MIN, _LOST_SHARE = 16, 0.02
 NOT_KEPT = (
     "the script set many weights to zero, as in pruning, but the common model does not have these zeros. Remedy: let "
     "all sites use one mask at the same round, and create the network with --codec float32 and without --overlap; or "
-    "prune after the block"
+    "prune after the training"
 )
 
 

@@ -26,6 +26,37 @@ def imported_without(monkeypatch, *hidden):
 
 
 @pytest.mark.filterwarnings("ignore")
+def test_parameters_outside_the_module_are_refused_with_a_remedy_that_works(tmp_path):
+    import lightning
+
+    from p2pnode.integrations.lightning import P2PNodeCallback
+
+    head = torch.nn.Linear(1, 1)
+
+    class Headless(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layers = a_model()
+
+        def training_step(self, x):
+            return head(self.layers(x)).sum()
+
+        def configure_optimizers(self):
+            return torch.optim.SGD([*self.layers.parameters(), *head.parameters()])
+
+    def fit(module, folder):
+        callback = P2PNodeCallback(homes_for(module, tmp_path / folder, rounds=1)[0].path)
+        trainer = lightning.Trainer(callbacks=callback, max_epochs=1, barebones=True, accelerator="cpu")
+        trainer.fit(module, DataLoader(torch.randn(4, 4)))
+        return callback.network
+
+    with pytest.raises(ConfigError, match="Remedy: in the __init__ of your LightningModule"):
+        fit(module := Headless(), "outside")
+    module.head = head
+    assert fit(module, "inside").finished
+
+
+@pytest.mark.filterwarnings("ignore")
 def test_callback_serves_the_trainer_of_either_name_alone_or_beside_the_other(tmp_path, monkeypatch):
     for package, other in zip(map(import_module, NAMES), reversed(NAMES), strict=True):
 

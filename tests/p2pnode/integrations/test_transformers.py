@@ -70,9 +70,10 @@ def test_language_model_has_a_perplexity_and_its_optimizer_is_checked(tmp_path):
 
     callback = P2PNodeCallback(homes_for(model, tmp_path / "outside", rounds=1)[0].path)
     optimizer = torch.optim.SGD([*model.parameters(), torch.ones(1, requires_grad=True)])
-    with pytest.raises(ConfigError, match="not in the model"):
-        Trainer(model, arguments, None, data, callbacks=[callback], optimizers=(optimizer, None)).train()
-    callback.close()
+    trainer = Trainer(model, arguments, None, data, callbacks=[callback], optimizers=(optimizer, None))
+    with pytest.raises(ConfigError, match=r"not in the model.*Remedy: before you create the trainer") as refused:
+        trainer.train()
+    assert (trainer.state.global_step, "attach" in str(refused.value)) == (0, False)
 
 
 def test_best_model_and_resumed_training_are_the_networks(tmp_path):

@@ -9,6 +9,7 @@ import p2pnode
 from p2pnode.errors import ConfigError
 from p2pnode.loop import copies
 from p2pnode.loop.copies import FOLLOWED, STALE
+from p2pnode.loop.entry_points import ATTACH
 from p2pnode.loop.ranks import Ranks
 from p2pnode.loop.site import Site
 from tests.loops import Loop, a_model, homes_for, notes_of, vector, warnings_of
@@ -26,7 +27,7 @@ def test_copies_of_a_fresh_model_begin_with_the_networks_weights(tmp_path):
     assert torch.equal(vector(precise).float(), vector(first))
     assert all(map(torch.equal, shadows, first[0].parameters()))
     assert torch.equal(vector(other), unrelated)
-    assert (warnings_of(home), notes_of(home)) == ([], [FOLLOWED])
+    assert (warnings_of(home), notes_of(home)) == ([], [FOLLOWED.format(entry=ATTACH)])
 
 
 def test_zeros_are_no_copy(tmp_path):
@@ -43,7 +44,7 @@ def test_teacher_keeps_its_trained_weights(tmp_path):
     teacher, trained = copy.deepcopy(loop.train(20).model), loop.vector
     loop.run(home)
     assert torch.equal(vector(teacher), trained)
-    assert STALE in warnings_of(home)
+    assert STALE.format(entry=ATTACH) in warnings_of(home)
 
 
 def enter(model, home, **options):
@@ -58,7 +59,7 @@ def test_second_model_from_the_same_seed_keeps_its_weights(tmp_path):
     enter(model, home)
     assert torch.equal(vector(twin), before)
     assert torch.equal(vector(target), vector(model))
-    assert warnings_of(home) == [STALE]
+    assert warnings_of(home) == [STALE.format(entry=ATTACH)]
 
 
 def test_named_copies_follow_and_no_others(tmp_path):

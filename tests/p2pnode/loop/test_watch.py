@@ -70,7 +70,7 @@ def test_replaced_class_weights_of_a_site_are_reported(tmp_path, keep):
 )
 def test_layout_that_the_peers_would_not_sign_is_refused(tmp_path, change):
     loop, home = alone(a_model(), tmp_path)
-    with pytest.raises(ConfigError, match="resized or cast after attach"), loop.attach(home):
+    with pytest.raises(ConfigError, match="resized or cast after the node"), loop.attach(home):
         change(loop.model)
 
 
@@ -82,7 +82,7 @@ def test_resized_weight_is_refused_also_after_a_look_at_the_common_model(tmp_pat
         with network.common_model():
             pass
 
-    with pytest.raises(ConfigError, match="resized or cast after attach"), loop.attach(home) as network:
+    with pytest.raises(ConfigError, match="resized or cast after the node"), loop.attach(home) as network:
         resize(network)
 
 
