@@ -14,8 +14,9 @@ from p2pnode.config.data_schema import TABLE_TASK
 from p2pnode.config.home import Home, load_genesis
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError, disk_errors
+from p2pnode.export.contributions import Contributions, export_contributions
 from p2pnode.export.trained_model import export_from_home, load_from_home
-from p2pnode.node.rounds.certified.certificate import beside
+from p2pnode.node.rounds.certified.certificate import beside, record_beside, record_beside
 from p2pnode.node.task_code import needs_code
 from p2pnode.sitedata.site import read_metadata
 from p2pnode.training import weights
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from p2pnode.export.onnx_file import Converted
 
 _KEPT_METADATA = ("task", "step", "network", "data")
-_KEPT_RESULT = ("task", "step", "network", "best_round")
+_KEPT_RESULT = ("task", "step", "network", "best_round", "contributions")
 
 _SOURCE = (
     "source_sha256 is the hash of the safetensors file that `p2pnode export` writes for this model. The network's "
@@ -46,24 +47,25 @@ def export_onnx(home: Home, out: Path, source: str | None = None) -> dict[str, A
     _require_libraries()
     from p2pnode.export import onnx_file
 
-    config = NodeConfig.load(home.config)
-    if source is None and home.genesis.exists() and needs_code(load_genesis(home, config), config):
+    if source is None and (task := _task_without_code(home)) is not None:
         raise ConfigError(
             f"--format onnx: {home.path} has the model's weights, but its code is in your script. Remedy: add --task "
-            f"FILE.py:NAME, where NAME is a p2pnode.task(model, data, loss); or {onnx_file.BY_HAND}"
+            f"FILE.py:NAME, where NAME is a p2pnode.task(model, data, loss, name={task!r}); or {onnx_file.BY_HAND}"
         )
     with disk_errors(out):
         scratch = TemporaryDirectory(prefix=f".{out.name}.", dir=out.parent)  # /tmp may be too small for the weights
     with scratch as folder:
         file = Path(folder) / "model.safetensors"
         exported = export_from_home(home, file, source)
+        record = Contributions.load(record_beside(file)) if exported["contributions"] else None
         with disk_errors(file), file.open("rb") as stream:
             digest = hashlib.file_digest(stream, "sha256").hexdigest()
         metadata = {name: value for name, value in weights.read_metadata(file).items() if name in _KEPT_METADATA}
         converted = _of_table(file) if exported["task"] == TABLE_TASK else _of_task(home, source, file)
         onnx_file.write_checked(out, converted, metadata | {"source_sha256": digest, "source": _SOURCE})
-    with disk_errors(beside(out)):
-        beside(out).unlink(missing_ok=True)  # of the weights that the file held before
+    for stale in (beside(out), record_beside(out)):  # they are of the weights that the file held before
+        with disk_errors(stale):
+            stale.unlink(missing_ok=True)
     return {
         "onnx": str(out),
         **{name: exported[name] for name in _KEPT_RESULT if name in exported},
@@ -71,6 +73,7 @@ def export_onnx(home: Home, out: Path, source: str | None = None) -> dict[str, A
         "outputs": onnx_file.signature(converted.model.graph.output),
         "source_sha256": digest,
         "source_certified": "certificate" in exported,
+        **export_contributions(record, out),
     }
 
 
@@ -80,6 +83,15 @@ def _require_libraries() -> None:
             f"--format onnx needs {', '.join(lacking)}. Remedy: install the extra with pip install "
             '".[onnx]" in the folder of p2pnode'
         )
+
+
+def _task_without_code(home: Home) -> str | None:
+    """Returns the name of the home's task if the home does not know its code."""
+    if not home.genesis.exists():  # the export of the weights reports that
+        return None
+    config = NodeConfig.load(home.config)
+    genesis = load_genesis(home, config)
+    return genesis.training.task if needs_code(genesis, config) else None
 
 
 def _of_table(file: Path) -> "Converted":

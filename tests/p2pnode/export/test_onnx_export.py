@@ -83,7 +83,7 @@ def test_model_of_a_script_is_refused_with_the_way(home, call, tmp_path):
     lines = copy.config.read_text().splitlines()
     copy.config.write_text("\n".join(line for line in lines if not line.startswith("task")))
     code, _, error = call("export", copy.path, tmp_path / "model.onnx", "--format=onnx")
-    assert (code, "its code is in your script" in error, "torch.onnx.export" in error) == (2, True, True)
+    assert (code, "name='net'" in error, "torch.onnx.export" in error) == (2, True, True)
 
 
 @pytest.mark.parametrize(
