@@ -16,7 +16,7 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.export.contributions import Contributions, export_contributions
 from p2pnode.export.trained_model import export_from_home, load_from_home
-from p2pnode.node.rounds.certified.certificate import beside, record_beside, record_beside
+from p2pnode.node.rounds.certified.certificate import beside, record_beside
 from p2pnode.node.task_code import needs_code
 from p2pnode.sitedata.site import read_metadata
 from p2pnode.training import weights
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from p2pnode.export.onnx_file import Converted
 
 _KEPT_METADATA = ("task", "step", "network", "data")
-_KEPT_RESULT = ("task", "step", "network", "best_round", "contributions")
+_KEPT_RESULT = ("task", "step", "network", "best_round")
 
 _SOURCE = (
     "source_sha256 is the hash of the safetensors file that `p2pnode export` writes for this model. The network's "
@@ -57,15 +57,14 @@ def export_onnx(home: Home, out: Path, source: str | None = None) -> dict[str, A
     with scratch as folder:
         file = Path(folder) / "model.safetensors"
         exported = export_from_home(home, file, source)
-        record = Contributions.load(record_beside(file)) if exported["contributions"] else None
+        record = Contributions.load(record_beside(file)) if record_beside(file).exists() else None
         with disk_errors(file), file.open("rb") as stream:
             digest = hashlib.file_digest(stream, "sha256").hexdigest()
         metadata = {name: value for name, value in weights.read_metadata(file).items() if name in _KEPT_METADATA}
         converted = _of_table(file) if exported["task"] == TABLE_TASK else _of_task(home, source, file)
         onnx_file.write_checked(out, converted, metadata | {"source_sha256": digest, "source": _SOURCE})
-    for stale in (beside(out), record_beside(out)):  # they are of the weights that the file held before
-        with disk_errors(stale):
-            stale.unlink(missing_ok=True)
+    with disk_errors(beside(out)):
+        beside(out).unlink(missing_ok=True)  # of the weights that the file held before
     return {
         "onnx": str(out),
         **{name: exported[name] for name in _KEPT_RESULT if name in exported},
