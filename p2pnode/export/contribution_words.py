@@ -109,7 +109,7 @@ def _meaning_of_weight(record: Record) -> str:
 
 def _signatures(record: Record, *, certified: bool) -> str:
     """Says what of the record is signed."""
-    statement = f"the counts and weights are {record['stated_by']}'s own statement, and are not signed"
+    statement = f"the counts and weights are not signed, and only member {record['stated_by']} states them"
     if not certified:
         return statement
     return f"{statement}. The members signed only the model, the run's number of {record['unit']}s, and who is a member"

@@ -15,6 +15,7 @@ from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import ConfigError, P2PNodeError, disk_errors
 from p2pnode.export import base_files, pretrained
 from p2pnode.export.best_round import best_round
+from p2pnode.export.contributions import contributions_in, export_contributions
 from p2pnode.json_text import finite
 from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified, beside, verify_model
 from p2pnode.node.runtime.task_setup import build_trainer
@@ -188,7 +189,8 @@ def export_from_home(
     """Write a home's model to a safetensors file, and return its metadata. Needs no code after `save_final`.
 
     The certificate of a final model is written beside the file, or into the folder. `uncertified` says why not.
-    `best_round` is the round of the model, if the network has finished and chose one.
+    `best_round` is the round of the model, if the network has finished and chose one. `contributions` says whose
+    data the model has, and is written beside it, too.
 
     Args:
         folder: write a folder for `from_pretrained` instead.
@@ -200,12 +202,12 @@ def export_from_home(
     """
     home = _of_one_run(home)
     if not home.genesis.exists() and isinstance(home, RunHome) and home.model.exists() and not (source or folder):
-        return _export_as_stored(home, out) | _best_round(home)
+        return _export_as_stored(home, out) | _best_round(home) | export_contributions(None, out)
     genesis = _genesis(home, NodeConfig.load(home.config))
     result = _export_weights(home, genesis, out, source, folder=folder, compact=compact)
-    if not genesis.ends_certified:
-        return result
-    return result | _best_round(home) | _export_certificate(home, genesis, out)
+    if genesis.ends_certified:
+        result |= _best_round(home) | _export_certificate(home, genesis, out)
+    return result | export_contributions(contributions_in(home, genesis, result["step"]), out)
 
 
 def _best_round(home: Home) -> dict[str, int]:

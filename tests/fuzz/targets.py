@@ -30,7 +30,9 @@ from p2pnode.config.keys import NodeKey, certificate_der, certified_key
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError, JournalCorrupt, Malformed, NonCanonical
+from p2pnode.export import contribution_words
 from p2pnode.export.base_files import BaseFiles
+from p2pnode.export.contributions import Contributions
 from p2pnode.formats import NewerFormat
 from p2pnode.network.channels import ControlChannel, VectorChannel
 from p2pnode.network.codec import (
@@ -52,6 +54,7 @@ from p2pnode.node.membership.founding import messages as founding
 from p2pnode.node.membership.founding.invitation import Invitation
 from p2pnode.node.membership.founding.roll import Memory, Roll, Seat
 from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified
+from p2pnode.node.rounds.certified.checked_contributions import contradiction
 from p2pnode.node.rounds.scores import claims
 from p2pnode.protocols.ballots import Votes
 from p2pnode.protocols.faults import Fault
@@ -76,6 +79,7 @@ from p2pnode.updates.payload import Claim, UpdateFormat
 from p2pnode.vectors import digest_of
 from tests.fuzz import masks, relays, run_files
 from tests.p2pnode.config.test_genesis import GENESIS, VALUES, member
+from tests.p2pnode.export import test_contributions
 from tests.p2pnode.network.test_channels import HEAD_BYTES, FakeTransport, framed, on_wire
 from tests.p2pnode.network.test_codec import CHOSEN, EVIDENCE, IN_ROUNDS, ONE_OF_EACH
 from tests.p2pnode.node.membership.founding import test_invitation, test_roll
@@ -625,6 +629,16 @@ def _reads_model_certificate(data):
     return True
 
 
+def _reads_contributions(data):
+    try:
+        record = Contributions.load(_file(data))
+    except ConfigError as error:
+        return _rejected(error)
+    contradiction(record, test_contributions.DIGEST, [test_certificate.GENESIS])
+    assert contribution_words.after_verification(record.as_json()).replace("\n", "").isprintable()
+    return True
+
+
 def _weights_models():
     eye = torch.eye(2)
     by_channel = torch.quantize_per_channel(eye, torch.ones(2), torch.arange(2), 0, torch.qint8)
@@ -710,6 +724,7 @@ TARGETS = {
     "model-certificate": Target(
         _reads_model_certificate, lambda: [test_certificate.CERTIFICATE.model_dump_json().encode()], _JSON
     ),
+    "contributions": Target(_reads_contributions, lambda: [json.dumps(test_contributions.RECORD).encode()], _JSON),
     "runs": Target(_accepted(run_files.read_index), run_files.samples(run_files.INDEX), _JSON),
     "tally": Target(_accepted(run_files.read_tally), run_files.samples(run_files.TALLY), _JSON),
     "history": Target(_accepted(run_files.read_history), run_files.samples(run_files.HISTORY), _JSON),

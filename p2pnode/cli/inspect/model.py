@@ -13,6 +13,7 @@ from p2pnode.cli.options import AsJson, DataDir, HomeFolder, UserCode
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home
 from p2pnode.errors import ConfigError
+from p2pnode.export import contribution_words
 from p2pnode.export.file_formats import ExportFormat, is_onnx, misleading_name, refuse_onnx
 
 commands = typer.Typer()
@@ -68,6 +69,7 @@ def export(
         text += f"\nsigned   {result['certificate']}: keep it beside the weights" + _uncovered(result["uncovered"])
     if "uncertified" in result:
         text += f"\nunsigned {result['uncertified']}"
+    text += contribution_words.after_export(result)
     print_result(result, lambda _: text, as_json=as_json)
 
 
@@ -99,7 +101,7 @@ def _onnx_text(result: dict[str, Any]) -> str:
         lines.append("unsigned the certificate covers that export, and not this file")
     else:
         lines.append("unsigned this file and that export have no certificate")
-    return "\n".join(lines)
+    return "\n".join(lines) + contribution_words.after_export(result)
 
 
 @commands.command()
@@ -121,6 +123,7 @@ def verify_model(
       p2pnode verify-model model.safetensors --genesis genesis.json
     """
     from p2pnode.node.rounds.certified.certificate import verify_model as verify
+    from p2pnode.node.rounds.certified.checked_contributions import checked_contributions
 
     if is_onnx(file):
         raise ConfigError(
@@ -128,7 +131,10 @@ def verify_model(
             "file that `p2pnode export HOME model.safetensors` writes. Its SHA-256 is source_sha256 in the ONNX "
             "file's metadata; nobody signed that entry, so take the ONNX file only from a member that you trust"
         )
-    found = verify(file, Genesis.load(genesis), certificate)
+    network = Genesis.load(genesis)
+    found = verify(file, network, certificate)
+    checked = checked_contributions(file, network, certificate)
+    record = None if checked is None else checked.as_json()
     text = (
         f"valid    {file}: {found.task} after {found.step} steps of network {found.network[:8]}\n"
         f"signed   by {len(found.signers)} of {found.members} members: {', '.join(found.signers)}"
@@ -144,7 +150,8 @@ def verify_model(
     if found.unsigned_files:
         text += f"\nunsigned {', '.join(found.unsigned_files)}: check these as you would the model's code"
     trusted = f"\nkeys     those of {genesis}; if any was replaced since, check again with the newest genesis"
-    print_result(asdict(found), lambda _: text + _uncovered(found.uncovered) + trusted, as_json=as_json)
+    text += _uncovered(found.uncovered) + contribution_words.after_verification(record) + trusted
+    print_result(asdict(found) | {"contributions": record}, lambda _: text, as_json=as_json)
 
 
 def _uncovered(names: list[str]) -> str:

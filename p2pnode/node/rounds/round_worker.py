@@ -145,7 +145,8 @@ class RoundWorker(Worker, LearningReplica):
             self.work.complete(slot.step)
             return
         weights = {member: used.share for member, used in self.contributions.items() if used.share != 0}
-        self.tally.count(slot, updates, weights.keys(), weights, self.scores.best and self.scores.best.round)
+        best_round = None if self.scores.best is None else self.scores.best.round
+        self.tally.count(slot, updates, weights.keys(), weights, best_round)
         if self._weighted and self._me in self.contributions:
             self._check_own_weight(slot, updates)
         self.work.judge_round(slot.step, len(updates), len(self.contributions))

@@ -46,7 +46,7 @@ def test_table_model_names_the_export_that_the_certificate_covers(call, tmp_path
 
     code, shown, warning = call("export", "n/a", "model.onnx", "--format=onnx")
     assert (code, warning, "the certificate covers that export, and not this file" in shown) == (0, "", True)
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["a.csv", "model.onnx", "n"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["a.csv", "model.onnx", "model.onnx.contributions", "n"]
     metadata = {entry.key: entry.value for entry in onnx.load("model.onnx").metadata_props}
     assert metadata["source_sha256"] == hashlib.sha256(source).hexdigest()
     assert json.loads(metadata["classes"]) == ["0", "1"]
