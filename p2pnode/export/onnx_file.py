@@ -10,7 +10,6 @@ import numpy as np
 import onnx
 from numpy.typing import NDArray
 
-from p2pnode import __version__
 from p2pnode.errors import ConfigError
 from p2pnode.files import replace_file, write_all
 
@@ -49,7 +48,8 @@ def write_checked(out: Path, converted: Converted, metadata: Mapping[str, str]) 
         ConfigError: if onnxruntime cannot run it, or computes other outputs. Then nothing is written.
     """
     model = converted.model
-    model.producer_name, model.producer_version = "p2pnode", __version__
+    model.producer_name = "p2pnode"
+    model.ClearField("producer_version")  # that of torch
     onnx.helper.set_model_props(model, {**metadata, **converted.metadata})
     content = model.SerializeToString()
     try:
