@@ -41,6 +41,7 @@ HONEST = [
     "bytes_received",
     "peak_rss_mib",
     "used_by_peers",
+    "calibration",
     "verdicts",
     "findings",
     "model_file",
