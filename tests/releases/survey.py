@@ -174,9 +174,8 @@ def network(kind, recipe, options=""):
     if not home.exists():  # the release lacks this recipe, or an option
         return
     watching = "monitoring_time_share = 1.0\nrecord = true" if find_spec("p2pnode.testbed") else "observe = 1.0"
-    without_e = (
-        "start_wait_s = 0.0\n" if find_spec("protocols.rounds") and find_spec("protocols.rounds.loading") else ""
-    )
+    can_wait = find_spec("p2pnode.protocols.rounds") and find_spec("p2pnode.protocols.rounds.loading")
+    without_e = "start_wait_s = 0.0\n" if can_wait else ""
     for name, port in zip("abcd", ports, strict=False):
         more = without_e + f'admin = "127.0.0.1:{admin}"\nevaluate_every = 2\n{watching}\n' * (name == "a")
         Path(kind, name, "node.toml").write_text(f'name = "{name}"\nlisten = "127.0.0.1:{port}"\n{more}')
