@@ -21,6 +21,7 @@ from benchmarks import (  # noqa: F401  registers its commands
     marks,
     monitoring,
     nonlinear,
+    outcomes,
     overlap,
     own_optimizer,
     passes,

@@ -10,6 +10,11 @@ from p2pnode.sitedata.tables.rows import matrix, open_table
 NAMES = ["age", "Body Mass", "größe", "prediction", "probabilities", "Cast_1", "constant_1"]
 """Some are also names inside an ONNX graph."""
 
+OUTCOMES = (
+    {"loss": "cox", "target": Column(name="y", categories=("0", "1"), events=("1",)), "time": Column(name="days")},
+    {"loss": "poisson", "target": Column(name="y"), "exposure": Column(name="years")},
+)
+
 
 def pick(rng, *options):
     return options[rng.integers(len(options))]
@@ -29,7 +34,8 @@ def random_column(rng, name):
 def random_model(rng, hidden=()):
     columns = tuple(random_column(rng, str(name)) for name in rng.permutation(NAMES)[: rng.integers(1, 6)])
     target = Column(name="y", **pick(rng, {}, {"above": 0.0}, {"categories": ("a", "b", "c")}))
-    schema = DataSchema(columns=columns, target=target, hidden=hidden, model="mlp" if hidden else "linear")
+    outcome = pick(rng, {"target": target}, {"target": target}, *OUTCOMES)
+    schema = DataSchema(columns=columns, **outcome, hidden=hidden, model="mlp" if hidden else "linear")
     statistics = [pick(rng, (54.321, 9.87), (2019.4, 1.3), (-0.0123, 0.004), (1.7e9, 3e4)) for _ in schema.quantities]
     scaler = Scaler(tuple(centre for centre, _ in statistics), tuple(scale for _, scale in statistics))
     layers = [(rng.normal(0, 0.4, (out, into)), rng.normal(size=out)) for into, out in layer_sizes(schema)]

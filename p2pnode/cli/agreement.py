@@ -18,7 +18,7 @@ from p2pnode.config.settings import harmless
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding
 from p2pnode.node.membership.founding.terms import short_name
-from p2pnode.sitedata.wording import listed
+from p2pnode.sitedata.schema_file import outcome_words
 
 Row = tuple[str, str]
 
@@ -132,15 +132,16 @@ def _terms(genesis: Genesis) -> Iterator[Row]:
     training, recipe = genesis.training, genesis.resolved_recipe
     yield "members", f"{', '.join(member.name for member in genesis.members)}; f = {genesis.f}, {recipe.name}"
     if (schema := training.data) is not None and schema.target is not None:
-        classes = f" ({listed(schema.target.classes)})" if schema.target.classes else ""
+        classes = f" ({outcome_words(schema)})" if schema.target.classes or schema.loss else ""
         layers = f" with layers of {', '.join(map(str, schema.hidden))}" * bool(schema.hidden)
-        yield "table", f"{schema.target.name!r}{classes} from {len(schema.columns)} columns, {schema.model}{layers}"
+        model = f"{schema.model}{layers}" + (f", with {schema.loss.title()}'s loss" if schema.loss else "")
+        yield "table", f"{schema.target.name!r}{classes} from {len(schema.columns)} columns, {model}"
     elif training.model is None:
         yield "task", training.task
     if schema is not None and schema.columns:
         yield from _wrapped("columns", ", ".join(column.name for column in schema.columns))
     if schema is not None and schema.target is not None:
-        values = filter(None, map(_values_read, (*schema.columns, schema.target)))
+        values = filter(None, map(_values_read, schema.row_columns))
         yield from labelled("values", [line for text in values for _, line in _wrapped("", text)])
         chosen = "rows" if schema.group is None else f"values of the column {schema.group!r}, with all their rows"
         yield from _wrapped("tests", f"Without a test table, on {100 * schema.test_share:g} % of the {chosen}.")

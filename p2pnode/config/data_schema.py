@@ -104,6 +104,8 @@ class Column(_Sparse):
         zero: texts that mean 0 among numbers, such as "None". "" stands for an empty cell, `?`, `NA` and their like.
         indicator: whether the model gets a further input that is 1 where this column is empty.
         codes: the few whole numbers that the column is known to have. A site that seems to use others gets a note.
+        events: of the target of a Cox model, the categories that are the event. All others are censored. The column
+            then counts as a number, which is 1 for an event.
     """
 
     name: Label
@@ -119,13 +121,18 @@ class Column(_Sparse):
     codes: Annotated[
         tuple[Annotated[int, Field(ge=-99, le=99)], ...], Field(max_length=16, strict=False), _ONLY_CHECKS
     ] = ()
+    events: Labels = ()
 
     @model_validator(mode="after")
     def _is_of_one_kind(self) -> Self:
         _require_distinct("categories", map(value_key, (*self.categories, *self.aliases, *self.missing, *self.zero)))
         if unknown := set(self.aliases.values()) - set(self.categories):
             raise ValueError(f"an alias stands for {min(unknown)!r}, which is no category")
-        if self.categories and (self.centre, self.scale, self.above) != (None, None, None):
+        if unknown := set(self.events) - set(self.categories):
+            raise ValueError(f"the event {min(unknown)!r} is no category")
+        if self.events and (self.other or self.above is not None):
+            raise ValueError("with events, each value must be a listed category, so `other` and `above` do not apply")
+        if self.categories and not self.events and (self.centre, self.scale, self.above) != (None, None, None):
             raise ValueError("centre, scale and above are for numbers, not for categories")
         if self.categories and (self.zero or self.codes):
             raise ValueError("zero and codes are for numbers, not for categories")
@@ -136,6 +143,8 @@ class Column(_Sparse):
     @property
     def classes(self) -> tuple[str, ...]:
         """Its categories, or the two sides of `above`. None for a quantity."""
+        if self.events:
+            return ()
         if self.above is not None:
             return f"up to {self.above:g}", f"above {self.above:g}"
         return (*self.categories, OTHER) if self.other else self.categories
@@ -163,6 +172,10 @@ class DataSchema(_Sparse):
         classes: their names in the order of the model's outputs, for your own code.
         target: the column to predict.
         columns: the features, in the order of the model's inputs. Other columns of a table are ignored.
+        loss: "cox" for the time to an event, or "poisson" for a count. By default a table has the cross-entropy of its
+            classes, or the squared error of its number.
+        time: of a Cox model, the column with the time from the start of follow-up to the event or to censoring.
+        exposure: of a Poisson model, the column to which the expected count is proportional, such as years at risk.
     """
 
     statistics: Literal["agreed", "schema"] | None = None
@@ -178,6 +191,26 @@ class DataSchema(_Sparse):
     classes: Annotated[Labels, _ONLY_CHECKS] = ()
     target: Column | None = None
     columns: Annotated[tuple[Column, ...], Field(max_length=COLUMNS_MAX, strict=False)] = ()
+    loss: Literal["cox", "poisson"] | None = None
+    time: Column | None = None
+    exposure: Column | None = None
+
+    @model_validator(mode="after")
+    def _has_the_columns_of_its_loss(self) -> Self:
+        if self.loss is not None and self.target is None:
+            raise ValueError("loss is for tables, which have a target")
+        if any(column.events for column in self.columns):
+            raise ValueError("only the target can have `events`")
+        if not (self.loss == "cox") == (self.time is not None) == bool(self.target and self.target.events):
+            raise ValueError('loss = "cox", a [time] and the target\'s `events` need each other')
+        if self.exposure is not None and self.loss != "poisson":
+            raise ValueError('[exposure] needs loss = "poisson"')
+        if self.loss == "poisson" and self.target is not None and self.target.classes:
+            raise ValueError('with loss = "poisson", the target is a count, so it has neither categories nor `above`')
+        for column in filter(None, (self.time, self.exposure)):
+            if column.categories or column.above is not None or column.indicator:
+                raise ValueError("the time and the exposure are numbers, without categories, `above` or an indicator")
+        return self
 
     @model_validator(mode="after")
     def _is_consistent(self) -> Self:
@@ -193,7 +226,7 @@ class DataSchema(_Sparse):
             if any(column.categories or column.missing for column in self.columns):
                 raise ValueError("categories and missing are for tables, which have a target")
         else:
-            _require_distinct("columns", (name_key(column.name) for column in (*self.columns, self.target)))
+            _require_distinct("columns", (name_key(column.name) for column in self.row_columns))
             if not self.columns or len(self.target.classes) == 1:
                 raise ValueError("a table needs a column besides its target, and a target at least two classes")
             if self.target.indicator or (self.group and name_key(self.group) == name_key(self.target.name)):
@@ -211,8 +244,9 @@ class DataSchema(_Sparse):
     @property
     def version(self) -> int:
         """The first version of the format that has all settings in use."""
-        columns = filter(None, (*self.columns, self.target))
-        later = any(one.other or one.zero or one.indicator or one.codes for one in columns)
+        if self.loss is not None:
+            return 3
+        later = any(one.other or one.zero or one.indicator or one.codes for one in self.row_columns)
         return 2 if later or self.hidden or self.group else 1
 
     def with_model(self, model: Literal["linear", "mlp"] | None) -> Self:
@@ -222,23 +256,28 @@ class DataSchema(_Sparse):
         return self.model_copy(update={"model": model, "hidden": HIDDEN if model == "mlp" else ()})
 
     @property
+    def row_columns(self) -> tuple[Column, ...]:
+        """The columns in the order of a loaded row: the features, any time or exposure, and then the target."""
+        return tuple(filter(None, (*self.columns, self.time, self.exposure, self.target)))
+
+    @property
     def columns_read(self) -> tuple[str, ...]:
         """The columns that a node takes from its site's table. None with your own code, which reads for itself."""
         if self.target is None:
             return ()
-        return tuple(dict.fromkeys(filter(None, (*(one.name for one in self.columns), self.target.name, self.group))))
+        return tuple(dict.fromkeys(filter(None, (*(one.name for one in self.row_columns), self.group))))
 
     @property
     def quantities(self) -> tuple[Column, ...]:
-        """The columns that have statistics: the features that are numbers, then the target of a regression."""
-        return tuple(one for one in (*self.columns, self.target) if one is not None and not one.classes)
+        """The `row_columns` that have statistics. These are all numbers but the time, whose unit has no effect."""
+        return tuple(one for one in self.row_columns if not one.classes and one is not self.time)
 
 
 class Scaling(Settings):
     """The statistics by which a trained model expects its columns of numbers to be scaled.
 
     Args:
-        centre: for each such column, then for the target of a regression.
+        centre: for each such column, in the order of `DataSchema.quantities`.
         scale: in the same order.
     """
 

@@ -136,6 +136,8 @@ def _of_data(genesis: Genesis) -> Iterator[tuple[str, str]]:
         )
     if training.opens:
         text = "Once, the mean and standard deviation of each column of numbers, and which ones are nearly empty here."
+        if schema is not None and schema.loss == "cox":
+            text += " That includes the share of rows with an event, but not their times."
         yield "statistics", text
     if training.class_shares == AGREED:
         yield "labels", "Once, the exact number of this site's training samples of each class, readable by all members."

@@ -394,7 +394,9 @@ class Genesis(NetworkFields):
             name: getattr(tables[one.section], one.key) for name, one in SETTINGS.items() if one.section in tables
         }
         relayed = next((member.name for member in self.members if member.relays), None)
-        return choose(**values, facts=Facts(members=len(self.members), f=self.f, relayed=relayed))
+        data = self.training.data
+        schema = data if data is not None and data.loss else None  # released networks were checked without theirs
+        return choose(**values, facts=Facts(members=len(self.members), f=self.f, relayed=relayed, schema=schema))
 
     @property
     def resolved_recipe(self) -> Recipe:

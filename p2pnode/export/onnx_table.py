@@ -17,7 +17,7 @@ from onnx import TensorProto, helper, numpy_helper
 from p2pnode.config.data_schema import MAGNITUDE_MAX, Column
 from p2pnode.export.onnx_cells import NO_VALUE, doubtful_patterns, number_texts, numbers_among, spellings
 from p2pnode.export.onnx_file import Arrays, Converted
-from p2pnode.sitedata.tables.model import OutputTransform, TableModel
+from p2pnode.sitedata.tables.model import TableModel
 from p2pnode.sitedata.tables.rows import SCALED_MAX, target_of
 from p2pnode.sitedata.tables.site_notes import ROWS_PER_UNLISTED
 
@@ -89,7 +89,7 @@ def convert_table(model: TableModel) -> Converted:
     for depth, (weight, bias) in enumerate(model.layers):
         values = graph.add("Relu", values) if depth else values
         values = graph.add("Add", graph.add("MatMul", values, weight.T), bias)
-    transform, classes = OutputTransform.of(schema, model.scaler), target_of(schema).classes
+    transform, classes = model.transform, target_of(schema).classes
     values = graph.add("Add", graph.add("Mul", values, transform.scale), transform.shift)
     outputs = _outputs(graph, graph.add(transform.activation, values), refused, classes)
     inputs = [
@@ -104,6 +104,7 @@ def convert_table(model: TableModel) -> Converted:
         "inputs": json.dumps([_description(column) for column in schema.columns]),
         "target": target_of(schema).name,
         "classes": json.dumps(classes),
+        "prediction": model.meaning,
     }
     return Converted(made, [_example(model, outputs[0].name)], _TOLERANCE, metadata)
 

@@ -49,7 +49,7 @@ class Cohort(Settings):
 
     Args:
         left_out: the rows without a target.
-        columns: the schema's columns, and then its target.
+        columns: the schema's `row_columns`.
     """
 
     rows: _Count
@@ -79,17 +79,11 @@ class Record(Settings):
     claims: dict[str, Claims] = Field({})
 
 
-def columns_of(schema: DataSchema) -> tuple[Column, ...]:
-    """The columns of a table in the order of a `Cohort`."""
-    assert schema.target is not None, "not the schema of a table"
-    return *schema.columns, schema.target
-
-
 def summarize(schema: DataSchema, train: Numbers, test: Numbers, samples: int) -> Cohort:
     """The summary of a site's rows. The arguments are those of a `SiteTable`."""
     columns = [
         _summary(column, np.concatenate([train[:, index], test[:, index]]))
-        for index, column in enumerate(columns_of(schema))
+        for index, column in enumerate(schema.row_columns)
     ]
     rows = len(train) + len(test)
     return Cohort(rows=rows, left_out=samples - rows, columns=columns)
@@ -131,7 +125,7 @@ def _undamaged_record(home: Home, genesis: Genesis) -> Record | None:
 
 
 def _fits(cohort: Cohort, schema: DataSchema) -> bool:
-    widths = [len(column.classes) for column in columns_of(schema)]
+    widths = [len(column.classes) for column in schema.row_columns]
     has_the_columns = [len(one.counts) for one in cohort.columns] == widths
     return has_the_columns and all(one.empty <= cohort.rows for one in cohort.columns)
 

@@ -6,7 +6,7 @@ The interval covers the choice of test samples, not the randomness of training.
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Literal, TypeAlias
+from typing import Literal, Self, TypeAlias
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -16,7 +16,10 @@ from p2pnode.sitedata import measures
 from p2pnode.sitedata.measures import Calibration, Estimate
 from p2pnode.sitedata.wording import listed
 
-Measure: TypeAlias = Literal["accuracy", "mean absolute error", "loss"]
+Measure: TypeAlias = Literal["accuracy", "mean absolute error", "loss", "deviance", "C-index"]
+
+REFERENCE = "a patient with the fill value of each number, and the first category of each other column"
+"""Who has the hazard ratio 1 in the predictions of a Cox model."""
 
 _Z = 1.959964
 
@@ -57,6 +60,29 @@ class Scores:
         """Of a table: the Brier score or the mean absolute error."""
         return self.estimates.get("Brier score") or Estimate.mean(self.values)
 
+    @property
+    def guessing(self) -> float | None:
+        """Of a table: the measure of a guess that knows no feature; see `measures.guessing`."""
+        return None if self.outputs is None or self.truth is None else measures.guessing(self.outputs, self.truth)
+
+    def calibration(self, classes: tuple[str, ...]) -> Calibration | None:
+        """Of a table, whose target has these classes."""
+        if self.outputs is None or self.truth is None:
+            return None
+        return measures.calibration(self.outputs, self.truth, classes, self.patients)
+
+    @classmethod
+    def together(cls, sites: Sequence[Self]) -> "Scores":
+        """The scores on the test rows of all these sites' tables."""
+        outputs, truth = (np.concatenate([getattr(site, name) for site in sites]) for name in ("outputs", "truth"))
+        return cls.of_outputs(outputs, truth, cls.patients_of(sites))
+
+    @staticmethod
+    def patients_of(sites: Sequence["Scores"]) -> NDArray[np.float64] | None:
+        """The same identifier at two sites stands for two patients."""
+        patients = [site.patients + 2 * i for i, site in enumerate(sites) if site.patients is not None]
+        return np.concatenate(patients) if patients else None
+
 
 @dataclass(frozen=True)
 class Difference:
@@ -70,9 +96,10 @@ class Difference:
 
 @dataclass(frozen=True)
 class Coefficient:
-    """What a term adds to a linear model's prediction, or to the log-odds of a class against the first one.
+    """What a term adds to a linear model's number, log-hazard, log-rate, or log-odds against the first class.
 
     Args:
+        odds_ratio, hazard_ratio, rate_ratio: e to the power of the value, under the name that suits the outcome.
         column: the term's column; None for the intercept.
         clip: of a term per unit, the bounds to which the model clips the column's numbers, in the column's unit.
         fill: of a term per unit, the number that the model takes for a missing value.
@@ -89,6 +116,8 @@ class Coefficient:
     fill: float | None = None
     missing: tuple[str, ...] = ()
     zero: tuple[str, ...] = ()
+    hazard_ratio: float | None = None
+    rate_ratio: float | None = None
 
 
 @dataclass(frozen=True)
@@ -107,7 +136,7 @@ class Models:
     @classmethod
     def of(cls, linear: Scores, mlp: Scores) -> "Models":
         verdict = compare_scores(linear, mlp).verdict
-        ones, others = (scores.estimates or {scores.measure: scores.error} for scores in (linear, mlp))
+        ones, others = (scores.estimates or {scores.measure: Estimate.mean(scores.values)} for scores in (linear, mlp))
         name = next(iter(ones))
         better: dict[str, Literal["linear", "mlp"]] = {"helped": "mlp", "hurt": "linear"}
         return cls(name, ones[name].value, others[name].value, better.get(verdict))
@@ -133,7 +162,8 @@ class Comparison:
         summary: the verdict as a sentence.
         classes: the recall of each class that the test samples have.
         measures: of a table, the AUC and the Brier score, or R². The further fields are for tables only, too.
-        guessing: the accuracy of always guessing the commonest class, or the error of guessing the median.
+        guessing: the accuracy of always guessing the commonest class, the error of guessing the median, or the
+            deviance of guessing the mean rate.
         calibration, coefficients: of the network's model. Only a linear one has coefficients.
         models: the network's kind of model beside the other kind, which this site trained alone.
         advice: what to do about these results.
@@ -206,14 +236,14 @@ def compare_scores(alone: Scores, joined: Scores, classes: Sequence[str] = ()) -
 
 
 def _figures(measure: str, difference: Difference) -> str:
-    form = {"accuracy": ".1%", "AUC": ".3f", "Brier score": ".3f", "R²": ".3f"}.get(measure, ".4g")
+    form = {"accuracy": ".1%", "AUC": ".3f", "Brier score": ".3f", "R²": ".3f", "C-index": ".3f"}.get(measure, ".4g")
     return f"{measure} {difference.joined:{form}} joined, {difference.alone:{form}} alone"
 
 
 def _sign(measure: str, difference: Difference) -> int:
     """1 if the joined model is better, −1 if it is worse, and 0 if the interval contains 0."""
     low, high = difference.interval or (0, 0)
-    return 0 if low <= 0 <= high else 1 if (low > 0) == (measure in ("accuracy", "AUC")) else -1
+    return 0 if low <= 0 <= high else 1 if (low > 0) == (measure in ("accuracy", "AUC", "C-index")) else -1
 
 
 def _difference(alone: Scores, joined: Scores, rows: NDArray[np.bool_]) -> Difference:

@@ -121,7 +121,7 @@ class Calibration:
     Args:
         of: what is predicted.
         biased: whether the 95 % interval of observed − predicted excludes 0, and they differ by a tenth or more: of the
-            rarer outcome's share, or of the target's deviation.
+            rarer outcome's share, of the mean count, or of another target's deviation.
         slope: of the outcome on the predicted log-odds or number. 1 is right; below 1 the predictions are too extreme.
         groups: of about equal size, from the lowest prediction to the highest.
     """
@@ -134,7 +134,12 @@ class Calibration:
 
 
 def calibration(
-    outputs: Numbers, truth: Numbers, classes: tuple[str, ...], patients: Numbers | None = None
+    outputs: Numbers,
+    truth: Numbers,
+    classes: tuple[str, ...],
+    patients: Numbers | None = None,
+    *,
+    of_counts: bool = False,
 ) -> Calibration:
     """Of the second of two classes, of the likeliest of more, or of a number."""
     if not classes:
@@ -152,10 +157,11 @@ def calibration(
     group = (ranks(predicted) * count / len(truth)).astype(int)  # equal predictions stay together
     error = Estimate.mean(observed - predicted)
     low, high = error.interval(patients) or (0, 0)
-    if classes:  # rows of one outcome have no spread of their own
-        spread = 1.96 * math.sqrt((predicted * (1 - predicted)).sum()) / len(truth)
+    usual = observed.std()
+    if classes or of_counts:  # rows of one outcome have no spread of their own
+        spread = 1.96 * math.sqrt((predicted * (1 - predicted) if classes else predicted).sum()) / len(truth)
         low, high = min(low, error.value - spread), max(high, error.value + spread)
-    usual = min(observed.mean(), 1 - observed.mean()) if classes else observed.std()
+        usual = min(observed.mean(), 1 - observed.mean()) if classes else observed.mean()
     return Calibration(
         what,
         agreement(np.arange(len(truth))),

@@ -8,9 +8,10 @@ from typing import Any
 from p2pnode.config.data_schema import HIDDEN, DataSchema
 from p2pnode.config.settings import check
 from p2pnode.formats import Format
+from p2pnode.sitedata.wording import listed
 from p2pnode.user_files import SETTINGS_BYTES_MAX, read_toml
 
-SCHEMA = Format("schema", 2)
+SCHEMA = Format("schema", 3)
 
 _PREFACE = """\
 # The data schema, for --schema. It becomes part of the genesis, so every member sees all of it.
@@ -29,17 +30,18 @@ def load_schema(path: Path) -> DataSchema:
         ConfigError: if the file is missing or has a mistake.
     """
     values = read_toml(path, SETTINGS_BYTES_MAX, "write one with `p2pnode schema`")
-    if values.get("version") == 2 and values.get("model") == "mlp":
+    if values.get("version") in (2, 3) and values.get("model") == "mlp":
         values.setdefault("hidden", HIDDEN)
     return check(DataSchema, SCHEMA.content(values, path), path)
 
 
 def schema_text(schema: DataSchema) -> str:
     values = schema.model_dump()
-    target, columns = values.pop("target", None), values.pop("columns", ())
-    shown = {"model": schema.model, "test_share": schema.test_share} if target else {}
-    tables = [("[target]", target)] * bool(target) + [("[[columns]]", column) for column in columns]
-    version = 1 if schema.model == "mlp" and not schema.hidden else SCHEMA.version  # the first one's MLP is smaller
+    tables = [(f"[{name}]", values.pop(name)) for name in ("target", "time", "exposure") if name in values]
+    tables += [("[[columns]]", column) for column in values.pop("columns", ())]
+    shown = {"model": schema.model, "test_share": schema.test_share} if schema.target else {}
+    has_the_first_mlp = schema.model == "mlp" and not schema.hidden  # later versions take a larger one by default
+    version = 1 if has_the_first_mlp else max(2, schema.version)
     head = _PREFACE + _entries({"version": version, **shown, **values})
     return head + "".join(f"\n{name}\n{_entries(table)}" for name, table in tables)
 
@@ -47,6 +49,17 @@ def schema_text(schema: DataSchema) -> str:
 def _entries(table: Mapping[str, Any]) -> str:
     """With = for :, the JSON of printable text is TOML."""
     return "".join(f"{k} = {json.dumps(v, ensure_ascii=False, separators=(', ', ' = '))}\n" for k, v in table.items())
+
+
+def outcome_words(schema: DataSchema) -> str:
+    """What kind of outcome the target of a table is."""
+    target = schema.target
+    assert target is not None
+    if schema.time is not None:
+        return f"{listed(target.events)} is the event, at the time {schema.time.name!r}; all other rows are censored"
+    if schema.loss == "poisson":
+        return "a count" + ("" if schema.exposure is None else f", in proportion to {schema.exposure.name!r}")
+    return listed(target.classes) or "a number"
 
 
 def disclosure(schema: DataSchema, *, kept: bool = False) -> str:
@@ -57,4 +70,6 @@ def disclosure(schema: DataSchema, *, kept: bool = False) -> str:
         "agreed": ". Each site also sends them the mean and the deviation of each column of numbers",
     }
     more = statistics["schema" if kept else schema.statistics]
+    if schema.loss == "cox" and schema.statistics is not None:
+        more += ". That includes the share of rows with an event, but not their times"
     return f"the peers see the schema: the names of columns, categories and classes{more}"

@@ -29,7 +29,7 @@ from p2pnode.user_files import RECORD_FILE_BYTES_MAX, read_json
 DATA = Format("data")
 """Of `data.json`."""
 
-MODEL_DATA = Format("data", 2)
+MODEL_DATA = Format("data", 3)
 """Of the entry `data` in the metadata of a model's file. It states the version of its schema."""
 
 

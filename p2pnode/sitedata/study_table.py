@@ -16,7 +16,7 @@ import numpy as np
 from p2pnode.config.class_shares import AGREED
 from p2pnode.config.data_schema import Column, DataSchema
 from p2pnode.config.genesis import Genesis, Training
-from p2pnode.sitedata.cohort import Claims, Cohort, ColumnSummary, Record, columns_of
+from p2pnode.sitedata.cohort import Claims, Cohort, ColumnSummary, Record
 from p2pnode.sitedata.statistics import REPORT, is_plausible
 
 ROWS_MAX = 2**32
@@ -97,7 +97,7 @@ def of_testnet(schema: DataSchema, cohorts: Mapping[str, Cohort | None]) -> list
 
 
 def _blank(site: str, source: Literal["exact", "pooled"], schema: DataSchema, gap: Gap) -> Group:
-    return Group(site, source, gap, gap, {column.name: _blank_column(column, gap) for column in columns_of(schema)})
+    return Group(site, source, gap, gap, {column.name: _blank_column(column, gap) for column in schema.row_columns})
 
 
 def _blank_column(column: Column, gap: Gap) -> Quantity | Categories:
@@ -106,7 +106,7 @@ def _blank_column(column: Column, gap: Gap) -> Quantity | Categories:
 
 def _exact(site: str, schema: DataSchema, cohort: Cohort) -> Group:
     columns: dict[str, Quantity | Categories] = {}
-    for column, summary in zip(columns_of(schema), cohort.columns, strict=True):
+    for column, summary in zip(schema.row_columns, cohort.columns, strict=True):
         values = cohort.rows - summary.empty
         if column.classes:
             columns[column.name] = Categories(dict(zip(column.classes, summary.counts, strict=True)), summary.empty)
@@ -151,7 +151,7 @@ def _claimed(site: str, genesis: Genesis, claims: Claims) -> Group:
     training, schema = genesis.training, genesis.training.data
     assert schema is not None
     assert schema.target is not None
-    columns = {column.name: _blank_column(column, Gap.NOT_SHARED) for column in columns_of(schema)}
+    columns = {column.name: _blank_column(column, Gap.NOT_SHARED) for column in schema.row_columns}
     if training.opens:
         columns |= _claimed_quantities(schema.quantities, claims.statistics)
     rows: Figure = Gap.NOT_RECEIVED if _shares_rows(genesis) else Gap.NOT_SHARED
@@ -211,7 +211,7 @@ def _pooled_claims(schema: DataSchema, own: Cohort, groups: Sequence[Group]) -> 
     """
     blank, sizes = _blank(ALL_SITES, "pooled", schema, Gap.UNKNOWN), _numbers([group.rows for group in groups])
     columns = dict(blank.columns)
-    for column, summary in zip(columns_of(schema), own.columns, strict=True):
+    for column, summary in zip(schema.row_columns, own.columns, strict=True):
         parts = [group.columns[column.name] for group in groups]
         if column.classes:
             counts = [part.counts for part in parts if isinstance(part, Categories)]
@@ -221,7 +221,7 @@ def _pooled_claims(schema: DataSchema, own: Cohort, groups: Sequence[Group]) -> 
         quantities = [part for part in parts if isinstance(part, Quantity)]
         means = _numbers([part.mean for part in quantities])
         deviations = _numbers([part.population_sd for part in quantities])
-        has_empty_cells = column is not schema.target and (summary.empty or column.indicator or column.missing)
+        has_empty_cells = column in schema.columns and (summary.empty or column.indicator or column.missing)
         if sizes and means and deviations and not has_empty_cells:
             mean, deviation = _pooled(sizes, means, deviations)
             columns[column.name] = Quantity(mean, Gap.UNKNOWN, deviation, Gap.UNKNOWN)

@@ -3,7 +3,7 @@
 import shlex
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -16,10 +16,11 @@ from p2pnode.config.data_schema import DataSchema, is_of_tables
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.config.settings import check
 from p2pnode.config.settings.declaration import Choices
+from p2pnode.config.settings.table import require_compatible
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding
 from p2pnode.sitedata.picture_folders import NO_TABLE, refuse_pictures
-from p2pnode.sitedata.schema_file import load_schema
+from p2pnode.sitedata.schema_file import load_schema, outcome_words
 from p2pnode.sitedata.wording import counted, listed
 from p2pnode.training.registry import TASKS
 
@@ -39,6 +40,8 @@ Compare = Annotated[
 
 _FILES_OF_TASKS = ("*-ubyte*", "*.bin", "cifar-10-batches-bin")
 """What the built-in tasks read. A folder of several data sets may hold these beside pictures."""
+
+_OF_OUTCOMES = ("time", "counts", "exposure")
 
 _ONE_TARGET = OnlyOne(
     "a network predicts one column",
@@ -69,6 +72,16 @@ class Layout:
     group: Annotated[
         str | None,
         typer.Option(help="Column that identifies a patient, whose rows are not split; or none. Default: inferred."),
+    ] = field(default=None, kw_only=True)
+    time: Annotated[
+        str | None,
+        typer.Option(help="Column with the follow-up time, for a Cox model. --target 'NAME=VALUE' names its event."),
+    ] = field(default=None, kw_only=True)
+    counts: Annotated[bool, typer.Option("--counts", help="The target is a count, for a Poisson model.")] = field(
+        default=False, kw_only=True
+    )
+    exposure: Annotated[
+        str | None, typer.Option(help="Column with the time at risk of a count. It implies --counts.")
     ] = field(default=None, kw_only=True)
 
 
@@ -122,7 +135,9 @@ def given_schema(data: Data) -> DataSchema | None:
     if data.schema is None:
         return None
     schema = load_schema(data.schema)
-    _refuse(data, ("target", "columns", "ignore", "categories", "classes", "group"), "--schema decides this")
+    _refuse(
+        data, ("target", "columns", "ignore", "categories", "classes", "group", *_OF_OUTCOMES), "--schema decides this"
+    )
     return schema
 
 
@@ -133,7 +148,7 @@ def plan_own_data(data: Data, chosen: Choices, schema: DataSchema | None, spec: 
         ConfigError: if an option is only for tables, or only for the user's own code.
     """
     refuse_unread_pictures(chosen)
-    of_tables = "target", "ignore", "categories", "model", "decimal", "encoding", "group", "test_table"
+    of_tables = "target", "ignore", "categories", "model", "decimal", "encoding", "group", "test_table", *_OF_OUTCOMES
     _refuse(data, of_tables, "there is no --table")
     if spec is None:
         _refuse(data, ("schema", "columns", "classes", "standardize"), "it is for tables and your own code")
@@ -191,6 +206,7 @@ def inferred_schema(tables: Sequence[Path], layout: Layout) -> DataSchema:
         names(one) if one else () for one in (layout.columns, layout.ignore, layout.categories)
     )
     hints = Hints(layout.target, header, ignore, categories, layout.decimal, layout.encoding, layout.group)
+    hints = replace(hints, time=layout.time, counts=layout.counts, exposure=layout.exposure)
     try:
         schema, notes = infer_schema(tables, hints)
     except ConfigError:
@@ -231,7 +247,7 @@ def _checked_tables(schema: DataSchema, data: Data, *, private: bool) -> tuple[l
 
     target, reports, sizes = target_of(schema), [], []
     counts_of = Counter[float]()
-    print_status("[bold]target[/]", f"{target.name!r}: {listed(target.classes) or 'a number'}")
+    print_status("[bold]target[/]", f"{target.name!r}: {outcome_words(schema)}")
     for kind, having in (("numbers", False), ("categories", True)):
         if found := [one.name for one in schema.columns if bool(one.categories) == having]:
             print_status(f"[bold]{kind}[/]", listed(found))
@@ -253,7 +269,7 @@ def _note_rare_values(schema: DataSchema, data: Data) -> None:
     from p2pnode.sitedata.tables.rows import open_table
     from p2pnode.sitedata.tables.sharing import exceptions
 
-    if data.table and any(column and column.categories for column in (*schema.columns, schema.target)):
+    if data.table and any(column.categories for column in schema.row_columns):
         for note in exceptions(schema, [open_table(path, schema, data.decimal, data.encoding) for path in data.table]):
             print_status("[yellow]note[/]", note)
 
@@ -279,6 +295,7 @@ def plan_tables(data: Data, chosen: Choices, schema: DataSchema | None) -> DataP
     if schema is not None and schema.target is None:
         raise ConfigError(f"{data.schema}: no [target]. Remedy: write the schema of tables with `p2pnode schema`")
     schema = (schema or inferred_schema(data.table or [], data)).with_model(data.model)
+    require_compatible(chosen | {"facts": replace(chosen.facts, schema=schema)})
     reports, sizes, class_counts = _checked_tables(schema, data, private=chosen.privacy is not None)
     if data.schema is not None or chosen.start is not None:
         _note_rare_values(schema, data)
@@ -330,7 +347,8 @@ def _coarse_statistics(schema: DataSchema, reports: Sequence[bytes]) -> "Scaler"
 
 def _fix_statistics(values: dict[str, Any], schema: DataSchema, scaler: "Scaler") -> None:
     """Put the statistics of the tables at hand into a schema's values, for a network that cannot agree on any."""
-    columns = {column["name"]: column for column in (*values["columns"], values["target"])}
+    entries = (*values["columns"], values.get("exposure"), values["target"])
+    columns = {column["name"]: column for column in filter(None, entries)}
     for column, centre, scale in zip(schema.quantities, scaler.centre, scaler.scale, strict=True):
         columns[column.name] |= {"centre": centre, "scale": scale}
     values["statistics"] = "schema"

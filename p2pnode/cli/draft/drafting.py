@@ -176,9 +176,13 @@ def _values(chosen: Choices, facts: Facts, spec: "TaskSpec | None", plan: DataPl
         from p2pnode.sitedata.tables.model import layer_sizes  # it loads Arrow
 
         assert plan.schema is not None
-        defaults = schedule.defaults(plan.schema, chosen.template.local_steps, private=private)
+        wishes = schedule.wishes(plan.schema, chosen.steps, private=private, rounds=chosen.rounds)
+        local_steps = chosen.template.local_steps
+        if "local_steps" in wishes:
+            local_steps = chosen.local_steps or wishes["local_steps"]
+        defaults = schedule.defaults(plan.schema, local_steps, private=private)
         parameters = sum((inputs + 1) * outputs for inputs, outputs in layer_sizes(plan.schema))
-        facts = replace(facts, parameters=parameters, wishes={"clip": schedule.clip(plan.schema, private=private)})
+        facts = replace(facts, parameters=parameters, wishes=wishes)
     elif spec is None:
         defaults = registry.find(chosen.task)
         facts = replace(facts, parameters=defaults.parameters)

@@ -86,6 +86,15 @@ def without_schedule(present: Genesis, chosen: Choices) -> Choices:
     return chosen | dict.fromkeys(names - chosen.given)
 
 
+def without_wishes(present: Genesis, chosen: Choices) -> Choices:
+    """The choices without the inherited values that are defaults of the present table's model."""
+    old = present.training
+    if old.data is None or not old.is_of_tables:
+        return chosen
+    wishes = schedule.wishes(old.data, old.steps, private=old.privacy is not None, rounds=present.choices.rounds)
+    return chosen | {name: None for name, value in wishes.items() if name not in chosen.given and chosen[name] == value}
+
+
 def note_shares(present: Genesis, draft: Genesis, given: Collection[str], *, script: bool) -> None:
     """Say that stated shares of the classes stay, where only the user can know whether the labels are the same."""
     shares = draft.training.class_shares

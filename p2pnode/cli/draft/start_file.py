@@ -17,6 +17,7 @@ from p2pnode.config.settings import check
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.config.settings.table import OPTIONS
 from p2pnode.errors import ConfigError
+from p2pnode.sitedata.schema_file import outcome_words
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.sitedata.tables.schedule import TABLE_DEFAULTS
 from p2pnode.sitedata.wording import listed
@@ -113,7 +114,7 @@ def misfits(trained: DataSchema, schema: DataSchema) -> Iterator[str]:
         remedy = f"give --model {trained.model}" if trained.model != schema.model else "give the schema its layers"
         yield f"it is {_kind(trained)}, but the network would train {_kind(schema)}. Remedy: {remedy}"
     if _target(trained) != _target(schema):
-        yield f"it predicts {_shown(trained.target)}, not {_shown(schema.target)}. Remedy: keep its target"
+        yield f"it predicts {_outcome(trained)}, not {_outcome(schema)}. Remedy: keep its target"
     for one, other, cause in ((trained, schema, "reads {}, which the schema lacks"), (schema, trained, "lacks {}")):
         if extra := [column.name for column in one.columns if name_key(column.name) not in _names(other)]:
             yield f"it {cause.format(listed(extra))}. Remedy: keep its columns"
@@ -131,7 +132,12 @@ def _with_layout(schema: DataSchema, data: Data, file: Path) -> DataSchema:
     target, columns = schema.target, {name_key(column.name): column for column in schema.columns}
     assert target is not None
     if data.target and not _names_target(data.target, target):
-        raise ConfigError(f"{file}: it predicts {_shown(target)}. Remedy: leave out --target, or {ANEW}")
+        raise ConfigError(f"{file}: it predicts {_outcome(schema)}. Remedy: leave out --target, or {ANEW}")
+    for option, given, column in (("time", data.time, schema.time), ("exposure", data.exposure, schema.exposure)):
+        if given and (column is None or name_key(given) != name_key(column.name)):
+            raise ConfigError(f"{file}: it predicts {_outcome(schema)}. Remedy: leave out --{option}, or {ANEW}")
+    if data.counts and schema.loss != "poisson":
+        raise ConfigError(f"{file}: it predicts {_outcome(schema)}. Remedy: leave out --counts, or {ANEW}")
     if read := [name for name in _listed(data.ignore) if name_key(name) in columns]:
         raise ConfigError(f"{file}: it reads {listed(read)}. Remedy: take that out of --ignore, or {ANEW}")
     categorical = {name_key(column.name) for column in (*schema.columns, target) if column.categories}
@@ -152,13 +158,16 @@ def _listed(text: str | None) -> tuple[str, ...]:
 
 
 def _names_target(text: str, target: Column) -> bool:
-    if target.above is None:
-        return name_key(text) == name_key(target.name)
-    name, _, threshold = text.rpartition(">")
-    try:
-        return (name_key(name), float(threshold)) == (name_key(target.name), target.above)
-    except ValueError:
+    from p2pnode.sitedata.tables.outcome_columns import NamedTarget  # it loads Arrow
+
+    if target.above is None and name_key(text) == name_key(target.name):
+        return True
+    named = NamedTarget.parse(text, is_event=bool(target.events))
+    if name_key(named.name) != name_key(target.name):
         return False
+    if target.events:
+        return set(named.events_among(target.categories)) == set(target.events)
+    return named.above == target.above
 
 
 def _names(schema: DataSchema) -> list[str]:
@@ -170,7 +179,16 @@ def _form(column: Column) -> tuple[object, ...]:
 
 
 def _target(schema: DataSchema) -> tuple[object, ...] | None:
-    return None if schema.target is None else _form(schema.target)
+    if schema.target is None:
+        return None
+    periods = [name_key(column.name) for column in (schema.time, schema.exposure) if column is not None]
+    return _form(schema.target), schema.loss, set(map(value_key, schema.target.events)), periods
+
+
+def _outcome(schema: DataSchema) -> str:
+    if schema.target is None or schema.loss is None:
+        return _shown(schema.target)
+    return f"{schema.target.name!r} ({outcome_words(schema)})"
 
 
 def _kind(schema: DataSchema) -> str:

@@ -8,10 +8,13 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from p2pnode.sitedata.comparison import REFERENCE
 from p2pnode.sitedata.measures import remedy
 
 _ANSWERS = {"helped": ("yes", "green"), "hurt": ("no, it hurt", "red"), "unclear": ("not measurably", "yellow")}
-_FORMS = {"accuracy": (".1%", "+.0%"), **dict.fromkeys(("AUC", "Brier score", "R²"), (".3f", "+.3f"))}
+_FORMS = {"accuracy": (".1%", "+.0%"), **dict.fromkeys(("AUC", "Brier score", "R²", "C-index"), (".3f", "+.3f"))}
+_GUESSES = {"accuracy": "commonest class", "deviance": "mean rate"}
+_RATIOS = {"odds_ratio": "log-odds", "hazard_ratio": "log-hazard", "rate_ratio": "log-rate"}
 _TERMS_MAX = 30
 
 
@@ -74,16 +77,17 @@ def _on_all_rows(worth: Mapping[str, Any]) -> Iterator[RenderableType]:
         joined, pooled, least, most = _shown(name, one["joined"], one["pooled"], min(one["alone"]), max(one["alone"]))
         table.add_row(name, joined, pooled, f"{least} to {most}")
     yield table
-    if (calibration := everyone.get("calibration")) is None:
-        return
-    (guess,), guessed = _shown(main, everyone["guessing"]), "commonest class" if main == "accuracy" else "median"
-    yield Text(f"Always guessing the {guessed} has the {main} {guess}.")
-    predicted, observed = _shown(main, calibration["overall"]["predicted"], calibration["overall"]["observed"])
-    slope = "" if calibration["slope"] is None else f"; slope {calibration['slope']:.2f}"
-    yield Text(f"Calibration of {calibration['of']}: {predicted} predicted, {observed} observed{slope}.")
-    if models := everyone["models"]:
+    if main == "C-index":
+        yield Text("The C-index compares patients of the same site. It is 0.5 for guessing, and 1 at best.")
+    if calibration := everyone.get("calibration"):
+        (guess,) = _shown(main, everyone["guessing"])
+        yield Text(f"Always guessing the {_GUESSES.get(main, 'median')} has the {main} {guess}.")
+        predicted, observed = _shown(main, calibration["overall"]["predicted"], calibration["overall"]["observed"])
+        slope = "" if calibration["slope"] is None else f"; slope {calibration['slope']:.2f}"
+        yield Text(f"Calibration of {calibration['of']}: {predicted} predicted, {observed} observed{slope}.")
+    if models := everyone.get("models"):
         yield Text("Pooled, the linear model has the {measure} {linear:.3f}, and the MLP {mlp:.3f}.".format(**models))
-    if terms := sites[0]["comparison"]["coefficients"]:
+    if terms := sites[0]["comparison"].get("coefficients"):
         yield Text("\nCoefficients of the joined model:", "bold")
         yield coefficient_table(terms[:_TERMS_MAX])
         if terms[_TERMS_MAX:]:
@@ -107,14 +111,15 @@ def _advice(worth: Mapping[str, Any]) -> list[str]:
 def coefficient_table(terms: Sequence[Mapping[str, Any]]) -> Group:
     """Shows entries of the form of `Coefficient`, and what `predict` does to the cells before it applies them."""
     digits = _digits(terms)
-    odds = any(term["odds_ratio"] is not None for term in terms)
-    table = _table("term", *(("log-odds", "odds ratio") if odds else ("coefficient",)))
+    kind = next((key for key in _RATIOS if any(term.get(key) is not None for term in terms)), None)
+    table = _table("term", *((_RATIOS[kind], kind.replace("_", " ")) if kind else ("coefficient",)))
     for term in terms:
-        if odds and term["term"] == "intercept":
+        if kind == "odds_ratio" and term["term"] == "intercept":
             table.add_row(Text(f"class {term['of']}, against the first class", "italic"))
-        ratio = ["" if term["odds_ratio"] is None else f"{term['odds_ratio']:.4g}"] if odds else []
+        ratio = ["" if term[kind] is None else f"{term[kind]:.4g}"] if kind else []
         table.add_row(Text(term["term"]), f"{term['value']:+.{digits}g}", *ratio)
-    return Group(table, *_preparation(terms, digits))
+    reference = [Text(f"The intercept only sets the reference: {REFERENCE}.")] if kind == "hazard_ratio" else []
+    return Group(table, *reference, *_preparation(terms, digits))
 
 
 def _digits(terms: Sequence[Mapping[str, Any]]) -> int:

@@ -91,7 +91,7 @@ def coefficients(
     model: Annotated[Path, typer.Argument(help="A linear model that was trained on tables, from `export`.")],
     as_json: AsJson = False,
 ) -> None:
-    """Print a linear model's coefficients in the columns' own units, with odds ratios.
+    """Print a linear model's coefficients in the columns' own units, with odds, hazard or rate ratios.
 
     Example:
 

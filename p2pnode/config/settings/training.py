@@ -53,6 +53,15 @@ def _keeps_shares(old: Choices, new: Choices) -> bool:
     return new.balance and old.class_shares != shares.AGREED and same_classes
 
 
+_OWN_GRADIENTS = Need(
+    "cox",
+    lambda c: c.facts.schema is None or c.facts.schema.loss != "cox",
+    "Cox's loss compares patients with each other, so one row changes the gradients of all, and clipping cannot bound "
+    "its influence",
+    ("model the events by --exposure in place of --time, which assumes a constant hazard",),
+)
+
+
 def _rises(name: str, symbol: str, code: str) -> Weakening:
     return Weakening(
         code,
@@ -215,7 +224,7 @@ class TrainingFields(Growing):
             "far. Default: no limit. With --privacy it is 1, or follows a table's columns.",
             Panel.PRIVACY,
             example=0.5,
-            needs=(gradients("clip the gradient of each sample"), NO_HESSIAN),
+            needs=(gradients("clip the gradient of each sample"), NO_HESSIAN, _OWN_GRADIENTS),
             inherit=lambda old, new: new.privacy or not old.privacy or old.clip_samples != WITH_PRIVACY["clip_samples"],
             simulated=True,
         ),
@@ -232,6 +241,7 @@ class TrainingFields(Growing):
             needs=(
                 gradients("clip the gradient of each sample and add noise"),
                 NO_HESSIAN,
+                _OWN_GRADIENTS,
                 Need(
                     "batches",
                     lambda c: not c.template.batch_grows,
@@ -354,7 +364,7 @@ class TrainingFields(Growing):
                     "--privacy does not cover. Beside that noise, it would gain little",
                 ),
                 Need("script", lambda c: c.facts.balanced is not False, shares.NOT_IN_A_LOOP, (shares.IN_A_SCRIPT,)),
-                Need("classes", _has_classes, "the target is a number, not a class"),
+                Need("classes", _has_classes, "the target is a number or a time, not a class"),
             ),
             default=defaults.balance,
             prefers_rounds=True,

@@ -5,6 +5,7 @@ function drawJoining(into, worth) {
   if (!worth) return;
   const { element, percent, number } = Draw;
   const accuracy = worth.measure === "accuracy";
+  const higherIsBetter = accuracy || worth.measure === "C-index";
   const shown = (value) => (accuracy ? percent(value, 1) : number(value, 4));
   const signed = (value) => (value < 0 ? "−" : "+") + (accuracy ? Math.abs(100 * value).toFixed(1) : number(Math.abs(value), 3));
   const nameOf = (site) => (site.table ? `${site.table} (${site.name})` : site.name);
@@ -23,7 +24,7 @@ function drawJoining(into, worth) {
 
   function state({ interval }) {
     if (!interval || interval[0] * interval[1] <= 0) return "late";
-    return interval[0] > 0 === accuracy ? "good" : "banned";
+    return interval[0] > 0 === higherIsBetter ? "good" : "banned";
   }
 
   // The interval as a bar around the line of no change. All bars have one scale.
@@ -42,7 +43,7 @@ function drawJoining(into, worth) {
 
   function guessing({ guessing: score }) {
     if (score == null) return [];
-    return [element("p", `Always guessing the ${accuracy ? "commonest class" : "median"} has the ${worth.measure} ${shown(score)}.`, "note")];
+    return [element("p", `Always guessing the ${{ accuracy: "commonest class", deviance: "mean rate" }[worth.measure] ?? "median"} has the ${worth.measure} ${shown(score)}.`, "note")];
   }
 
   function models({ models: both }, where) {
@@ -104,12 +105,16 @@ function drawJoining(into, worth) {
     // A column that lies far from 0, such as a year, needs more digits, because its term and the intercept cancel.
     const offsets = terms.filter(({ clip }) => clip && clip[1] > clip[0]).map(({ clip: [low, high] }) => Math.abs(low + high) / (high - low));
     const digits = 6 + Math.floor(Math.log10(Math.max(1, ...offsets)));
-    const unit = accuracy ? "Each adds to the log-odds of its class against the first class." : "Each adds to the prediction.";
+    const [ratio, unit] = {
+      accuracy: ["odds", "Each adds to the log-odds of its class against the first class."],
+      "C-index": ["hazard", "Each adds to the logarithm of the hazard. The intercept only sets the reference: a patient with the fill value of each number, and the first category of each other column."],
+      deviance: ["rate", "Each adds to the logarithm of the rate."],
+    }[worth.measure] ?? [null, "Each adds to the prediction."];
     return [
       element("h3", "Coefficients of the joined model"),
       element("p", `They are in the columns’ own units. ${unit} They have no standard errors, and show no causes.`, "note"),
-      table("Coefficients", ["term", accuracy ? "class" : "target", "coefficient", ...(accuracy ? ["odds ratio"] : [])],
-        terms.map((one) => [one.term, one.of, number(one.value, digits), ...(accuracy ? [number(one.odds_ratio, 4)] : [])])),
+      table("Coefficients", ["term", accuracy ? "class" : "target", "coefficient", ...(ratio ? [`${ratio} ratio`] : [])],
+        terms.map((one) => [one.term, one.of, number(one.value, digits), ...(ratio ? [number(one[`${ratio}_ratio`], 4)] : [])])),
       ...preparation(terms, digits),
     ];
   }
@@ -130,7 +135,7 @@ function drawJoining(into, worth) {
       element("p", comparison.summary, "state"),
       element("p", `It has ${samples.has} samples, trains on ${samples.trains_on} and tests on ${samples.tests_on}.${pooled}`, "note"),
       ...measures(site),
-      table(nameOf(site), [`${worth.measure} on`, "test samples", "alone", "joined", "change", "95 % interval", accuracy ? "← worse, better →" : "← better, worse →"],
+      table(nameOf(site), [`${worth.measure} on`, "test samples", "alone", "joined", "change", "95 % interval", higherIsBetter ? "← worse, better →" : "← better, worse →"],
         rowsOf(comparison).map(([name, one]) => [
           name, String(one.samples), shown(one.alone), shown(one.joined), signed(one.joined - one.alone), one.interval?.map(signed).join(" to ") ?? "–", bar(one),
         ])),
@@ -142,7 +147,10 @@ function drawJoining(into, worth) {
 
   into.hidden = false;
   const risks = worth.sites.some((site) => site.comparison.measures?.["Brier score"]);
-  const basis = risks ? " The answer rests on the AUC, which is 0.5 for guessing and 1 at best, and on the Brier score, the mean squared error of the risks." : "";
+  const basis = risks ? " The answer rests on the AUC, which is 0.5 for guessing and 1 at best, and on the Brier score, the mean squared error of the risks." : {
+    "C-index": " The C-index is the share of pairs of a site’s patients in which the one with the earlier event has the higher hazard. It is 0.5 for guessing.",
+    deviance: " The deviance measures how far the counts lie from their predictions. Lower is better.",
+  }[worth.measure] ?? "";
   into.append(element("p", `The network’s model, beside a model that the site trained alone for as many steps. An interval that contains 0 shows no difference.${basis}`));
   if (worth.all) {
     const heading = `On the ${worth.all.samples} test rows of all sites`;

@@ -12,10 +12,11 @@ import numpy as np
 from p2pnode.config.data_schema import CLASSES_MAX, Column, DataSchema, name_key, value_key
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
-from p2pnode.sitedata.tables import identifiers, people, pitfalls, sharing
+from p2pnode.sitedata.tables import identifiers, likely_outcomes, people, pitfalls, sharing
 from p2pnode.sitedata.tables.cells import MISSING, NO_NUMBER
 from p2pnode.sitedata.tables.files import read_cells
 from p2pnode.sitedata.tables.missing_codes import NO_VALUE, find_codes, written
+from p2pnode.sitedata.tables.outcome_columns import NamedTarget, event_column, period_column
 from p2pnode.sitedata.tables.sharing import PATIENTS_MIN
 from p2pnode.sitedata.tables.survey import FEW, Survey
 from p2pnode.sitedata.tables.values import DecimalMark, Values, are_among
@@ -38,6 +39,8 @@ class Hints:
         ignore: columns to leave out.
         categories: columns of categories, whatever they look like.
         group: the column that identifies a patient; "none" for none, and None to find it.
+        time: the follow-up time of a Cox model. The target is then its event, which `NAME=VALUE` can name.
+        counts, exposure: whether the target is a count, for a Poisson model; and its exposure, which implies that.
     """
 
     target: str
@@ -47,6 +50,9 @@ class Hints:
     decimal: DecimalMark | None = None
     encoding: str | None = None
     group: str | None = None
+    time: str | None = None
+    counts: bool = False
+    exposure: str | None = None
 
 
 def infer_schema(paths: Sequence[Path], hints: Hints) -> tuple[DataSchema, list[str]]:
@@ -57,34 +63,66 @@ def infer_schema(paths: Sequence[Path], hints: Hints) -> tuple[DataSchema, list[
     Raises:
         ConfigError: if a file cannot be read, or lacks a column that another one has.
     """
-    threshold = re.fullmatch(r"(.+?)\s*>\s*(-?[0-9]+(?:\.[0-9]+)?)", hints.target)
-    wanted = [hints.target] if threshold is None else [threshold[1], hints.target]
+    named = NamedTarget.parse(hints.target, is_event=hints.time is not None)
+    wanted = list(dict.fromkeys((named.name, hints.target)))
     files = [Values(read_cells(path, wanted, [hints.header], hints.encoding), hints.decimal) for path in paths]
     if files[0].cells.has(hints.target):
-        threshold = None
-    target_name = hints.target if threshold is None else threshold[1]
+        named = NamedTarget(hints.target)
     names: dict[str, str] = {}
     for file in files:
-        file.cells.column(target_name)
+        file.cells.column(named.name)
         for name in filter(None, file.cells.names):
             names.setdefault(name_key(name), name)
     for name in (*hints.ignore, *hints.categories):
         if name_key(name) not in names:
             raise ConfigError(f"no table has a column {name!r}. Remedy: choose among {listed([*names.values()])}")
-    target_name = names.pop(name_key(target_name))
+    of_target = Survey(files, names.pop(name_key(named.name)))
+    outcome = _outcome(files, hints, named, names)
     guess = _Guess(files, hints, names)
-    target = guess.target(Survey(files, target_name), None if threshold is None else float(threshold[2]))
+    if hints.time is not None:
+        target = guess.event(of_target, named)
+    else:
+        target = guess.target(of_target, named.above, is_count=bool(outcome))
     columns = [column for name in names.values() if (column := guess.feature(name))]
     if not columns:
         reasons = "".join(f"{note}\n" for note in guess.notes[: 2 * FEW])
         raise ConfigError(f"{reasons}{paths[0]}: no column to learn from. Remedy: add columns of numbers or categories")
-    values = {"target": target, "columns": columns, "header": hints.header, "group": guess.group}
+    values = {"target": target, "columns": columns, "header": hints.header, "group": guess.group, **outcome}
+    if not outcome:
+        guess.suggest_outcome(columns)
     if guess.coded:
         guess.notes.append(
             f"the whole numbers in {listed(guess.coded)} count as quantities. If they are codes without an order, add "
             "--categories with these columns"
         )
     return check(DataSchema, values, paths[0]), guess.notes
+
+
+def _outcome(files: Sequence[Values], hints: Hints, target: NamedTarget, names: dict[str, str]) -> dict[str, Any]:
+    """The schema's entries for Cox's or Poisson's loss. It takes their column out of the `names` of the features.
+
+    Raises:
+        ConfigError: if the hints contradict each other, or a file lacks that column.
+    """
+    is_count = hints.counts or hints.exposure is not None
+    if is_count and hints.time is not None:
+        raise ConfigError(
+            "--time is for the time to an event, but the target is a count. Remedy: give either --time, or --counts "
+            "with any time at risk as --exposure"
+        )
+    if is_count and (target.above is not None or name_key(target.name) in map(name_key, hints.categories)):
+        raise ConfigError(f"--target {hints.target}: a count has no classes. Remedy: leave out `>` and --categories")
+    entries: dict[str, Any] = {"loss": "poisson"} if is_count else {} if hints.time is None else {"loss": "cox"}
+    for entry, name in (("time", hints.time), ("exposure", hints.exposure)):
+        if name is None:
+            continue
+        if name_key(name) in map(name_key, (target.name, *hints.ignore, *hints.categories)):
+            raise ConfigError(
+                f"--{entry} {name}: --target, --ignore or --categories names it, too. Remedy: give it one role"
+            )
+        survey = Survey(files, name)
+        entries[entry] = period_column(survey, f"--{entry}").model_copy(update={"name": names.pop(name_key(name))})
+    return entries
 
 
 class _Guess:
@@ -121,10 +159,22 @@ class _Guess:
             )
         return found
 
-    def target(self, survey: Survey, above: float | None) -> Column:
+    def event(self, survey: Survey, named: NamedTarget) -> Column:
+        column = event_column(survey, named, self._patients)
+        self._target, self._truth = Column(name=column.name, categories=("censored", "event")), survey.read(column)
+        return column
+
+    def suggest_outcome(self, columns: Sequence[Column]) -> None:
+        features = [(column, self._surveys[name_key(column.name)].read(column)) for column in columns]
+        note = likely_outcomes.survival_note(self._target, self._truth, features)
+        self.notes += filter(None, [note or likely_outcomes.count_note(self._target, self._truth)])
+
+    def target(self, survey: Survey, above: float | None, *, is_count: bool) -> Column:
         name, chosen = survey.name, name_key(survey.name) in self._chosen
         entries = self._readings(survey) if survey.are_numbers and not (chosen and above is None) else {}
-        if above is not None or (not chosen and "" in entries.get("zero", ())):
+        if is_count:
+            column = Column(name=name, **entries)
+        elif above is not None or (not chosen and "" in entries.get("zero", ())):
             column = Column(name=name, above=above or 0.0, **entries)
         elif survey.are_numbers and not chosen and _is_quantity(survey.read(Column(name=name, **entries))):
             column = Column(name=name, **entries)
@@ -139,12 +189,12 @@ class _Guess:
                 "other class, fill it in. Else add a table with other classes, or list them all in a file for --schema"
             )
         self._target, self._truth = column, survey.read(column)
-        if differ := pitfalls.differing_codes(survey, column, self._truth):
+        if not is_count and (differ := pitfalls.differing_codes(survey, column, self._truth)):
             self.notes.append(differ)
         elif survey.are_numbers and not chosen and len(column.categories) > 2:
             self.notes.append(
                 f"the target {name!r} has {len(column.categories)} whole numbers, taken as classes. For two classes "
-                f"write --target '{name}>{column.categories[0]}'; for a regression "
+                f"write --target '{name}>{column.categories[0]}'; for counts add --counts; for a regression "
                 "remove its categories from the schema"
             )
         return column

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Literal, TypeAlias
@@ -16,6 +16,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.sitedata.comparison import Coefficient
 from p2pnode.sitedata.site import read_metadata
 from p2pnode.sitedata.statistics import Numbers, Scaler
+from p2pnode.sitedata.tables.outcomes import log_common_rate
 from p2pnode.sitedata.tables.rows import SCALED_MAX, features, inputs_of, target_of
 from p2pnode.user_files import require_size
 
@@ -42,18 +43,23 @@ class OutputTransform:
     `predict`, the coefficients and the ONNX graph all follow it. The activation has the name of its ONNX operator.
     """
 
-    activation: Literal["Identity", "Softmax"]
+    activation: Literal["Identity", "Softmax", "Exp"]
     scale: float = 1.0
     shift: float = 0.0
 
     @classmethod
     def of(cls, schema: DataSchema, scaler: Scaler) -> "OutputTransform":
+        if schema.loss is not None:
+            return cls("Exp", shift=log_common_rate(schema, scaler) if schema.loss == "poisson" else 0.0)
         return cls("Softmax") if target_of(schema).classes else cls("Identity", scaler.scale[-1], scaler.centre[-1])
 
     def apply(self, outputs: Numbers) -> Numbers:
         linear = outputs * self.scale + self.shift
         if self.activation == "Identity":
             return linear
+        if self.activation == "Exp":
+            with np.errstate(over="ignore"):
+                return np.exp(linear)
         weights = np.exp(linear - linear.max(1, keepdims=True))
         return np.asarray(weights / weights.sum(1, keepdims=True))
 
@@ -95,16 +101,33 @@ class TableModel:
         return cls(schema, scaler, layers)
 
     def predict(self, rows: Numbers) -> Numbers:
-        """(rows, classes) probabilities, or (rows, 1) values of the target."""
-        return np.concatenate(
-            [self._outputs(rows[at : at + _ROWS_AT_ONCE]) for at in range(0, len(rows), _ROWS_AT_ONCE)]
-        )
+        """(rows, classes) probabilities; or (rows, 1) values of the target, rates or hazard ratios."""
+        parts = (rows[at : at + _ROWS_AT_ONCE] for at in range(0, len(rows), _ROWS_AT_ONCE))
+        return np.concatenate([self.transform.apply(self._outputs(part)) for part in parts])
+
+    @property
+    def meaning(self) -> str:
+        """What its predictions are, as the name of a column."""
+        name, exposure = target_of(self.schema).name, self.schema.exposure
+        if self.schema.loss == "cox":
+            return f"hazard ratio of {name}"
+        return f"predicted {name}" + ("" if exposure is None else f" per unit of {exposure.name}")
+
+    @cached_property
+    def transform(self) -> OutputTransform:
+        """Cox's loss leaves the level of the outputs open. So its hazards are relative to `comparison.REFERENCE`."""
+        transform = OutputTransform.of(self.schema, self.scaler)
+        if self.schema.loss != "cox":
+            return transform
+        centres = iter(self.scaler.centre)
+        reference = np.array([[0.0 if column.classes else next(centres) for column in self.schema.columns]])
+        return replace(transform, shift=-float(self._outputs(reference)[0, 0]))
 
     def _outputs(self, rows: Numbers) -> Numbers:
         values = features(rows, self.schema, self.scaler).astype(np.float64)
         for i, (weight, bias) in enumerate(self.layers):
             values = (values.clip(min=0) if i else values) @ weight.T + bias
-        return as_predictions(values, self.schema, self.scaler)
+        return values
 
     def coefficients(self) -> list[Coefficient]:
         """Those of a linear model in the columns' own units; none of an MLP. They determine its predictions.
@@ -114,8 +137,7 @@ class TableModel:
         if len(self.layers) > 1:
             return []
         ((weight, bias),), target = self.layers, target_of(self.schema)
-        transform = OutputTransform.of(self.schema, self.scaler)
-        weight, bias = weight * transform.scale, bias * transform.scale + transform.shift
+        weight, bias = weight * self.transform.scale, bias * self.transform.scale + self.transform.shift
         if target.classes:
             weight, bias = weight[1:] - weight[0], bias[1:] - bias[0]
         found = []
@@ -124,7 +146,7 @@ class TableModel:
             statistics = zip(self.scaler.centre, self.scaler.scale, strict=True)
             for column in self.schema.columns:
                 own = [next(inputs) for _ in range(column.width)]
-                term = partial(_term, column, outcome, has_odds=bool(target.classes))
+                term = partial(_term, column, outcome, schema=self.schema)
                 if column.classes:
                     offset, of_column = _category_terms(term, column, own)
                 else:
@@ -135,9 +157,17 @@ class TableModel:
         return found
 
 
-def _term(column: Column, outcome: str, words: str, value: float, *, has_odds: bool) -> Coefficient:
-    odds_ratio = math.exp(value) if has_odds and value < 700 else None
-    return Coefficient(column.name + words, outcome, value, odds_ratio, column.name)
+def _term(column: Column, outcome: str, words: str, value: float, *, schema: DataSchema) -> Coefficient:
+    ratio = math.exp(value) if value < 700 else None
+    return Coefficient(
+        column.name + words,
+        outcome,
+        value,
+        ratio if target_of(schema).classes else None,
+        column.name,
+        hazard_ratio=ratio if schema.loss == "cox" else None,
+        rate_ratio=ratio if schema.loss == "poisson" else None,
+    )
 
 
 def _number_terms(
@@ -164,10 +194,6 @@ def _category_terms(term: _MakeTerm, column: Column, weights: list[float]) -> tu
     if column.indicator:
         missing = term(f" missing, against {first}", weights[-1] - weights[0])
     else:  # An empty cell sets no input. That changes the prediction, but it is no effect that training has estimated.
-        missing = replace(term(f" missing, against {first}", -weights[0]), odds_ratio=None)
+        missing = term(f" missing, against {first}", -weights[0])
+        missing = replace(missing, odds_ratio=None, hazard_ratio=None, rate_ratio=None)
     return weights[0], [*terms, missing]
-
-
-def as_predictions(outputs: Numbers, schema: DataSchema, scaler: Scaler) -> Numbers:
-    """The last layer's outputs as probabilities, or in the unit of the target."""
-    return OutputTransform.of(schema, scaler).apply(outputs)

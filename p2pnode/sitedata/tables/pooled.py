@@ -4,12 +4,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from typing import Any
 
-import numpy as np
 from torch import nn
 
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.errors import NonFinite
-from p2pnode.sitedata import measures
 from p2pnode.sitedata.comparison import Scores
 from p2pnode.sitedata.site_task import scaled_as
 from p2pnode.sitedata.tables.task import TableTask
@@ -38,8 +36,7 @@ def on_all_rows(
             module = weights.load_weights(task.model(0), weights.read(file)[0], file)
             alone.append(_together([each.score(module) for each in tasks]))
     joined = _together([task.score(model) for task, model in zip(tasks, models, strict=True)])
-    assert joined.outputs is not None
-    assert joined.truth is not None
+    calibration = joined.calibration(first.classes)
     pooled = _together(pooled_at) if pooled_at else None
     kinds = first.models(pooled, _together(other_at)) if pooled and other_at else None
     at_sites: Sequence[Scores | None] = pooled_at or [None for _ in tasks]
@@ -56,18 +53,15 @@ def on_all_rows(
             name: {"joined": value, "pooled": of_pooled.get(name), "alone": [own[name] for own in of_alone]}
             for name, value in _values(joined).items()
         },
-        "guessing": measures.guessing(joined.outputs, joined.truth),
-        "calibration": asdict(measures.calibration(joined.outputs, joined.truth, first.classes, joined.patients)),
+        "guessing": joined.guessing,
+        "calibration": calibration and asdict(calibration),
         "models": kinds and asdict(kinds),
         "advice": kinds.advice(first.schema.model, "on the pooled rows") if kinds else [],
     }
 
 
 def _together(parts: Sequence[Scores]) -> Scores:
-    """The same identifier at two sites stands for two patients."""
-    outputs, truth = (np.concatenate([getattr(part, name) for part in parts]) for name in ("outputs", "truth"))
-    patients = [part.patients + 2 * i for i, part in enumerate(parts) if part.patients is not None]
-    return Scores.of_outputs(outputs, truth, np.concatenate(patients) if patients else None)
+    return parts[0].together(parts)
 
 
 def _mean(scores: Scores | None) -> float | None:

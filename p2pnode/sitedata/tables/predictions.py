@@ -13,10 +13,11 @@ import pyarrow as pa
 
 from p2pnode.config.data_schema import tidy
 from p2pnode.errors import ConfigError, disk_errors
-from p2pnode.sitedata import measures
+from p2pnode.sitedata.comparison import Scores
 from p2pnode.sitedata.statistics import Numbers
-from p2pnode.sitedata.tables import site_notes
+from p2pnode.sitedata.tables import outcomes, site_notes
 from p2pnode.sitedata.tables.model import TableModel
+from p2pnode.sitedata.tables.outcome_scores import scores_of
 from p2pnode.sitedata.tables.rows import INPUTS_MAX, SCALED_MAX, matrix, open_table, target_of
 from p2pnode.sitedata.tables.values import DecimalMark, Values
 from p2pnode.sitedata.wording import counted, listed
@@ -24,6 +25,12 @@ from p2pnode.sitedata.wording import counted, listed
 _SHEET_ROWS_MAX = 2**20 - 1
 _CALIBRATION_ROWS_MIN = 5
 _SCALINGS_MAX = 2000
+_FORMS = {"accuracy": ".1%", "mean absolute error": ".4g", "deviance": ".4g", "C-index": ".3f"}
+_GUESSES = {
+    "accuracy": "the commonest class has",
+    "mean absolute error": "of the median:",
+    "deviance": "of the mean rate:",
+}
 _FORMULA = re.compile(r"(^|(?<=[,;]))(?=[ \"]*[-=+@＝＋－＠])")
 """Also after a comma or semicolon: a spreadsheet may split the line at either."""
 
@@ -104,9 +111,39 @@ def predict(
         found[f"predicted {target.name}"] = pa.array(target.classes).take(outputs.argmax(1))
         found |= {f"probability of {name}": outputs[:, i].round(4) for i, name in enumerate(target.classes)}
     else:
-        found[f"predicted {target.name}"] = outputs[:, 0].round(5 - int(np.log10(model.scaler.scale[-1])))
+        found |= _numbers(model, values, outputs[:, 0])
     notes = [*values.cells.notes, *_doubts(model, values, rows), *_quality(model, values, outputs)]
     return Predictions(pa.table(found), notes)
+
+
+def _numbers(model: TableModel, values: Values, predictions: Numbers) -> dict[str, Numbers | pa.Array]:
+    """The columns of a model without classes. Where a row has an exposure, its rate also gives a count."""
+    if model.schema.loss is None:
+        return {model.meaning: predictions.round(5 - int(np.log10(model.scaler.scale[-1])))}
+    found, exposure = {model.meaning: predictions}, model.schema.exposure
+    if exposure is not None and values.cells.has(exposure.name):
+        outcomes.require_period(values, exposure, lengths := values.of(exposure))
+        found[f"predicted {target_of(model.schema).name}"] = predictions * lengths
+    return {name: pa.array(_six_digits(numbers), from_pandas=True) for name, numbers in found.items()}
+
+
+def _six_digits(numbers: Numbers) -> Numbers:
+    """A rate may be tiny, so a fixed number of decimals would not do."""
+    factors = 10.0 ** (5 - np.floor(np.log10(numbers.clip(1e-17, 1e5))))
+    return np.asarray((numbers * factors).round() / factors)
+
+
+def _scores(model: TableModel, values: Values, predictions: Numbers) -> Scores | None:
+    """On the rows whose outcome is known; None if there is none.
+
+    Raises:
+        ConfigError: if a column of the outcome is missing, or does not fit the schema.
+    """
+    outcome = matrix(values, model.schema.row_columns[len(model.schema.columns) :])
+    if not (known := ~np.isnan(outcome[:, -1])).any():
+        return None
+    known &= ~outcomes.unobserved(values, model.schema, outcome)[0]
+    return scores_of(model.schema, predictions[known], outcome[known])
 
 
 def _rows(model: TableModel, values: Values) -> Numbers:
@@ -126,12 +163,20 @@ def calibrated(
     Raises:
         ConfigError: if the file does not fit the model's schema, or has too few rows of a class.
     """
+    if model.schema.loss == "cox":
+        raise ConfigError(
+            "--calibrate: a Cox model gives hazard ratios, which have no level to adjust. Remedy: leave it out"
+        )
     values, target = open_table(path, model.schema, decimal, encoding), target_of(model.schema)
-    truth = values.of(target)
-    outputs, truth = model.predict(_rows(model, values))[~np.isnan(truth)], truth[~np.isnan(truth)]
-    counts = np.bincount(truth.astype(int), minlength=len(target.classes)) if target.classes else np.array([len(truth)])
-    if counts.min() < _CALIBRATION_ROWS_MIN:
-        what = f"the class {target.classes[counts.argmin()]!r}" if target.classes else f"a {target.name!r}"
+    scores, is_count = _scores(model, values, model.predict(_rows(model, values))), model.schema.loss == "poisson"
+    truth = np.empty(0) if scores is None or scores.truth is None else scores.truth
+    if target.classes:
+        counts = np.bincount(truth.astype(int), minlength=len(target.classes))
+        what = f"the class {target.classes[counts.argmin()]!r}"
+    else:
+        counts = np.array([np.count_nonzero(truth) if is_count else len(truth)])
+        what = f"a {target.name!r}" + " above 0" * is_count
+    if scores is None or (outputs := scores.outputs) is None or counts.min() < _CALIBRATION_ROWS_MIN:
         raise ConfigError(
             f"--calibrate {path}: {counted(int(counts.min()), 'row')} with {what}. Remedy: name a table with at least "
             f"{_CALIBRATION_ROWS_MIN}"
@@ -147,7 +192,8 @@ def calibrated(
             f"the mean risk of {target.classes[-1]!r} from {outputs[:, -1].mean():.1%} to {counts[-1] / len(truth):.1%}"
         )
     else:
-        shift = np.array([(truth.mean() - outputs.mean()) / model.scaler.scale[-1]])
+        difference = (truth.mean() - outputs.mean()) / model.scaler.scale[-1]
+        shift = np.array([np.log(truth.mean() / outputs.mean()) if is_count else difference])
         moved = f"the mean prediction from {outputs.mean():.4g} to {truth.mean():.4g}"
     *hidden, (weight, bias) = model.layers
     return replace(model, layers=[*hidden, (weight, bias + shift)]), f"calibrating on {path} moved {moved} there"
@@ -177,15 +223,14 @@ def _quality(model: TableModel, values: Values, outputs: Numbers) -> Iterator[st
     if not values.cells.has(target.name):
         return
     try:
-        truth = values.of(target)
+        scores = _scores(model, values, outputs)
     except ConfigError as error:
         yield f"not compared with the target: {error}"
         return
-    if (known := ~np.isnan(truth)).any():
-        right, errors = (outputs.argmax(1) == truth)[known], np.abs(outputs[:, 0] - truth)[known]
-        quality = f"accuracy {right.mean():.1%}" if target.classes else f"mean absolute error {errors.mean():.4g}"
-        outputs, truth = outputs[known], truth[known]
-        guess = measures.guessing(outputs, truth)
-        quality += f" (the commonest class has {guess:.1%})" if target.classes else f" (of the median: {guess:.4g})"
-        quality += "".join(f", {name} {one.value:.3f}" for name, one in measures.of_outputs(outputs, truth).items())
-        yield f"{quality} on the {known.sum():,} rows that have {target.name!r}, any training rows included"
+    if scores is None or np.isnan(value := scores.values.mean()):
+        return
+    quality = f"{scores.measure} {value:{_FORMS[scores.measure]}}"
+    if (guess := scores.guessing) is not None:
+        quality += f" ({_GUESSES[scores.measure]} {guess:{_FORMS[scores.measure]}})"
+    quality += "".join(f", {name} {one.value:.3f}" for name, one in scores.estimates.items())
+    yield f"{quality} on the {len(scores.values):,} rows that have {target.name!r}, any training rows included"

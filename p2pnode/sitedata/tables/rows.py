@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from p2pnode.config.data_schema import Column, DataSchema, name_key, value_key
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.statistics import Numbers, Scaler
-from p2pnode.sitedata.tables import site_notes
+from p2pnode.sitedata.tables import outcomes, site_notes
 from p2pnode.sitedata.tables.cells import NO_NUMBER
 from p2pnode.sitedata.tables.files import read_cells
 from p2pnode.sitedata.tables.marks import mixed, row_marks, told_apart
@@ -30,7 +30,7 @@ _MISFITS_MAX = 20
 
 @dataclass(frozen=True, eq=False)
 class SiteTable:
-    """A site's rows. Each has the values of the schema's columns, then that of the target; see `Values.of`.
+    """A site's rows. Each has the values of the schema's `row_columns`; see `Values.of`.
 
     Args:
         samples: rows in the files, with those that lack a target.
@@ -76,10 +76,10 @@ def inputs_of(schema: DataSchema) -> int:
 
 
 def open_table(path: Path, schema: DataSchema, decimal: DecimalMark | None, encoding: str | None = None) -> Values:
-    """Read a file that has the schema's columns, and perhaps its target."""
-    target = target_of(schema).name
-    headers = schema.header, [name for name in schema.header if name_key(name) != name_key(target)]
-    cells = read_cells(path, [*(column.name for column in schema.columns), target], headers, encoding)
+    """Read a file that has the schema's columns, and perhaps those of its outcome."""
+    outcome = {name_key(column.name) for column in (target_of(schema), schema.time) if column is not None}
+    headers = schema.header, [name for name in schema.header if name_key(name) not in outcome]
+    cells = read_cells(path, [column.name for column in schema.row_columns], headers, encoding)
     if len(cells.rows) * inputs_of(schema) > INPUTS_MAX:
         raise ConfigError(
             f"{path}: {len(cells.rows):,} rows of {inputs_of(schema):,} inputs; the limit is {INPUTS_MAX:,} numbers. "
@@ -157,18 +157,24 @@ def load_table(
             "model. Remedy: keep all rows of a patient in one file, or leave out --test-table"
         )
     split = Split(own.marks, other.marks, np.append(own.idle, other.idle), bool(copies.any())) if marked else None
-    return SiteTable(rows[order], other.rows, own.samples + other.samples, tuple(notes), other.patients, split)
+    # Cox's loss compares the rows of a batch, which must not be neighbours in a file that is sorted by time.
+    tests = np.argsort(other.lots) if schema.loss == "cox" else slice(None)
+    patients = None if other.patients is None else other.patients[tests]
+    return SiteTable(rows[order], other.rows[tests], own.samples + other.samples, tuple(notes), patients, split)
 
 
 def _labelled(values: Values, schema: DataSchema, *, by_schema: bool, marked: bool) -> _Labelled:
     path, target = values.cells.path, target_of(schema)
-    rows, notes = matrix(values, (*schema.columns, target)), list(values.cells.notes)
+    rows, notes = matrix(values, schema.row_columns), list(values.cells.notes)
     unlabelled = np.isnan(rows[:, -1])
     if unlabelled.all():
         raise ConfigError(f"{path}: column {target.name!r} is empty, but it is the target. Remedy: fill it in")
     if unlabelled.any():
         notes.append(f"{path}: left out for lack of a target: row {listed(values.cells.rows[unlabelled].tolist())}")
-    for column, cells in zip((*schema.columns, target), rows.T, strict=True):
+    unobserved, reasons = outcomes.unobserved(values, schema, rows[:, len(schema.columns) :])
+    rows[unobserved, -1], unlabelled = np.nan, unlabelled | unobserved
+    notes += reasons
+    for column, cells in zip(schema.row_columns, rows.T, strict=True):
         site_notes.require_known_categories(values, column, cells)
     notes += site_notes.of_table(values, schema, rows)
     rows = rows[~unlabelled] if unlabelled.any() else rows
@@ -199,7 +205,7 @@ def _lots(rows: Numbers, schema: DataSchema) -> Numbers:
     """A number in [0, 1] for each row, drawn from its values alone. So a test row stays one when the file is sorted,
     saved in another format, or grows. Equal rows draw one lot each."""
     hashes = np.zeros(len(rows), np.uint64)
-    names = [name_key(column.name) for column in (*schema.columns, target_of(schema))]
+    names = [name_key(column.name) for column in schema.row_columns]
     for index in np.argsort(names):
         cells = np.nan_to_num(rows[:, index] + 0.0, nan=2e38)  # one form of zero, and of NaN
         hashes = mixed(hashes ^ cells.astype(np.float32).view(np.uint32))
@@ -208,7 +214,8 @@ def _lots(rows: Numbers, schema: DataSchema) -> Numbers:
 
 def quantities(rows: Numbers, schema: DataSchema) -> list[Numbers]:
     """The columns of `DataSchema.quantities`."""
-    return [cells for one, cells in zip((*schema.columns, target_of(schema)), rows.T, strict=True) if not one.classes]
+    wanted = {column.name for column in schema.quantities}
+    return [cells for column, cells in zip(schema.row_columns, rows.T, strict=True) if column.name in wanted]
 
 
 def features(rows: Numbers, schema: DataSchema, scaler: Scaler) -> NDArray[np.float32]:
@@ -227,8 +234,14 @@ def features(rows: Numbers, schema: DataSchema, scaler: Scaler) -> NDArray[np.fl
     return inputs
 
 
-def labels(rows: Numbers, schema: DataSchema, scaler: Scaler) -> NDArray[np.int64] | NDArray[np.float32]:
-    """(rows,) indices of classes, or (rows, 1) scaled numbers."""
+def labels(
+    rows: Numbers, schema: DataSchema, scaler: Scaler, stratum: int = 0
+) -> NDArray[np.int64] | NDArray[np.float32]:
+    """(rows,) indices of classes, (rows, 1) scaled numbers, or the labels of the schema's loss; see `losses`."""
     if target_of(schema).classes:
         return rows[:, -1].astype(np.int64)
+    if schema.loss == "cox":
+        return outcomes.survival_labels(rows, scaler, stratum)
+    if schema.loss == "poisson":
+        return outcomes.count_labels(rows, schema, scaler)
     return ((rows[:, -1:] - scaler.centre[-1]) / scaler.scale[-1]).astype(np.float32)

@@ -1,6 +1,7 @@
 """The training settings with which a table's model is good without tuning."""
 
 from dataclasses import replace
+from typing import Any
 
 from p2pnode.config.data_schema import TABLE_TASK, DataSchema
 from p2pnode.config.genesis import Genesis
@@ -13,10 +14,38 @@ TABLE_DEFAULTS = TaskDefaults(
 _MLP_STEPS, _MLP_DECAY_EVERY = 1500, 1000
 """In gradient steps."""
 
+_LIKELIHOOD_STEPS = 300
+"""In gradient steps."""
+
+_LIKELIHOOD_DEFAULTS = replace(TABLE_DEFAULTS, local_batch=2**14, momentum=0.9, lr=0.2, lr_decay_every=0)
+
+
+def _maximises_likelihood(schema: DataSchema, *, private: bool) -> bool:
+    """Whether the coefficients themselves are the result, as those of a Cox or a Poisson regression are.
+
+    The sites then take all their rows in each gradient, and exchange each gradient step. That is gradient descent on
+    the likelihood of the pooled rows, so it ends at the estimate of a statistics program.
+    """
+    return schema.loss is not None and schema.model == "linear" and not private
+
+
+def wishes(schema: DataSchema, steps: int | None, *, private: bool, rounds: bool) -> dict[str, Any]:
+    """The defaults of the settings that `defaults` lacks. A run with few rounds takes more local steps in each."""
+    found: dict[str, Any] = {"clip": clip(schema, private=private)}
+    if _maximises_likelihood(schema, private=private):
+        found["lr_cooldown"] = 1.0
+        if rounds:
+            found |= {"local_steps": -(-_LIKELIHOOD_STEPS // (steps or _LIKELIHOOD_STEPS)), "outer_momentum": 0.0}
+    return found
+
 
 def defaults(schema: DataSchema, local_steps: int, *, private: bool) -> TaskDefaults:
     """For a recipe with so many gradients in a step. A private run of unknown size stays short."""
     assert schema.target is not None
+    if _maximises_likelihood(schema, private=private):
+        # With d correlated columns, the descent diverges at lr 3.8/d, until the cooldown has lowered it.
+        lr = min(_LIKELIHOOD_DEFAULTS.lr, 8 / len(schema.columns))
+        return replace(_LIKELIHOOD_DEFAULTS, lr=lr, steps=max(1, _LIKELIHOOD_STEPS // local_steps))
     if clip(schema, private=private):
         steps, decay_every = (max(1, count // local_steps) for count in (_MLP_STEPS, _MLP_DECAY_EVERY))
         lr = 0.15 if schema.target.classes else 0.07
@@ -27,7 +56,9 @@ def defaults(schema: DataSchema, local_steps: int, *, private: bool) -> TaskDefa
 
 
 def clip(schema: DataSchema, *, private: bool) -> float | None:
-    """The longest gradient. It lets an MLP take long steps without diverging."""
+    """The longest gradient. It lets an MLP or an exponential take long steps without diverging."""
+    if _maximises_likelihood(schema, private=private):
+        return 3.0
     return 1.0 if schema.hidden and not private else None
 
 
@@ -40,12 +71,15 @@ def without_noise(genesis: Genesis) -> Genesis:
     usual = defaults(training.data, genesis.resolved_recipe.local_steps, private=False)
     settings = {name: getattr(usual, name) for name in ("steps", "local_batch", "momentum", "lr")} | {
         "lr_decay_every": usual.lr_decay_every if training.data.hidden else 0,
-        "lr_cooldown": 0.0,
-        "clip": clip(training.data, private=False),
+        **_baseline_wishes(training.data),
         "privacy": None,
         "clip_samples": None,
     }
     return genesis.model_copy(update={"training": training.model_copy(update=settings)})
+
+
+def _baseline_wishes(schema: DataSchema) -> dict[str, Any]:
+    return {"lr_cooldown": 0.0, **wishes(schema, None, private=False, rounds=False)}
 
 
 def for_other_model(genesis: Genesis, other: DataSchema) -> Genesis:
@@ -59,4 +93,6 @@ def for_other_model(genesis: Genesis, other: DataSchema) -> Genesis:
         "privacy": None,
         "clip_samples": None,
     }
+    if other.loss is not None:
+        settings |= {"local_batch": new.local_batch, **_baseline_wishes(other)}
     return genesis.model_copy(update={"training": training.model_copy(update=settings)})

@@ -68,7 +68,7 @@ def coarse_statistics(reports: Sequence[bytes]) -> tuple[Scaler, list[int]]:
 def exceptions(schema: DataSchema, files: Sequence[Values]) -> Iterator[str]:
     """Notes on values of these tables that a given schema lists, although the rule would withhold them."""
     patients = None if schema.group is None else Survey(files, schema.group)
-    for column in filter(None, (*schema.columns, schema.target)):
+    for column in schema.row_columns:
         if column.categories:
             survey = Survey(files, column.name)
             withheld = survey.categories.keys() - shared_values(survey, patients)

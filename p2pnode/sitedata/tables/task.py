@@ -9,7 +9,6 @@ import blake3
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.nn import functional
 
 from p2pnode.config.data_schema import TABLE_TASK, DataSchema
 from p2pnode.config.genesis import Genesis, Training
@@ -24,7 +23,10 @@ from p2pnode.sitedata.site import Counts, Site, data_metadata, scale
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.sitedata.tables import schedule
-from p2pnode.sitedata.tables.model import TableModel, as_predictions, layer_sizes
+from p2pnode.sitedata.tables.losses import objective
+from p2pnode.sitedata.tables.model import OutputTransform, TableModel, layer_sizes
+from p2pnode.sitedata.tables.outcome_scores import scores_of
+from p2pnode.sitedata.tables.outcomes import STRATA
 from p2pnode.sitedata.tables.rows import features, inputs_of, labels, load_table, quantities, target_of
 from p2pnode.sitedata.trained_rows import Split, read_privacy
 from p2pnode.sitedata.wording import listed
@@ -59,11 +61,6 @@ def table_module(schema: DataSchema) -> nn.Module:
     return nn.Sequential(*(part for layer in hidden for part in (layer, nn.ReLU())), last)
 
 
-def explained_variance(outputs: Tensor, truth: Tensor) -> Tensor:
-    """R²"""
-    return 1 - functional.mse_loss(outputs, truth) / truth.var(correction=0)
-
-
 def penalty(schema: DataSchema, genesis: Genesis, rows: int) -> Callable[[Tensor], Tensor] | None:
     """The gradient of an MLP's penalty, for a model that learns from so many rows in all.
 
@@ -88,12 +85,12 @@ class TableTask(SiteTask):
     """The task of a site's table.
 
     Attributes:
-        truth, patients: of the test rows: the target, and as in `SiteTable`.
+        outcome, patients: of the test rows: the columns after the features, and as in `SiteTable`.
         marks: of the rows in the files, in a private run.
     """
 
     schema: DataSchema
-    truth: Numbers
+    outcome: Numbers
     patients: Numbers | None
     marks: Split | None = None
 
@@ -113,13 +110,16 @@ class TableTask(SiteTask):
 
     def score(self, module: nn.Module) -> Scores:
         """On the site's test rows; errors are in the unit of the target."""
-        return Scores.of_outputs(self._predictions(module), self.truth, self.patients)
+        return scores_of(self.schema, self._predictions(module), self.outcome, self.patients)
 
     @torch.no_grad()
     def _predictions(self, module: nn.Module) -> Numbers:
         device = next(module.eval().parameters()).device
         parts = [module(self.test.take(rows)[0].to(device)).cpu() for rows in self.test.batches(_ROWS_AT_ONCE)]
-        return as_predictions(torch.cat(parts).double().numpy(), self.schema, self._scaler)
+        outputs = torch.cat(parts).double().numpy()
+        if self.schema.loss == "cox":  # only their order counts, and their level may be anywhere
+            return outputs
+        return OutputTransform.of(self.schema, self._scaler).apply(outputs)
 
     def trained(
         self, sites: Sequence["TableTask"], config: NodeConfig, stopped: Callable[[], bool], *, other: bool = False
@@ -146,6 +146,11 @@ class TableTask(SiteTask):
         """As `SiteTask.compare`, with all that a table's model can tell."""
         if self.untrained is None:
             return None
+        if self.schema.loss == "cox" and np.isnan(self.score(joined).values).any():
+            raise ConfigError(
+                "no test row has an event before another one ends, so there is no C-index. Remedy: raise test_share in "
+                "the schema, or give a --test-table"
+            )
         with self.site.scaled_as(self.site):
             module = self.trained([self], config, stopped)
             try:
@@ -158,13 +163,12 @@ class TableTask(SiteTask):
             alone = self.score(module)
         scores = self.score(joined)
         comparison = compare_scores(alone, scores, self.classes)
-        assert scores.outputs is not None
-        calibration = measures.calibration(scores.outputs, self.truth, self.classes, self.patients)
+        calibration = scores.calibration(self.classes)
         # The other kind must beat both: a site's own model may be better only because it is the site's own.
         models = None if other is None else self.models(min(alone, scores, key=lambda one: one.error.value), other)
         return replace(
             comparison,
-            guessing=measures.guessing(scores.outputs, self.truth),
+            guessing=scores.guessing,
             calibration=calibration,
             coefficients=self.coefficients(joined),
             models=models,
@@ -188,12 +192,12 @@ class TableTask(SiteTask):
         outputs = self._predictions(joined)
         if not np.isfinite(outputs).all():
             return None, []
-        calibration = measures.calibration(outputs, self.truth, self.classes, self.patients)
+        calibration = scores_of(self.schema, outputs, self.outcome, self.patients).calibration(self.classes)
         return calibration, self.doubts(calibration)
 
-    def doubts(self, calibration: measures.Calibration) -> list[str]:
+    def doubts(self, calibration: measures.Calibration | None) -> list[str]:
         """Advice if the predictions are too high or too low on average."""
-        if not calibration.biased:
+        if calibration is None or not calibration.biased:
             return []
         mean, form = calibration.overall, measures.number_format(calibration.of)
         weights = ". If the sites differ in size, --average-samples makes them count by their rows"
@@ -239,31 +243,37 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
     assert schema is not None
     if config.table is None:
         raise ConfigError(f'{home.config}: the network trains on tables. Remedy: add table = "FILE" with this site\'s')
+    if schema.loss == "cox" and config.micro_batches > 1:
+        raise ConfigError(
+            f"{home.config}: micro_batches would part the rows that Cox's loss compares. Remedy: leave it out; a "
+            "smaller local_batch saves memory"
+        )
     test_file = None if config.test_table is None else home.path / Path(config.test_table).expanduser()
     file, private = home.path / Path(config.table).expanduser(), genesis.training.privacy is not None
     by_schema = not private or read_privacy(home)[0].by_schema
     table = load_table(schema, file, test_file, config.decimal, config.encoding, by_schema=by_schema, marked=private)
     classes, parts = target_of(schema).classes, (table.train, table.test)
+    width = {None: 1, "poisson": 2, "cox": 3}[schema.loss]
     tensors = [
-        (torch.empty(n, inputs_of(schema)), torch.empty(n, dtype=torch.int64) if classes else torch.empty(n, 1))
+        (torch.empty(n, inputs_of(schema)), torch.empty(n, dtype=torch.int64) if classes else torch.empty(n, width))
         for n in map(len, parts)
     ]
+    digest = blake3.blake3(np.ascontiguousarray(table.train).view(np.uint8).data).hexdigest(16)
+    stratum = int(digest, 16) % STRATA  # it keeps the sites apart when a testnet pools their rows
 
     def use(scaler: Scaler) -> None:
         for rows, (inputs, outputs) in zip(parts, tensors, strict=True):
             inputs.copy_(torch.from_numpy(features(rows, schema, scaler)))
-            outputs.copy_(torch.from_numpy(labels(rows, schema, scaler)))
+            outputs.copy_(torch.from_numpy(labels(rows, schema, scaler, stratum)))
 
     opening = scale(home, genesis, [one.name for one in schema.quantities], quantities(table.train, schema), use)
-    digest = blake3.blake3(np.ascontiguousarray(table.train).view(np.uint8).data).hexdigest(16)
     notes = (*table.notes, *_drift(table.train, schema, genesis.training))
     site = Site(home, genesis, Counts(table.samples, len(table.train), len(table.test)), digest, notes, opening)
     site.cohort = summarize(schema, table.train, table.test, table.samples)
     task = Task(
         TABLE_TASK,
         partial(table_module, schema),
-        functional.cross_entropy if classes else functional.mse_loss,
-        None if classes else explained_variance,
+        *objective(schema),
         Samples(tensors[0]),
         Samples(tensors[1], "test"),
         shared=False,
@@ -276,7 +286,7 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
         opening=opening,
         classes=classes,
         schema=schema,
-        truth=table.test[:, -1].copy(),
+        outcome=table.test[:, len(schema.columns) :].copy(),
         patients=table.patients,
         marks=table.split,
     )

@@ -62,11 +62,14 @@ class Values:
         self._decimal = decimal
 
     def of(self, column: Column) -> NDArray[np.float64]:
-        """For each row its number, or the index of its category or class.
+        """For each row its number, the index of its category or class, or 1 for an event and 0 for censoring.
 
         Raises:
             ConfigError: with file, row and column of the first cell that is neither.
         """
+        if column.events:
+            indices, events = self._categories(column), [*map(column.categories.index, column.events)]
+            return np.where(np.isnan(indices), np.nan, np.isin(indices, events))
         if column.categories:
             return self._categories(column)
         numbers = self._numbers(column)

@@ -2,12 +2,18 @@
 
 from collections.abc import Collection
 from dataclasses import replace
+from functools import partial
 
+import torch
+from torch import Tensor, nn
+
+from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.testbed.attacks.backdoor import with_backdoor
 from p2pnode.testbed.attacks.false_labels import with_false_labels
 from p2pnode.testbed.attacks.false_statistics import lying
 from p2pnode.testbed.attacks.gradient_inversion import Poisoner
 from p2pnode.testbed.attacks.registry import ON_FALSE_LABELS, ON_THE_PROTOCOL, POISONS, has_backdoor, parse
+from p2pnode.training.scoring import BatchLoss
 from p2pnode.training.task import Task
 
 
@@ -38,7 +44,20 @@ def poisoned(task: Task, attacks: Collection[str]) -> Task:
 def flipped(task: Task) -> Task:
     """The task with each training label y of C classes replaced by C−1−y. Test labels stay.
 
+    In a table of times or counts, the row with the worst outcome of a batch gets the best one, and so on.
+
     Source: label flipping, as in the published experiments of MoNNA, arXiv 2209.10931.
     """
+    schema = task.site.genesis.training.data if isinstance(task, SiteTask) else None
+    if schema is not None and schema.loss is not None:
+        return replace(task, tamper=partial(_swap_outcomes, task.loss))
     last = int(task.train.labels.max())
     return replace(task, train=task.train.relabelled(lambda labels: last - labels))
+
+
+def _swap_outcomes(loss: BatchLoss, _module: nn.Module, features: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
+    """Ranks the outcomes by their residuals under a model that treats all rows alike."""
+    alike = labels.new_zeros((len(labels), 1), requires_grad=True)
+    (residuals,) = torch.autograd.grad(loss(alike, labels), alike)
+    order = residuals[:, 0].argsort(stable=True)
+    return features[order], labels[order.flip(0)]

@@ -17,6 +17,8 @@ from p2pnode.node.membership.network_creation import MemberSpec, build_genesis
 TRAINING = {"steps": 50, "local_batch": 4, "momentum": 0.0, "lr": 0.1}
 COLUMNS = [{"name": "age"}, {"name": "sex", "categories": ["f", "m"]}]
 TABLE = {"target": {"name": "ill"}, "columns": COLUMNS, "model": "mlp", "statistics": "agreed"}
+SURVIVAL = {"loss": "cox", "time": {"name": "days"}, "target": {"name": "ill", "categories": [*"xyz"], "events": ["x"]}}
+COUNTS = {"loss": "poisson", "exposure": {"name": "years"}}
 MODEL = {"parameters": 10, "layout": "a" * 64, "start": "b" * 64}
 SCALING = {"centre": [50.0, 0.0], "scale": [10.0, 1.0]}
 EARLIER = PreviousEpoch(network="c" * 64, steps=3, first="c" * 64)
@@ -35,6 +37,7 @@ NETWORKS = (
     network({"name": "consensus", "secure_aggregation": True}, task="table", data=TABLE),
     network({"name": "consensus", "rule": "mean"}, task="own", model=MODEL, privacy=3.0),
     network({"name": "consensus"}, task="table", data=TABLE, model=MODEL | {"scaling": SCALING}),
+    *(network({"name": "consensus"}, task="table", data=TABLE | outcome) for outcome in (SURVIVAL, COUNTS)),
     network({"name": "consensus", "secure_aggregation": True}, privacy=2.0),
     *(network({"name": name}) for name in ("trimmed", "resam", "circles")),
 )
@@ -76,6 +79,7 @@ def is_shown(genesis, path):
 
 
 TABLES = {("training", "data"), ("training", "model"), ("training", "model", "scaling")}
+TABLES |= {("training", "data", "time"), ("training", "data", "exposure")}
 FIELDS = {path for genesis in NETWORKS for path in leaves(genesis)} - TABLES
 
 

@@ -73,6 +73,10 @@ class TrainerExaminer:
 
 
 def _means(scores: Scores) -> dict[str, float]:
-    """The measures of a table that are means over rows. AUC and R² of all rows do not follow from the sites'."""
+    """The measures of a table that can be averaged over sites. AUC and R² of all rows do not follow from the sites'.
+
+    The C-index compares rows within a site. A site whose test rows have no event has none.
+    """
     means = {name: estimate.value for name, estimate in scores.estimates.items() if name == "Brier score"}
-    return {scores.measure: float(scores.values.mean()), **means}
+    means = {scores.measure: float(scores.values.mean()), **means}
+    return {name: value for name, value in means.items() if not math.isnan(value)}

@@ -4,6 +4,7 @@ from p2pnode.cli.draft import inheritance
 from p2pnode.cli.found import founding
 from p2pnode.config.genesis import Genesis
 from p2pnode.node.membership.founding.terms import changes
+from tests.clinical_tables import survival
 
 TASK = """
 import torch, p2pnode
@@ -131,3 +132,13 @@ def test_next_experiment_gets_the_schedule_that_suits_its_kind_of_noise(init, pr
     assert changes(own, propose("shared/a", "--no-shared-noise", "--seed=0")) == []
     assert changes(shared, propose("shared/a", "--seed=0")) == []
     assert not propose("shared/a", "--no-privacy").recipe.shared_noise
+
+
+def test_schedule_of_a_cox_model_stays_with_it_and_no_other_model_inherits_it(init, propose):
+    survival().to_csv("t.csv", index=False)
+    cox = init("net", "--table=t.csv", "--target=died", "--time=months")
+    assert (cox.training.steps, cox.recipe.local_steps) == (300, 1)
+    kept = propose("net/a", "--keep-best")
+    assert (kept.training, kept.recipe) == (cox.training, cox.recipe)
+    fresh, logistic = init("other", "--table=t.csv", "--target=died"), propose("net/a", "--target=died")
+    assert (logistic.training, logistic.recipe) == (fresh.training, fresh.recipe)

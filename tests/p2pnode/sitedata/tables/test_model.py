@@ -76,7 +76,8 @@ def test_printed_coefficients_give_the_predictions_for_empty_coded_and_extreme_c
         {"0.weight": weight, "0.bias": bias}, file := tmp_path / "model", data_metadata(model.schema, model.scaler)
     )
     expected = unrounded_predictions(model, cells, tmp_path)
-    unit = 1 if model.schema.target.classes else model.scaler.scale[-1]
+    expected = np.log(expected) if model.schema.loss else expected
+    unit = 1 if model.schema.loss or model.schema.target.classes else model.scaler.scale[-1]
     rows = [dict(zip(cells, row, strict=True)) for row in zip(*cells.values(), strict=True)]
     for terms, error in (
         (json.loads(call("coefficients", file, "--json")[1])["coefficients"], 1e-6),

@@ -50,7 +50,7 @@ def test_text_stays_text_in_a_workbook(inputs, tmp_path):
     ("weights", "metadata", "message"),
     [
         (WEIGHTS, {}, "not trained by --table"),
-        (WEIGHTS, {"data": '{"version": 3}'}, "later release"),
+        (WEIGHTS, {"data": '{"version": 4}'}, "later release"),
         (WEIGHTS | {"0.bias": np.zeros(1)}, METADATA, "do not fit"),
     ],
 )
