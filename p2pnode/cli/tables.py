@@ -247,7 +247,7 @@ def _open_change(row: dict[str, Any]) -> str:
 
 def status(found: dict[str, Any]) -> Table:
     """One node's status."""
-    from p2pnode.monitoring.activity import describe_work
+    from p2pnode.monitoring.activity import describe_start_wait, describe_work
 
     used = found.get("used_by_peers") or {}
     faults = ", ".join(f"{row['peer']} {row['fault']} ({row['count']})" for row in found["faults"])
@@ -258,6 +258,7 @@ def status(found: dict[str, Any]) -> Table:
         "used by peers": _used(used, "in {} of their steps, with weight {}"),
         **({used["problem"]: Text(used["warning"], "yellow")} if used.get("problem") else {}),
         "waiting for": _waiting(found["waiting"]),
+        **({"start": Text(start_wait, "yellow")} if (start_wait := describe_start_wait(found)) else {}),
         "late": "\n".join(map(_late, found["late"])) or "none",
         "connected": ", ".join(found["connected"]) or "none",
         "no link": "\n".join(f"{row['peer']}: {row['obstacle']}" for row in found["links"] if row["obstacle"])

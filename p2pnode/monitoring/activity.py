@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from p2pnode.monitoring.log import Log
+from p2pnode.protocols.rounds.loading import how_to_begin
 
 REMIND_EVERY_S = 5.0
 
@@ -60,6 +61,16 @@ def describe_work(status: Mapping[str, Any]) -> str | None:
         return f"computes for {seconds:.0f} s{begun}"
     done, whole = incoming(status)
     return f"receives vectors, {done / whole:.0%} of {whole / 2**20:.1f} MiB" if whole else None
+
+
+def describe_start_wait(status: Mapping[str, Any]) -> str | None:
+    """How long a node still waits for members that have not started, and how to go on; None if it does not wait."""
+    if (seconds := (status["waiting"] or {}).get("begins_in")) is None:
+        return None
+    return (
+        f"the network begins without the missing members in {seconds:.0f} s. Remedy: start them. To begin without "
+        f"them sooner, {how_to_begin(status['f'])}"
+    )
 
 
 def causes_of_waiting(status: Mapping[str, Any]) -> dict[str, str]:
@@ -116,7 +127,7 @@ class ProgressLog:
             self._warned_after_s = seconds
             reason = "the node waits for its peers. Remedy: check that they run; `p2pnode status` names them"
             where = {key: status[key] for key in ("step", "phase", "waiting_for")}
-            self._log.warning("no progress", reason=reason, **where)
+            self._log.warning("no progress", reason=describe_start_wait(status) or reason, **where)
             for peer, cause in list(causes_of_waiting(status).items())[:_EXPLAINED_MAX]:
                 self._log.warning("waits for member", peer=peer, reason=cause)
 

@@ -42,12 +42,14 @@ class Waiting:
             and after the updates of a round, they count the members that have the node's state or have signed.
         deadline: seconds after which a peer's vector is late.
         missing: the part that the node lacks of each peer, such as `announcement`, `bytes` or `confirmation`.
+        begins_at: the time at which a node that waits at its start goes on without these peers; else None.
     """
 
     received: int
     needed: int
     deadline: float
     missing: Mapping[PeerId, str]
+    begins_at: float | None = None
 
 
 class Engine(Protocol):

@@ -23,12 +23,20 @@ QUIET_S = 10.0
 """Seconds of the wait after which the member reports it. Sites that start together are a few seconds apart."""
 
 
+def how_to_begin(f: int) -> str:
+    """Says how the sites end the wait: the others follow f+1 members that have proposed."""
+    return f"set start_wait_s = 0 in node.toml at {f + 1} sites, and restart these"
+
+
 class Loading:
     """One member's wait at its start. Without any `seconds` there is none.
 
     Args:
         convicted: the members that are not worth a wait. The caller adds to them.
         emit: takes each timer and notice.
+
+    Attributes:
+        deadline: the time at which the wait ends at the latest; None before its timer runs, and once it is over.
     """
 
     def __init__(
@@ -46,7 +54,8 @@ class Loading:
         self._convicted = convicted
         self._emit = emit
         self._proposers: set[PeerId] = set()
-        self._timed = self._expired = False
+        self._expired = False
+        self.deadline: float | None = None
 
     def absent(self, slot: Slot) -> set[PeerId]:
         """The peers that have not reached this round, while the wait lasts. A link is not enough: they may replay."""
@@ -57,12 +66,14 @@ class Loading:
         """The peer itself has sent its proposal. A forwarded one may be from before a power cut."""
         self._proposers.add(peer)
 
-    def ends(self, plan: Plan, slot: Slot, *, confirmed: bool) -> bool:
+    def ends(self, plan: Plan, slot: Slot, now: float, *, confirmed: bool) -> bool:
         """Whether the member may take part in this round. Call it until it may."""
         begun = self._vouches.handover.has_honest(self._proposers)
         self.is_over = self._expired or begun or plan.is_closing(slot) or not self.absent(slot)
-        if confirmed and not (self.is_over or self._timed):
-            self._timed = True
+        if self.is_over:
+            self.deadline = None
+        elif confirmed and self.deadline is None:
+            self.deadline = now + self._seconds
             self._emit(After(RoundTimer(slot, Wait.LOADING), self._seconds))
             self._emit(After(RoundTimer(slot, Wait.LOADING_NOTICE), QUIET_S))
         return self.is_over
@@ -74,8 +85,8 @@ class Loading:
         elif not self._expired:
             reason = (
                 f"it has not started, cannot be reached, or still loads. The network begins without it in "
-                f"{self._seconds - QUIET_S:.0f} s. Remedy: start it. To begin without it sooner, set start_wait_s = 0 "
-                f"in node.toml at {self._party.committee.ready_amplification_quorum} sites, and restart these"
+                f"{self._seconds - QUIET_S:.0f} s. Remedy: start it. To begin without it sooner, "
+                f"{how_to_begin(self._party.committee.f)}"
             )
             for peer in sorted(self.absent(slot)):
                 self._emit(Notice("waits for start", reason, peer))

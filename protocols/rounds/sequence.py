@@ -388,7 +388,7 @@ class Rounds:
     def _holds(self, now: float) -> bool:
         """Whether the member waits for peers that load. That time must not lengthen the round's patience."""
         if not self.loading.is_over:
-            if not self.loading.ends(self.plan, self.position, confirmed=self.confirmed):
+            if not self.loading.ends(self.plan, self.position, now, confirmed=self.confirmed):
                 return True
             if self.phase is Phase.COLLECTING:
                 self._patience.enter(now)

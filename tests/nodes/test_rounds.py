@@ -58,6 +58,8 @@ def test_new_run_waits_by_default_for_a_member_that_has_not_started_and_names_it
         running = asyncio.ensure_future(run_all(*early))
         await until(lambda: all(node._log.of("waits for start") for node in early), "they name the fourth", 30)
         assert all("node3" in {one["peer"] for one in node._log.of("waits for start")} for node in early)
+        status = early[0].status()
+        assert (status["waiting_for"], 0 < status["waiting"]["begins_in"] <= 900) == (["node3"], True)
         return [*await run_all(make(homes[3])), *await running]
 
     assert [result.aggregated["node3"] for result in uvloop.run(work())] == [2] * 4

@@ -156,7 +156,8 @@ class RoundEngine:
             return None
         proposed = rounds.round is not None and rounds.round.proposed
         received = len(arrived(rounds)) if proposed else committee.n - len(missing(rounds))
-        return Waiting(received, committee.gather_quorum, self._delays.deadline(rounds.position), parts)
+        deadline = self._delays.deadline(rounds.position)
+        return Waiting(received, committee.gather_quorum, deadline, parts, rounds.loading.deadline)
 
     def late(self, now: float) -> Sequence[Straggler]:
         """A peer is late from the first round that lacked its update, until a round has one again."""

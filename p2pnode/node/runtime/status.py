@@ -323,6 +323,7 @@ class NodeStatus:
             "received": waiting.received,
             "needed": waiting.needed,
             "deadline": round(waiting.deadline, 3),
+            "begins_in": None if waiting.begins_at is None else round(max(0.0, waiting.begins_at - now), 3),
             "missing": [
                 {
                     "peer": self._names[peer],

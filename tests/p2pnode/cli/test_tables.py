@@ -40,6 +40,13 @@ def rows(result):
     return read
 
 
+def test_status_says_when_the_network_begins_without_a_late_site_and_how_to_begin_sooner():
+    assert "start" not in rows(STATUS)
+    shown = " ".join(rows(STATUS | {"f": 2, "waiting": WAITING | {"begins_in": 611.2}})["start"])
+    assert "in 611 s" in shown
+    assert "set start_wait_s = 0 in node.toml at 3 sites" in shown
+
+
 SUMMARY = {
     "recipe": "trimmed",
     "task": "digits",

@@ -46,3 +46,14 @@ def test_node_at_its_first_step_names_the_cause_for_each_member_within_half_a_mi
         "c": "it is connected, but its state is missing",
         "d": "no link: 192.0.2.4:7000: no answer",
     }
+
+
+def test_each_warning_during_the_wait_at_the_start_has_the_time_that_is_left():
+    log = LogBook()
+    progress = ProgressLog(log)
+    for now in range(5, 45, 5):
+        waiting = {"needed": 3, "begins_in": 900 - now}
+        progress.note(WAITS | {"step": 0, "f": 1, "seconds": now, "links": [], "waiting": waiting})
+    first, second = (one["reason"] for one in log.of("no progress"))
+    assert ("in 880 s" in first, "in 865 s" in second) == (True, True)
+    assert "set start_wait_s = 0 in node.toml at 2 sites" in second

@@ -49,6 +49,20 @@ def test_member_that_loads_quickly_waits_only_before_its_first_vote_of_a_run():
     assert trains(3, first_step=3, restart_s=0.0)
 
 
+def test_wait_has_a_deadline_from_the_quorum_on_until_the_last_member_is_there():
+    plan = Plan(0, 9, {TRAINING: 8, CLOSING: 8}, 8, 5.0, first_wait_s=900.0)
+    rounds = Rounds(party(0, 4, 1), plan, plan.first, Kept(), None)
+    rounds.start()
+    rounds.take(StateReady(plan.first, STATE, plan.first), 0.0)
+    deadlines = []
+    for now, peer in ((10.0, 1), (20.0, 2), (30.0, 2), (40.0, 3)):
+        rounds.connected(peer)
+        rounds.take(RoundReceived(peer, RoundMessage(plan.first, Vouch(STATE, 1))), now)
+        rounds.proceed(now)
+        deadlines.append(rounds.loading.deadline)
+    assert deadlines == [None, 920.0, 920.0, None]
+
+
 def test_no_wait_after_the_last_step_or_where_every_member_is_needed():
     assert trains(9)
     assert trains(f=0)
