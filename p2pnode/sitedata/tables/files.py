@@ -69,8 +69,8 @@ def read_cells(
     search = HeaderSearch(path, wanted, headers)
     try:
         require_at_most(path, path.stat().st_size, BYTES_MAX, "bytes")
+        refuse_pictures(path, NO_TABLE)
         if not path.is_file():
-            refuse_pictures(path, NO_TABLE)
             raise ConfigError(f"{path}: not a file. Remedy: name a CSV, TSV, xlsx or Parquet file")
         with path.open("rb") as file:
             magic = file.read(16)

@@ -8,6 +8,9 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from p2pnode.errors import ConfigError
+from p2pnode.sitedata import picture_folders
+from p2pnode.sitedata.tables.files import read_cells
 from tests.own_code import modules_as_before  # noqa: F401  a fixture
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "pictures.py"
@@ -39,6 +42,19 @@ def test_pictures_that_nothing_would_read_are_refused(call, words):
     code, _, err = call(*words)
     assert (code, Path("net").exists()) == (2, False)
     assert "--task pictures.py:task --data-dir scans [command.pictures]" in err
+
+
+def test_single_picture_is_no_table():
+    with pytest.raises(ConfigError, match=r"0\.png: a picture, but a table is .* --task pictures\.py:task"):
+        read_cells(Path("scans/benign/0.png"), ["class"])
+
+
+def test_pictures_are_found_below_a_folder_for_each_of_many_patients():
+    for patient in range(picture_folders.ENTRIES_MAX):
+        Path("patients", str(patient)).mkdir(parents=True)
+        Path("patients", str(patient), "scan.dcm").touch()
+    with pytest.raises(ConfigError, match="a folder of pictures"):
+        read_cells(Path("patients"), ["class"])
 
 
 def test_example_of_the_remedy_learns_the_pictures(call):
