@@ -42,8 +42,8 @@ _BYTES_MAX = 2**20
 _NAMES_MAX = 4 * MEMBERS_MAX
 """The present members and the former ones."""
 
-Count = Annotated[int, Field(ge=0, lt=2**63, description=AGAIN)]
-Span = Annotated[list[Count], Field(min_length=2, max_length=2, description=AGAIN)]
+Count = Annotated[int, Field(ge=0, lt=2**63)]
+Span = Annotated[list[Count], Field(min_length=2, max_length=2)]
 
 
 class MemberPart(Settings):
@@ -57,7 +57,7 @@ class MemberPart(Settings):
 
     counted: Count
     eligible: Count | None
-    weight: Annotated[float, Field(ge=0, le=1, description=AGAIN)] | None
+    weight: Annotated[float, Field(ge=0, le=1)] | None
 
 
 class Contributions(Settings):
@@ -81,12 +81,12 @@ class Contributions(Settings):
     stated_by: Name
     unit: Literal["round", "step"]
     rounds: Count
-    seen: Annotated[list[Span], Field(max_length=SPANS_MAX, description=AGAIN)] | None
+    seen: Annotated[list[Span], Field(max_length=SPANS_MAX)] | None
     aggregations: Count
     missed: Count
     masked: bool
     by_samples: bool
-    members: Annotated[dict[Name, MemberPart], Field(min_length=1, max_length=_NAMES_MAX, description=AGAIN)]
+    members: Annotated[dict[Name, MemberPart], Field(min_length=1, max_length=_NAMES_MAX)]
 
     @model_validator(mode="after")
     def _adds_up(self) -> Self:
@@ -110,7 +110,7 @@ class Contributions(Settings):
     @classmethod
     def load(cls, path: Path) -> Self:
         """Raises `ConfigError` if the file is missing, damaged, too large, or of a later release."""
-        return check(cls, FORMAT.content(read_json(path, _BYTES_MAX, AGAIN, AGAIN), path), path)
+        return check(cls, FORMAT.content(read_json(path, _BYTES_MAX, AGAIN, AGAIN), path), path, AGAIN)
 
     def save(self, path: Path) -> None:
         text = dump_json({"version": FORMAT.version, **self.model_dump()}, indent=2) + "\n"

@@ -12,7 +12,7 @@ from pydantic import Field
 
 from p2pnode.config.class_shares import AGREED
 from p2pnode.config.data_schema import MAGNITUDE_MAX, Column, DataSchema
-from p2pnode.config.genesis import Genesis
+from p2pnode.config.genesis import Genesis, Name
 from p2pnode.config.home import Home
 from p2pnode.config.settings import Settings, check
 from p2pnode.errors import ConfigError
@@ -26,6 +26,8 @@ from p2pnode.user_files import RESULTS_BYTES_MAX, read_json
 
 COHORT = Format("cohort")
 """Of `cohort.json`."""
+
+_IF_DAMAGED = "delete it; only the report needs it"
 
 _Count = Annotated[int, Field(ge=0, lt=2**64)]
 
@@ -76,7 +78,7 @@ class Record(Settings):
 
     network: str
     own: Cohort
-    claims: dict[str, Claims] = Field({})
+    claims: dict[Name, Claims] = Field({})
 
 
 def summarize(schema: DataSchema, train: Numbers, test: Numbers, samples: int) -> Cohort:
@@ -109,9 +111,13 @@ def read_record(home: Home, genesis: Genesis) -> Record | None:
     schema = genesis.training.data
     if schema is None or schema.target is None or not home.cohort.exists():
         return None
-    values = read_json(home.cohort, RESULTS_BYTES_MAX, "make it readable", "delete it; only the report needs it")
-    record = check(Record, COHORT.content(values, home.cohort), home.cohort)
-    return record if record.network == genesis.first_network.hex() and _fits(record.own, schema) else None
+    values = read_json(home.cohort, RESULTS_BYTES_MAX, "make it readable", _IF_DAMAGED)
+    record = check(Record, COHORT.content(values, home.cohort), home.cohort, _IF_DAMAGED)
+    if record.network != genesis.first_network.hex():
+        return None
+    if not _fits(record.own, schema):
+        raise ConfigError(f"{home.cohort}: its counts do not fit the schema and the rows. Remedy: {_IF_DAMAGED}")
+    return record
 
 
 def _undamaged_record(home: Home, genesis: Genesis) -> Record | None:
@@ -127,7 +133,9 @@ def _undamaged_record(home: Home, genesis: Genesis) -> Record | None:
 def _fits(cohort: Cohort, schema: DataSchema) -> bool:
     widths = [len(column.classes) for column in schema.row_columns]
     has_the_columns = [len(one.counts) for one in cohort.columns] == widths
-    return has_the_columns and all(one.empty <= cohort.rows for one in cohort.columns)
+    return has_the_columns and all(
+        one.empty + sum(one.counts) == cohort.rows if one.counts else one.empty <= cohort.rows for one in cohort.columns
+    )
 
 
 def _write(home: Home, record: Record) -> None:

@@ -119,16 +119,16 @@ def _exact(site: str, schema: DataSchema, cohort: Cohort) -> Group:
 
 
 def _merged(cohorts: Sequence[Cohort]) -> Cohort:
-    """The summary of all their rows together."""
+    """The summary of all their rows together. The bounds on one site's figures do not apply to it."""
     columns = []
     for parts in zip(*(cohort.columns for cohort in cohorts), strict=True):
         sizes = [cohort.rows - part.empty for cohort, part in zip(cohorts, parts, strict=True)]
         mean, deviation = _pooled(sizes, [part.mean for part in parts], [part.deviation for part in parts])
         counts = [sum(each) for each in zip(*(part.counts for part in parts), strict=True)]
         empty = sum(part.empty for part in parts)
-        columns.append(ColumnSummary(empty=empty, mean=mean, deviation=deviation, counts=counts))
+        columns.append(ColumnSummary.model_construct(empty=empty, mean=mean, deviation=deviation, counts=counts))
     rows, left_out = sum(one.rows for one in cohorts), sum(one.left_out for one in cohorts)
-    return Cohort(rows=rows, left_out=left_out, columns=columns)
+    return Cohort.model_construct(rows=rows, left_out=left_out, columns=columns)
 
 
 def _pooled(sizes: Sequence[float], means: Sequence[float], deviations: Sequence[float]) -> tuple[float, float]:

@@ -83,8 +83,11 @@ class Settings(BaseModel):
 Table = TypeVar("Table", bound=Settings)
 
 
-def check(table: type[Table], values: Mapping[str, Any], source: str | Path) -> Table:
+def check(table: type[Table], values: Mapping[str, Any], source: str | Path, remedy: str | None = None) -> Table:
     """The values as a `table`.
+
+    Args:
+        remedy: for a file that people should not edit. By default, each mistake gets the remedy of its key.
 
     Raises:
         ConfigError: with source, key, value, reason and remedy of the first mistakes.
@@ -96,7 +99,7 @@ def check(table: type[Table], values: Mapping[str, Any], source: str | Path) -> 
         around = {detail["loc"][:depth] for detail in details for depth in range(len(detail["loc"]))}
         # A list whose items are wrong is not also too short.
         details = [one for one in details if one["type"] != "too_short" or one["loc"] not in around]
-        lines = [one_line(_explain(table, detail, source)) for detail in details[:_MISTAKES_MAX]]
+        lines = [one_line(_explain(table, detail, source, remedy)) for detail in details[:_MISTAKES_MAX]]
         if len(details) > len(lines):
             lines.append(f"and {len(details) - len(lines):,} more")
         raise ConfigError("\n".join(lines)) from error
@@ -121,12 +124,12 @@ def load(table: type[Table], path: Path, remedy: str, named: str | None = None) 
     return check(table, values if "version" in table.model_fields else SETTINGS.content(values, path), path)
 
 
-def _explain(table: type[Settings], detail: ErrorDetails, source: str | Path) -> str:
+def _explain(table: type[Settings], detail: ErrorDetails, source: str | Path, remedy: str | None) -> str:
     where = ".".join(str(part)[:_SHOWN_MAX] for part in detail["loc"]) or "(all)"
     reason = detail["msg"].removeprefix("Value error, ")
     reason = reason[0].lower() + reason[1:_REASON_MAX]
     value = "" if detail["type"] == "missing" or not detail["loc"] else f" = {_shown(detail['input'])}"
-    return f"{source}: {where}{value}: {reason}. Remedy: {_remedy(table, detail)}"
+    return f"{source}: {where}{value}: {reason}. Remedy: {remedy or _remedy(table, detail)}"
 
 
 def _shown(value: object) -> str:

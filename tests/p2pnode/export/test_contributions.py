@@ -184,12 +184,14 @@ def test_member_cannot_count_after_its_removal():
         {"seen": [[1, 2]]},
         {"masked": True},
         {"rounds": 10**30},
+        {"unit": "ROUND"},
+        {"remarks": "checked"},
     ],
     ids=lambda changed: next(iter(changed)),
 )
 def test_impossible_record_is_refused_without_control_characters(tmp_path, changed):
     (file := tmp_path / "record").write_text(json.dumps(RECORD | changed))
-    with pytest.raises(ConfigError, match="Remedy") as refusal:
+    with pytest.raises(ConfigError, match="Remedy: get this file again") as refusal:
         Contributions.load(file)
     assert all(line.isprintable() for line in str(refusal.value).split("\n"))
 
