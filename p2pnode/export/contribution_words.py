@@ -38,8 +38,8 @@ def after_verification(record: Record | None) -> str:
 def for_the_report(record: Record) -> str:
     """Returns the sentences below the report's table of members."""
     sentences = [f"Note that {_signatures(record, certified=record['model'] is not None)}."]
-    if record["masked"] or record["by_samples"]:
-        sentences.insert(0, f"In this run, the weight {_meaning_of_weight(record)}.")
+    if record["by_samples"] and record["unit"] == "round" and not record["masked"]:
+        sentences.insert(0, "100 % is a member's weight by samples, after any cap.")
     if coverage := _coverage(record):
         sentences.insert(0, f"The shares cover {coverage}.")
     return " ".join(sentences)

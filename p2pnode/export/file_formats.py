@@ -1,4 +1,4 @@
-"""Tells the format of a model's file from its name or its first bytes. It needs neither torch nor onnx."""
+"""Tells the format of a file from its name or its first bytes. It needs neither torch nor onnx."""
 
 from pathlib import Path
 from typing import Literal, TypeAlias
@@ -7,38 +7,42 @@ from p2pnode.errors import ConfigError
 
 ExportFormat: TypeAlias = Literal["safetensors", "onnx"]
 
-_SUFFIXES = {
-    "safetensors": ".safetensors",
-    "ONNX": ".onnx",
-    "PyTorch": ".pt .pth .ckpt .bin .pt2 .ptl .pte .torch .torchscript .jit",
-    "pickle": ".pkl .pickle .joblib .sav .dill .skops",
-    "Keras or TensorFlow": ".h5 .hdf5 .keras .pb .tflite",
-    "NumPy": ".npz .npy",
-    "R": ".rds .rdata .rda",
-    "text": ".json .csv .tsv .txt .xml .pmml .yaml .yml .toml",
-    "archive": ".zip .tar .gz .tgz",
-    "other": ".ort .gguf .ggml .mlmodel .mlpackage .engine .msgpack .mat .xlsx .parquet",
+_KNOWN_SUFFIXES = {
+    *(".safetensors", ".onnx", ".ort", ".gguf", ".ggml", ".mlmodel", ".mlpackage", ".engine", ".msgpack"),
+    *(".pt", ".pth", ".ckpt", ".bin", ".pt2", ".ptl", ".pte", ".torch", ".torchscript", ".jit"),
+    *(".h5", ".hdf5", ".keras", ".pb", ".tflite"),
+    *(".pkl", ".pickle", ".joblib", ".dill", ".skops", ".npz", ".npy", ".mat", ".rds", ".rdata", ".rda"),
+    *(".json", ".txt", ".xml", ".pmml", ".yaml", ".yml", ".toml"),
+    *(".csv", ".tsv", ".xlsx", ".xls", ".ods", ".parquet", ".feather", ".sav", ".dta", ".sas7bdat"),
+    *(".html", ".htm", ".pdf", ".docx", ".doc", ".odt", ".pptx", ".md", ".tex", ".png", ".svg"),
+    *(".zip", ".tar", ".gz", ".tgz"),
 }
 """The suffixes from which people and programs infer a format."""
 
-_NAMED = {suffix: name for name, suffixes in _SUFFIXES.items() for suffix in suffixes.split()}
+
+def wrong_suffix(file: Path, content: str, *suffixes: str) -> str | None:
+    """Says so if the file's name promises another format than its content, whose own suffixes are given."""
+    if file.suffix.lower() not in _KNOWN_SUFFIXES.difference(suffixes):
+        return None
+    return (
+        f"{file}: the file holds {content}, which a reader of {file.suffix} files cannot load. Remedy: name it "
+        f"{file.with_suffix(suffixes[0]).name}"
+    )
 
 
 def misleading_name(out: Path, chosen: ExportFormat | None) -> str | None:
-    """Returns a warning if the file's name promises another format than the file has.
+    """Returns a warning if the name of an exported model promises another format than the file has.
 
     Args:
         chosen: the value of `--format`. A user who asks for safetensors may give the file any name.
     """
-    content, named = "ONNX" if chosen == "onnx" else "safetensors", _NAMED.get(out.suffix.lower())
-    if chosen == "safetensors" or named in (None, content):
+    if chosen == "onnx":
+        return wrong_suffix(out, "ONNX", ".onnx")
+    if chosen == "safetensors" or (warning := wrong_suffix(out, "safetensors", ".safetensors")) is None:
         return None
-    remedy = f"name it {out.with_suffix(_SUFFIXES[content]).name}"
-    if named == "ONNX":
-        remedy = f"add --format onnx, or {remedy}"
-    elif chosen is None:
-        remedy += ", and read it with the library safetensors. For other programs, export with --format onnx"
-    return f"{out}: the file holds {content}, which a reader of {out.suffix} files cannot load. Remedy: {remedy}"
+    if out.suffix.lower() == ".onnx":
+        return f"{warning}, or add --format onnx"
+    return f"{warning}, and read it with the library safetensors. For other programs, export with --format onnx"
 
 
 def is_onnx(path: Path) -> bool:

@@ -6,6 +6,7 @@ Names and warnings may come from peers, so all text is escaped unless it is `Htm
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from html import escape
+from statistics import median_low
 from typing import Any, TypeAlias
 
 from p2pnode.cli.inspect.study import SOURCES
@@ -63,7 +64,7 @@ def _study_rows(groups: Sequence[Json]) -> Iterable[list[str]]:
             yield [label, *[""] * len(groups)]
             yield from (part(one, (column["counts"][one] for column in columns)) for one in first["counts"])
         else:
-            yield [f"{label}, mean (SD)", *map(_mean_and_deviation, columns, groups)]
+            yield [f"{label}, mean (SD)", *_means_and_deviations(columns, groups)]
         if name != target:
             yield part("empty cells", (column["empty"] for column in columns))
 
@@ -75,16 +76,25 @@ def _count(count: float | str, rows: float | str = 0) -> str:
     return f"{count:,}" if isinstance(rows, str) or not (rows and count) else f"{count:,} ({_percent(count / rows, 1)})"
 
 
-def _mean_and_deviation(column: Json, group: Json) -> str:
-    """Both have the decimals that give the deviation three digits. Extreme numbers get an exponent."""
-    mean, deviation = column["mean"], column["sample_sd" if group["source"] == "exact" else "population_sd"]
+def _means_and_deviations(columns: Sequence[Json], groups: Sequence[Json]) -> list[str]:
+    """The cells of one row. They have the same decimals, which give the row's median deviation three digits."""
+    deviations = [
+        column["sample_sd" if group["source"] == "exact" else "population_sd"]
+        for column, group in zip(columns, groups, strict=True)
+    ]
+    usual = median_low([one for one in deviations if not isinstance(one, str) and one > 0] or [1])
+    return [_mean_and_deviation(column["mean"], one, usual) for column, one in zip(columns, deviations, strict=True)]
+
+
+def _mean_and_deviation(mean: float | str, deviation: float | str, usual: float) -> str:
+    """A deviation far below the usual one keeps two digits. Extreme numbers get an exponent."""
     if isinstance(mean, str):
         return _tag("span", mean, class_="gap")
     if isinstance(deviation, str):
         return f"{mean:.6g} (–)"
-    if not 1e-4 <= deviation < 1e9 or abs(mean) >= 1e12:
+    if min(deviation, usual) < 1e-4 or deviation >= 1e9 or abs(mean) >= 1e12:
         return f"{mean:.6g} ({deviation:.3g})"
-    decimals = max(0, 2 - math.floor(math.log10(deviation)))
+    decimals = max(0, 2 - math.floor(math.log10(usual)), 1 - math.floor(math.log10(deviation)))
     return f"{mean:z,.{decimals}f} ({deviation:,.{decimals}f})"
 
 
@@ -233,10 +243,13 @@ def _members(me: str, site: Json) -> Html:
     note = f"The counts cover only the {unit}s that this site saw" + (f": {in_words(seen, unit)}." if seen else ".")
     if site["skipped"] or (seen and seen[0][0] > 1):
         note += f" It does not know who counted in the other {unit}s; the reports of its peers say that."
-    note += (
-        " The weight is the share of a member’s updates that the rule kept; it keeps less of updates that differ much "
-        "from the others."
-    )
+    if record and record["masked"]:
+        note += " The masks hide the weights: a member counted if its update was in the sum."
+    else:
+        note += (
+            " The weight is the share of a member’s updates that the rule kept; it keeps less of updates that differ "
+            "much from the others."
+        )
     if record:
         note += f" {contribution_words.for_the_report(record)}"
     if signers:

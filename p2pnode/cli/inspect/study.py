@@ -12,6 +12,7 @@ from typing import Any, TypeAlias
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.home import Home, NetworkFolder
 from p2pnode.errors import ConfigError
+from p2pnode.export.file_formats import wrong_suffix
 from p2pnode.sitedata import study_table
 from p2pnode.sitedata.cohort import Cohort, read_record
 from p2pnode.sitedata.statistics import VALUES_MIN
@@ -140,7 +141,8 @@ def write_csv(content: Json | None, folder: Path, file: Path) -> None:
     """Write the table of the report on this folder, with unrounded figures.
 
     Raises:
-        ConfigError: if there is no table, the file has other content, or it cannot be written.
+        ConfigError: if there is no table, the file has other content or another format's name, or it cannot be
+            written.
     """
     from p2pnode.sitedata.tables.predictions import write_rows  # it loads Arrow
 
@@ -148,6 +150,8 @@ def write_csv(content: Json | None, folder: Path, file: Path) -> None:
         raise ConfigError(f"--csv: {folder} is no site or testnet that trained on tables. Remedy: leave out --csv")
     if not (groups := content["groups"]):
         raise ConfigError(f"--csv: {content['notes'][0]} Remedy: leave out --csv; the next run will have the table")
+    if problem := wrong_suffix(file, "CSV", ".csv", ".txt"):
+        raise ConfigError(f"--csv {problem}; a spreadsheet opens that")
     head = [*_CSV_HEAD, *(f"{group['site']}: {SOURCES[group['source']]}" for group in groups)]
     try:
         if _has_other_content(file):

@@ -12,6 +12,7 @@ from p2pnode.cli.options import AsJson, DataDir, one_of
 from p2pnode.cli.study.simulation import SIMULATED
 from p2pnode.config.settings.table import choose
 from p2pnode.errors import EXIT_FAILED, EXIT_INTERRUPTED
+from p2pnode.export.file_formats import wrong_suffix
 from p2pnode.json_text import dump_json
 
 if TYPE_CHECKING:
@@ -112,3 +113,5 @@ def make_report(
     from p2pnode.cli.inspect import report
 
     print_result(report.make(folder, out, run, step, csv), lambda made: made["report"], as_json=as_json)
+    if out is not None and (warning := wrong_suffix(out, "HTML", ".html", ".htm")):
+        print_status("[yellow]warning[/]", f"--out {warning}; a browser can print that as PDF")

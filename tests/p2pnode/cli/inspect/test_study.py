@@ -268,6 +268,16 @@ def test_pages_label_the_figures_and_escape_the_names(copied):
     assert "rows 47 77 107 231" in text_of(report.write(folder))
 
 
+def test_figures_of_one_row_have_the_same_decimals(copied):
+    row = re.search(r"age, mean \(SD\) (.*?) empty cells", text_of(report.write(copied[0])))[1]
+    assert [len(decimals) for decimals in re.findall(r"\.(\d+)", row)] == [2] * 8  # the SD of all sites is above 10
+
+
+def test_page_defines_the_weight_once(copied):
+    note = re.search('id="members-note">(.*?)</p>', report.write(copied[2][0].path).read_text())[1]
+    assert (note.count("the rule kept"), "weight by samples" in note) == (1, True)
+
+
 def test_csv_has_unrounded_figures_and_no_formula(copied, call, tmp_path):
     code, out, _ = call("report", copied[0], "--csv", tmp_path / "t.csv", "--json")
     assert (code, json.loads(out)["csv"]) == (0, str(tmp_path / "t.csv"))
@@ -285,6 +295,19 @@ def test_csv_does_not_overwrite_a_table(copied):
     with pytest.raises(ConfigError, match="would overwrite another kind of file"):
         report.make(copied[0], csv=table)
     assert table.read_bytes() == before
+
+
+@pytest.mark.parametrize("name", ["table.xlsx", "table.DOCX", "table.tsv"])
+def test_csv_is_not_written_under_the_name_of_another_format(copied, tmp_path, name):
+    with pytest.raises(ConfigError, match=r"the file holds CSV.* name it table\.csv"):
+        report.make(copied[0], csv=tmp_path / name)
+    assert not (tmp_path / name).exists()
+
+
+@pytest.mark.parametrize(("name", "warns"), [("page.pdf", True), ("page.htm", False), ("page", False)])
+def test_report_under_the_name_of_another_format_gets_a_warning(copied, call, tmp_path, name, warns):
+    code, _, err = call("report", copied[0], "--out", tmp_path / name)
+    assert (code, "the file holds HTML" in err) == (0, warns)
 
 
 def test_homes_of_earlier_releases_say_that_they_have_no_table(copied, tmp_path):
