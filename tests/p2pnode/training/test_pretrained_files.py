@@ -189,6 +189,20 @@ def test_new_tokens_travel_though_a_later_revision_has_as_many(tmp_path):
     assert_accepts(start, founder, site)
 
 
+def test_new_tokens_travel_though_the_other_weights_fit_a_revision_with_as_many(files, tmp_path, monkeypatch):
+    """Both revisions fit all weights but the embeddings, and these begin with the same numbers."""
+    founder, site, later = classifier("relative path"), classifier("relative path"), bert(0)
+    for model in (later, founder, site):
+        model.resize_token_embeddings(104, mean_resizing=False)
+    later.save_pretrained(snapshot(tmp_path, "grown", LATER, "main"))
+    shutil.copytree(files / "local", snapshot(tmp_path, "grown", PINNED))
+    monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(tmp_path))
+    founder.name_or_path = founder.bert.name_or_path = "org/grown"
+    start = write_start(founder, tmp_path)
+    assert body_in(start) == POOLER | {WORDS}
+    assert_accepts(start, founder, site)
+
+
 def test_vocabulary_of_a_later_revision_does_not_make_the_embeddings_new(files, tmp_path, monkeypatch):
     model = classifier("tag")
     shutil.copytree(files / "hub", tmp_path / "hub", ignore=shutil.ignore_patterns("*.safetensors"))
