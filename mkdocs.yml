@@ -38,6 +38,7 @@ nav:
       - how-to/own-rule.md
       - how-to/taggants.md
       - how-to/own-model.md
+      - how-to/survival-and-counts.md
       - how-to/pictures.md
       - how-to/unequal-sites.md
       - how-to/speed.md

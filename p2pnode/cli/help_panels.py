@@ -24,7 +24,9 @@ OPTIONS = {
     Panel.USUAL: "site add remove relay address out nodes byzantine f attack table target seeds train link yes",
     Panel.SITES: "name listen expires renew seal passphrase-file",
     Panel.CONSENT: "terms policy large-start",
-    Panel.TABLES: "time counts exposure model test-table schema columns ignore categories group decimal encoding compare",
+    Panel.TABLES: (
+        "time counts exposure model test-table schema columns ignore categories group decimal encoding compare"
+    ),
     Panel.DATA: "classes standardize",
     Panel.LINKS: "link-mbit link-delay engine image device",
     Panel.WATCHING: "page evaluations tensorboard stall show",

@@ -15,6 +15,9 @@ It would drown the small coefficients of large features, as 128 numbers share on
 _UNEQUAL = 2
 """Sites are unequal if one has more than so many times the rows of another."""
 
+_UNEQUAL_FOR_ESTIMATES = 1.2
+"""The same for a Cox or a Poisson model without attackers, whose coefficients should be those of the pooled rows."""
+
 _SKEWED_ALPHA = 0.5
 
 
@@ -35,12 +38,14 @@ def outer_momentum(c: Choices, tell: Tell) -> float | None:
 def average_samples(c: Choices, tell: Tell) -> float | None:
     """Unequal tables get weights where that is exact and weakens no defence, else a note."""
     rows, f = c.facts.rows, c.facts.f
-    if not rows or max(rows) <= _UNEQUAL * min(rows) or (c.pad_batch and (c.local_batch or 0) > min(rows)):
+    weighable = c.rounds and c.privacy is None
+    is_exact = weighable and not f and c.rule is None
+    unequal = _UNEQUAL_FOR_ESTIMATES if is_exact and c.facts.schema and c.facts.schema.loss else _UNEQUAL
+    if not rows or max(rows) <= unequal * min(rows) or (c.pad_batch and (c.local_batch or 0) > min(rows)):
         return None
     average = round(sum(rows) / len(rows))
     sizes = f"the sites train on {min(rows):,} to {max(rows):,} rows"
-    weighable = c.rounds and c.privacy is None
-    if weighable and not f and c.rule is None:
+    if is_exact:
         how = "as in a pooled analysis, and states their number to its peers"
         if c.secure_aggregation:
             how = "but only up to the common bound on an update's length"

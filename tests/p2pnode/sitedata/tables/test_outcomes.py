@@ -90,7 +90,7 @@ def poisson_objective(sites):
     [(survival, COX, cox_objective, "hazard_ratio"), (counts, POISSON, poisson_objective, "rate_ratio")],
 )
 def test_unlike_sites_reach_the_estimate_of_their_pooled_rows(init, table, options, objective, ratio):
-    homes = init([table(0, 120), table(1, 300)], *options)
+    homes = init([table(0, 120), table(1, 190)], *options)
     tasks, trainers = descend_together(homes)
     sites = [load_table(tasks[0].schema, table_of(home), None, None, by_schema=True).train for home in homes]
     best = minimize(objective(sites), [-2, 0.03, 0], method="Nelder-Mead", tol=1e-5).x
