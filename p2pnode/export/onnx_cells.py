@@ -17,7 +17,7 @@ import pyarrow as pa
 
 from p2pnode.config.data_schema import OTHER, Column, value_key
 from p2pnode.sitedata.tables.cells import MISSING, NO_NUMBER, Cells
-from p2pnode.sitedata.tables.values import Values, are_numbers, parsed
+from p2pnode.sitedata.tables.values import Values, are_numbers
 
 NO_VALUE = 1e38
 """Stands for a missing value in a column where NaN, the empty cell, means 0. No table may have so large a number."""
@@ -112,9 +112,3 @@ def number_texts(column: Column) -> dict[str, float | None]:
 def _words(codes: Iterable[str]) -> list[str]:
     texts = pa.array(codes, pa.string())
     return [text.lower() for text in texts.filter(~are_numbers(texts, "point")).to_pylist()]
-
-
-def numbers_among(codes: Iterable[str]) -> list[float]:
-    """The values of those codes of a schema that are numbers."""
-    texts = pa.array(codes, pa.string())
-    return [*map(float, parsed(texts.filter(are_numbers(texts, "point")), "point"))]

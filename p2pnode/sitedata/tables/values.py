@@ -3,6 +3,7 @@
 Each distinct text of a column is interpreted once.
 """
 
+from collections.abc import Sequence
 from functools import cached_property
 from typing import Literal, TypeAlias
 
@@ -74,9 +75,8 @@ class Values:
             return self._categories(column)
         numbers = self._numbers(column)
         if column.zero:
-            numbers[self._zeros(column)] = 0
-        codes = pa.array(column.missing, pa.string())
-        numbers[np.isin(numbers, parsed(codes.filter(are_numbers(codes, "point")), "point"))] = np.nan
+            numbers[self._zeros(column) | np.isin(numbers, numbers_among(column.zero))] = 0
+        numbers[np.isin(numbers, numbers_among(column.missing))] = np.nan
         if (huge := np.abs(numbers) > MAGNITUDE_MAX).any():
             place = self.cells.place(column.name, int(huge.argmax()))
             raise ConfigError(f"{place} is beyond ±{MAGNITUDE_MAX:g}. Remedy: correct it, or empty the cell")
@@ -175,3 +175,9 @@ def parsed(texts: pa.Array, decimal: DecimalMark) -> NDArray[np.float64]:
     mark, thousands = _MARKS[decimal]
     plain = pc.replace_substring_regex(texts, f"[+{thousands}{_SPACES}]", "")
     return np.asarray(pc.replace_substring(pc.replace_substring(plain, mark, "."), "−", "-").cast(pa.float64()))
+
+
+def numbers_among(codes: Sequence[str]) -> list[float]:
+    """The values of those codes of a schema that are numbers. A cell with such a value matches in any spelling."""
+    texts = pa.array(codes, pa.string())
+    return [*map(float, parsed(texts.filter(are_numbers(texts, "point")), "point"))]

@@ -35,6 +35,13 @@ def model_of(column):
     return TableModel(schema, Scaler((5.0,), (2.0,)) if schema.quantities else Scaler((), ()), layers)
 
 
+def test_number_that_means_zero_does_so_in_every_spelling(tmp_path):
+    model, cells = model_of(Column(name="x", zero=("888",))), {"x": ["0", "888", "888.0", "8.88e2"]}
+    expected = unrounded_predictions(model, cells, tmp_path)
+    assert (expected == expected[0]).all()
+    np.testing.assert_allclose(outputs_of(model, cells, tmp_path)[0], expected)
+
+
 @pytest.mark.parametrize("seed", range(24))
 def test_graph_agrees_with_predict_on_empty_coded_and_extreme_cells(seed, tmp_path):
     rng = np.random.default_rng(seed)
