@@ -3,7 +3,7 @@
 import re
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.sitedata.tables import identifiers, likely_outcomes, people, pitfalls, sharing
 from p2pnode.sitedata.tables.cells import MISSING, NO_NUMBER
 from p2pnode.sitedata.tables.files import read_cells
+from p2pnode.sitedata.tables.listed_columns import whole_names
 from p2pnode.sitedata.tables.missing_codes import NO_VALUE, find_codes, written
 from p2pnode.sitedata.tables.outcome_columns import NamedTarget, event_column, period_column
 from p2pnode.sitedata.tables.sharing import PATIENTS_MIN
@@ -73,6 +74,8 @@ def infer_schema(paths: Sequence[Path], hints: Hints) -> tuple[DataSchema, list[
         file.cells.column(named.name)
         for name in filter(None, file.cells.names):
             names.setdefault(name_key(name), name)
+    ignore, categories = (whole_names(parts, names.values()) for parts in (hints.ignore, hints.categories))
+    hints = replace(hints, ignore=ignore, categories=categories)
     for name in (*hints.ignore, *hints.categories):
         if name_key(name) not in names:
             raise ConfigError(f"no table has a column {name!r}. Remedy: choose among {listed([*names.values()])}")

@@ -16,6 +16,7 @@ from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.sitedata.comparison import Scores
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables import outcomes, site_notes
+from p2pnode.sitedata.tables.listed_columns import whole_names
 from p2pnode.sitedata.tables.model import TableModel
 from p2pnode.sitedata.tables.outcome_scores import scores_of
 from p2pnode.sitedata.tables.rows import INPUTS_MAX, SCALED_MAX, matrix, open_table, target_of
@@ -106,7 +107,8 @@ def predict(
     values, target = open_table(path, model.schema, decimal, encoding), target_of(model.schema)
     rows = _rows(model, values)
     outputs = model.predict(rows)
-    found = {"row": values.cells.rows, **{name: values.cells.column(name) for name in keep}}
+    kept = {name: values.cells.column(name) for name in whole_names(keep, values.cells.names)}
+    found = {"row": values.cells.rows, **kept}
     if target.classes:
         found[f"predicted {target.name}"] = pa.array(target.classes).take(outputs.argmax(1))
         found |= {f"probability of {name}": outputs[:, i].round(4) for i, name in enumerate(target.classes)}
