@@ -15,7 +15,7 @@ from p2pnode.cli.inspect.comparison import joining as joining
 from p2pnode.cli.options import AsJson, names
 from p2pnode.cli.repeats import CommaList
 from p2pnode.errors import ConfigError
-from p2pnode.export.file_formats import refuse_onnx
+from p2pnode.export.file_formats import refuse_onnx, wrong_suffix
 from p2pnode.json_text import dump_json
 from p2pnode.sitedata.schema_file import schema_text
 
@@ -76,6 +76,8 @@ def predict(
         if out.exists() and any(out.samefile(one) for one in (table, model, calibrate) if one is not None):
             raise ConfigError(f"--out {out}: that is an input. Remedy: choose another file")
         found.save(out)
+        if warning := wrong_suffix(out, "CSV", ".csv", ".txt", ".tsv", ".xlsx", ".parquet"):
+            print_status("[yellow]warning[/]", f"--out {warning}, or end its name with .xlsx or .parquet")
         rows = len(found.table)
         print_result({"predictions": str(out), "rows": rows}, lambda _: f"{out}: {rows:,} rows", as_json=as_json)
     elif as_json:

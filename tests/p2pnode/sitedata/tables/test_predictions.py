@@ -39,6 +39,12 @@ def test_command_needs_no_torch_and_writes_no_formula(inputs):
     assert "row 4, column 'x': '9000' is far from the training data" in done.stderr
 
 
+@pytest.mark.parametrize(("name", "warns"), [("out.xls", True), ("out.json", True), ("out.tsv", False)])
+def test_csv_under_the_name_of_another_format_gets_a_warning(call, inputs, tmp_path, name, warns):
+    code, _, err = call("predict", *inputs, "--out", tmp_path / name)
+    assert (code, "the file holds CSV" in err) == (0, warns)
+
+
 def test_text_stays_text_in_a_workbook(inputs, tmp_path):
     predict(TableModel.load(inputs[0]), inputs[1], ["who"]).save(tmp_path / "out.xlsx")
     sheet = openpyxl.load_workbook(tmp_path / "out.xlsx").active
