@@ -129,7 +129,7 @@ def _result(site: Json, joining: Json | None) -> Html:
 
 def _calibration(calibration: Json) -> str:
     mean, form = calibration["overall"], number_format(calibration["of"])
-    return f"{mean['predicted']:{form}} predicted, {mean['observed']:{form}} observed"
+    return f"{calibration['of']}: {mean['predicted']:{form}} predicted, {mean['observed']:{form}} observed"
 
 
 def _outcome(site: Json) -> tuple[str, str]:

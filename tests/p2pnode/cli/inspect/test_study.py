@@ -278,6 +278,11 @@ def test_page_defines_the_weight_once(copied):
     assert (note.count("the rule kept"), "weight by samples" in note) == (1, True)
 
 
+def test_page_says_what_the_calibration_is_of(copied):
+    page = report.write(copied[2][0].path).read_text()
+    assert re.search(r"calibration here</dt><dd>the risk of \S+yes\S+: [\d.]+% predicted", page)
+
+
 def test_csv_has_unrounded_figures_and_no_formula(copied, call, tmp_path):
     code, out, _ = call("report", copied[0], "--csv", tmp_path / "t.csv", "--json")
     assert (code, json.loads(out)["csv"]) == (0, str(tmp_path / "t.csv"))
