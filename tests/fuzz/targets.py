@@ -77,7 +77,7 @@ from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
 from p2pnode.updates.payload import Claim, UpdateFormat
 from p2pnode.vectors import digest_of
-from tests.fuzz import masks, relays, run_files
+from tests.fuzz import cohorts, masks, relays, run_files
 from tests.p2pnode.config.test_genesis import GENESIS, VALUES, member
 from tests.p2pnode.export import test_contributions
 from tests.p2pnode.network.test_channels import HEAD_BYTES, FakeTransport, framed, on_wire
@@ -725,6 +725,7 @@ TARGETS = {
         _reads_model_certificate, lambda: [test_certificate.CERTIFICATE.model_dump_json().encode()], _JSON
     ),
     "contributions": Target(_reads_contributions, lambda: [json.dumps(test_contributions.RECORD).encode()], _JSON),
+    "cohort": Target(_accepted(cohorts.read_cohort), run_files.samples(cohorts.RECORD), _JSON),
     "runs": Target(_accepted(run_files.read_index), run_files.samples(run_files.INDEX), _JSON),
     "tally": Target(_accepted(run_files.read_tally), run_files.samples(run_files.TALLY), _JSON),
     "history": Target(_accepted(run_files.read_history), run_files.samples(run_files.HISTORY), _JSON),
