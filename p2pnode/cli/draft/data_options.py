@@ -21,7 +21,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding
 from p2pnode.sitedata.picture_folders import NO_TABLE, refuse_pictures
 from p2pnode.sitedata.schema_file import load_schema, outcome_words
-from p2pnode.sitedata.wording import counted, listed
+from p2pnode.sitedata.wording import listed
 from p2pnode.training.registry import TASKS
 
 if TYPE_CHECKING:
@@ -241,6 +241,7 @@ def check_tables(schema: DataSchema, data: Data) -> list[bytes]:
 
 def _checked_tables(schema: DataSchema, data: Data, *, private: bool) -> tuple[list[bytes], list[int], list[int]]:
     """The statistics and the number of training rows of each table, and the training rows of each class in all."""
+    from p2pnode.cli.draft.table_overview import TableOverview
     from p2pnode.sitedata.statistics import report
     from p2pnode.sitedata.tables.rows import load_table, quantities, target_of
     from p2pnode.sitedata.tables.sharing import of_enough_rows
@@ -251,16 +252,14 @@ def _checked_tables(schema: DataSchema, data: Data, *, private: bool) -> tuple[l
     for kind, having in (("numbers", False), ("categories", True)):
         if found := [one.name for one in schema.columns if bool(one.categories) == having]:
             print_status(f"[bold]{kind}[/]", listed(found))
+    overview = TableOverview(schema, owners_schema=data.schema is not None)
     for path, test in _files(data):
         table = load_table(schema, path, test, data.decimal, data.encoding, by_schema=not private)
-        counts = f"{table.samples:,} rows, trains on {len(table.train):,}, tests on {len(table.test):,}"
-        empty = sum(int((rows != rows).sum()) for rows in (table.train, table.test))
-        print_status("[bold]table[/]", f"{path}: {counts}; {counted(empty, 'empty cell')}")
-        for note in table.notes:
-            print_status("[yellow]note[/]", note)
+        overview.add(table, path, test)
         reports.append(report([of_enough_rows(cells) for cells in quantities(table.train, schema)]))
         sizes.append(len(table.train))
         counts_of.update(table.train[:, -1].tolist() if target.classes else ())
+    overview.print_notes()
     return reports, sizes, [counts_of[number] for number in range(len(target.classes))] if sizes else []
 
 

@@ -18,6 +18,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.export.file_formats import refuse_onnx, wrong_suffix
 from p2pnode.json_text import dump_json
 from p2pnode.sitedata.schema_file import schema_text
+from p2pnode.sitedata.wording import counted
 
 commands = typer.Typer()
 
@@ -84,6 +85,8 @@ def predict(
         print(dump_json(found.table.to_pylist(), indent=2))
     else:
         found.write_csv(sys.stdout)
+    if found.empty_cells is not None:
+        print_status("[bold]table[/]", f"{table}: {counted(len(found.table), 'row')}; {found.empty_cells}")
     for note in found.notes:
         print_status("[yellow]note[/]", note)
 

@@ -126,6 +126,13 @@ def may_be_codes(survey: Survey, found: Numbers) -> bool:
     return bool(few or (len(found) <= 10 * FEW and _CODED.fullmatch(_words(survey.name))))
 
 
+def is_count(survey: Survey, cells: Numbers) -> bool:
+    """Whether a column looks like a count: it has 0, 1, 2 and so on, each in fewer rows, and no name of a code."""
+    values, rows = np.unique(cells[~np.isnan(cells)], return_counts=True)
+    falls = np.array_equal(values, np.arange(len(values))) and bool((np.diff(rows) < 0).all())
+    return falls and not _CODED.fullmatch(_words(survey.name))
+
+
 def doubt(survey: Survey) -> str | None:
     """A note on a column of numbers that stays a feature, but may be none."""
     numbers = survey.numbers[~np.isnan(survey.numbers)]

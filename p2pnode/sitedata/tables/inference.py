@@ -257,7 +257,9 @@ class _Guess:
         entries = self._readings(survey)
         cells = survey.read(Column(name=survey.name, **entries))
         found = np.unique(cells[~np.isnan(cells)])
-        if identifiers.may_be_codes(survey, found) and not entries["zero"]:
+        # An owner who has listed the codes has left out a count on purpose. Other numbers may have been overlooked.
+        decided = bool(self._chosen) and identifiers.is_count(survey, cells)
+        if identifiers.may_be_codes(survey, found) and not entries["zero"] and not decided:
             self.coded.append(survey.name)
         if 1 < len(found) <= _CODES_MAX and np.isin(found, range(10)).all():
             entries["codes"] = tuple(map(int, found))

@@ -1,5 +1,8 @@
 """Finds the numbers and words that people write for a missing value, such as -999 and "not done"."""
 
+from collections.abc import Sequence
+from itertools import chain
+
 import numpy as np
 
 from p2pnode.sitedata.statistics import Numbers
@@ -21,6 +24,7 @@ _LOW = frozenset({*range(1, 10), *_HIGH, 9.9, 9.99})
 """Without their minus sign."""
 
 _SEVERAL = 3
+_MANY = 20
 
 
 def written(code: float) -> str:
@@ -54,6 +58,19 @@ def find_codes(cells: Numbers) -> tuple[list[float], list[float]]:
         if spike or values[1] > 1.5 * _deviation(values[others], counts[others]):
             doubtful.append(0.0)
     return sorted(sure), sorted(doubtful)
+
+
+def codes_in_files(files: Sequence[Numbers]) -> list[float]:
+    """The numbers that may stand for a missing value in any file's cells of one column.
+
+    A file that has nothing but 0 cannot show that by itself. It takes another file, whose many values are all above 0.
+    """
+    codes = {code for cells in files for code in chain(*find_codes(cells))}
+    known = [cells[~np.isnan(cells)] for cells in files]
+    has_only_zeros = any(len(cells) >= _MANY and not cells.any() for cells in known)
+    if has_only_zeros and any(len(np.unique(cells)) >= _MANY and cells.min() > 0 for cells in known):
+        codes.add(0.0)
+    return sorted(codes)
 
 
 def _run(values: Numbers, codes: frozenset[float]) -> int:

@@ -7,6 +7,7 @@ import numpy as np
 from p2pnode.config.data_schema import Column
 from p2pnode.sitedata.measures import ranks
 from p2pnode.sitedata.statistics import Numbers
+from p2pnode.sitedata.tables.missing_codes import codes_in_files
 from p2pnode.sitedata.tables.survey import FEW, Survey
 from p2pnode.sitedata.wording import listed
 
@@ -68,6 +69,9 @@ def differing_meaning(survey: Survey, column: Column, cells: Numbers, target: Co
     """If the numbers of two files hardly overlap, or the column goes with the target in opposite directions."""
     if len(survey.files) < 2 or len(column.classes) > 2:
         return None
+    if not column.classes:  # a code for a missing value is no other unit, and has its own note
+        codes = codes_in_files([part for _, part in _by_file(survey, cells)])
+        cells = np.where(np.isin(cells, codes), np.nan, cells)
     middles, trends = [], []
     for (path, part), (_, outcome) in zip(_by_file(survey, cells), _by_file(survey, truth), strict=True):
         if (known := ~np.isnan(part)).sum() >= _ROWS_MIN:

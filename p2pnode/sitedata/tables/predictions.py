@@ -15,13 +15,13 @@ from p2pnode.config.data_schema import tidy
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.sitedata.comparison import Scores
 from p2pnode.sitedata.statistics import Numbers
-from p2pnode.sitedata.tables import outcomes, site_notes
+from p2pnode.sitedata.tables import missing_values, outcomes, site_notes
 from p2pnode.sitedata.tables.listed_columns import whole_names
 from p2pnode.sitedata.tables.model import TableModel
 from p2pnode.sitedata.tables.outcome_scores import scores_of
 from p2pnode.sitedata.tables.rows import INPUTS_MAX, SCALED_MAX, matrix, open_table, target_of
 from p2pnode.sitedata.tables.values import DecimalMark, Values
-from p2pnode.sitedata.wording import counted, listed
+from p2pnode.sitedata.wording import counted
 
 _SHEET_ROWS_MAX = 2**20 - 1
 _CALIBRATION_ROWS_MIN = 5
@@ -38,10 +38,11 @@ _FORMULA = re.compile(r"(^|(?<=[,;]))(?=[ \"]*[-=+@＝＋－＠])")
 
 @dataclass(frozen=True)
 class Predictions:
-    """An Arrow table with a row for each of the file's, and notes for the owner."""
+    """An Arrow table with a row for each of the file's, notes for the owner, and a summary of any empty cells."""
 
     table: pa.Table
     notes: list[str]
+    empty_cells: str | None = None
 
     def write_csv(self, file: TextIO, delimiter: str = ",") -> None:
         """Text that would be a formula gets an apostrophe in front."""
@@ -115,7 +116,8 @@ def predict(
     else:
         found |= _numbers(model, values, outputs[:, 0])
     notes = [*values.cells.notes, *_doubts(model, values, rows), *_quality(model, values, outputs)]
-    return Predictions(pa.table(found), notes)
+    empty_cells = missing_values.summary(model.schema.columns, rows) if np.isnan(rows).any() else None
+    return Predictions(pa.table(found), notes, empty_cells)
 
 
 def _numbers(model: TableModel, values: Values, predictions: Numbers) -> dict[str, Numbers | pa.Array]:
@@ -204,8 +206,7 @@ def calibrated(
 def _doubts(model: TableModel, values: Values, rows: Numbers) -> Iterator[str]:
     for column, cells in zip(model.schema.columns, rows.T, strict=True):
         yield from site_notes.of_column(values, column, cells)
-    if (empty := np.isnan(rows).any(1)).any():
-        yield f"filled in empty cells: row {listed(values.cells.rows[empty].tolist())}"
+    yield from missing_values.of_prediction(model.schema.columns, rows, values.cells.rows)
     numbers = [(one.name, cells) for one, cells in zip(model.schema.columns, rows.T, strict=True) if not one.categories]
     for (name, cells), centre, scale in zip(numbers, model.scaler.centre, model.scaler.scale, strict=False):
         if (far := np.abs(cells - centre) > SCALED_MAX * scale).any():

@@ -1,7 +1,6 @@
 """What a site should know of its own table, once a schema says how to read it."""
 
 from collections.abc import Iterator
-from itertools import chain
 
 import numpy as np
 import pyarrow as pa
@@ -9,8 +8,9 @@ import pyarrow as pa
 from p2pnode.config.data_schema import OTHER, Column, DataSchema
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.statistics import Numbers
+from p2pnode.sitedata.tables import missing_values
 from p2pnode.sitedata.tables.identifiers import repeated_patients
-from p2pnode.sitedata.tables.missing_codes import find_codes, written
+from p2pnode.sitedata.tables.missing_codes import written
 from p2pnode.sitedata.tables.values import Values
 from p2pnode.sitedata.wording import counted, listed
 
@@ -25,23 +25,9 @@ _SAMPLE_MAX = 20_000
 def of_table(values: Values, schema: DataSchema, rows: Numbers) -> Iterator[str]:
     """Notes that begin with the file's path. `rows` has the schema's columns, then the target."""
     assert schema.target is not None
-    path, features = values.cells.path, list(zip(schema.columns, rows.T, strict=False))
-    labelled = ~np.isnan(rows[:, -1])
-    for column, cells in (*features, (schema.target, rows[:, -1])):
-        for code in () if column.classes else chain(*find_codes(cells[labelled])):
-            yield (
-                f"{path}: {written(code)} lies far from the other values of {column.name!r}. If it means no value, "
-                f'empty these cells, or write missing = ["{written(code)}"] in the schema'
-            )
+    yield from missing_values.of_training(schema, {values.cells.path: rows[~np.isnan(rows[:, -1])]})
+    for column, cells in (*zip(schema.columns, rows.T, strict=False), (schema.target, rows[:, -1])):
         yield from of_column(values, column, cells)
-    if empty := [column.name for column, cells in features if np.isnan(cells).mean() > 0.5]:
-        yield f"{path}: most cells are empty in {listed(empty)}"
-    plain = [(column, cells) for column, cells in features if not (column.categories or column.indicator)]
-    if unmarked := [column.name for column, cells in plain if np.isnan(cells[labelled]).mean() > 0.05]:
-        yield (
-            f"{path}: the model takes an empty cell in {listed(unmarked)} for a typical value. If being empty says "
-            "something, write indicator = true in the schema"
-        )
     if schema.group is None:
         yield from _repeats(values, rows)
 
