@@ -38,6 +38,11 @@ _result_printed = ContextVar("_result_printed", default=False)
 """Whether standard output has a whole JSON document, which a further line would spoil."""
 
 
+def fits(table: RenderableType, width: int) -> bool:
+    """Whether a terminal of so many columns shows the table without breaking or cutting a cell."""
+    return answer.measure(table, options=answer.options.update_width(sys.maxsize)).maximum <= width
+
+
 def print_status(what: str, message: object) -> None:
     """Print a labelled line to standard error. The message may contain any characters."""
     people.print(what, end=" ", markup=True)

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from p2pnode.cli.console import print_status
-from p2pnode.sitedata.wording import listed
+from p2pnode.sitedata.wording import counted, listed
 
 
 def lines(scores: Mapping[str, Any] | None) -> dict[str, str]:
@@ -18,7 +18,7 @@ def lines(scores: Mapping[str, Any] | None) -> dict[str, str]:
         figures = ", ".join(f"{name} {'–' if value is None else format(value, '.4f')}" for name, value in named.items())
         when = "" if entry is scores["final"] else f" in round {entry['round']}"
         data = "" if together["held_out"] else ", also on training data"
-        found["all sites"] = f"{figures}{when}, by the claims of {len(entry['sites'])}{data}"
+        found["all sites"] = f"{figures}{when}, as reported by {counted(len(entry['sites']), 'site')}{data}"
     if best := scores["best"]:
         found["best round"] = f"{best['round']}. {best['note']}"
     if scores["stopped_after"] is not None:

@@ -14,6 +14,7 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pnode.cli import scores, unequal_sites
+from p2pnode.cli.console import fits
 
 if TYPE_CHECKING:
     from p2pnode.testbed.testnet.testnet import NodeView, TestnetConfig
@@ -24,11 +25,11 @@ ID_DIGITS = 8
 _LINE_EVERY_S = 5.0
 """Interval of progress lines without a terminal."""
 
+_REPEAT_AFTER_S = 60.0
+"""The time after which an unchanged progress line is first repeated. It doubles with each repeat."""
+
 _VIOLATIONS_MAX = 5
 """Violations shown; `--json` has all."""
-
-_ROOMY_COLUMNS = 80
-"""Narrower terminals get tables without padding."""
 
 
 class _Display:
@@ -38,6 +39,7 @@ class _Display:
         self._console = console
         self._live = live if console.is_terminal and not quiet else None
         self._began = self._printed = time.monotonic()
+        self._last_line, self._repeat_after_s = "", _REPEAT_AFTER_S
 
     def __enter__(self) -> Self:
         if self._live is not None:
@@ -48,12 +50,13 @@ class _Display:
         if self._live is not None:
             self._live.stop()
 
-    def _print(self, line: str) -> None:
-        """Print the line, unless the last one is too recent."""
-        now = time.monotonic()
-        if now - self._printed >= _LINE_EVERY_S:
-            self._printed = now
-            self._console.print(line, highlight=False, soft_wrap=True)
+    def _print(self, line: str, clock: str = "") -> None:
+        """Print the line behind the clock, unless the last one is too recent. An unchanged line waits ever longer."""
+        now, unchanged = time.monotonic(), line == self._last_line
+        if now - self._printed >= (self._repeat_after_s if unchanged else _LINE_EVERY_S):
+            self._printed, self._last_line = now, line
+            self._repeat_after_s = 2 * self._repeat_after_s if unchanged else _REPEAT_AFTER_S
+            self._console.print(clock + line, highlight=False, soft_wrap=True)
 
 
 class Progress(_Display):
@@ -68,7 +71,7 @@ class Progress(_Display):
         if isinstance(self._live, Live):
             self._live.update(Group(_live_table(nodes, self._plan), Text(f"{seconds:.0f} s", style="dim")))
         else:
-            self._print(_line(nodes, self._plan, seconds))
+            self._print(_line(nodes, self._plan), f"{seconds:4.0f} s  ")
 
 
 class Bar(_Display):
@@ -103,18 +106,21 @@ def _pairs(title: str, rows: Mapping[str, "str | Text"]) -> Table:
 
 def summary(result: dict[str, Any], width: int) -> Table:
     """The honest nodes of a finished testnet, for a terminal of `width` columns."""
-    padding = (0, 1) if width >= _ROOMY_COLUMNS else (0, 0)
     byzantine = f"{result['byzantine']} Byzantine ({result['attack']})" if result["byzantine"] else "all honest"
-    exchanges = ", then ".join(f"{one['what']} by {one['rule']} over {one['broadcast']}" for one in result["exchanges"])
+    exchanges = "\n".join(
+        f"each {one['what']} travels by {one['broadcast']}, and the rule {one['rule']} combines them"
+        for one in result["exchanges"]
+    )
     if t := result.get("collusion"):
         exchanges = f"mean of masked, bounded updates, hidden from t = {t}"
         exchanges += ", with shared noise" * bool(result.get("shared_noise"))
     title = f"{result['recipe']} on {result['task']}: {result['nodes']} nodes, {byzantine}, f = {result['f']}"
-    legend = "used, weight: how often and how much the peers counted a node"
-    table = Table(
-        title=f"{title}\n{exchanges}", title_justify="left", caption=legend, caption_justify="left", padding=padding
+    legend = (
+        "used: the share of the steps in which the peers used the node's update\n"
+        "weight: how much of it their rule kept; 100% is an equal weight"
     )
-    for name in ("node", "accuracy", "loss", "steps", "used,\nweight", "MiB\nout", "MiB\nin", "MiB\npeak", "exit"):
+    table = Table(title=f"{title}\n{exchanges}", title_justify="left", caption=legend, caption_justify="left")
+    for name in ("node", "accuracy", "loss", "steps", "used", "weight", "MiB\nout", "MiB\nin", "MiB\npeak", "exit"):
         table.add_column(name, justify="left" if name == "node" else "right")
     for node in result["honest"]:
         table.add_row(
@@ -122,12 +128,15 @@ def summary(result: dict[str, Any], width: int) -> Table:
             number(node["accuracy"], ".4f"),
             number(node["loss"], ".4f"),
             str(node["steps"]),
-            _used(node.get("used_by_peers"), "{} {:>4}"),
+            _used(node.get("used_by_peers"), "{0}"),
+            _used(node.get("used_by_peers"), "{1}"),
             _mib(node["bytes_sent"]),
             _mib(node["bytes_received"]),
             number(node["peak_rss_mib"], ".0f"),
             _exit(node["exit"]),
         )
+    if not fits(table, width):
+        table.padding = (0, 0)
     return table
 
 
@@ -208,7 +217,7 @@ def closing(result: dict[str, Any], path: Path) -> Text:
         *([f"backdoor      {_backdoor(result)}"] if "backdoor_success" in result else []),
         *_metrics(result["honest"]),
         *(f"{label:<13} {text}" for label, text in scores.lines(result.get("scores")).items()),
-        *unequal_sites.calibration_lines(result["honest"], with_remedy="joining" not in result),
+        *unequal_sites.calibration_lines(result["honest"], result.get("joining", {}).get("sites", ())),
         f"disagreement  {number(result['disagreement'], '.4f')}",
         *_certified(result["honest"]),
         *[f"privacy       {_privacy(node['privacy'])}" for node in result["honest"][:1] if node["privacy"]],
@@ -512,14 +521,12 @@ def _long_work(node: "NodeView") -> str | None:
     return work_of(node) if not node.status or node.status.get("phase_seconds", 0) >= 1 else None
 
 
-def _line(nodes: "list[NodeView]", plan: "TestnetConfig", seconds: float) -> str:
+def _line(nodes: "list[NodeView]", plan: "TestnetConfig") -> str:
     known = [node for node in nodes if node.honest and node.exit is None and node.status]
     if not known and any(node.result for node in nodes):
-        return f"{seconds:4.0f} s  finishing"
+        return "finishing"
     if not known:
-        return f"{seconds:4.0f} s  starting" + "".join(
-            f", {one.name} {work}" for one in nodes[:1] if (work := _long_work(one))
-        )
+        return "starting" + "".join(f", {one.name} {work}" for one in nodes[:1] if (work := _long_work(one)))
     slowest = min(known, key=lambda node: node.step)
     accuracies = [node.status["accuracy"] for node in known if node.status["accuracy"] is not None]
     accuracy = f", accuracy {number(min(accuracies), '.4f')} at least" if accuracies else ""
@@ -528,7 +535,7 @@ def _line(nodes: "list[NodeView]", plan: "TestnetConfig", seconds: float) -> str
     waiting += next((f", {node.name} {work}" for node in (slowest, *known) if (work := _long_work(node))), "")
     if slowest.status["phase"] == "evaluating":
         waiting = f", {slowest.name} tests its final model"
-    return f"{seconds:4.0f} s  step {slowest.step} of {plan.values['training']['steps']}{accuracy}{waiting}"
+    return f"step {slowest.step} of {plan.values['training']['steps']}{accuracy}{waiting}"
 
 
 def number(value: float | None, form: str) -> str:

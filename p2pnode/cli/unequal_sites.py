@@ -6,8 +6,8 @@ from typing import Any
 _WEIGHT_CODES = ("run.weight-capped", "run.weights-slow-learning")
 
 
-def calibration_lines(nodes: Sequence[Mapping[str, Any]], *, with_remedy: bool) -> list[str]:
-    """Returns a heading, and a line for each site that has measured its calibration."""
+def calibration_lines(nodes: Sequence[Mapping[str, Any]], sites: Sequence[Mapping[str, Any]] = ()) -> list[str]:
+    """Returns a heading, and a line for each site that has measured its calibration. `sites` name their tables."""
     found = {node["name"]: node["calibration"] for node in nodes if node.get("calibration")}
     if not found:
         return []
@@ -15,14 +15,16 @@ def calibration_lines(nodes: Sequence[Mapping[str, Any]], *, with_remedy: bool) 
 
     of = next(iter(found.values()))["of"]
     form, width = measures.number_format(of), max(map(len, found))
+    tables = {site["name"]: site["table"] for site in sites}
     lines = [f"calibration   the mean of {of} on each site's test rows"]
     for name, calibration in found.items():
         mean = calibration["overall"]
         line = f"{name:<{width}} {mean['predicted']:{form}} predicted, {mean['observed']:{form}} observed"
         if calibration["biased"]:
             line += ": too high" if mean["predicted"] > mean["observed"] else ": too low"
+            line += f" for {tables[name]}" if tables.get(name) else ""
         lines.append(f"{'':<13} {line}")
-    if with_remedy and any(calibration["biased"] for calibration in found.values()):
+    if any(calibration["biased"] for calibration in found.values()):
         lines.append(f"{'':<13} {measures.remedy(of)}")
     return lines
 

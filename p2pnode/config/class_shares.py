@@ -24,6 +24,9 @@ ClassShares: TypeAlias = (
 
 REMEDY = f"write {AGREED}, {EQUAL}, or a number above 0 for each class, such as 0.98,0.02"
 
+SKEWED_LABELS = "this site's labels are skewed"
+"""The beginning of the note that advises `balance`."""
+
 NOT_IN_A_LOOP = "the node cannot change the draws and the loss of your loop"
 IN_A_SCRIPT = "before the node starts, write `sampler, loss = p2pnode.balance(labels)`, and train with both"
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from p2pnode.config.class_shares import AGREED
+from p2pnode.config.class_shares import AGREED, IN_A_SCRIPT, SKEWED_LABELS
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.class_counts import CommonCounts
@@ -46,14 +46,16 @@ def with_balance(task: SiteTask) -> SiteTask:
     return replace(task, opening=joined(task.opening, counts), class_shares=counts.shares)
 
 
-def skew_notes(genesis: Genesis, samples: Samples, classes: int = 0) -> list[str]:
+def skew_notes(genesis: Genesis, samples: Samples, classes: int = 0, *, script: bool = False) -> list[str]:
     """A note if a site's own labels are far from equally frequent. It reads no sample: labels must be in a tensor or
-    in the data set's `targets`. A private run has no note, as it depends on single samples.
+    in the data set's `targets`. A private run has no note, as it depends on single samples. Neither has a network
+    with f = 0: `balance` helps only against attackers that the rule resists.
 
     Args:
         classes: how many the network has, if known.
+        script: whether the user's own loop trains, which the option cannot change.
     """
-    if genesis.training.balance or genesis.training.privacy is not None or len(genesis.members) == 1:
+    if genesis.training.balance or genesis.training.privacy is not None or not genesis.f:
         return []
     found = None if (labels := _known_labels(samples)) is None else classes_in(labels)
     if found is None:
@@ -62,10 +64,10 @@ def skew_notes(genesis: Genesis, samples: Samples, classes: int = 0) -> list[str
     classes, size = max(classes, len(counts), 2), float(counts.sum())
     if size < _SAMPLES_A_CLASS * classes or (counts / size - 1 / classes).clamp(min=0).sum() < _SKEWED:
         return []
+    remedy = IN_A_SCRIPT if script else "create the network with --balance"
     return [
-        f"this site's labels are skewed: its commonest of {classes} classes has {counts.max() / size:.0%} of the "
-        "samples. If other sites have other shares, an attacker costs more accuracy. Remedy: create the network with "
-        "--balance; a script calls p2pnode.balance(labels)"
+        f"{SKEWED_LABELS}: its commonest of {classes} classes has {counts.max() / size:.0%} of the samples. If other "
+        f"sites have other shares, an attacker costs more accuracy. Remedy: {remedy}"
     ]
 
 

@@ -77,7 +77,7 @@ class LoopData:
         description = None if personal else Description(columns=columns, classes=classes)
         digest = digest_of(self._samples) + self._spots()
         whole = self._labelled and len(self) == len(self._samples)
-        notes = skew_notes(genesis, self._samples, len(self._classes)) if whole else []
+        notes = skew_notes(genesis, self._samples, len(self._classes), script=True) if whole else []
         return Site(home, genesis, Counts(len(self), len(self), 0), digest, notes, opening, description)
 
     def _numbers(self) -> list[Numbers]:

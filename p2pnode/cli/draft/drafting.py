@@ -5,12 +5,12 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from p2pnode.cli.console import print_status
+from p2pnode.cli.console import print_findings, print_status
 from p2pnode.cli.draft import scripts, start_file
 from p2pnode.cli.draft.data_options import Data, DataPlan, given_schema, plan_own_data, plan_tables
 from p2pnode.config.data_schema import is_of_tables
 from p2pnode.config.draft import genesis_values, with_facts
-from p2pnode.config.settings.declaration import Choices, Facts
+from p2pnode.config.settings.declaration import Choices, Facts, Tell
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.schema_file import disclosure
 from p2pnode.sitedata.tables import schedule
@@ -59,6 +59,7 @@ def draft_network(
     sites: int = 0,
     spent: float = 0.0,
     near: Path | None = None,
+    tell: Tell = lambda note: print_findings([note]),
 ) -> Draft:
     """Draft the network of a script, a task or tables, and print what its owner should know.
 
@@ -66,6 +67,7 @@ def draft_network(
         trial: how a testnet or a forecast runs the script; None for real sites.
         sites, spent: as in `Facts`. A trial has its own number of sites.
         near: where the initial weights will go. Until then they wait on that disk.
+        tell: takes each note on the settings.
 
     Raises:
         ConfigError: if options conflict, the code fails, or a table does not fit.
@@ -110,7 +112,7 @@ def draft_network(
     facts = replace(facts, schema=plan.schema, rows=plan.rows, class_counts=plan.class_counts)
     if chosen.privacy is not None and (sites := sites if trial is None else trial.nodes):
         facts = replace(facts, sites=sites, spent=spent, samples=_samples(chosen, plan, sites))
-    values = _values(chosen, facts, spec, plan)
+    values = _values(chosen, facts, spec, plan, tell)
     if spec is not None and (note := _public_note(spec, public=chosen.public_weights, travels=trial is None)):
         print_status("[yellow]note[/]", note)
     return Draft(values, spec, plan, found)
@@ -169,7 +171,7 @@ def _task_spec(chosen: Choices, near: Path | None) -> "TaskSpec | None":
     )
 
 
-def _values(chosen: Choices, facts: Facts, spec: "TaskSpec | None", plan: DataPlan) -> dict[str, Any]:
+def _values(chosen: Choices, facts: Facts, spec: "TaskSpec | None", plan: DataPlan, tell: Tell) -> dict[str, Any]:
     chosen, private = with_facts(chosen, _of_spec(facts, spec)), chosen.privacy is not None
     facts = chosen.facts
     if plan.is_of_tables:
@@ -190,7 +192,10 @@ def _values(chosen: Choices, facts: Facts, spec: "TaskSpec | None", plan: DataPl
         defaults = spec.defaults
     values, notes = genesis_values(chosen, facts, defaults.schedule)
     for note in notes:
-        print_status(*(("[bold]shared[/]", note.text) if note.check == "shared" else ("[yellow]note[/]", note)))
+        if note.check == "shared":
+            print_status("[bold]shared[/]", note.text)
+        else:
+            tell(note)
     values["training"] |= {"task": defaults.name, "model": None if spec is None else spec.model}
     if spec is not None and spec.planned and chosen.steps is None and chosen.rounds:
         values["training"]["loop_rounds"] = defaults.steps

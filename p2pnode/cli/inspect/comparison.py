@@ -8,8 +8,8 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from p2pnode.cli.console import fits
 from p2pnode.sitedata.comparison import REFERENCE
-from p2pnode.sitedata.measures import remedy
 
 _ANSWERS = {"helped": ("yes", "green"), "hurt": ("no, it hurt", "red"), "unclear": ("not measurably", "yellow")}
 _FORMS = {"accuracy": (".1%", "+.0%"), **dict.fromkeys(("AUC", "Brier score", "R²", "C-index"), (".3f", "+.3f"))}
@@ -40,32 +40,39 @@ def _answer(comparison: Mapping[str, Any]) -> Text:
     return Text(answer, colour)
 
 
-def joining(worth: Mapping[str, Any]) -> Group:
-    """The entry `joining` of a testnet's summary."""
+def joining(worth: Mapping[str, Any], width: int) -> Group:
+    """The entry `joining` of a testnet's summary, for a terminal of `width` columns."""
     sites, everyone = worth["sites"], worth["all"] or {}
     # A site whose test rows are of one class has no AUC.
     measure = "AUC" if any("AUC" in site["comparison"].get("measures", {}) for site in sites) else worth["measure"]
+    title = Text(f"\nWas it worth joining? {measure[0].upper()}{measure[1:]} on each site's own test data:", "bold")
+    parts: list[RenderableType] = [title, _of_sites(sites, measure, [site["table"] or site["name"] for site in sites])]
+    if not fits(parts[-1], width):  # the files' names would break
+        parts[-1] = _of_sites(sites, measure, [site["name"] for site in sites])
+        parts += [Text(f"{site['name']} has {site['table']}") for site in sites if site["table"]]
+    if "Brier score" in everyone.get("measures", ()):
+        parts.append(Text("The answer rests on the AUC and the Brier score, the mean squared error of the risks."))
+    if everyone:
+        parts += _on_all_rows(worth)
+    return Group(*parts, *(Text.assemble(("advice ", "yellow"), line) for line in everyone.get("advice", ())), Text())
+
+
+def _of_sites(sites: Sequence[Mapping[str, Any]], measure: str, names: Sequence[str]) -> Table:
     table = _table("site", "tests", "alone", "joined", "pooled", "change (95%)")
     table.add_column("helped?", no_wrap=True)
-    for site in sites:
+    for site, name in zip(sites, names, strict=True):
         comparison = site["comparison"]
         one, pooled = comparison["overall"], site["pooled"]
         if measure == "AUC":
             one, pooled = comparison["measures"].get(measure, {}), site.get("pooled_measures", {}).get(measure)
         table.add_row(
-            Text(site["table"] or site["name"]),
+            Text(name),
             f"{comparison['overall']['samples']:,}",
             *_shown(measure, one.get("alone"), one.get("joined"), pooled),
             " to ".join(format(end, _FORMS.get(measure, ("", "+.2g"))[1]) for end in one.get("interval") or ()),
             _answer(comparison),
         )
-    title = Text(f"\nWas it worth joining? {measure[0].upper()}{measure[1:]} on each site's own test data:", "bold")
-    parts: list[RenderableType] = [title, table]
-    if "Brier score" in everyone.get("measures", ()):
-        parts.append(Text("The answer rests on the AUC and the Brier score, the mean squared error of the risks."))
-    if everyone:
-        parts += _on_all_rows(worth)
-    return Group(*parts, *(Text.assemble(("advice ", "yellow"), line) for line in _advice(worth)), Text())
+    return table
 
 
 def _on_all_rows(worth: Mapping[str, Any]) -> Iterator[RenderableType]:
@@ -92,20 +99,6 @@ def _on_all_rows(worth: Mapping[str, Any]) -> Iterator[RenderableType]:
         yield coefficient_table(terms[:_TERMS_MAX])
         if terms[_TERMS_MAX:]:
             yield Text(f"The report and `p2pnode coefficients` have all {len(terms):,}.")
-
-
-def _advice(worth: Mapping[str, Any]) -> list[str]:
-    """That on all rows, and the sites that the model misjudges."""
-    found = list((worth["all"] or {}).get("advice", ()))
-    if biased := [site for site in worth["sites"] if (site["comparison"].get("calibration") or {}).get("biased")]:
-        where = ", ".join(
-            "{} ({} for {})".format(site["table"], *_shown(worth["measure"], mean["predicted"], mean["observed"]))
-            for site in biased
-            for mean in [site["comparison"]["calibration"]["overall"]]
-        )
-        of = biased[0]["comparison"]["calibration"]["of"]
-        found.append(f"the model misjudges {of} at {where}. {remedy(of)}")
-    return found
 
 
 def coefficient_table(terms: Sequence[Mapping[str, Any]]) -> Group:
@@ -142,6 +135,8 @@ def _preparation(terms: Sequence[Mapping[str, Any]], digits: int) -> Iterator[Re
         yield table
     if any(term.get("column") for term in terms):
         yield Text("A missing value also adds its column's term 'missing', if there is one.")
+    if any(" missing, against " in term["term"] for term in terms if term.get("column") in numbers):
+        yield Text("'missing, against X' compares an empty cell with a cell that has the value X.")
     for key, meaning in (("missing", "a missing value"), ("zero", "0")):
         for column, codes in {term["column"]: term[key] for term in terms if term.get(key)}.items():
             texts = " or ".join(repr(code) if code else "an empty cell" for code in codes)

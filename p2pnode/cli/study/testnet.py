@@ -19,8 +19,9 @@ from p2pnode.cli.flags import flatten_options
 from p2pnode.cli.inspect import site_data
 from p2pnode.cli.options import AsJson, TensorboardDir, names, one_of
 from p2pnode.cli.repeats import CommaList
+from p2pnode.cli.study.testnet_notes import Notes
 from p2pnode.config.home import NetworkFolder
-from p2pnode.config.settings.declaration import Choices
+from p2pnode.config.settings.declaration import Choices, Tell
 from p2pnode.errors import EXIT_FAILED, EXIT_INTERRUPTED, ConfigError, P2PNodeError
 from p2pnode.findings import Finding
 from p2pnode.json_text import dump_json
@@ -163,8 +164,9 @@ def run_testnet(
     if script := scripts.script_of(context):
         unused = {"table": data.table, "poisoned_share": committee.poisoned_share, "evaluations": evaluations}
         scripts.refuse_with_script(unused | {"compare": compare})
+    notes = Notes()
     plan = replace(
-        _plan(out, committee, chosen, data, stall, tensorboard, script),
+        _plan(out, committee, chosen, data, stall, tensorboard, script, notes.tell),
         compare=compare,
         relay=machines.relay,
     )
@@ -183,13 +185,9 @@ def run_testnet(
         if perturbations is not None:
             answer.print(tables.perturbations(summary))
         if "joining" in summary:
-            answer.print(site_data.joining(summary["joining"]))
+            answer.print(site_data.joining(summary["joining"], answer.width))
         answer.print(tables.closing(summary, NetworkFolder(plan.out).summary), soft_wrap=True)
-    for node, notes in summary.get("data_notes", {}).items():
-        for note in notes:
-            print_status("[yellow]note[/]", f"{node}: {note}")
-    for note in summary.get("script_notes", ()):
-        print_status("[yellow]note[/]", note)
+    notes.print_after(summary)
     if script and not as_json:
         print_status("[bold]output[/]", f"of each script in {out}/NODE/output.txt; network.report(…) fills the table")
     scores.print_verdicts(summary.get("honest", ()))
@@ -206,7 +204,8 @@ def _plan(
     data: Data,
     stall: float,
     tensorboard: Path | None,
-    script: tuple[str, ...] = (),
+    script: tuple[str, ...],
+    tell: Tell,
 ) -> "TestnetConfig":
     from p2pnode.testbed.testnet.scripts import require_no_attack_on_data
     from p2pnode.testbed.testnet.testnet import POLL_S, TestnetConfig
@@ -220,7 +219,7 @@ def _plan(
         )
     if script:
         require_no_attack_on_data(names(committee.attack) if committee.attack else ())
-    drafted = draft_network(chosen, f, data, script, scripts.Trial(nodes), near=out)
+    drafted = draft_network(chosen, f, data, script, scripts.Trial(nodes), near=out, tell=tell)
     spec, plan, values = drafted.spec, drafted.plan, drafted.values
     source, start = (None, None) if spec is None else (spec.source, spec.start)
     if spec is not None and source is None and is_code_reference(chosen.task):

@@ -58,7 +58,8 @@ def average_samples(c: Choices, tell: Tell) -> float | None:
         limit = "no site outweighs the median site under masks" if c.secure_aggregation else "large sites are capped"
         text += f". --average-samples would change little, as with f = {f} {limit}"
     elif weighable:
-        limit = ", up to a third of the weight for any f sites" if f else ""
+        largest = "no site gets" if f == 1 else f"no {f} sites together get"
+        limit = f", but {largest} more than a third of the total weight" if f else ""
         limit = ", but none more than the median site" if f and c.secure_aggregation else limit
         remedy = f"--average-samples {average} counts sites by their rows{limit}. Or {remedy}"
     tell(Finding("default.unweighted", "note", text, remedy))

@@ -1,5 +1,7 @@
 from dataclasses import asdict
+from io import StringIO
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from rich.console import Console
@@ -78,7 +80,7 @@ def test_summary_fits_narrow_terminals(width):
         console.print(tables.summary(SUMMARY, width))
     (row,) = (line for line in capture.get().splitlines() if "node0" in line)
     assert [cell.strip() for cell in row.strip("│ ").split("│")] == [
-        "node0", "0.9750", "0.0756", "200", "80% 100%", "23.0", "22.0", "240", "0",
+        "node0", "0.9750", "0.0756", "200", "80%", "100%", "23.0", "22.0", "240", "0",
     ]  # fmt: skip
 
 
@@ -148,3 +150,14 @@ def test_plan_without_any_bound_says_so():
     text = capture.get()
     assert text.count("no bound") == 3
     assert "0.447 G" in text
+
+
+def test_unchanged_progress_is_repeated_ever_more_rarely(monkeypatch):
+    now, file = 0, StringIO()
+    monkeypatch.setattr(tables, "time", SimpleNamespace(monotonic=lambda: now))
+    plan = TestnetConfig(Path("out"), {"training": {"steps": 60}}, 1, 0, (), None, 60.0)
+    progress = tables.Progress(Console(file=file), plan, quiet=True)
+    for now in range(300):
+        status = {"step": min(now // 5, 2), "accuracy": None, "waiting_for": [], "phase": "evaluating"}
+        progress.show([NodeView("node0", Home(Path("node0")), honest=True, status=status)])
+    assert [int(line.split()[0]) for line in file.getvalue().splitlines()] == [5, 10, 70, 190]

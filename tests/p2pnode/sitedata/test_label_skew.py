@@ -117,11 +117,13 @@ def test_settings_that_cannot_hold_are_refused(init, options, error):
 def test_only_a_site_with_skewed_classes_is_told_of_the_option(init):
     genesis = Genesis.load(init()[0].genesis)
 
-    def notes(labels, classes=0, **training):
-        changed = genesis.model_copy(update={"training": genesis.training.model_copy(update=training)})
-        return skew_notes(changed, Samples((torch.zeros(len(labels), 1), labels)), classes)
+    def notes(labels, classes=0, f=1, script=False, **training):
+        changed = genesis.model_copy(update={"f": f, "training": genesis.training.model_copy(update=training)})
+        return skew_notes(changed, Samples((torch.zeros(len(labels), 1), labels)), classes, script=script)
 
     even = torch.arange(300) % 3
-    assert "--balance" in notes(even, 10)[0]
+    for script in (False, True):
+        (note,) = notes(even, 10, script=script)
+        assert ("--balance" in note, "p2pnode.balance(labels)" in note) == (not script, script)
     assert notes(even) == notes(torch.rand(300)) == notes(even[:20], 10) == []
-    assert notes(even, 10, balance=True) == notes(even, 10, privacy=1.0) == []
+    assert notes(even, 10, balance=True) == notes(even, 10, privacy=1.0) == notes(even, 10, f=0) == []

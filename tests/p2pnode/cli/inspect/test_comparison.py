@@ -7,6 +7,7 @@ import pytest
 from rich.console import Console
 
 from p2pnode.cli.inspect.comparison import joining
+from p2pnode.cli.unequal_sites import calibration_lines
 from p2pnode.sitedata.comparison import Scores, compare_scores
 from p2pnode.sitedata.measures import calibration
 
@@ -15,15 +16,15 @@ def softmax(logits):
     return np.exp(logits) / np.exp(logits).sum(1, keepdims=True)
 
 
-def printed(alone, joined, truth):
+def printed(alone, joined, truth, table="t.csv", width=200):
     classes = tuple("abc"[: joined.shape[1]])
     found = compare_scores(*(Scores.of_outputs(softmax(one), truth, None) for one in (alone, joined)))
     found = replace(found, calibration=calibration(softmax(joined), truth, classes))
-    site = {"table": "t.csv", "comparison": asdict(found), "pooled": None}
-    console = Console(width=200)
+    site = {"name": "node0", "table": table, "comparison": asdict(found), "pooled": None}
+    console = Console(width=width)
     with console.capture() as capture:
-        console.print(joining({"sites": [site], "all": None, "measure": "accuracy"}))
-    return capture.get()
+        console.print(joining({"sites": [site], "all": None, "measure": "accuracy"}, width))
+    return "\n".join([capture.get(), *calibration_lines([{"name": "node0", **site["comparison"]}], [site])])
 
 
 def rows(classes):
@@ -42,7 +43,15 @@ def test_answer_names_the_brier_score_if_the_auc_did_not_decide():
 def test_calibrate_is_advised_only_for_a_bias_that_it_mends(classes, shift, advised):
     truth, sure, _ = rows(classes)
     text = printed(sure, sure / 4 + shift, truth)
-    assert ("the model misjudges" in text, "--calibrate" in text) == (True, advised)
+    assert (text.count(" for t.csv"), text.count("Remedy"), "--calibrate" in text) == (1, 1, advised)
+
+
+@pytest.mark.parametrize(("width", "first_cell"), [(80, "node0"), (120, "the-table-of-a-university-hospital.csv")])
+def test_no_name_is_broken(width, first_cell):
+    truth, sure, _ = rows(2)
+    lines = printed(sure, sure, truth, "the-table-of-a-university-hospital.csv", width).splitlines()
+    assert lines[3].split()[:2] == [first_cell, "300"]
+    assert ("node0 has the-table-of-a-university-hospital.csv" in lines) == (first_cell == "node0")
 
 
 def test_answer_names_the_brier_score_if_rows_of_one_class_show_a_better_accuracy():

@@ -45,7 +45,7 @@ def test_capped_site_is_warned_once_and_each_site_has_its_calibration(call, tmp_
     mean = json.loads(homes[0].result.read_text())["calibration"]["overall"]
     assert mean["observed"] < 0.1 < 0.25 < mean["predicted"]
     assert logs[0].of("calibration")[0]["predicted"] == mean["predicted"]
-    lines = unequal_sites.calibration_lines([asdict(result) for result in results], with_remedy=True)
+    lines = unequal_sites.calibration_lines([asdict(result) for result in results])
     assert lines[1].endswith(f"a {mean['predicted']:.1%} predicted, {mean['observed']:.1%} observed: too high")
     assert "--calibrate" in lines[5]
 
