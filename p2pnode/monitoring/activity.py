@@ -97,7 +97,8 @@ class ProgressLog:
         self._step: int | None = None
         self._has_stepped = False
         self._received: dict[str, int] = {}
-        self._step_began = self._step_s = self._busy_at = self._warned_after_s = 0.0
+        self._step_began = self._step_s = self._busy_at = self._warned_after_s = self._reminded_after_s = 0.0
+        self._causes: dict[str, str] = {}
 
     def note(self, status: Mapping[str, Any]) -> None:
         step, now, awaited = status["step"], status["seconds"], status["waiting_for"]
@@ -113,23 +114,32 @@ class ProgressLog:
             if (step < status["steps"] or awaited) and not status["finished"]:
                 self._note_wait(status, now - self._busy_at)
             return
-        self._busy_at, self._warned_after_s = now, 0.0
+        self._busy_at, self._warned_after_s, self._reminded_after_s, self._causes = now, 0.0, 0.0, {}
 
     def _note_wait(self, status: Mapping[str, Any], seconds: float) -> None:
-        """Warn at once if needed peers are away, else after an unusual time; again whenever the wait has doubled."""
+        """Warn at once if needed peers are away, else after an unusual time; again whenever the wait has doubled.
+
+        The cause for each member is logged when it changes. The bounded wait at the start has a warning of its own.
+        """
         waiting = status["waiting"]
         needed = waiting["needed"] if waiting else len(status["links"]) + 1 - status["f"]
         usual = max(_PATIENCE_S, _PATIENCE_STEPS * max(self._step_s, self._busy_at - self._step_began))
         usual = usual if self._has_stepped else _START_PATIENCE_S
-        if 1 + len(status["connected"]) >= needed and seconds < usual:
-            self._log.info("waiting", step=status["step"], waiting_for=status["waiting_for"])
+        start_wait = describe_start_wait(status)
+        if 1 + len(status["connected"]) >= needed and (start_wait or seconds < usual):
+            if seconds >= 2 * self._reminded_after_s:
+                self._reminded_after_s = seconds
+                why = {"reason": start_wait} if start_wait else {}
+                self._log.info("waiting", step=status["step"], waiting_for=status["waiting_for"], **why)
         elif seconds >= 2 * self._warned_after_s:
             self._warned_after_s = seconds
             reason = "the node waits for its peers. Remedy: check that they run; `p2pnode status` names them"
             where = {key: status[key] for key in ("step", "phase", "waiting_for")}
-            self._log.warning("no progress", reason=describe_start_wait(status) or reason, **where)
-            for peer, cause in list(causes_of_waiting(status).items())[:_EXPLAINED_MAX]:
-                self._log.warning("waits for member", peer=peer, reason=cause)
+            self._log.warning("no progress", reason=reason, **where)
+            known, self._causes = self._causes, dict(list(causes_of_waiting(status).items())[:_EXPLAINED_MAX])
+            for peer, cause in self._causes.items():
+                if cause != known.get(peer):
+                    self._log.warning("waits for member", peer=peer, reason=cause)
 
 
 @contextmanager

@@ -49,6 +49,10 @@ class Usage:
     weight: int
 
     @property
+    def uncounted(self) -> int:
+        return self.steps - self.counted
+
+    @property
     def shut_out(self) -> bool:
         return self.steps >= _STEPS_MIN and self.counted < RARELY * self.steps
 
@@ -72,12 +76,15 @@ class UsageBook:
         }
         self.peers = tuple(self._steps)
         self._reports: dict[PeerId, Usage] = {}
+        self._first_reports: dict[PeerId, Usage] = {}
         self.recorded = 0
         """Steps recorded so far."""
         self.absence: Callable[[int], int] = lambda _window: 0
         """Of so many latest steps, those for which this site was away, as after a crash. They shut nobody out."""
         self.smaller_batches = SMALLER_BATCHES
         """How this site's owner makes its steps faster."""
+        self.has_rounds = False
+        """Whether the recipe is consensus, which waits for members at its start, and keeps most of unusual data."""
 
     def record(self, weights: Mapping[PeerId, float | None], eligible: Collection[PeerId] | None = None) -> None:
         """Record a step or round.
@@ -104,6 +111,7 @@ class UsageBook:
         if report.steps and report.examined <= report.counted <= report.steps:
             with self._lock:
                 self._reports[peer] = report
+                self._first_reports.setdefault(peer, report)
 
     def state(self) -> dict[PeerId, PeerUsage]:
         with self._lock:
@@ -135,27 +143,36 @@ class UsageBook:
             ]
         )
         problem = warning = None
-        if shut_out and counted == 0:
+        if shut_out:
             problem = "shut out"
-            warning = (
-                "the peers never used this site, so they trained the model without its data: it started after them, or "
-                f"its vectors come too late. Remedy: start all sites together. If it is slow, {self.smaller_batches}, "
-                "or let the network wait with --patience"
-            )
-        elif shut_out:
-            problem = "shut out"
-            warning = (
-                f"the peers used this site in {counted:.0%} of their steps: its vectors come too late. Remedy: "
-                f"{self.smaller_batches}, use a faster machine or link, or let the network wait with --patience"
-            )
+            used = f"used this site in {counted:.0%} of their steps"
+            if counted == 0:
+                used = "never used this site, so they trained the model without its data"
+            warning = f"the peers {used}: {self._why_shut_out()}"
         elif sure_weight and weight is not None and weight < LITTLE:
             problem = "trimmed away"
+            others = "lower --f, or " * bool(self._f) + "find more sites with such data"
+            others += "" if self.has_rounds else ". Of all recipes, consensus keeps most of them"
             warning = (
                 f"the peers' rule leaves this site {weight:.0%} of an equal weight, so the model may miss what only "
-                "its data show. Remedy: check its labels and preprocessing; if its data rightly differ, lower --f, "
-                "or find more sites with such data. Of all recipes, consensus keeps most of them"
+                f"its data show. Remedy: check its labels and preprocessing; if its data rightly differ, {others}"
             )
         return {"counted": counted, "weight": weight, "reports": len(reports), "problem": problem, "warning": warning}
+
+    def _why_shut_out(self) -> str:
+        """Cause and remedy. A peer reports when the link comes up, so its first report has the steps without a link."""
+        with self._lock:
+            late = [2 * self._first_reports[peer].uncounted >= last.uncounted for peer, last in self._reports.items()]
+        if 2 * sum(late) <= len(late):
+            return (
+                f"its vectors come too late. Remedy: {self.smaller_batches}, use a faster machine or link, or let the "
+                "network wait with --patience"
+            )
+        when = "within the time of start_wait_s" if self.has_rounds else "together"
+        return (
+            f"they took most steps before they had a link to it. Remedy: start all sites {when}, and check their links "
+            f"with `p2pnode doctor`. If it counts no more often with a link, {self.smaller_batches}"
+        )
 
     def _share_when_here(self, report: Usage) -> tuple[float, bool]:
         """The share of the steps outside this site's absence in which it counted, and whether these are enough."""

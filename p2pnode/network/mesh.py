@@ -297,6 +297,10 @@ class Mesh:
     def _identify(self, transport: asyncio.Transport) -> PeerId | None:
         return self._members.get(certificate_of(transport))
 
+    def expect_late_starts(self) -> None:
+        """For a while, a peer that does not listen yet causes no warning. The caller names such peers itself."""
+        self._starts_until = max(self._starts_until, time.monotonic() + _STARTING_S)
+
     def _no_link(self, peer: PeerId, cause: str | Unreachable) -> None:
         reason, failures = str(cause), () if isinstance(cause, str) else cause.failures
         if failures and (last := failures[-1]).cause is not Cause.BROKEN:

@@ -146,7 +146,9 @@ class NodeRuntime:
         self._history = history
         self._log = log
         self._activity = Activity()
-        self._usage = UsageReporter(history.usage, self._names, self._send_usage, log)
+        self._usage = UsageReporter(
+            history.usage, self._names, self._send_usage, log, lambda peer: peer in core.connected
+        )
         self._status = NodeStatus(home, config.name, genesis, core, self.mesh, faults, worker, phases)
         self._admin = HomeServer(home, config, self.status, self._status.not_ready_reason, self.history)
         self._threads = Threads(worker_thread, self._activity, phases, self.stop)
@@ -366,7 +368,10 @@ class NodeRuntime:
         progress = ProgressLog(self._log)
         while True:
             await asyncio.sleep(_LOG_PROGRESS_EVERY_S)
-            progress.note(self._status.snapshot() | self._activity.snapshot())
+            status = self._status.snapshot() | self._activity.snapshot()
+            progress.note(status)
+            if status["step"] == status["first_step"] and status["waiting_for"]:
+                self.mesh.expect_late_starts()
             if not self.faults.scores_saved:
                 await self._threads.write(self.faults.save_scores_job())
 

@@ -157,13 +157,16 @@ class WorkRecord:
         if 2 * lost <= owed:
             ruined = f"training diverged: this node's last update was not finite. Remedy: {AGAINST_DIVERGENCE}"
             return ruined if self._ruined else self._flaw
-        remedy = (
-            AGAINST_DIVERGENCE
-            if self._vouched or self.discarded > self.skipped
-            else "keep it running beside its peers, and set --patience if it is slow. Its saved model is trained only "
-            "if they took these steps: see their results"
-        )
+        remedy = AGAINST_DIVERGENCE if self._vouched or self.discarded > self.skipped else self._against_skipping()
         return f"this node skipped {self.skipped} and discarded {self.discarded} of {steps} steps. Remedy: {remedy}"
+
+    def _against_skipping(self) -> str:
+        """A slow node skips a few steps again and again. One long gap is an absence, for which no patience waits."""
+        longest = max((last - first + 1 for first, last in self.missed or ()), default=0)
+        remedy = "it is slower than its peers, so let the network wait with --patience"
+        if 2 * longest > self.skipped:
+            remedy = "start it together with its peers, and keep it running and connected"
+        return f"{remedy}. Its saved model is trained only if they took these steps: see their results"
 
     def _judge(self, *, ruined: bool) -> None:
         if ruined != self._ruined:

@@ -123,6 +123,7 @@ class Worker(ABC):
         self._awaited = [one.name for one in genesis.members if genesis.previous and one.name != config.name]
         """The peers in a network that has changed. A new one may start after the last step."""
         self._recipe = genesis.resolved_recipe
+        history.usage.has_rounds = self._recipe.consensus is not None
         if isinstance(trainer, Trainer):
             self._note_start(trainer.state(copied=False)["model"].numpy())
         elif self._recipe.consensus is None and trainer not in _INITIAL_MODELS:

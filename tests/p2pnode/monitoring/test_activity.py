@@ -1,3 +1,4 @@
+from collections import Counter
 from unittest.mock import Mock
 
 import pytest
@@ -48,12 +49,27 @@ def test_node_at_its_first_step_names_the_cause_for_each_member_within_half_a_mi
     }
 
 
-def test_each_warning_during_the_wait_at_the_start_has_the_time_that_is_left():
+def test_each_reminder_during_the_wait_at_the_start_has_the_time_that_is_left():
     log = LogBook()
     progress = ProgressLog(log)
     for now in range(5, 45, 5):
         waiting = {"needed": 3, "begins_in": 900 - now}
         progress.note(WAITS | {"step": 0, "f": 1, "seconds": now, "links": [], "waiting": waiting})
-    first, second = (one["reason"] for one in log.of("no progress"))
-    assert ("in 880 s" in first, "in 865 s" in second) == (True, True)
+    *_, first, second = (one["reason"] for one in log.of("waiting"))
+    assert ("in 885 s" in first, "in 875 s" in second) == (True, True)
     assert "set start_wait_s = 0 in node.toml at 2 sites" in second
+
+
+@pytest.mark.parametrize(
+    ("connected", "events"),
+    [(["b", "c"], {"waiting": 8}), (["b"], {"no progress": 8, "waits for member": 2})],
+    ids=["bounded wait", "no quorum"],
+)
+def test_wait_for_a_member_that_has_not_started_repeats_little(connected, events):
+    waiting = {"needed": 3, "begins_in": 900, "missing": [{"peer": "d", "missing_part": "state"}]}
+    status = WAITS | {"step": 0, "f": 1, "connected": connected, "waiting_for": ["d"], "waiting": waiting}
+    log = Mock()
+    progress = ProgressLog(log)
+    for now in range(0, 900, 5):
+        progress.note(status | {"seconds": now, "links": [{"peer": peer, "bulk_received": 0} for peer in "bcd"]})
+    assert Counter(call.args[0] for call in log.method_calls) == {"step": 1, **events}

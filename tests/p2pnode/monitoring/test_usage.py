@@ -10,8 +10,9 @@ import uvloop
 from p2pnode.aggregation import aggregate
 from p2pnode.aggregation.contribution import weights
 from p2pnode.monitoring.usage import WINDOW_STEPS, Usage, UsageBook
+from p2pnode.monitoring.usage_reports import UsageReporter
 from p2pnode.node.runtime.lost_steps import WorkRecord
-from tests.loopback import found_network, until
+from tests.loopback import LogBook, found_network, until
 from tests.running_nodes import make, run_all
 
 HONEST = {None: Usage(50, 40, 9, 900), "shut out": Usage(50, 2, 0, 0), "trimmed away": Usage(50, 40, 9, 150)}
@@ -56,6 +57,47 @@ def test_absence_shuts_no_site_out(tmp_path, taken, steps, counted, problem):
     assert (book.summary()["problem"], book.summary()["counted"]) == (problem, round(counted / steps, 3))
 
 
+@pytest.mark.parametrize(("first", "is_slow"), [(Usage(1, 0, 0, 0), True), (Usage(50, 0, 0, 0), False)])
+def test_site_is_advised_patience_only_if_it_had_a_link(first, is_slow):
+    book = UsageBook(0, 2, 0)
+    book.receive(1, first)
+    book.receive(1, Usage(60, 5, 0, 0))
+    warning = book.summary()["warning"]
+    assert ("--patience" in warning, "start all sites" in warning) == (is_slow, not is_slow)
+
+
+@pytest.mark.parametrize(("linked_from", "is_slow"), [(0, True), (18, False)])
+def test_peers_are_advised_patience_only_if_the_site_had_a_link(linked_from, is_slow):
+    book, log = UsageBook(0, 2, 0), LogBook()
+    reporter = UsageReporter(book, "ab", lambda *_: None, log, lambda _: book.recorded > linked_from)
+    for step in range(20):
+        book.record({})
+        reporter.update(0.0, final=step == 19)
+    (warning,) = log.of("peer rarely counts")
+    assert ("--patience" in warning["reason"]) is is_slow
+
+
+@pytest.mark.parametrize(("seconds", "final", "warned"), [(100, False, 0), (100, True, 1), (400, False, 1)])
+def test_low_weight_is_logged_once_it_has_lasted_or_at_the_end(seconds, final, warned):
+    book, log = UsageBook(0, 2, 0), LogBook()
+    reporter = UsageReporter(book, "ab", lambda *_: None, log, lambda _: True)
+    book.receive(1, HONEST["trimmed away"])
+    for now in (0, seconds):
+        book.record({1: 1.0})
+        reporter.update(now, final=final and now == seconds)
+    assert len(log.of("this site is trimmed away")) == warned
+
+
+@pytest.mark.parametrize(("has_rounds", "f"), [(True, 1), (False, 0)])
+def test_trimmed_site_is_not_advised_what_it_has(has_rounds, f):
+    book = UsageBook(0, 4, f)
+    book.has_rounds = has_rounds
+    for peer in book.peers:
+        book.receive(peer, HONEST["trimmed away"])
+    warning = book.summary()["warning"]
+    assert ("consensus" in warning, "lower --f" in warning) == (not has_rounds, f > 0)
+
+
 def test_report_covers_the_latest_steps_in_which_the_peer_could_count():
     book = UsageBook(0, 3, 0)
     book.record({1: 1.0, 2: 0.5})
@@ -85,6 +127,7 @@ def test_late_site_and_its_peers_warn_that_it_did_not_count(tmp_path):
     result, others = uvloop.run(work())
     assert (result.used_by_peers["counted"], result.used_by_peers["problem"]) == (0, "shut out")
     assert "usage.shut-out" in [one.code for one in result.findings]
-    assert "Remedy" in late._log.of("this site is shut out")[0]["reason"]
+    assert "Remedy: start all sites" in late._log.of("this site is shut out")[0]["reason"]
+    assert "Remedy: start it" in early[0]._log.of("peer rarely counts")[0]["reason"]
     assert [other.used_by_peers["counted"] for other in others] == [1] * 4
     assert [one["peer"] for one in early[0]._log.of("peer rarely counts")] == ["node4"]

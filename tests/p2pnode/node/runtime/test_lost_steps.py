@@ -122,3 +122,11 @@ def test_record_of_very_many_absences_stays_readable(tmp_path):
         work.complete(first + 2 * count - 1)
         missed = WorkRecord(tmp_path / "work", b"a", 0).missed
         assert len(missed) == count if count <= SPANS_MAX else missed is None
+
+
+@pytest.mark.parametrize(("taken", "is_slow"), [(range(0, 60, 6), True), (range(50, 60), False), ((0, 1, 59), False)])
+def test_patience_is_advised_to_a_slow_node_and_not_to_an_absent_one(tmp_path, taken, is_slow):
+    work = WorkRecord(tmp_path / "work", b"a", 0)
+    for step in taken:
+        work.complete(step)
+    assert ("--patience" in work.failure) is is_slow
