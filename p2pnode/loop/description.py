@@ -47,6 +47,7 @@ class Description:
         has_data: whether it gave `attach` its data.
         public_bytes: of its initial weights that come unchanged from pretrained files, beside a frozen base.
         unexplained: the digests of the frozen pretrained weights that do not travel, though no file holds them.
+        entry: the name of its `EntryPoint`, which takes the options.
     """
 
     model: dict[str, Any]
@@ -62,6 +63,7 @@ class Description:
     has_data: bool = True
     public_bytes: int = 0
     unexplained: dict[str, str] = field(default_factory=dict)
+    entry: str = "attach"
 
 
 def describe(

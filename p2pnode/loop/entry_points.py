@@ -23,6 +23,7 @@ class EntryPoint:
         stop_in_time: for training that goes on after the network has finished.
         stay_inside: for training while the node does not run.
         group_ranks: for several ranks without a process group.
+        score: for a site that has no score of the model.
     """
 
     name: str
@@ -37,6 +38,7 @@ class EntryPoint:
     stop_in_time: str
     stay_inside: str
     group_ranks: str
+    score: str
 
 
 ATTACH = EntryPoint(
@@ -57,6 +59,7 @@ ATTACH = EntryPoint(
     stop_in_time="break out of the loop when network.finished is true",
     stay_inside="train inside `with p2pnode.attach(…)`, and let errors and Ctrl-C leave that block",
     group_ranks="call torch.distributed.init_process_group before, and attach the DistributedDataParallel model",
+    score='give attach(…, evaluate=function), where function(model) returns {"loss": …} on held-out data',
 )
 
 TRANSFORMERS = EntryPoint(
@@ -75,6 +78,7 @@ TRANSFORMERS = EntryPoint(
     stop_in_time="give the trainer fewer steps or epochs",
     stay_inside="let errors and Ctrl-C end the training, and start it again",
     group_ranks="let the trainer use all ranks, or start the script without torchrun",
+    score="give the trainer an eval_dataset",
 )
 
 LIGHTNING = replace(
@@ -84,4 +88,5 @@ LIGHTNING = replace(
     hold_all="in the __init__ of your LightningModule, assign them or their module to an attribute of self",
     one_optimizer="return a torch.optim.Optimizer from configure_optimizers",
     count_steps="with manual optimization, call step() on what self.optimizers() returns",
+    score="give trainer.fit() validation data, and log val_loss in validation_step",
 )

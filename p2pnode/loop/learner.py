@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.errors import Interrupted, ShapeMismatch
+from p2pnode.loop.entry_points import EntryPoint
 from p2pnode.loop.live_model import LiveModel
 from p2pnode.training.normalisation import load_statistics, running_statistics
 from p2pnode.training.overlap import NO_OVERLAP, RUNNING, Overlap, Phase, Progress
@@ -61,6 +62,10 @@ class LoopLearner:
         self._changed = threading.Condition()  # guards the request, and every change of the phase
         self._request: tuple[Callable[[], Any], Future[Any]] | None = None
         self._enough: Callable[[int], bool] | None = None  # set while the request is for a round's update
+
+    @property
+    def entry(self) -> EntryPoint:
+        return self._model.entry
 
     # The loop's side.
 

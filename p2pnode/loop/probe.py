@@ -49,6 +49,7 @@ class Probe(Site):
             shards.used_labels,
             balanced=balancing.active() is not None,
             has_data=data is not None,
+            entry=model.entry.name,
         )
         self._times: list[float] = []
 

@@ -10,7 +10,6 @@ from pydantic import TypeAdapter, ValidationError
 from p2pnode.config.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.json_text import finite
-from p2pnode.node.rounds.scores.verdicts import NOT_CHECKED
 from p2pnode.node.runtime.model_checks import loss_failure
 from p2pnode.node.runtime.status import Result
 from p2pnode.user_files import read_json
@@ -27,7 +26,7 @@ def with_report(result: Result, metrics: Mapping[str, float]) -> Result:
         loss=finite(metrics["loss"]) if "loss" in metrics else result.loss,
         metrics=known,
         failure=result.failure or loss_failure(metrics.get("loss", 0.0)),
-        verdicts=tuple(verdict for verdict in result.verdicts if verdict != NOT_CHECKED or not metrics),
+        verdicts=tuple(verdict for verdict in result.verdicts if verdict.kind != "not checked" or not metrics),
     )
 
 

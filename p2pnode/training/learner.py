@@ -11,6 +11,22 @@ from p2pnode.training.privacy import PrivateSums
 from p2pnode.training.scoring import Evaluation
 
 
+class ScriptEntry(Protocol):
+    """The words of a script's entry point that the node's own remedies need; see `p2pnode.loop.entry_points`."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def network(self) -> str: ...
+
+    @property
+    def count_steps(self) -> str: ...
+
+    @property
+    def score(self) -> str: ...
+
+
 class Learner(Protocol):
     """Holds a model θ, and trains it for one round at a time.
 
@@ -27,6 +43,10 @@ class Learner(Protocol):
 
     computing: AbstractContextManager[None]
     """Set by the node. The learner is inside it while it takes local steps, in any thread."""
+
+    @property
+    def entry(self) -> ScriptEntry | None:
+        """How the script has joined the network; None if the learner is not `scripted`."""
 
     @property
     def module(self) -> nn.Module:

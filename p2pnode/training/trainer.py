@@ -71,7 +71,7 @@ class Trainer:
     caller. They hold the exchanged parameters, without the task's `personal` part.
     """
 
-    scripted = False
+    scripted, entry = False, None
 
     def __init__(
         self,

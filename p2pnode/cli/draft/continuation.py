@@ -219,7 +219,7 @@ def _to_continue(home: Home, chosen: Choices, script: Sequence[str]) -> Certifie
         raise ConfigError("--continue: a trained model is in no pretrained files. Remedy: leave out --public-weights")
     if script:
         raise ConfigError(
-            "--continue: a script makes its own initial weights, and may copy them before it attaches. Remedy: run "
+            "--continue: a script makes its own initial weights, and may copy them before it trains. Remedy: run "
             f"`p2pnode export {home.path} FILE`, let the script load FILE into its model, and {_WITHOUT}"
         )
     if (model := next(certified_models(home), None)) is None:

@@ -94,8 +94,8 @@ def draft_network(
             for name in ("standardize", "columns", "classes"):
                 if getattr(data, name):
                     raise ConfigError(
-                        f"--{name}: the script shows the node no data. Remedy: write attach(…, data=features), or "
-                        "leave it out"
+                        f"--{name}: the script shows the node no data. Remedy: write {found.entry}(…, data=features), "
+                        "or leave it out"
                     )
         if spec is not None and chosen.start is not None:
             spec = start_file.with_statistics(spec, chosen.start, plan.schema)

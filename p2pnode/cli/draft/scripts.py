@@ -98,7 +98,7 @@ def script_spec(
         print_status(
             "[yellow]note[/]",
             f"the members also exchange {found.thawed:,} frozen parameters, so that the script can unfreeze them. "
-            "unfreeze= of attach chooses which, and unfreeze=False none",
+            f"unfreeze= of {found.entry} chooses which, and unfreeze=False none",
         )
     wished = Wishes(**found.wishes).settings(chosen.steps or rounds, local_steps, chosen.score_every)
     scoring = wished if chosen.rounds else {}

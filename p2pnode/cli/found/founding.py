@@ -121,7 +121,7 @@ def check_site(applicant: Applicant, draft: Genesis, config: NodeConfig, script:
         print_status("[bold]starting[/]", f"{shlex.join(script)}, once, to check its model and data")
         with reminding(lambda seconds: print_status("[bold]starting[/]", f"for {seconds} s")):
             check_script(script, offer)
-        print_status("[green]fits[/]", "the script's model, and the data that it gives to `attach`")
+        print_status("[green]fits[/]", "the script's model, and the data that it shows the node")
         return
     if draft.training.is_of_tables:
         if config.table is None:

@@ -20,11 +20,6 @@ UNTRAINED = (
     "nobody trained the model: it still has its initial weights. Remedy: check that the learning rate is above 0"
 )
 
-UNTRAINED_BY_LOOPS = (
-    f"{UNTRAINED}, and that the loops call step() of the attached optimizer. If they step otherwise, write "
-    "attach(model, None), and call network.step() after each step"
-)
-
 _EXPLODED = 1e4
 """If training fails from a model with such a weight, the model is the cause, and not one batch."""
 

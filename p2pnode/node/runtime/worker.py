@@ -22,7 +22,6 @@ from p2pnode.node.rounds.scores.verdicts import Verdict
 from p2pnode.node.runtime.lost_steps import WorkRecord
 from p2pnode.node.runtime.model_checks import (
     UNTRAINED,
-    UNTRAINED_BY_LOOPS,
     InitialModel,
     has_exploded,
     loss_failure,
@@ -212,7 +211,8 @@ class Worker(ABC):
         self.work.reject(weights_failure(self.trainer))
         self.work.reject(None if evaluation is None or evaluation.metric_only else loss_failure(evaluation.loss))
         if self.model_step and _INITIAL_MODELS[self.trainer].matches(self.exchanged_model):
-            self.work.reject(UNTRAINED_BY_LOOPS if self.trainer.scripted else UNTRAINED)
+            entry = self.trainer.entry
+            self.work.reject(UNTRAINED if entry is None else f"{UNTRAINED}; {entry.count_steps}")
         for name in self._awaited if self.work.missed == () else ():  # an update may have counted in a missed step
             if self.tally.aggregated and name not in self.tally.aggregated:
                 self._log.warning(

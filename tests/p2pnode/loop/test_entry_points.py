@@ -7,8 +7,11 @@ from pathlib import Path
 
 import pytest
 
-import p2pnode.loop
+import p2pnode
 from p2pnode.loop.entry_points import LIGHTNING, TRANSFORMERS
+from p2pnode.node.rounds.scores import verdicts
+from p2pnode.node.rounds.scores.claims import Score
+from p2pnode.node.rounds.scores.record import Record
 
 OF_ATTACH = re.compile(r"\battach\b|\bblock\b|(?<![.\w])network\.\w")
 """Words that only the user of `attach` can follow."""
@@ -35,7 +38,8 @@ def remedies(path):
 
 
 def test_remedy_takes_the_words_of_attach_from_the_entry_point():
-    texts = [text for path in Path(p2pnode.loop.__file__).parent.rglob("*.py") for text in remedies(path)]
+    folders = [Path(p2pnode.__file__).parent / name for name in ("loop", "node", "cli/draft")]
+    texts = [text for folder in folders for path in folder.rglob("*.py") for text in remedies(path)]
     assert len(texts) > 40
     general = [text for text in texts if not any(words in text for words in NOT_FOR_CALLBACKS)]
     assert [text for text in general if OF_ATTACH.search(text.partition("Remedy: ")[2].replace("}.", ""))] == []
@@ -44,3 +48,14 @@ def test_remedy_takes_the_words_of_attach_from_the_entry_point():
 @pytest.mark.parametrize("entry", [TRANSFORMERS, LIGHTNING])
 def test_callback_has_no_word_of_attach(entry):
     assert [words for words in astuple(entry) if OF_ATTACH.search(words)] == []
+
+
+@pytest.mark.parametrize("entry", [TRANSFORMERS, LIGHTNING, None])
+def test_verdicts_have_no_word_of_attach_for_other_users(entry):
+    found = [
+        verdicts.not_checked(entry),
+        *verdicts.of_the_choice(Record(), 1, 3, unopposed=True, mixed=False, entry=entry),
+        *verdicts.of_own_scores(Record(local=Score(0.1)), Score(2.0), keep_best=False, entry=entry),
+    ]
+    assert len(found) == 3
+    assert [verdict.text for verdict in found if OF_ATTACH.search(verdict.text)] == []

@@ -259,10 +259,15 @@ class Scoreboard:
         """On the exported model, of which this is the score from `conclude`."""
         record, found = self.record, list[Verdict]()
         claims = {name: score for name, score in self.final_claims.items() if name != self._terms.me}
-        comparable, own_code = record.comparable(), self._terms.own_code
+        comparable, own_code, script = record.comparable(), self._terms.own_code, self._learner.entry
         if exported is not None:
             found += verdicts.of_own_scores(
-                comparable, exported, keep_best=self.best is not None, own_code=own_code, private=self._terms.private
+                comparable,
+                exported,
+                keep_best=self.best is not None,
+                own_code=own_code,
+                private=self._terms.private,
+                entry=script,
             )
         found = found or list(verdicts.of_claims(comparable, claims, self._terms.f))
         if self.best is not None:
@@ -271,12 +276,13 @@ class Scoreboard:
                 found.append(verdicts.INITIAL)
             mixed = self._learner.personal is not None and step not in (None, self._steps, record.kept)
             found += verdicts.of_the_choice(
-                record, self._terms.f, step, unopposed=self._closed[0] == _UNOPPOSED, mixed=mixed, own_code=own_code
+                record, self._terms.f, step, unopposed=self._closed[0] == _UNOPPOSED, mixed=mixed, entry=script
             )
             sizes = {entry.own.samples for entry in record.rounds.values() if entry.own}
-            found += [verdicts.OTHER_DATA] * (len(sizes) > 1 and not self._examiner.measures)
+            if script is not None and len(sizes) > 1 and not self._examiner.measures:
+                found.append(verdicts.other_data(script))
         if exported is None and not claims and self.exported_round not in record.rounds:
-            found.append(verdicts.NOT_CHECKED)
+            found.append(verdicts.not_checked(script))
         return found
 
     # The state.

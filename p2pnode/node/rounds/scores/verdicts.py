@@ -7,6 +7,7 @@ from typing import Literal
 
 from p2pnode.node.rounds.scores.claims import WORST, Score, change
 from p2pnode.node.rounds.scores.record import Record
+from p2pnode.training.learner import ScriptEntry
 
 _MUCH = 0.15 * WORST
 """The `change` to a loss that is 35 % higher."""
@@ -33,24 +34,10 @@ class Verdict:
     text: str
 
 
-NOT_CHECKED = Verdict(
-    "not checked",
-    "nobody checked the final model: this site has no score of it, and no peer shared one. Remedy: give "
-    'attach(…, evaluate=function), where function(model) returns {"loss": …} on held-out data; with '
-    "P2PNodeCallback, let the trainer validate",
-)
-
 INITIAL = Verdict(
     "no better",
     "keep-best: no scored round beat the initial model, so that one is exported. Unless it was trained already, "
     "the learning rate is probably too high, or the sites scored too seldom. Remedy: check both",
-)
-
-
-OTHER_DATA = Verdict(
-    "not chosen",
-    "keep-best: this site's held-out data have changed, and its loop cannot score the best model again, so it compared "
-    "scores of different data. Remedy: attach(…, evaluate=function)",
 )
 
 _NO_LOSS = Verdict(
@@ -60,16 +47,37 @@ _NO_LOSS = Verdict(
 )
 
 
+def not_checked(entry: ScriptEntry | None) -> Verdict:
+    remedy = "give this site's task held-out data" if entry is None else entry.score
+    found = "nobody checked the final model: this site has no score of it, and no peer shared one"
+    return Verdict("not checked", f"{found}. Remedy: {remedy}")
+
+
+def other_data(entry: ScriptEntry) -> Verdict:
+    return Verdict(
+        "not chosen",
+        "keep-best: this site's held-out data have changed, and its loop cannot score the best model again, so it "
+        f"compared scores of different data. Remedy: give {entry.name}(…, evaluate=function)",
+    )
+
+
 def of_own_scores(
-    record: Record, exported: Score, *, keep_best: bool, own_code: bool = True, private: bool = False
+    record: Record,
+    exported: Score,
+    *,
+    keep_best: bool,
+    own_code: bool = True,
+    private: bool = False,
+    entry: ScriptEntry | None = None,
 ) -> Iterator[Verdict]:
     """Compare this site's score of the exported model with its earlier ones, on the same data.
 
     Args:
         own_code: whether the user can change the model. If not, no remedy names code.
         private: whether the updates have noise. No remedy then names what privacy refuses.
+        entry: of the user's script, if that trains the model.
     """
-    rounds = {step: entry.own for step, entry in record.rounds.items() if entry.own is not None}
+    rounds = {step: one.own for step, one in record.rounds.items() if one.own is not None}
     initial, local, unpooled = rounds.pop(0, None), record.local, record.unpooled
     if initial is not None and _have_no_loss(initial, exported):
         if keep_best:
@@ -100,11 +108,11 @@ def of_own_scores(
             "the network with --keep-best"
         )
     elif lags:
+        in_script = "" if entry is None else f", with {entry.name}(…, data=features) and {entry.network}.scaler"
         cause = (
             "Probably each site scales its features or numbers its words and classes in its own way. Remedy: use one "
-            "scaler (--standardize; in a loop with attach(…, data=features) and network.scaler) and one vocabulary at "
-            "all sites. If the data themselves differ much, keep a layer at the site by personal=; if the outer step "
-            "overshoots, try --outer-momentum 0"
+            f"scaler (--standardize{in_script}) and one vocabulary at all sites. If the data themselves differ much, "
+            "keep a layer at the site by personal=; if the outer step overshoots, try --outer-momentum 0"
         )
     else:
         cause = (
@@ -147,16 +155,16 @@ def of_claims(record: Record, exported: Mapping[str, Score], f: int) -> Iterator
 
 
 def of_the_choice(
-    record: Record, f: int, step: int | None, *, unopposed: bool, mixed: bool, own_code: bool = True
+    record: Record, f: int, step: int | None, *, unopposed: bool, mixed: bool, entry: ScriptEntry | None = None
 ) -> Iterator[Verdict]:
     """With `keep_best`: whether the choice of this round is all that it should be.
 
     Args:
         unopposed: too few sites scored the last model.
         mixed: this site lacks its personal layers of that round.
-        own_code: as in `of_own_scores`.
+        entry: as in `of_own_scores`.
     """
-    most = max((len(entry.sites) for entry in record.rounds.values()), default=0)
+    most = max((len(one.sites) for one in record.rounds.values()), default=0)
     remedy = f"Remedy: let at least {2 * f + 1} sites score the model, and share their scores"
     if step is None:
         yield Verdict("not chosen", f"keep-best: too few sites shared scores, so the model is the last one. {remedy}")
@@ -164,7 +172,7 @@ def of_the_choice(
         yield Verdict("not chosen", f"keep-best: only {most} sites shared scores, so liars had a veto. {remedy}")
     elif unopposed:
         found = f"too few sites scored the last model, so that of round {step} won without meeting it"
-        how = "; in a loop, by attach(…, evaluate=function)" if own_code else ""
+        how = "" if entry is None else f"; in a script, by {entry.name}(…, evaluate=function)"
         yield Verdict("not chosen", f"keep-best: {found}. {remedy}{how}")
     if mixed:
         found = f"this site missed round {step}, so its personal layers are from a later one"

@@ -7,11 +7,12 @@ import numpy as np
 import pytest
 import torch
 
+from p2pnode.loop.entry_points import ATTACH
 from p2pnode.loop.evaluation import LoopExaminer
 from p2pnode.node.rounds.scores.best import BestRound
 from p2pnode.node.rounds.scores.claims import Score, change, decode
 from p2pnode.node.rounds.scores.scoreboard import Scoreboard, Terms
-from p2pnode.node.rounds.scores.verdicts import OTHER_DATA
+from p2pnode.node.rounds.scores.verdicts import other_data
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.rounds.plan import CLOSING, TRAINING
 
@@ -19,7 +20,7 @@ from p2pnode.protocols.rounds.plan import CLOSING, TRAINING
 class Site:
     """One process of a site, with the part of a learner that a scoreboard uses. `own` is a personal layer."""
 
-    length, personal, norm_layers = 1, None, ()
+    length, personal, norm_layers, entry = 1, None, (), ATTACH
 
     def __init__(self, me, data, steps, saved=None, *, measures=True, keep_best=True, samples=10, n=4, f=1, **terms):
         self.data, self.model, self.own, self.measures, self.samples = data, 0.0, 0.0, measures, samples
@@ -151,7 +152,7 @@ def test_loop_that_cannot_score_the_best_model_again_is_told_if_its_data_have_ch
     play(sites, 0, 5), play(sites, 1, 0)
     sites = restarted(sites, 0, 3, measures=False, samples=samples)
     play(sites, 2, 1)
-    assert (OTHER_DATA in sites[0].board.verdicts(None)) is told
+    assert (other_data(ATTACH) in sites[0].board.verdicts(None)) is told
 
 
 @pytest.mark.parametrize(("samples", "kinds"), [(10, ["worse than earlier"]), (40, [])])

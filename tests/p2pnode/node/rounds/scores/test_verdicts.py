@@ -4,6 +4,7 @@ from itertools import product
 
 import pytest
 
+from p2pnode.loop.entry_points import ATTACH
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.record import ROUNDS_MAX, Entry, Record
 from p2pnode.node.rounds.scores.verdicts import of_claims, of_own_scores, of_the_choice
@@ -52,7 +53,7 @@ def test_peer_with_more_rows_is_not_compared_with_its_earlier_claims():
 
 @pytest.mark.parametrize("own_code", [False, True])
 def test_remedies_name_code_only_to_a_user_who_has_some(own_code):
-    found = list(of_the_choice(Record(), 1, 3, unopposed=True, mixed=False, own_code=own_code))
+    found = list(of_the_choice(Record(), 1, 3, unopposed=True, mixed=False, entry=ATTACH if own_code else None))
     for best, exported, unpooled, keeps in product([0.3, 2.3], [0.3, 1.2, 9.0], [None, 0.1], [False, True]):
         record = Record({0: Entry(Score(2.3)), 1: Entry(Score(best))}, unpooled=score(unpooled))
         found += of_own_scores(record, Score(exported), keep_best=keeps, own_code=own_code)
