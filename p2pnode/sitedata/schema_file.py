@@ -56,7 +56,8 @@ def outcome_words(schema: DataSchema) -> str:
     target = schema.target
     assert target is not None
     if schema.time is not None:
-        return f"{listed(target.events)} is the event, at the time {schema.time.name!r}; all other rows are censored"
+        censored = listed([one for one in target.categories if one not in target.events]) or "nothing"
+        return f"{listed(target.events)} is the event and {censored} is censored, at the time {schema.time.name!r}"
     if schema.loss == "poisson":
         return "a count" + ("" if schema.exposure is None else f", in proportion to {schema.exposure.name!r}")
     return listed(target.classes) or "a number"

@@ -165,6 +165,8 @@ class _Guess:
     def event(self, survey: Survey, named: NamedTarget) -> Column:
         column = event_column(survey, named, self._patients)
         self._target, self._truth = Column(name=column.name, categories=("censored", "event")), survey.read(column)
+        codes = column.model_copy(update={"events": ()})
+        self.notes += filter(None, [pitfalls.differing_codes(survey, codes, survey.read(codes))])
         return column
 
     def suggest_outcome(self, columns: Sequence[Column]) -> None:

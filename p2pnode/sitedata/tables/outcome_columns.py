@@ -63,7 +63,9 @@ def event_column(survey: Survey, named: NamedTarget, patients: Survey | None) ->
     """
     name, missing = survey.name, tuple(survey.words(_UNKNOWN))
     found = {key: text for key, text in survey.categories.items() if key not in set(map(value_key, missing))}
-    if not 0 < len(found) <= FEW:
+    if not found:
+        raise ConfigError(f"--target {name}: the column is empty. Remedy: fill it in")
+    if len(found) > FEW:
         raise ConfigError(
             f"--target {name}: it has {len(found):,} different values, but with --time, the target says whether a row "
             "ends in the event. Remedy: name that column by --target, and the length of follow-up by --time"

@@ -183,6 +183,14 @@ def test_other_causes_are_censored_unless_they_are_named():
     assert found == [("2",), ("1", "2"), ("1", "2")]
 
 
+def test_site_that_codes_the_event_otherwise_is_pointed_out(call):
+    for site, word in enumerate(("dead", "deceased")):
+        survival(site).replace({"died": {0: "alive", 1: word}}).to_csv(f"{site}.csv", index=False)
+    said = " ".join(call("schema", "0.csv", "1.csv", "--target=died=dead", "--time=months")[2].split())
+    assert "0.csv has 'alive', 'dead', but 1.csv has 'alive', 'deceased'" in said
+    assert "'alive', 'deceased' is censored" in said
+
+
 def changed(table, column, value, rows=3):
     table = table.astype({column: object})
     table.loc[rows, column] = value
