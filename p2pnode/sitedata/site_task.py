@@ -91,6 +91,10 @@ class SiteTask(Task):
         """Returns the final model's calibration on the site's test data, and advice on it. Only a table has one."""
         return None, []
 
+    def table_scores(self, module: nn.Module, limit: int | None) -> Scores | None:
+        """On the test rows that an evaluation with this limit takes. Only a table has them."""
+        return None
+
     def score(self, module: nn.Module) -> Scores:
         """On the site's test data."""
         return score(module, self)

@@ -309,6 +309,11 @@ def _read_table(path):
     load_table(schema, path, path, None)
 
 
+def _outcome_target(hints):
+    read = _accepted(lambda path: load_table(infer_schema([path], hints)[0], path, path, None))
+    return Target(read, lambda: [b"age,x,ill\n0,1,0\n4,2,1\n7.5,3,0\n"], (b",", b"\n", b"-1", b"1e30"))
+
+
 def _table_samples():
     frame, book = pd.read_csv(io.StringIO(test_rows.CLEAN)), io.BytesIO()
     frame.to_excel(book, index=False)
@@ -714,6 +719,8 @@ TARGETS = {
     "proxy-answer": Target(relays.reads_tunnel, lambda: [b"HTTP/1.1 200 OK\r\n\r\n"], relays.HEAD_WORDS),
     "connectivity": Target(_reads_connectivity, lambda: [b'{"linked":[1,2],"apart":[[1,2]]}'], _JSON),
     "table": Target(_accepted(_read_table), _table_samples, (b'"', b",", b";", b"\n", b"1.234", b"1e999", b"\xff\xfe")),
+    "survival-table": _outcome_target(Hints("ill=1", time="age")),
+    "count-table": _outcome_target(Hints("ill", exposure="age")),
     "schema": Target(_accepted(load_schema), lambda: [schema_text(test_rows.SCHEMA).encode()], _TOML),
     "table-model": Target(
         _accepted(TableModel.load), lambda: [save(test_predictions.WEIGHTS, test_predictions.METADATA)], _TENSORS

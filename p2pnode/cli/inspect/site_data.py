@@ -72,7 +72,8 @@ def predict(
     if calibrate is not None:
         loaded, note = predictions.calibrated(loaded, calibrate, decimal, encoding)
         print_status("[yellow]note[/]", note)
-    found = predictions.predict(loaded, table, names(keep) if keep else (), decimal, encoding)
+    rounded = not as_json or out is not None
+    found = predictions.predict(loaded, table, names(keep) if keep else (), decimal, encoding, rounded=rounded)
     if out is not None:
         if out.exists() and any(out.samefile(one) for one in (table, model, calibrate) if one is not None):
             raise ConfigError(f"--out {out}: that is an input. Remedy: choose another file")

@@ -99,8 +99,13 @@ def predict(
     keep: Sequence[str] = (),
     decimal: DecimalMark | None = None,
     encoding: str | None = None,
+    *,
+    rounded: bool = True,
 ) -> Predictions:
     """Each row's number in the file, its cells in the columns to `keep`, the prediction, and the probabilities.
+
+    Args:
+        rounded: whether the numbers have only the digits that a reader needs.
 
     Raises:
         ConfigError: if the file does not fit the model's schema.
@@ -112,27 +117,28 @@ def predict(
     found = {"row": values.cells.rows, **kept}
     if target.classes:
         found[f"predicted {target.name}"] = pa.array(target.classes).take(outputs.argmax(1))
-        found |= {f"probability of {name}": outputs[:, i].round(4) for i, name in enumerate(target.classes)}
+        numbers = {f"probability of {name}": outputs[:, i] for i, name in enumerate(target.classes)}
     else:
-        found |= _numbers(model, values, outputs[:, 0])
+        numbers = _numbers(model, values, outputs[:, 0])
+    found |= {name: pa.array(_round(model, one) if rounded else one, from_pandas=True) for name, one in numbers.items()}
     notes = [*values.cells.notes, *_doubts(model, values, rows), *_quality(model, values, outputs)]
     empty_cells = missing_values.summary(model.schema.columns, rows) if np.isnan(rows).any() else None
     return Predictions(pa.table(found), notes, empty_cells)
 
 
-def _numbers(model: TableModel, values: Values, predictions: Numbers) -> dict[str, Numbers | pa.Array]:
+def _numbers(model: TableModel, values: Values, predictions: Numbers) -> dict[str, Numbers]:
     """The columns of a model without classes. Where a row has an exposure, its rate also gives a count."""
-    if model.schema.loss is None:
-        return {model.meaning: predictions.round(5 - int(np.log10(model.scaler.scale[-1])))}
     found, exposure = {model.meaning: predictions}, model.schema.exposure
     if exposure is not None and values.cells.has(exposure.name):
         outcomes.require_period(values, exposure, lengths := values.of(exposure))
         found[f"predicted {target_of(model.schema).name}"] = predictions * lengths
-    return {name: pa.array(_six_digits(numbers), from_pandas=True) for name, numbers in found.items()}
+    return found
 
 
-def _six_digits(numbers: Numbers) -> Numbers:
-    """A rate may be tiny, so a fixed number of decimals would not do."""
+def _round(model: TableModel, numbers: Numbers) -> Numbers:
+    """A rate or a hazard ratio may be tiny, so it keeps six significant digits."""
+    if model.schema.loss is None:
+        return numbers.round(4 if target_of(model.schema).classes else 5 - int(np.log10(model.scaler.scale[-1])))
     factors = 10.0 ** (5 - np.floor(np.log10(numbers.clip(1e-17, 1e5))))
     return np.asarray((numbers * factors).round() / factors)
 

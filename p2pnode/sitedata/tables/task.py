@@ -112,10 +112,15 @@ class TableTask(SiteTask):
         """On the site's test rows; errors are in the unit of the target."""
         return scores_of(self.schema, self._predictions(module), self.outcome, self.patients)
 
+    def table_scores(self, module: nn.Module, limit: int | None) -> Scores:
+        rows = torch.cat([*self.test.batches(_ROWS_AT_ONCE, limit)]).numpy()
+        return scores_of(self.schema, self._predictions(module, limit), self.outcome[rows])
+
     @torch.no_grad()
-    def _predictions(self, module: nn.Module) -> Numbers:
+    def _predictions(self, module: nn.Module, limit: int | None = None) -> Numbers:
         device = next(module.eval().parameters()).device
-        parts = [module(self.test.take(rows)[0].to(device)).cpu() for rows in self.test.batches(_ROWS_AT_ONCE)]
+        batches = self.test.batches(_ROWS_AT_ONCE, limit)
+        parts = [module(self.test.take(rows)[0].to(device)).cpu() for rows in batches]
         outputs = torch.cat(parts).double().numpy()
         if self.schema.loss == "cox":  # only their order counts, and their level may be anywhere
             return outputs

@@ -55,14 +55,16 @@ class TrainerExaminer:
     def score(self, step: int, *, whole: bool = False, common: bool = True) -> Score | None:
         if not isinstance(self._trainer, Trainer):
             return None
-        seen, task = self._trainer.evaluate(None if whole else self._limit, self._stopped), self._trainer.task
+        limit = None if whole else self._limit
+        seen, task = self._trainer.evaluate(limit, self._stopped), self._trainer.task
         if self._stopped():  # it covers only part of the data
             raise Interrupted("the node stops")
         if whole:
             self.whole = seen
-        metrics = dict(seen.metrics)
-        if isinstance(task, SiteTask) and task.is_table and seen.samples == len(task.test) and math.isfinite(seen.loss):
-            metrics = _means(task.score(self._trainer.module))
+        scores = None
+        if isinstance(task, SiteTask) and math.isfinite(seen.loss):
+            scores = task.table_scores(self._trainer.module, limit)
+        metrics = dict(seen.metrics) if scores is None else _means(scores)
         return Score(seen.loss, seen.samples, metrics, held_out=task.test is not task.train)
 
     def local_score(self, step: int) -> None:

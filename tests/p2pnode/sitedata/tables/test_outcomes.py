@@ -18,13 +18,14 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
+from p2pnode.node.rounds.scores.examiner import TrainerExaminer
 from p2pnode.node.runtime.task_setup import build_trainer
 from p2pnode.sitedata.schema_file import load_schema, schema_text
 from p2pnode.sitedata.site import data_metadata
 from p2pnode.sitedata.statistics import Scaler, combine
 from p2pnode.sitedata.tables.inference import Hints, infer_schema
 from p2pnode.sitedata.tables.pooled import on_all_rows
-from p2pnode.sitedata.tables.rows import load_table
+from p2pnode.sitedata.tables.rows import labels, load_table
 from p2pnode.testbed.attacks.label_flipping import flipped
 from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.payload import Claim
@@ -121,17 +122,31 @@ def test_site_without_an_event_trains_and_is_told_why_it_has_no_c_index(init):
     homes = init([survival(0), survival(1).assign(died=0)], *COX, "--steps=2", "--local-steps=9")
     tasks, trainers = descend_together(homes)
     assert tasks[1].coefficients(trainers[1].module)[2].hazard_ratio < 1
-    assert np.isnan(trainers[1].evaluate().accuracy)
+    shared = [TrainerExaminer(trainer, 20, lambda: False).score(2) for trainer in trainers]
+    assert [(score.samples, list(score.metrics)) for score in shared] == [(20, ["C-index"]), (20, [])]
     with pytest.raises(ConfigError, match="no C-index"):
         tasks[1].compare(trainers[1].module, NodeConfig.load(homes[1].config), lambda: False)
+
+
+def test_labels_stay_finite_if_the_agreed_mean_is_zero():
+    schema, rows = schema_of(counts(), "falls", counts=True)[0], np.array([[60, 0, 1, 3.0]])
+    assert labels(rows, schema, Scaler((60.0, 4.0, 0.0), (10.0, 1.0, 0.5))).tolist() == [[600, 0]]
+
+
+def test_rows_of_a_sorted_test_table_are_mixed_before_they_form_batches():
+    schema = schema_of(survival(), "died", time="months")[0]
+    survival(1).sort_values("months").to_csv("test.csv", index=False)
+    times = load_table(schema, Path("t.csv"), Path("test.csv"), None).test[:, -2]
+    assert sorted(times) == sorted(survival(1).months)
+    assert abs(np.corrcoef(times, np.arange(len(times)))[0, 1]) < 0.3
 
 
 @pytest.mark.parametrize(("table", "options"), [(survival, COX), (counts, POISSON)])
 def test_flipped_labels_turn_the_gradient_round(init, table, options):
     task = task_of(init([table(0), table(1)], *options)[0])
     batch, slopes = task.train.take(task.rows), []
-    for features, labels in (batch, flipped(task).tamper(None, *batch)):
-        task.loss((model := task.model(0))(features), labels).backward()
+    for features, outcomes in (batch, flipped(task).tamper(None, *batch)):
+        task.loss((model := task.model(0))(features), outcomes).backward()
         slopes.append(model[0].weight.grad[0, 0])
     assert slopes[0] < 0 < slopes[1]
 
@@ -173,6 +188,7 @@ def test_each_coding_of_the_event_gives_the_same_rows(name, codes, target, event
     assert (schema.target.events, schema.time.name) == (events, "months")
     Path("schema.toml").write_text(schema_text(schema))
     assert load_schema(Path("schema.toml")) == schema
+    assert "version = 3" in schema_text(schema)
     loaded = load_table(schema, Path("t.csv"), None, None)
     assert loaded.train[:, -1].sum() + loaded.test[:, -1].sum() == survival().died.sum()
 

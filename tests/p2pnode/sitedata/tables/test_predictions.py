@@ -1,3 +1,4 @@
+import json
 import subprocess
 import sys
 
@@ -43,6 +44,11 @@ def test_command_needs_no_torch_and_writes_no_formula(inputs):
 def test_csv_under_the_name_of_another_format_gets_a_warning(call, inputs, tmp_path, name, warns):
     code, _, err = call("predict", *inputs, "--out", tmp_path / name)
     assert (code, "the file holds CSV" in err) == (0, warns)
+
+
+def test_json_is_not_rounded(inputs, call):
+    first, *_ = json.loads(call("predict", *inputs, "--json")[1])
+    assert first["probability of low"] == pytest.approx(1 / (1 + np.e), rel=1e-12)
 
 
 def test_text_stays_text_in_a_workbook(inputs, tmp_path):
