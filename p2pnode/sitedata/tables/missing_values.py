@@ -26,12 +26,11 @@ def of_training(schema: DataSchema, files: Mapping[Path, Numbers], *, owners_sch
     """Yields notes that begin with the files' paths.
 
     Args:
-        files: the rows of each file that have a target. They begin with the schema's columns, and end with the target.
+        files: the rows of each file that have a target. They have the schema's `row_columns`.
         owners_schema: whether the reader has written or edited the schema. An `indicator` then records the decision to
             train with a column's empty cells. An inferred schema, or that of another site, records no such decision.
     """
-    assert schema.target is not None
-    for at, column in (*enumerate(schema.columns), (-1, schema.target)):
+    for at, column in enumerate(schema.row_columns):
         if not column.classes:
             yield from _codes(column, {path: rows[:, at] for path, rows in files.items()})
     undecided = [(at, one) for at, one in enumerate(schema.columns) if not (owners_schema and one.indicator)]

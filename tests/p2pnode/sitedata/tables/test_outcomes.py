@@ -239,6 +239,12 @@ def test_unclear_or_impossible_outcome_is_refused(call, table, options, message)
     assert message in " ".join(err.split())
 
 
+def test_time_that_may_be_a_code_stays_a_number_and_gets_a_note():
+    schema, _ = schema_of(changed(survival(), "months", 9999, [3, 4, 5]), "died", time="months")
+    (note,) = load_table(schema, Path("t.csv"), None, None).notes
+    assert "9999 lies far from the other values of 'months'" in note
+
+
 def test_rows_without_a_time_at_risk_are_left_out_by_name():
     table = changed(changed(changed(counts(), "years", 0), "falls", 0), "years", None, 7)
     loaded = load_table(schema_of(table, "falls", exposure="years")[0], Path("t.csv"), None, None)
