@@ -137,6 +137,9 @@ def _preparation(terms: Sequence[Mapping[str, Any]], digits: int) -> Iterator[Re
         yield Text("A missing value also adds its column's term 'missing', if there is one.")
     if any(" missing, against " in term["term"] for term in terms if term.get("column") in numbers):
         yield Text("'missing, against X' compares an empty cell with a cell that has the value X.")
+    has_ratios = {any(term.get(key) is not None for key in _RATIOS) for term in terms if term.get("column")}
+    if has_ratios == {True, False}:
+        yield Text("A term 'missing' without a ratio is no estimate. It only says how `predict` treats an empty cell.")
     for key, meaning in (("missing", "a missing value"), ("zero", "0")):
         for column, codes in {term["column"]: term[key] for term in terms if term.get(key)}.items():
             texts = " or ".join(repr(code) if code else "an empty cell" for code in codes)

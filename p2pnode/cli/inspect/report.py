@@ -82,7 +82,7 @@ def _load(folder: Path, home: Home) -> dict[str, Any]:
         raise ConfigError(f"{home.result}: missing, as this run has not finished. Remedy: {remedy}")
     raise ConfigError(
         f"{folder}: neither {summary.name} of a finished testnet nor {FILE} of an experiment. "
-        f"Remedy: name the output folder of one"
+        "Remedy: name the output folder of one, or the home of one site"
     )
 
 

@@ -101,6 +101,8 @@ def _mean_and_deviation(mean: float | str, deviation: float | str, usual: float)
 def _result(site: Json, joining: Json | None) -> Html:
     unit, samples, privacy = site["unit"], site["samples"], site["privacy"]
     metrics = {"accuracy": site["accuracy"], "loss": site["loss"]} | dict(site["metrics"] or {})
+    if site["metrics"] and "accuracy" not in site["metrics"]:  # it only repeats the first metric, such as a C-index
+        del metrics["accuracy"]
     local_steps = f" of {site['local_steps']} local steps" if site["local_steps"] > 1 else ""
     facts = {
         **{f"{metric} here": _figure(metric, value) for metric, value in metrics.items() if value is not None},

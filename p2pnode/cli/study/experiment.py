@@ -104,7 +104,7 @@ def make_report(
         Path | None, typer.Option(help="Also write the study's first table to this file: rows, means and categories.")
     ] = None,
 ) -> None:
-    """Make a single HTML file with the results and plots of a testnet or an experiment.
+    """Make a single HTML file with the results and plots of a testnet, an experiment or a site.
 
     Example:
 
@@ -113,5 +113,7 @@ def make_report(
     from p2pnode.cli.inspect import report
 
     print_result(report.make(folder, out, run, step, csv), lambda made: made["report"], as_json=as_json)
+    if csv is not None and not as_json:
+        print_status("[bold]table[/]", f"{csv} has the study's first table")
     if out is not None and (warning := wrong_suffix(out, "HTML", ".html", ".htm")):
         print_status("[yellow]warning[/]", f"--out {warning}; a browser can print that as PDF")

@@ -24,9 +24,9 @@ class Objective(NamedTuple):
 
 def objective(schema: DataSchema) -> Objective:
     if schema.loss == "cox":
-        return Objective(cox_loss, concordance)
+        return Objective(cox_loss, {"C-index": concordance})
     if schema.loss == "poisson":
-        return Objective(poisson_loss, explained_deviance)
+        return Objective(poisson_loss, {"D²": explained_deviance})
     if target_of(schema).classes:
         return Objective(functional.cross_entropy, None)
     return Objective(functional.mse_loss, explained_variance)

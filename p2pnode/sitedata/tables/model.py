@@ -80,6 +80,8 @@ class TableModel:
             ConfigError: if it is damaged, or not the model of a table.
         """
         require_size(path, _BYTES_MAX, _REMEDY)
+        if path.is_dir():
+            raise ConfigError(f"{path}: a folder, and not a model's file. Remedy: {_REMEDY}")
         try:
             with safe_open(path, framework="numpy") as file:
                 schema, scaler = read_metadata(file.metadata() or {}, path)

@@ -37,6 +37,7 @@ class SiteTable:
         notes: what the owner should know of them.
         patients: for each test row a number that the rows of one patient share; None if the schema has no group.
         split: None if the rows have no marks.
+        tests_are_copies: whether the test table is the training table once more, so that the model has all rows.
     """
 
     train: Numbers
@@ -45,6 +46,7 @@ class SiteTable:
     notes: tuple[str, ...]
     patients: Numbers | None = None
     split: Split | None = None
+    tests_are_copies: bool = False
 
 
 @dataclass(frozen=True, eq=False)
@@ -160,7 +162,8 @@ def load_table(
     # Cox's loss compares the rows of a batch, which must not be neighbours in a file that is sorted by time.
     tests = np.argsort(other.lots) if schema.loss == "cox" else slice(None)
     patients = None if other.patients is None else other.patients[tests]
-    return SiteTable(rows[order], other.rows[tests], own.samples + other.samples, tuple(notes), patients, split)
+    samples, is_copy = own.samples + other.samples, bool(copies.all()) and own.samples == other.samples
+    return SiteTable(rows[order], other.rows[tests], samples, tuple(notes), patients, split, is_copy)
 
 
 def _labelled(values: Values, schema: DataSchema, *, by_schema: bool, marked: bool) -> _Labelled:

@@ -274,7 +274,10 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
     opening = scale(home, genesis, [one.name for one in schema.quantities], quantities(table.train, schema), use)
     notes = (*table.notes, *_drift(table.train, schema, genesis.training))
     site = Site(home, genesis, Counts(table.samples, len(table.train), len(table.test)), digest, notes, opening)
-    site.cohort = summarize(schema, table.train, table.test, table.samples)
+    if table.tests_are_copies:
+        site.cohort = summarize(schema, table.train, table.test[:0], table.samples // 2)
+    else:
+        site.cohort = summarize(schema, table.train, table.test, table.samples)
     task = Task(
         TABLE_TASK,
         partial(table_module, schema),

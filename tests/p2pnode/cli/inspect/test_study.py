@@ -20,6 +20,7 @@ from p2pnode.sitedata.class_counts import report as counts_report
 from p2pnode.sitedata.cohort import ClaimRecorder, read_record
 from p2pnode.sitedata.tables.rows import load_table
 from p2pnode.storage import run_changes
+from tests.continued import task_of
 from tests.loopback import found_network
 from tests.p2pnode.cli.inspect.test_report import SUMMARY
 from tests.p2pnode.node.rounds.scores.test_scoreboard import state
@@ -339,3 +340,11 @@ def test_finished_run_keeps_its_table_when_the_rows_change_and_another_run_begin
     assert_exact(groups_of(home, following)[0], rows_of(0, seed=1).dropna(subset="ill"))
     assert report.make(home.path, run=1)["study_table"]["groups"] == before
     assert report.make(folder)["study_table"]["groups"][0] == before[0]
+
+
+def test_table_that_is_its_own_test_table_counts_once(tmp_path):
+    _, (home, *_) = network(tmp_path)
+    split = task_of(home).site.cohort
+    home.config.write_text('test_table = "rows.csv"\n' + home.config.read_text())
+    whole = task_of(home).site.cohort
+    assert (whole.rows, whole.left_out, whole.columns[2:]) == (47, 3, split.columns[2:])
