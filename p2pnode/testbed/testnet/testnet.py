@@ -446,7 +446,8 @@ def failed_runs(results: list[dict[str, Any]], f: int) -> list[str]:
 def disagreement(nodes: list[NodeView]) -> float:
     """The largest ‖x_i − x_j‖₂ / ‖x_i‖₂ over the nodes' final models."""
     models = [load_file(node.home.checkpoint)["model"].astype(np.float64) for node in nodes]
-    return max(float(np.linalg.norm(one - other) / np.linalg.norm(one)) for one in models for other in models)
+    differing = ((one, other) for one in models for other in models if not np.array_equal(one, other))
+    return max((float(np.linalg.norm(one - other) / np.linalg.norm(one)) for one, other in differing), default=0.0)
 
 
 def archive_previous_run(folder: Path) -> None:

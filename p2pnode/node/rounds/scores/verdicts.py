@@ -9,6 +9,9 @@ from p2pnode.node.rounds.scores.claims import WORST, Score, change
 from p2pnode.node.rounds.scores.record import Record
 from p2pnode.training.learner import ScriptEntry
 
+_FEW_SAMPLES = 50
+"""On fewer test samples, a good model often has no lower loss than the initial one."""
+
 _MUCH = 0.15 * WORST
 """The `change` to a loss that is 35 % higher."""
 
@@ -114,6 +117,11 @@ def of_own_scores(
             f"scaler (--standardize{in_script}) and one vocabulary at all sites. If the data themselves differ much, "
             "keep a layer at the site by personal=; if the outer step overshoots, try --outer-momentum 0"
         )
+    elif initial is not None and _may_be_chance(exported, initial):
+        cause = (
+            f"With only {exported.samples} test samples, that may be chance, or the model has too few rows for its "
+            "inputs. Remedy: judge it on more data. If it is no better there, check the labels and the learning rate"
+        )
     else:
         cause = (
             "The learning rate is probably too high or too low, or the sites' labels or scales disagree. Remedy: check "
@@ -195,7 +203,15 @@ def _accuracy_lost(score: Score, other: Score) -> float:
     return (two - one) / (100 if max(one, two) > 1 else 1)
 
 
+def _may_be_chance(score: Score, initial: Score) -> bool:
+    """Whether the model has changed, but the site has too few samples to show a gain."""
+    is_few = score.samples is not None and score.samples < _FEW_SAMPLES
+    return is_few and 0 < change(score.loss, initial.loss) <= _MUCH
+
+
 def _is_no_better(score: Score, initial: Score) -> bool:
+    if score.loss == initial.loss == 0:  # as Cox's loss on rows without an event, which cannot tell models apart
+        return False
     return change(score.loss, initial.loss) >= 0 and not _accuracy_lost(score, initial) < -_OTHER_ACCURACY
 
 

@@ -170,6 +170,7 @@ def test_disagreement_is_the_largest_distance_relative_to_a_norm(tmp_path):
         return disagreement(nodes)
 
     assert of([3, 4], [3, 4], [3, 4]) == 0
+    assert of([0, 0], [0, 0]) == 0, "a table's model starts at zero"
     assert of([10, 0], [10, 0], [0, 5]) == pytest.approx(125**0.5 / 5)
     assert of([3e38, 3e38], [-3e38, -3e38]) == pytest.approx(2), "no overflow"
 

@@ -11,6 +11,8 @@ from p2pnode.node.rounds.scores.verdicts import of_claims, of_own_scores, of_the
 
 
 def score(value):
+    if isinstance(value, Score):
+        return value
     return Score(value[0], None, {"accuracy": value[1]}) if isinstance(value, tuple) else value and Score(value)
 
 
@@ -22,6 +24,9 @@ def score(value):
         ([(2.3, 0.1), (0.3, 0.9)], (0.8, 0.9), None, None, None, ""),
         ([(2.3, 0.1), (2.4, 0.5)], (2.5, 0.6), None, None, None, ""),
         ([-1.0, -3.0], -3.1, None, None, None, ""),
+        ([Score(0.0, 20), Score(0.0, 20)], Score(0.0, 20), None, None, None, ""),
+        ([2.3, 2.3], Score(2.4, 20), None, None, "no better", "may be chance"),
+        ([2.3, 2.3], Score(2.4, 2000), None, None, "no better", "learning rate is probably"),
         ([2.3, 2.3], 2.3, 2.3, None, "no better", "learning rate"),
         ([2.3, 0.3], 40.0, None, None, "no better", "diverged or overfitted after round 1"),
         ([2.3, 0.3], math.nan, None, None, "no better", "--keep-best"),
