@@ -1,7 +1,6 @@
 """The options that describe the sites' data: tables, their schema, and common statistics."""
 
 import shlex
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
@@ -26,7 +25,8 @@ from p2pnode.training.registry import TASKS
 
 if TYPE_CHECKING:
     from p2pnode.node.runtime.task_setup import TaskSpec
-    from p2pnode.sitedata.statistics import Scaler
+    from p2pnode.sitedata.statistics import Numbers, Scaler
+    from p2pnode.sitedata.tables.curvature import Curvature
 
 Decimal = Annotated[
     Literal["point", "comma"] | None, typer.Option(help="Decimal mark of the tables; default: as each file shows.")
@@ -114,12 +114,14 @@ class DataPlan:
         sites: for each table, entries for the `node.toml` of its site. Files are `Path`s.
         rows: for each table, its training rows.
         class_counts: the training rows of each class in all tables.
+        curvature: of a Cox or a Poisson model's loss on these tables.
     """
 
     schema: DataSchema | None = None
     sites: Sequence[dict[str, Any]] = field(default_factory=list)
     rows: Sequence[int] = ()
     class_counts: Sequence[int] = ()
+    curvature: "Curvature | None" = None
 
     @property
     def is_of_tables(self) -> bool:
@@ -239,15 +241,14 @@ def check_tables(schema: DataSchema, data: Data) -> list[bytes]:
     return _checked_tables(schema, data, private=False)[0]
 
 
-def _checked_tables(schema: DataSchema, data: Data, *, private: bool) -> tuple[list[bytes], list[int], list[int]]:
-    """The statistics and the number of training rows of each table, and the training rows of each class in all."""
+def _checked_tables(schema: DataSchema, data: Data, *, private: bool) -> tuple[list[bytes], list["Numbers"]]:
+    """The statistics and the training rows of each table."""
     from p2pnode.cli.draft.table_overview import TableOverview
     from p2pnode.sitedata.statistics import report
     from p2pnode.sitedata.tables.rows import load_table, quantities, target_of
     from p2pnode.sitedata.tables.sharing import of_enough_rows
 
-    target, reports, sizes = target_of(schema), [], []
-    counts_of = Counter[float]()
+    target, reports, trains = target_of(schema), [], []
     print_status("[bold]target[/]", f"{target.name!r}: {outcome_words(schema)}")
     for kind, having in (("numbers", False), ("categories", True)):
         if found := [one.name for one in schema.columns if bool(one.categories) == having]:
@@ -257,10 +258,9 @@ def _checked_tables(schema: DataSchema, data: Data, *, private: bool) -> tuple[l
         table = load_table(schema, path, test, data.decimal, data.encoding, by_schema=not private)
         overview.add(table, path, test)
         reports.append(report([of_enough_rows(cells) for cells in quantities(table.train, schema)]))
-        sizes.append(len(table.train))
-        counts_of.update(table.train[:, -1].tolist() if target.classes else ())
+        trains.append(table.train)
     overview.print_notes()
-    return reports, sizes, [counts_of[number] for number in range(len(target.classes))] if sizes else []
+    return reports, trains
 
 
 def _note_rare_values(schema: DataSchema, data: Data) -> None:
@@ -287,6 +287,8 @@ def plan_tables(data: Data, chosen: Choices, schema: DataSchema | None) -> DataP
         ConfigError: if options contradict each other, or a table does not fit.
     """
     from p2pnode.sitedata.statistics import Scaler, combine
+    from p2pnode.sitedata.tables.curvature import Curvature
+    from p2pnode.sitedata.tables.rows import target_of
 
     _refuse(data, ("classes",), "the target of a table has the classes")
     if data.standardize:
@@ -295,7 +297,7 @@ def plan_tables(data: Data, chosen: Choices, schema: DataSchema | None) -> DataP
         raise ConfigError(f"{data.schema}: no [target]. Remedy: write the schema of tables with `p2pnode schema`")
     schema = (schema or inferred_schema(data.table or [], data)).with_model(data.model)
     require_compatible(chosen | {"facts": replace(chosen.facts, schema=schema)})
-    reports, sizes, class_counts = _checked_tables(schema, data, private=chosen.privacy is not None)
+    reports, trains = _checked_tables(schema, data, private=chosen.privacy is not None)
     if data.schema is not None or chosen.start is not None:
         _note_rare_values(schema, data)
     values = schema.model_dump()
@@ -315,7 +317,12 @@ def plan_tables(data: Data, chosen: Choices, schema: DataSchema | None) -> DataP
         for path, test in _files(data)
     ]
     checked = check(DataSchema, values, data.schema or "settings")
-    return DataPlan(checked, sites, sizes, class_counts)
+    if not trains:
+        return DataPlan(checked)
+    classes = range(len(target_of(schema).classes))
+    class_counts = [sum(int((rows[:, -1] == number).sum()) for rows in trains) for number in classes]
+    curvature = Curvature.of(schema, Scaler.of_result(combine(reports, 0)), trains) if schema.loss else None
+    return DataPlan(checked, sites, [*map(len, trains)], class_counts, curvature)
 
 
 def _coarse_statistics(schema: DataSchema, reports: Sequence[bytes]) -> "Scaler":

@@ -183,6 +183,8 @@ def _values(chosen: Choices, facts: Facts, spec: "TaskSpec | None", plan: DataPl
         if "local_steps" in wishes:
             local_steps = chosen.local_steps or wishes["local_steps"]
         defaults = schedule.defaults(plan.schema, local_steps, private=private)
+        if plan.curvature is not None and chosen.steps is None and chosen.lr is None:
+            defaults = schedule.stretched(defaults, plan.schema, plan.curvature, tell, private=private)
         parameters = sum((inputs + 1) * outputs for inputs, outputs in layer_sizes(plan.schema))
         facts = replace(facts, parameters=parameters, wishes=wishes)
     elif spec is None:
