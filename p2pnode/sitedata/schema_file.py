@@ -1,7 +1,7 @@
 """A schema as a TOML file that its owner can edit, and what of it the peers see."""
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -56,11 +56,17 @@ def outcome_words(schema: DataSchema) -> str:
     target = schema.target
     assert target is not None
     if schema.time is not None:
-        censored = listed([one for one in target.categories if one not in target.events]) or "nothing"
-        return f"{listed(target.events)} is the event and {censored} is censored, at the time {schema.time.name!r}"
+        censored = [one for one in target.categories if one not in target.events]
+        return (
+            f"{_subject(target.events)} the event and {_subject(censored)} censored, at the time {schema.time.name!r}"
+        )
     if schema.loss == "poisson":
         return "a count" + ("" if schema.exposure is None else f", in proportion to {schema.exposure.name!r}")
     return listed(target.classes) or "a number"
+
+
+def _subject(values: Sequence[str]) -> str:
+    return f"{listed(values) or 'nothing'} {'are' if len(values) > 1 else 'is'}"
 
 
 def disclosure(schema: DataSchema, *, kept: bool = False) -> str:

@@ -17,6 +17,7 @@ from p2pnode.sitedata import study_table
 from p2pnode.sitedata.cohort import Cohort, read_record
 from p2pnode.sitedata.statistics import VALUES_MIN
 from p2pnode.sitedata.study_table import Gap, Group
+from p2pnode.sitedata.wording import listed
 from p2pnode.storage.run_files import genesis_in
 from p2pnode.storage.runs import Runs
 
@@ -116,6 +117,9 @@ def _cohort(home: Home, genesis: Genesis) -> Cohort | None:
 
 def _content(genesis: Genesis, groups: Sequence[Group], notes: list[str]) -> Json:
     schema, described = genesis.training.data, [asdict(group) for group in groups]
+    if schema is not None and schema.target is not None and schema.target.events:
+        name, events = schema.target.name, listed(schema.target.events)
+        notes.append(f"The mean of {name!r} is the share of rows with the event {events}. Censored rows count as 0.")
     if schema is not None and schema.group is not None:
         notes.append(f"The table counts rows. Several rows may have the same {schema.group!r}.")
     used = {figure for _, _, _, *figures in _lines(described) for figure in figures if isinstance(figure, Gap)}

@@ -12,7 +12,7 @@ import numpy as np
 from p2pnode.config.data_schema import CLASSES_MAX, Column, DataSchema, name_key, value_key
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
-from p2pnode.sitedata.tables import identifiers, likely_outcomes, people, pitfalls, sharing
+from p2pnode.sitedata.tables import follow_up, identifiers, likely_outcomes, outcome_columns, people, pitfalls, sharing
 from p2pnode.sitedata.tables.cells import MISSING, NO_NUMBER
 from p2pnode.sitedata.tables.files import read_cells
 from p2pnode.sitedata.tables.listed_columns import whole_names
@@ -93,6 +93,8 @@ def infer_schema(paths: Sequence[Path], hints: Hints) -> tuple[DataSchema, list[
     values = {"target": target, "columns": columns, "header": hints.header, "group": guess.group, **outcome}
     if not outcome:
         guess.suggest_outcome(columns)
+    elif "time" in outcome:
+        guess.check_follow_up(outcome["time"], columns)
     if guess.coded:
         guess.notes.append(
             f"the whole numbers in {listed(guess.coded)} count as quantities. If they are codes without an order, add "
@@ -166,8 +168,20 @@ class _Guess:
         column = event_column(survey, named, self._patients)
         self._target, self._truth = Column(name=column.name, categories=("censored", "event")), survey.read(column)
         codes = column.model_copy(update={"events": ()})
-        self.notes += filter(None, [pitfalls.differing_codes(survey, codes, survey.read(codes))])
+        differing = pitfalls.differing_codes(survey, codes, survey.read(codes))
+        self.notes += filter(None, [differing, outcome_columns.censored_codes(survey, column)])
         return column
+
+    def check_follow_up(self, time: Column, columns: Sequence[Column]) -> None:
+        times = Survey(self._files, time.name).read(time)
+        if self._patients is not None:
+            for survey in self._surveys.values():  # ignoring the starts of intervals would not mend them
+                follow_up.refuse_intervals(survey, time, times, self._patients)
+        for column in columns:
+            survey = self._surveys[name_key(column.name)]
+            cells = survey.read(column)
+            doubt = follow_up.same_within_sites(survey, cells) or follow_up.other_time(column, cells, time, times)
+            self.notes += filter(None, [doubt])
 
     def suggest_outcome(self, columns: Sequence[Column]) -> None:
         features = [(column, self._surveys[name_key(column.name)].read(column)) for column in columns]
@@ -179,6 +193,7 @@ class _Guess:
         entries = self._readings(survey) if survey.are_numbers and not (chosen and above is None) else {}
         if is_count:
             column = Column(name=name, **entries)
+            outcome_columns.refuse_codes_as_counts(name, survey.read(column))
         elif above is not None or (not chosen and "" in entries.get("zero", ())):
             column = Column(name=name, above=above or 0.0, **entries)
         elif survey.are_numbers and not chosen and _is_quantity(survey.read(Column(name=name, **entries))):

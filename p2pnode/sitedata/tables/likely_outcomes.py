@@ -32,6 +32,10 @@ _TAIL_MAX = 0.9
 """A study ends, so censored times have no tail. From their third quartile to their 99th percentile, it is at most so
 many interquartile ranges. It is 0.5 for a uniform distribution, and 1.2 for a normal one."""
 
+_ONSET_MAX, _BEFORE_ANY_CENSORING = 0.6, 0.25
+"""If a study follows all patients for a minimum time, censoring sets in abruptly, within so many interquartile ranges,
+and this share of the events comes earlier. That allows for the longer tail of a study in which most have the event."""
+
 _ZEROS_MAX = 0.05
 """Few patients are followed for no time at all, but many measurements are 0."""
 
@@ -75,11 +79,14 @@ def _earlier_ends(times: Numbers, censored: np.ndarray, *, is_named: bool) -> fl
     """The share of pairs in which the event comes before the censoring; 0 if the times do not behave like that."""
     if min(censored.sum(), (~censored).sum()) < _ROWS_MIN:
         return 0.0
-    events, (lower, median, upper, last) = times[~censored], np.quantile(times[censored], [0.25, 0.5, 0.75, 0.99])
+    events = times[~censored]
+    first, lower, median, upper, last = np.quantile(times[censored], [0.01, 0.25, 0.5, 0.75, 0.99])
+    has_a_minimum = lower - first <= _ONSET_MAX * (upper - lower) and np.mean(events < first) >= _BEFORE_ANY_CENSORING
+    tail_max = 2 * _TAIL_MAX if has_a_minimum else _TAIL_MAX
     has_the_shape = (
         events.min() <= _EARLY * median
         and events.max() >= _LATE * median
-        and last - upper <= max(_TAIL_MAX * (upper - lower), _EARLY * median)
+        and last - upper <= max(tail_max * (upper - lower), _EARLY * median)
         and np.mean(times == 0) <= _ZEROS_MAX
     )
     if not (has_the_shape or is_named):

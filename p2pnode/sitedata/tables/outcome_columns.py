@@ -3,12 +3,14 @@
 import re
 import shlex
 from dataclasses import dataclass
+from itertools import chain
 from typing import Self
 
 import numpy as np
 
 from p2pnode.config.data_schema import Column, value_key
 from p2pnode.errors import ConfigError
+from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables import sharing
 from p2pnode.sitedata.tables.missing_codes import NO_VALUE, find_codes, written
 from p2pnode.sitedata.tables.survey import FEW, Survey
@@ -96,6 +98,29 @@ def _events(name: str, named: NamedTarget, categories: tuple[str, ...], *, is_us
     if not (events := named.events_among(categories)):
         raise ConfigError(f"--target {name}: it has only {listed(categories)}. Remedy: name one of these, {example}")
     return events
+
+
+def censored_codes(survey: Survey, event: Column) -> str | None:
+    """A note on censored values such as 9 or -1. They may be a competing cause, so they stay in the table."""
+    if not survey.are_numbers:
+        return None
+    censored = {value_key(one) for one in event.categories if one not in event.events}
+    codes = [code for code in map(written, chain(*find_codes(survey.numbers))) if value_key(code) in censored]
+    if not codes:
+        return None
+    return (
+        f"column {event.name!r}: rows with {listed(codes)} count as censored. If that means unknown, empty these cells"
+    )
+
+
+def refuse_codes_as_counts(name: str, counts: Numbers) -> None:
+    """Raise `ConfigError` if a count's many rows have only two values and no 0, as a status coded 1 and 2 has."""
+    known = counts[~np.isnan(counts)]
+    if len(known) >= 5 * FEW and len(values := np.unique(known)) == 2 and values[0] > 0:
+        raise ConfigError(
+            f"--target {name}: it has only {listed([*map(written, values)])}, which look like codes and not like "
+            "counts. Remedy: write 1 for the event and 0 for none. If they are counts, give a --schema"
+        )
 
 
 def period_column(survey: Survey, option: str) -> Column:

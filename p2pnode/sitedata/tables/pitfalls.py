@@ -77,7 +77,7 @@ def differing_meaning(survey: Survey, column: Column, cells: Numbers, target: Co
         if (known := ~np.isnan(part)).sum() >= _ROWS_MIN:
             middles.append((path, *np.percentile(part[known], [10, 50, 90])))
         if (known := known & ~np.isnan(outcome)).sum() >= _ROWS_MIN and len(target.classes) <= 2:
-            trends.append((_correlation(part[known], outcome[known]) * known.sum() ** 0.5, path))
+            trends.append((correlation(part[known], outcome[known]) * known.sum() ** 0.5, path))
     for one, other in combinations(sorted(middles, key=lambda middle: middle[2]), 2):
         if survey.different > FEW and one[3] < other[1]:
             return (
@@ -92,7 +92,7 @@ def differing_meaning(survey: Survey, column: Column, cells: Numbers, target: Co
     return None
 
 
-def _correlation(ones: Numbers, others: Numbers) -> float:
+def correlation(ones: Numbers, others: Numbers) -> float:
     """Spearman's; 0 for a constant."""
     return float(np.corrcoef(ranks(ones), ranks(others))[0, 1]) if np.ptp(ones) and np.ptp(others) else 0.0
 
@@ -119,7 +119,7 @@ def _bins(column: Column, cells: Numbers, count: int) -> np.ndarray:
 
 def _leak(column: Column, cells: Numbers, truth: Numbers) -> str | None:
     known = ~np.isnan(cells)
-    if not column.categories and known.sum() >= _ROWS_MIN and abs(_correlation(cells[known], truth[known])) > 0.98:
+    if not column.categories and known.sum() >= _ROWS_MIN and abs(correlation(cells[known], truth[known])) > 0.98:
         return "both put the rows in nearly the same order"
     bins = _bins(column, cells, FEW)
     order = np.lexsort((truth, bins))

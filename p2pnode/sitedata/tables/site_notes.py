@@ -28,6 +28,11 @@ def of_table(values: Values, schema: DataSchema, rows: Numbers) -> Iterator[str]
     yield from missing_values.of_training(schema, {values.cells.path: rows[~np.isnan(rows[:, -1])]})
     for column, cells in (*zip(schema.columns, rows.T, strict=False), (schema.target, rows[:, -1])):
         yield from of_column(values, column, cells)
+    if schema.loss == "cox" and not np.nansum(rows[:, -1]):
+        yield (
+            f"{values.cells.path}: no row ends in the event {listed(schema.target.events)}. Check the coding. Such "
+            "rows add nothing to a Cox model, and under masks their site does not count among those that a sum needs"
+        )
     if schema.group is None:
         yield from _repeats(values, rows)
 

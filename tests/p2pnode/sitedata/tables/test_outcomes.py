@@ -13,6 +13,7 @@ from safetensors.numpy import save_file
 from scipy.optimize import minimize
 from scipy.stats import poisson
 
+from p2pnode.cli.inspect import study
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.node_config import NodeConfig
@@ -20,6 +21,7 @@ from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
 from p2pnode.node.rounds.scores.examiner import TrainerExaminer
 from p2pnode.node.runtime.task_setup import build_trainer
+from p2pnode.sitedata.cohort import record_own
 from p2pnode.sitedata.schema_file import load_schema, schema_text
 from p2pnode.sitedata.site import data_metadata
 from p2pnode.sitedata.statistics import Scaler, combine
@@ -102,6 +104,30 @@ def test_unlike_sites_reach_the_estimate_of_their_pooled_rows(init, table, optio
         assert age.odds_ratio is None
 
 
+def with_square(table):
+    return table.assign(square=table.age**2)
+
+
+def with_rare_arm(table):
+    return table.assign(arm=np.where(table.index % 400 == 0, "c", table.arm))
+
+
+@pytest.mark.parametrize(
+    ("table", "change", "options"), [(survival, with_square, COX), (counts, with_rare_arm, POISSON)]
+)
+def test_run_is_longer_if_the_coefficients_converge_slowly(init, call, table, change, options):
+    def steps(folder, *more):
+        code, _, err = call("init", folder, *places(), "--table=0.csv", "--table=1.csv", *options, *more)
+        assert code == 0
+        return Genesis.load(homes_in(Path(folder).resolve())[0].genesis).training.steps, "default.steps" in err
+
+    assert Genesis.load(init([table(0, 2000), table(1, 2000)], *options)[0].genesis).training.steps == 300
+    for site in range(2):
+        change(table(site, 2000)).to_csv(f"{site}.csv", index=False)
+    assert steps("slow") in {(600, True), (1200, True), (2400, True)}
+    assert steps("trial", "--steps=20") == (20, False)
+
+
 @pytest.mark.parametrize(("table", "options", "measure"), [(survival, COX, "C-index"), (counts, POISSON, "deviance")])
 def test_sites_and_testnet_compare_by_the_outcomes_own_measure(init, table, options, measure):
     homes = init([table(0), table(1, 800)], *options, "--steps=2", "--local-steps=20")
@@ -126,6 +152,16 @@ def test_site_without_an_event_trains_and_is_told_why_it_has_no_c_index(init):
     assert [(score.samples, list(score.metrics)) for score in shared] == [(20, ["C-index"]), (20, [])]
     with pytest.raises(ConfigError, match="no C-index"):
         tasks[1].compare(trainers[1].module, NodeConfig.load(homes[1].config), lambda: False)
+
+
+def test_first_table_says_that_the_mean_of_a_status_is_the_share_of_events(init):
+    tables = [survival(site).assign(died=lambda rows: rows.died + 1) for site in range(2)]
+    home = init(tables, "--target=died=2", "--time=months")[0]
+    genesis = Genesis.load(home.genesis)
+    record_own(home, genesis, task_of(home).site.cohort)
+    content = study.of_site(home, genesis, genesis.members[0].name)
+    assert content["groups"][0]["columns"]["died"]["mean"] == pytest.approx(survival(0).died.mean())
+    assert "share of rows with the event '2'" in " ".join(content["notes"])
 
 
 def test_labels_stay_finite_if_the_agreed_mean_is_zero():
@@ -204,7 +240,7 @@ def test_site_that_codes_the_event_otherwise_is_pointed_out(call):
         survival(site).replace({"died": {0: "alive", 1: word}}).to_csv(f"{site}.csv", index=False)
     said = " ".join(call("schema", "0.csv", "1.csv", "--target=died=dead", "--time=months")[2].split())
     assert "0.csv has 'alive', 'dead', but 1.csv has 'alive', 'deceased'" in said
-    assert "'alive', 'deceased' is censored" in said
+    assert "'alive', 'deceased' are censored" in said
 
 
 def changed(table, column, value, rows=3):
@@ -229,6 +265,7 @@ def changed(table, column, value, rows=3):
         (changed(survival(), "months", -2.5), COX, "row 5, column 'months': '-2.5' is negative"),
         (changed(counts(), "falls", 1.5), POISSON, "row 5, column 'falls': '1.5' is no count"),
         (changed(changed(counts(), "years", 0), "falls", 2), POISSON, "its count is above 0"),
+        (survival().assign(died=lambda rows: rows.died + 1), ("--target=died", "--exposure=months"), "look like codes"),
         (counts(), ("--target=falls>1", "--counts"), "a count has no classes"),
     ],
 )
@@ -321,6 +358,15 @@ def test_survival_data_get_a_note_whatever_their_names_and_codes(seed):
     for target in ("v2", "v3"):
         said = notes_on(table.set_axis(["v0", "v1", "v2", "v3"], axis=1), target)
         assert "write --target v3 --time v2" in said
+
+
+def test_studies_in_which_most_have_the_event_usually_get_the_note_without_names():
+    rng, noted = np.random.default_rng(0), 0
+    for _ in range(10):
+        death, end = rng.exponential(15, 600), rng.uniform(12, 60, 600)
+        table = pd.DataFrame({"v1": np.minimum(death, end).round(1), "v2": (death <= end).astype(int)})
+        noted += "write --target v2 --time v1" in notes_on(table, "v2")
+    assert noted > 5
 
 
 @pytest.mark.parametrize("seed", range(12))
