@@ -162,12 +162,15 @@ def _names_target(text: str, target: Column) -> bool:
 
     if target.above is None and name_key(text) == name_key(target.name):
         return True
-    named = NamedTarget.parse(text, is_event=bool(target.events))
-    if name_key(named.name) != name_key(target.name):
-        return False
     if target.events:
-        return set(named.events_among(target.categories)) == set(target.events)
-    return named.above == target.above
+        named = NamedTarget.parse(text, is_event=True)
+        events = named.events_among(target.categories)
+        return (name_key(named.name), set(events)) == (name_key(target.name), set(target.events))
+    name, _, threshold = text.rpartition(">")
+    try:
+        return (name_key(name), float(threshold)) == (name_key(target.name), target.above)
+    except ValueError:
+        return False
 
 
 def _names(schema: DataSchema) -> list[str]:

@@ -156,3 +156,9 @@ def test_file_alone_makes_a_network_of_tables(exported, call, tmp_path):
     schema = exported()
     assert call("init", "net", *places(), "--start=m")[0] == 0
     assert Genesis.load(tmp_path / "net/genesis.json").training.data == schema
+
+
+@pytest.mark.parametrize(("threshold", "code"), [("20", 0), ("2e1", 0), ("+20.", 0), ("21", 2)])
+def test_threshold_of_a_models_target_may_be_repeated_in_any_spelling(exported, call, threshold, code):
+    exported("days>20")
+    assert call("init", "net", *places(), "--table=t.csv", "--start=m", f"--target=days>{threshold}")[0] == code
