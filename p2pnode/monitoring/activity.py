@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from p2pnode.monitoring.log import Log
+from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.rounds.loading import how_to_begin
 
 REMIND_EVERY_S = 5.0
@@ -67,9 +68,10 @@ def describe_start_wait(status: Mapping[str, Any]) -> str | None:
     """How long a node still waits for members that have not started, and how to go on; None if it does not wait."""
     if (seconds := (status["waiting"] or {}).get("begins_in")) is None:
         return None
+    committee = Committee(len(status["links"]) + 1, status["f"])
     return (
         f"the network begins without the missing members in {seconds:.0f} s. Remedy: start them. To begin without "
-        f"them sooner, {how_to_begin(status['f'])}"
+        f"them sooner, {how_to_begin(committee)}"
     )
 
 

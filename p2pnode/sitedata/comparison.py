@@ -235,8 +235,13 @@ def compare_scores(alone: Scores, joined: Scores, classes: Sequence[str] = ()) -
     return Comparison(measure, "unclear", summary, overall, by_class, further)
 
 
+def format_of(measure: str) -> str:
+    """The format in which people see the values of a measure."""
+    return {"accuracy": ".1%", "AUC": ".3f", "Brier score": ".3f", "R²": ".3f", "C-index": ".3f"}.get(measure, ".4g")
+
+
 def _figures(measure: str, difference: Difference) -> str:
-    form = {"accuracy": ".1%", "AUC": ".3f", "Brier score": ".3f", "R²": ".3f", "C-index": ".3f"}.get(measure, ".4g")
+    form = format_of(measure)
     return f"{measure} {difference.joined:{form}} joined, {difference.alone:{form}} alone"
 
 

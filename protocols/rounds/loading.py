@@ -13,6 +13,7 @@ They cannot shorten the wait. A change of members is no start: the nodes run on,
 from collections.abc import Callable
 from collections.abc import Set as AbstractSet
 
+from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.protocol import Context
 from p2pnode.protocols.rounds.effects import After, Notice, RoundEffect, RoundTimer, Wait
@@ -23,9 +24,9 @@ QUIET_S = 10.0
 """Seconds of the wait after which the member reports it. Sites that start together are a few seconds apart."""
 
 
-def how_to_begin(f: int) -> str:
+def how_to_begin(committee: Committee) -> str:
     """Says how the sites end the wait: the others follow f+1 members that have proposed."""
-    return f"set start_wait_s = 0 in node.toml at {f + 1} sites, and restart these"
+    return f"set start_wait_s = 0 in node.toml at {committee.ready_amplification_quorum} sites, and restart these"
 
 
 class Loading:
@@ -86,7 +87,7 @@ class Loading:
             reason = (
                 f"it has not started, cannot be reached, or still loads. The network begins without it in "
                 f"{self._seconds - QUIET_S:.0f} s. Remedy: start it. To begin without it sooner, "
-                f"{how_to_begin(self._party.committee.f)}"
+                f"{how_to_begin(self._party.committee)}"
             )
             for peer in sorted(self.absent(slot)):
                 self._emit(Notice("waits for start", reason, peer))

@@ -78,9 +78,7 @@ def without_schedule(present: Genesis, chosen: Choices) -> Choices:
     """The choices without the inherited values that belong to the present schedule. It tells the user."""
     old, names = present.training, {"local_steps", "outer_momentum"}
     names |= {"clip"} if present.recipe.shared_noise else set()
-    if old.data is not None and old.is_of_tables:
-        names |= {"clip_samples"} if old.pad_batch else set()
-        names |= {"clip"} if old.clip == schedule.clip(old.data, private=old.privacy is not None) else set()
+    names |= {"clip_samples"} if old.is_of_tables and old.pad_batch else set()
     text = "steps, batch and rates follow the privacy budget, so those that you leave out take new defaults"
     print_status("[yellow]note[/]", Finding("default.private-anew", "note", text))
     return chosen | dict.fromkeys(names - chosen.given)

@@ -9,17 +9,17 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pnode.cli.console import fits
-from p2pnode.sitedata.comparison import REFERENCE
+from p2pnode.sitedata.comparison import REFERENCE, format_of
 
 _ANSWERS = {"helped": ("yes", "green"), "hurt": ("no, it hurt", "red"), "unclear": ("not measurably", "yellow")}
-_FORMS = {"accuracy": (".1%", "+.0%"), **dict.fromkeys(("AUC", "Brier score", "R²", "C-index"), (".3f", "+.3f"))}
+_CHANGE_FORMS = {"accuracy": "+.0%", **dict.fromkeys(("AUC", "C-index"), "+.3f")}
 _GUESSES = {"accuracy": "commonest class", "deviance": "mean rate"}
 _RATIOS = {"odds_ratio": "log-odds", "hazard_ratio": "log-hazard", "rate_ratio": "log-rate"}
 _TERMS_MAX = 30
 
 
 def _shown(measure: str, *values: float | None) -> list[str]:
-    return ["–" if value is None else format(value, _FORMS.get(measure, (".4g",))[0]) for value in values]
+    return ["–" if value is None else format(value, format_of(measure)) for value in values]
 
 
 def _table(first: str, *headings: str) -> Table:
@@ -69,7 +69,7 @@ def _of_sites(sites: Sequence[Mapping[str, Any]], measure: str, names: Sequence[
             Text(name),
             f"{comparison['overall']['samples']:,}",
             *_shown(measure, one.get("alone"), one.get("joined"), pooled),
-            " to ".join(format(end, _FORMS.get(measure, ("", "+.2g"))[1]) for end in one.get("interval") or ()),
+            " to ".join(format(end, _CHANGE_FORMS.get(measure, "+.2g")) for end in one.get("interval") or ()),
             _answer(comparison),
         )
     return table

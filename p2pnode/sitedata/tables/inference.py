@@ -12,11 +12,12 @@ import numpy as np
 from p2pnode.config.data_schema import CLASSES_MAX, Column, DataSchema, name_key, value_key
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
+from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables import follow_up, identifiers, likely_outcomes, outcome_columns, people, pitfalls, sharing
 from p2pnode.sitedata.tables.cells import MISSING, NO_NUMBER
 from p2pnode.sitedata.tables.files import read_cells
 from p2pnode.sitedata.tables.listed_columns import whole_names
-from p2pnode.sitedata.tables.missing_codes import NO_VALUE, find_codes, written
+from p2pnode.sitedata.tables.missing_codes import NO_OUTCOME, NO_VALUE, find_codes, written
 from p2pnode.sitedata.tables.outcome_columns import NamedTarget, event_column, period_column
 from p2pnode.sitedata.tables.sharing import PATIENTS_MIN
 from p2pnode.sitedata.tables.survey import FEW, Survey
@@ -92,9 +93,9 @@ def infer_schema(paths: Sequence[Path], hints: Hints) -> tuple[DataSchema, list[
         raise ConfigError(f"{reasons}{paths[0]}: no column to learn from. Remedy: add columns of numbers or categories")
     values = {"target": target, "columns": columns, "header": hints.header, "group": guess.group, **outcome}
     if not outcome:
-        guess.suggest_outcome(columns)
+        guess.suggest_outcome()
     elif "time" in outcome:
-        guess.check_follow_up(outcome["time"], columns)
+        guess.check_follow_up(outcome["time"])
     if guess.coded:
         guess.notes.append(
             f"the whole numbers in {listed(guess.coded)} count as quantities. If they are codes without an order, add "
@@ -138,6 +139,7 @@ class _Guess:
         self._chosen, self._ignored = ({name_key(name) for name in one} for one in (hints.categories, hints.ignore))
         self.notes = [f"{one.cells.path}: left out a column without a name" for one in files if "" in one.cells.names]
         self.coded: list[str] = []
+        self._features: list[tuple[Column, Numbers]] = []
         self._surveys = {}
         for key, name in names.items():
             try:
@@ -172,20 +174,18 @@ class _Guess:
         self.notes += filter(None, [differing, outcome_columns.censored_codes(survey, column)])
         return column
 
-    def check_follow_up(self, time: Column, columns: Sequence[Column]) -> None:
+    def check_follow_up(self, time: Column) -> None:
         times = Survey(self._files, time.name).read(time)
         if self._patients is not None:
             for survey in self._surveys.values():  # ignoring the starts of intervals would not mend them
                 follow_up.refuse_intervals(survey, time, times, self._patients)
-        for column in columns:
+        for column, cells in self._features:
             survey = self._surveys[name_key(column.name)]
-            cells = survey.read(column)
             doubt = follow_up.same_within_sites(survey, cells) or follow_up.other_time(column, cells, time, times)
             self.notes += filter(None, [doubt])
 
-    def suggest_outcome(self, columns: Sequence[Column]) -> None:
-        features = [(column, self._surveys[name_key(column.name)].read(column)) for column in columns]
-        note = likely_outcomes.survival_note(self._target, self._truth, features)
+    def suggest_outcome(self) -> None:
+        note = likely_outcomes.survival_note(self._target, self._truth, self._features)
         self.notes += filter(None, [note or likely_outcomes.count_note(self._target, self._truth)])
 
     def target(self, survey: Survey, above: float | None, *, is_count: bool) -> Column:
@@ -199,7 +199,7 @@ class _Guess:
         elif survey.are_numbers and not chosen and _is_quantity(survey.read(Column(name=name, **entries))):
             column = Column(name=name, **entries)
         else:
-            unknown = [] if chosen else survey.words(NO_VALUE | {"missing", "unknown"})
+            unknown = [] if chosen else survey.words(NO_OUTCOME)
             if fresh := [word for word in unknown if word not in entries.get("missing", ())]:
                 self.notes.append(f"the target {name!r}: took {listed(fresh)} for no class. --categories keeps it")
             column = self._categories(survey, [*entries.get("missing", ()), *fresh])
@@ -247,6 +247,7 @@ class _Guess:
             people.doubt(survey, column.categories) if column.categories else identifiers.doubt(survey),
         )
         self.notes += filter(None, doubts)
+        self._features.append((column, cells))
         return column
 
     def _why_useless(self, survey: Survey) -> str | None:

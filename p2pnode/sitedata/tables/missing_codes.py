@@ -16,6 +16,9 @@ NO_VALUE = frozenset(
 )
 """Words that stand for a missing number, besides those that every schema knows."""
 
+NO_OUTCOME = NO_VALUE | {"missing", "unknown"}
+"""Words that stand for no class and no event in a target."""
+
 _HIGH = frozenset(
     {8, 9, 66, 77, 88, 666, 777, 888, 7777, 8888, 99.9, 99.99, 999.9, 999.99, 9999.9, 9999.99}
     | {10**digits - less for digits in range(2, 10) for less in (1, 2, 3)}

@@ -12,7 +12,7 @@ from p2pnode.config.data_schema import Column, value_key
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables import sharing
-from p2pnode.sitedata.tables.missing_codes import NO_VALUE, find_codes, written
+from p2pnode.sitedata.tables.missing_codes import NO_OUTCOME, NO_VALUE, find_codes, written
 from p2pnode.sitedata.tables.survey import FEW, Survey
 from p2pnode.sitedata.wording import listed
 
@@ -21,8 +21,6 @@ _CODINGS = (("0", "1"), ("no", "yes"), ("n", "y"), ("false", "true"))
 
 _MAY_BE_REVERSED = re.compile(r"cens|cnsr|zens|aliv|surviv|living|free|leb(t|end)", re.IGNORECASE)
 """Names of columns in which 1 may stand for no event."""
-
-_UNKNOWN = NO_VALUE | {"missing", "unknown"}
 
 
 @dataclass(frozen=True)
@@ -63,7 +61,7 @@ def event_column(survey: Survey, named: NamedTarget, patients: Survey | None) ->
     Raises:
         ConfigError: if the column has many values, or it is unclear which of them is the event.
     """
-    name, missing = survey.name, tuple(survey.words(_UNKNOWN))
+    name, missing = survey.name, tuple(survey.words(NO_OUTCOME))
     found = {key: text for key, text in survey.categories.items() if key not in set(map(value_key, missing))}
     if not found:
         raise ConfigError(f"--target {name}: the column is empty. Remedy: fill it in")
@@ -72,7 +70,8 @@ def event_column(survey: Survey, named: NamedTarget, patients: Survey | None) ->
             f"--target {name}: it has {len(found):,} different values, but with --time, the target says whether a row "
             "ends in the event. Remedy: name that column by --target, and the length of follow-up by --time"
         )
-    if rare := [text[:60] for key, text in found.items() if key not in sharing.shared_values(survey, patients)]:
+    allowed = sharing.shared_values(survey, patients)
+    if rare := [text[:60] for key, text in found.items() if key not in allowed]:
         raise ConfigError(
             f"--target {name}: fewer than {sharing.PATIENTS_MIN} patients have {listed(rare)}, or it is personal, so "
             "it may not enter the schema. Remedy: correct any typing errors, or write 1 for the event and 0 for "

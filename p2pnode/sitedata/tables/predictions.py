@@ -13,7 +13,7 @@ import pyarrow as pa
 
 from p2pnode.config.data_schema import tidy
 from p2pnode.errors import ConfigError, disk_errors
-from p2pnode.sitedata.comparison import Scores
+from p2pnode.sitedata.comparison import Scores, format_of
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables import missing_values, outcomes, site_notes
 from p2pnode.sitedata.tables.listed_columns import whole_names
@@ -26,7 +26,6 @@ from p2pnode.sitedata.wording import counted
 _SHEET_ROWS_MAX = 2**20 - 1
 _CALIBRATION_ROWS_MIN = 5
 _SCALINGS_MAX = 2000
-_FORMS = {"accuracy": ".1%", "mean absolute error": ".4g", "deviance": ".4g", "C-index": ".3f"}
 _GUESSES = {
     "accuracy": "the commonest class has",
     "mean absolute error": "of the median:",
@@ -238,8 +237,9 @@ def _quality(model: TableModel, values: Values, outputs: Numbers) -> Iterator[st
         return
     if scores is None or np.isnan(value := scores.values.mean()):
         return
-    quality = f"{scores.measure} {value:{_FORMS[scores.measure]}}"
+    form = format_of(scores.measure)
+    quality = f"{scores.measure} {value:{form}}"
     if (guess := scores.guessing) is not None:
-        quality += f" ({_GUESSES[scores.measure]} {guess:{_FORMS[scores.measure]}})"
+        quality += f" ({_GUESSES[scores.measure]} {guess:{form}})"
     quality += "".join(f", {name} {one.value:.3f}" for name, one in scores.estimates.items())
     yield f"{quality} on the {len(scores.values):,} rows that have {target.name!r}, any training rows included"

@@ -23,7 +23,7 @@ _SAMPLE_MAX = 20_000
 
 
 def of_table(values: Values, schema: DataSchema, rows: Numbers) -> Iterator[str]:
-    """Notes that begin with the file's path. `rows` has the schema's columns, then the target."""
+    """Notes that begin with the file's path. `rows` has the schema's `row_columns`."""
     assert schema.target is not None
     yield from missing_values.of_training(schema, {values.cells.path: rows[~np.isnan(rows[:, -1])]})
     for column, cells in (*zip(schema.columns, rows.T, strict=False), (schema.target, rows[:, -1])):

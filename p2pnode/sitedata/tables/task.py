@@ -151,7 +151,8 @@ class TableTask(SiteTask):
         """As `SiteTask.compare`, with all that a table's model can tell."""
         if self.untrained is None:
             return None
-        if self.schema.loss == "cox" and np.isnan(self.score(joined).values).any():
+        scores = self.score(joined)
+        if self.schema.loss == "cox" and np.isnan(scores.values).any():
             raise ConfigError(
                 "no test row has an event before another one ends, so there is no C-index. Remedy: raise test_share in "
                 "the schema, or give a --test-table"
@@ -166,7 +167,6 @@ class TableTask(SiteTask):
                 return None
             weights.write(self.site.home.alone, module, {"task": self.name, **data_metadata(self.schema, self._scaler)})
             alone = self.score(module)
-        scores = self.score(joined)
         comparison = compare_scores(alone, scores, self.classes)
         calibration = scores.calibration(self.classes)
         # The other kind must beat both: a site's own model may be better only because it is the site's own.

@@ -52,9 +52,10 @@ def test_node_at_its_first_step_names_the_cause_for_each_member_within_half_a_mi
 def test_each_reminder_during_the_wait_at_the_start_has_the_time_that_is_left():
     log = LogBook()
     progress = ProgressLog(log)
+    links = [{"peer": name, "bulk_received": 0} for name in "bcd"]
     for now in range(5, 45, 5):
         waiting = {"needed": 3, "begins_in": 900 - now}
-        progress.note(WAITS | {"step": 0, "f": 1, "seconds": now, "links": [], "waiting": waiting})
+        progress.note(WAITS | {"step": 0, "f": 1, "seconds": now, "links": links, "waiting": waiting})
     *_, first, second = (one["reason"] for one in log.of("waiting"))
     assert ("in 885 s" in first, "in 875 s" in second) == (True, True)
     assert "set start_wait_s = 0 in node.toml at 2 sites" in second
