@@ -13,8 +13,8 @@ import typer
 
 from benchmarks.app import AsJson, BenchFailed, app, report, tracked
 from p2pnode.errors import ConfigError
-from p2pnode.training.partition import partition
-from p2pnode.user_code import import_object
+from p2pnode.extensions.user_code import import_object
+from p2pnode.training.datasets.partition import partition
 
 EXAMPLE = Path(__file__).parents[1] / "examples" / "non_iid.py"
 ALPHA, NODES, SEEDS = 0.1, 5, (31, 32, 33)

@@ -22,9 +22,9 @@ from p2pnode.aggregation import aggregate
 from p2pnode.config.recipe import build_recipe
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
-from p2pnode.training.partition import batch
-from p2pnode.training.samples import Samples
-from p2pnode.training.task import Task, build
+from p2pnode.training.datasets.partition import batch
+from p2pnode.training.datasets.samples import Samples
+from p2pnode.training.tasks.task import Task, build
 
 ALPHA = 1.0
 """The label proportions of each node are drawn from Dirichlet(ALPHA, …, ALPHA)."""

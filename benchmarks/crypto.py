@@ -10,7 +10,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from benchmarks.app import AsJson, Quick, app, report, tracked
-from p2pnode.config.keys import NodeKey, SignatureVerifier
+from p2pnode.config.identity.keys import NodeKey, SignatureVerifier
+from p2pnode.protocols.broadcasts.signed_echo import SignedEchoBroadcast
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.effects import (
     AcceptVector,
@@ -35,7 +36,6 @@ from p2pnode.protocols.header import (
     Slot,
 )
 from p2pnode.protocols.protocol import Context
-from p2pnode.protocols.signed_echo import SignedEchoBroadcast
 from p2pnode.testbed.attacks.forged_messages import UnrestrictedSigner
 
 SIZES = (4, 7, 10, 16, 26, 32)

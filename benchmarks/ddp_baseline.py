@@ -19,8 +19,8 @@ from torch.multiprocessing.spawn import start_processes
 from torch.nn.parallel import DistributedDataParallel
 
 from p2pnode.testbed.testnet import netns
-from p2pnode.training.partition import batch
-from p2pnode.training.task import Task, build
+from p2pnode.training.datasets.partition import batch
+from p2pnode.training.tasks.task import Task, build
 
 LR, MOMENTUM = 0.05, 0.9
 WIRES = {"float32": torch.float32, "float16": torch.float16, "bfloat16": torch.bfloat16}

@@ -15,8 +15,8 @@ from benchmarks.loops import testnet
 from p2pnode.cli.options import one_of
 from p2pnode.config.consensus import CODECS, Consensus
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.protocols.rounds.retention import HOME_MODELS
+from p2pnode.config.site.home import Home
+from p2pnode.protocols.rounds.transfers.retention import HOME_MODELS
 from p2pnode.testbed.planning.footprint import footprint
 
 _MIB = 2**20

@@ -20,11 +20,12 @@ import numpy as np
 import uvloop
 
 from benchmarks.app import READY
+from p2pnode.arrays.vectors import Vector, digest_of
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.config.keys import NodeKey
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.recipe_templates import BROADCASTS
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.monitoring.log import open_log
 from p2pnode.network.codec import Have, Want, WireMessage
 from p2pnode.network.mesh import Mesh
@@ -60,7 +61,6 @@ from p2pnode.protocols.header import FLOAT32, Digest, PeerId, Slot
 from p2pnode.protocols.protocol import Context
 from p2pnode.storage.vector_store import Admission
 from p2pnode.testbed.attacks.forged_messages import UnrestrictedSigner
-from p2pnode.vectors import Vector, digest_of
 
 _RETAINED_STEPS = 3
 _NO_DIGEST = bytes(32)

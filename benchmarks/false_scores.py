@@ -91,13 +91,13 @@ def _workers(
     import torch
     from torch import nn
 
-    from p2pnode.config.home import Home
+    from p2pnode.config.site.home import Home
     from p2pnode.node.membership.network_creation import MemberSpec, create_network
     from p2pnode.node.rounds.round_worker import RoundWorker
     from p2pnode.node.runtime.build import build_node
-    from p2pnode.training import weights
-    from p2pnode.training.partition import partition
-    from p2pnode.training.user_task import make_task
+    from p2pnode.training.datasets.partition import partition
+    from p2pnode.training.parameters import weights
+    from p2pnode.training.tasks.user_task import make_task
 
     def model() -> nn.Module:
         return nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10))

@@ -22,7 +22,7 @@ import typer
 from benchmarks.app import AsJson, Quick, app, report, running, tracked
 from benchmarks.flood_client import FLOODS, OFF, ON
 from benchmarks.rounds import HonestTestnet, Network, settings_of
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.testnet.testnet import Ask, TestnetConfig
 

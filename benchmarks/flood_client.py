@@ -15,16 +15,16 @@ from pathlib import Path
 from typing import TypeAlias
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.config.keys import NodeKey
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.settings import split_address
+from p2pnode.config.site.home import Home
 from p2pnode.network.codec import encode
 from p2pnode.network.tls import client_context
 from p2pnode.network.versions import WIRE_VERSIONS
 from p2pnode.protocols.effects import Certificate, Evidence, Hello, Proposal
 from p2pnode.protocols.faults import Equivocation
 from p2pnode.protocols.header import FLOAT32, Header, PeerId, SignedHeader, Slot
-from p2pnode.training import registry
+from p2pnode.training.tasks import registry
 
 NICENESS = 19
 ON, OFF = b"on\n", b"off\n"

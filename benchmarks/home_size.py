@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 
 _EVERY_S = 0.02
 

@@ -24,8 +24,8 @@ from benchmarks.app import AsJson, BenchFailed, Quick, app, report
 from p2pnode.cli.options import one_of
 from p2pnode.config.consensus import CODECS, Consensus
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.config.threads import THREADS
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.threads import THREADS
 from p2pnode.loop import environment
 from p2pnode.testbed.planning.footprint import footprint
 from p2pnode.testbed.testnet.provider import free_ports

@@ -21,9 +21,9 @@ import uvloop
 from benchmarks.app import AsJson, BenchFailed, Quick, app, report, running, tracked
 from benchmarks.link_endpoints import BARE, HOST, LINK, PING, PREPARE, BareReceiver, LinkEnd
 from benchmarks.memory import forget_peak, peak
+from p2pnode.arrays.vectors import WireVector
 from p2pnode.protocols.header import Digest
 from p2pnode.testbed.planning.calibration import tls_contexts
-from p2pnode.vectors import WireVector
 
 SIZES = (100 * 10**6, 400 * 10**6)
 QUICK_SIZES = (10**6, 4 * 10**6)

@@ -14,15 +14,15 @@ from pathlib import Path
 import numpy as np
 import uvloop
 
+from p2pnode.arrays.vectors import Vector, WireVector, digest_of
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.network.channels import ControlChannel, VectorChannel
 from p2pnode.network.rate_limits import PeerRateLimiter, RateLimits
 from p2pnode.network.tls import client_context
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import Admission
-from p2pnode.vectors import Vector, WireVector, digest_of
 
 HOST = "127.0.0.1"
 PREPARE, LINK, BARE, PING = b"prepare", b"link", b"bare", b"ping"

@@ -21,11 +21,11 @@ from benchmarks.app import AsJson, BenchFailed, DataDir, Quick, Repeats, app, re
 from benchmarks.ddp_baseline import LR, MOMENTUM, Run
 from benchmarks.rounds import run_ddp
 from p2pnode.cli.options import names
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.testbed.testnet.netns import NetnsProvider
 from p2pnode.testbed.testnet.provider import PORTS, free_ports
 from p2pnode.testbed.testnet.testnet import Testnet, TestnetConfig
-from p2pnode.training import registry
+from p2pnode.training.tasks import registry
 
 NODES, F = 5, 1
 ROUNDS, QUICK_ROUNDS = 12, 2

@@ -19,7 +19,7 @@ from benchmarks.app import AsJson, BenchFailed, Quick, app, report
 from benchmarks.home_size import home_sizes
 from p2pnode.cli.options import one_of
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.loop import environment
 from p2pnode.testbed.planning.footprint import footprint
 

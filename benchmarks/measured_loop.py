@@ -18,7 +18,7 @@ from torch.utils.data import StackDataset
 
 import p2pnode
 from benchmarks import memory
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.loop import environment
 
 TOKENS = 20

@@ -26,7 +26,7 @@ from torch import Tensor, nn
 from benchmarks.app import READY
 from benchmarks.memory import forget_peak, libraries, peak
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.monitoring.log import open_log
 from p2pnode.node.events import CommitModel, NodeEffect, Received
 from p2pnode.node.events import StepEvent as Event
@@ -37,7 +37,7 @@ from p2pnode.protocols.effects import Evidence, Hello, Send, SendAll
 from p2pnode.protocols.header import PeerId, Signature, Signer, SigningRequest
 from p2pnode.storage.vector_store import VectorStore
 from p2pnode.training.local_step import aggregate_received
-from p2pnode.training.task import Task, build
+from p2pnode.training.tasks.task import Task, build
 
 _WARM_LENGTH = 2**17
 """Length of vectors that the compiled rule aggregates; shorter ones do without."""

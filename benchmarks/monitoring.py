@@ -13,7 +13,7 @@ from itertools import pairwise
 
 from benchmarks.app import AsJson, Quick, app, report, tracked
 from benchmarks.scale import QUICK_D, Point, play
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.node_config import NodeConfig
 
 POINTS = tuple(Point("signed-echo", n, d) for d in (10**5, 431_080, 10**7) for n in (7, 16))
 QUICK_POINTS = (Point("signed-echo", 5, QUICK_D),)

@@ -27,9 +27,9 @@ from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.testnet.netns import NetnsProvider
 from p2pnode.testbed.testnet.provider import PORTS
 from p2pnode.training.overlap import Overlap
-from p2pnode.training.task import Task
+from p2pnode.training.tasks.task import Task
+from p2pnode.training.tasks.user_task import load_task
 from p2pnode.training.trainer import Trainer
-from p2pnode.training.user_task import load_task
 
 SYSTEMS = ("overlap", "consensus", "torch")
 ACCELERATORS, SITES = 4, 5

@@ -38,8 +38,8 @@ def _measure(loop: str, width: int) -> Row:
 
     from p2pnode.config.genesis import Training
     from p2pnode.config.recipe import Recipe
+    from p2pnode.training.tasks.user_task import make_task
     from p2pnode.training.trainer import Trainer
-    from p2pnode.training.user_task import make_task
 
     def network() -> nn.Module:
         return nn.Sequential(*(nn.Sequential(nn.Linear(width, width), nn.LayerNorm(width)) for _ in range(_LAYERS)))

@@ -17,15 +17,15 @@ import typer
 
 from benchmarks.app import AsJson, Quick, app, report, tracked
 from p2pnode.aggregation.kernels import threads as pool
+from p2pnode.arrays.vectors import digest_of_parts
 from p2pnode.config.consensus import CODECS
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import Committee
-from p2pnode.training.transfers import Transfers
+from p2pnode.training.parameters.transfers import Transfers
 from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.payload import Claim
-from p2pnode.vectors import digest_of_parts
 
 PARAMETERS, QUICK_PARAMETERS = 100_000_000, 2_200_000
 ROUNDS, QUICK_ROUNDS = 9, 1

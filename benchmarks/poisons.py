@@ -14,9 +14,9 @@ from p2pnode.config.genesis import Training
 from p2pnode.errors import NonFinite
 from p2pnode.testbed.attacks.label_flipping import poisoned
 from p2pnode.testbed.attacks.registry import PoisonTarget, poison_attack
-from p2pnode.training.task import Task
+from p2pnode.training.tasks.task import Task
+from p2pnode.training.tasks.user_task import load_task
 from p2pnode.training.trainer import Trainer
-from p2pnode.training.user_task import load_task
 
 SHARES = (0.0, 0.01, 0.02, 0.03)
 STEPS, QUICK_STEPS = 200, 20

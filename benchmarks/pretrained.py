@@ -14,8 +14,8 @@ import typer
 from benchmarks.app import AsJson, app, report, tracked
 from benchmarks.loops import testnet
 from p2pnode.cli.options import names, one_of
-from p2pnode.training.partition import partition
-from p2pnode.user_code import import_object
+from p2pnode.extensions.user_code import import_object
+from p2pnode.training.datasets.partition import partition
 
 EXAMPLE = Path(__file__).parents[1] / "examples" / "banking77.py"
 SITES, HONEST, ALPHA = 5, 4, 0.5

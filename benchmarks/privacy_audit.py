@@ -27,8 +27,9 @@ from scipy.special import log_ndtr, ndtr, ndtri
 from torch import Tensor, nn
 
 from benchmarks.app import AsJson, Quick, Repeats, app, report, tracked
+from p2pnode.arrays.vectors import Vector, digest_of
 from p2pnode.config.genesis import Training
-from p2pnode.config.keys import NodeKey
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.masking import coin
 from p2pnode.masking.opening import Opening, piece
 from p2pnode.masking.origin import mask
@@ -37,11 +38,10 @@ from p2pnode.masking.rounding import with_noise
 from p2pnode.masking.scheme import NoisyScheme
 from p2pnode.node.rounds.masked.member import MaskingMember
 from p2pnode.protocols.header import PeerId
-from p2pnode.training.accountant import Spending
-from p2pnode.training.privacy import SECRET_BYTES, Budget, PrivateSums, plan_budget
+from p2pnode.training.differential_privacy.accountant import Spending
+from p2pnode.training.differential_privacy.private_gradients import SECRET_BYTES, Budget, PrivateSums, plan_budget
+from p2pnode.training.tasks.user_task import make_task
 from p2pnode.training.trainer import Trainer
-from p2pnode.training.user_task import make_task
-from p2pnode.vectors import Vector, digest_of
 
 DELTA, CONFIDENCE = 1e-5, 0.95
 CANARIES, QUICK_CANARIES = 1024, 256

@@ -17,8 +17,8 @@ from benchmarks.hospitals import SITES
 from p2pnode.cli.console import people
 from p2pnode.cli.draft.data_options import Data
 from p2pnode.cli.draft.drafting import draft_network
-from p2pnode.config.home import Home
 from p2pnode.config.settings.table import choose
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 
 HOSPITALS = Data(
@@ -97,8 +97,8 @@ def _run(data: Data, privacy: float | None, f: int, seed: int) -> tuple[str, flo
     from p2pnode.export.trained_model import load_from_home
     from p2pnode.node.membership.network_creation import MemberSpec, create_network
     from p2pnode.node.runtime.build import build_node
-    from p2pnode.sitedata import measures
-    from p2pnode.sitedata.comparison import Scores
+    from p2pnode.sitedata.evaluation import measures
+    from p2pnode.sitedata.evaluation.comparison import Scores
     from p2pnode.testbed.testnet.provider import free_ports
 
     torch.set_num_threads(1)

@@ -25,7 +25,7 @@ import uvloop
 
 from benchmarks import memory
 from benchmarks.app import AsJson, BenchFailed, Quick, Steps, app, report, tracked
-from p2pnode.config.keys import NodeKey
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.relay_url import CONNECTIONS_MAX, RelayUrl
 from p2pnode.config.settings import split_address
 from p2pnode.errors import ConfigError

@@ -25,7 +25,7 @@ from benchmarks.ddp_baseline import Outcome, Run
 from p2pnode.node.runtime.event_loop import PHASES
 from p2pnode.testbed.planning.proposal import exchange_after
 from p2pnode.testbed.testnet.testnet import NodeView, Testnet, TestnetConfig, free_ports
-from p2pnode.training import registry
+from p2pnode.training.tasks import registry
 
 PLAIN, DDP = "dsgd", "ddp-gloo"
 NOBODY, MUTE, ABSENT = "nobody", "mute", "absent"

@@ -73,8 +73,8 @@ def _run(task: str, data_dir: Path | None, keep_best: bool | None, steps: int | 
     import uvloop
 
     from p2pnode.cli.draft.drafting import draft_network
-    from p2pnode.config.home import Home
     from p2pnode.config.settings.table import choose
+    from p2pnode.config.site.home import Home
     from p2pnode.node.membership.network_creation import MemberSpec, create_network
     from p2pnode.node.runtime.build import build_node
     from p2pnode.testbed.testnet.provider import free_ports

@@ -22,14 +22,14 @@ import numpy as np
 import typer
 
 from benchmarks.app import AsJson, BenchFailed, Quick, Repeats, app, report, tracked
-from p2pnode.config.keys import NodeKey
+from p2pnode.arrays.vectors import digest_of
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.errors import ConfigError
 from p2pnode.masking.opening import Opening, piece
 from p2pnode.masking.origin import mask
 from p2pnode.masking.payload import Payload
 from p2pnode.masking.rounding import rounded
 from p2pnode.masking.scheme import Place, Scheme
-from p2pnode.vectors import digest_of
 
 SIZES, QUICK_SIZES = (1_000_000, 10_000_000), (10_000,)
 REPEATS, QUICK_REPEATS = 5, 1

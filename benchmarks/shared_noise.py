@@ -15,7 +15,7 @@ from p2pnode.cli.draft.drafting import draft_network
 from p2pnode.config.settings.table import choose
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.simulation.trial import Trial, perform
-from p2pnode.training.user_task import load_task
+from p2pnode.training.tasks.user_task import load_task
 
 TASK = f"{Path(__file__).parents[1] / 'examples' / 'private_sites.py'}:task"
 ALPHA, SEEDS = 0.5, (51, 52, 53)

@@ -18,9 +18,9 @@ from torch import Tensor, nn
 
 from benchmarks.app import AsJson, BenchFailed, app, report, tracked
 from p2pnode.testbed.simulation.trial import Trial, perform
-from p2pnode.training.partition import partition
-from p2pnode.training.task import build, lenet
-from p2pnode.training.user_task import UserTask, task
+from p2pnode.training.datasets.partition import partition
+from p2pnode.training.tasks.task import build, lenet
+from p2pnode.training.tasks.user_task import UserTask, task
 
 HONEST, GRADIENTS, BATCH, SEED = 10, 800, 25, 1
 ATTACKS = "sign-flip,ipm=search,alie=search"

@@ -20,8 +20,8 @@ from p2pnode.taggants.keys import BUDGET, Method, method_for
 from p2pnode.taggants.matching import STEPS
 from p2pnode.taggants.signing import SHARE
 from p2pnode.taggants.surrogate import LR, factory_of, scores, train
-from p2pnode.training.task import Task, initial
-from p2pnode.training.user_task import load_task
+from p2pnode.training.tasks.task import Task, initial
+from p2pnode.training.tasks.user_task import load_task
 
 KEY_SETS, QUICK_KEY_SETS = 100, 3
 """Keys of other owners, whose audits must find nothing."""

@@ -22,14 +22,14 @@ from rich.console import Console
 from benchmarks.app import DataDir, app
 from benchmarks.link_endpoints import HOST
 from benchmarks.rounds import Network, settings_of
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.monitoring.log import open_log
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.node.membership.network_creation import MemberSpec, create_network
 from p2pnode.node.runtime.build import build_node
 from p2pnode.node.runtime.event_loop import PHASES
 from p2pnode.testbed.testnet.testnet import free_ports
-from p2pnode.training.task import build
+from p2pnode.training.tasks.task import build
 
 STEPS = 16
 """Steps of the run. One in the middle is drawn: the first ones compile and connect."""

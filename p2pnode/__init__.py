@@ -17,15 +17,15 @@ if TYPE_CHECKING:
     from p2pnode.api import Fitted as Fitted
     from p2pnode.api import fit as fit
     from p2pnode.api import fit_async as fit_async
+    from p2pnode.loop.attachment import Network as Network
+    from p2pnode.loop.attachment import attach as attach
     from p2pnode.loop.balancing import balance as balance
-    from p2pnode.loop.network import Network as Network
-    from p2pnode.loop.network import attach as attach
     from p2pnode.loop.shards import shard as shard
     from p2pnode.monitoring.goodhart import goodhart as goodhart
     from p2pnode.node.runtime.early_stopping import EarlyStopping as EarlyStopping
     from p2pnode.node.steps.step_worker import Step as Step
-    from p2pnode.sitedata.comparison import compare as compare
-    from p2pnode.training.user_task import task as task
+    from p2pnode.sitedata.evaluation.comparison import compare as compare
+    from p2pnode.training.tasks.user_task import task as task
 
 __version__ = "0.3.0"
 
@@ -40,16 +40,16 @@ serve_former_modules()
 _EXPORTS = {
     "EarlyStopping": "p2pnode.node.runtime.early_stopping",
     "Fitted": "p2pnode.api",
-    "Network": "p2pnode.loop.network",
+    "Network": "p2pnode.loop.attachment",
     "Step": "p2pnode.node.steps.step_worker",
-    "attach": "p2pnode.loop.network",
+    "attach": "p2pnode.loop.attachment",
     "balance": "p2pnode.loop.balancing",
-    "compare": "p2pnode.sitedata.comparison",
+    "compare": "p2pnode.sitedata.evaluation.comparison",
     "fit": "p2pnode.api",
     "fit_async": "p2pnode.api",
     "goodhart": "p2pnode.monitoring.goodhart",
     "shard": "p2pnode.loop.shards",
-    "task": "p2pnode.training.user_task",
+    "task": "p2pnode.training.tasks.user_task",
 }
 
 __all__ = [

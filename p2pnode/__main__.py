@@ -5,9 +5,9 @@ import time
 import traceback
 from contextlib import nullcontext
 
-from p2pnode import interrupts
-from p2pnode.config.threads import prepare_libraries
+from p2pnode.config.site.threads import prepare_libraries
 from p2pnode.errors import EXIT_INTERRUPTED, EXIT_SETTINGS
+from p2pnode.system import interrupts
 
 
 def main() -> None:

@@ -16,11 +16,12 @@ import torch
 import uvloop
 from torch import nn
 
-from p2pnode.config.home import Home, load_genesis
-from p2pnode.config.node_config import NodeConfig
-from p2pnode.config.passphrase import passphrase_prompt
+from p2pnode.config.identity.passphrase import passphrase_prompt
+from p2pnode.config.site.home import Home, load_genesis
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.export.trained_model import save_final
+from p2pnode.extensions.user_code import user_code_errors
 from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import finding_of, open_log
 from p2pnode.monitoring.run_warnings import CONCLUSIONS
@@ -32,16 +33,15 @@ from p2pnode.node.runtime.task_setup import load_start, start_replaces_trained
 from p2pnode.node.steps.step_worker import OnStep
 from p2pnode.sitedata.site import scaler_of
 from p2pnode.sitedata.statistics import Scaler
-from p2pnode.training.custom import notices
-from p2pnode.training.flat_model import unflatten
-from p2pnode.training.normalisation import set_modes
-from p2pnode.training.optimisers import MakeOptimiser
-from p2pnode.training.personal import Personal
-from p2pnode.training.scoring import BatchLoss, Metric
-from p2pnode.training.start_weights import Start
+from p2pnode.training import notices
+from p2pnode.training.evaluation.scoring import BatchLoss, Metric
+from p2pnode.training.optimizers.descent import MakeOptimiser
+from p2pnode.training.parameters.flat_model import unflatten
+from p2pnode.training.parameters.normalisation import set_modes
+from p2pnode.training.parameters.personal import Personal
+from p2pnode.training.parameters.start_weights import Start
+from p2pnode.training.tasks.user_task import either_spelling, make_task, unwrapped
 from p2pnode.training.trainer import Trainer
-from p2pnode.training.user_task import either_spelling, make_task, unwrapped
-from p2pnode.user_code import user_code_errors
 
 
 @dataclass(frozen=True, eq=False)
@@ -117,7 +117,7 @@ def fit(
         pass
     else:
         raise ConfigError(
-            "fit: this thread already runs an event loop, as notebooks do. Remedy: await p2pnode.fit_async(…)"
+            "fit: this thread already runs an event loop, as notebooks do", remedy="await p2pnode.fit_async(…)"
         )
     optimiser = either_spelling(optimizer, optimiser)
     in_main = threading.current_thread() is threading.main_thread()  # only the main thread receives signals

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal, Self
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, with_remedy
 
 Verdict = Literal["good", "note", "bad"]
 
@@ -42,7 +42,7 @@ class Finding:
 
     @property
     def message(self) -> str:
-        return f"{self.text}{_REMEDY}{self.remedy}" if self.remedy else self.text
+        return with_remedy(self.text, self.remedy)
 
     def as_json(self) -> dict[str, str]:
         return {key: getattr(self, key) for key in ("check", "verdict", "message", "code", "text", "remedy")}
@@ -52,11 +52,20 @@ class Finding:
 
 
 class Refusal(ConfigError):
-    """Bad findings as an error, with a line for each."""
+    """Raises bad findings as one error, whose message has a line for each.
+
+    The error's `code` and `remedy` are those of its last finding, and its `text` is all that comes before this remedy.
+    """
 
     def __init__(self, *findings: Finding) -> None:
-        super().__init__(*findings)
-        self.findings = findings
+        *earlier, last = findings
+        super().__init__("\n".join([*map(str, earlier), last.text]), code=last.code, remedy=last.remedy)
+        self.args = self.findings = findings
+
+    def reworded(self, text: str, remedy: str | None = None) -> ConfigError:  # type: ignore[override]
+        """Return a plain error, since the new text no longer consists of the findings."""
+        remedy = f"{self.remedy} [{self.code}]" if remedy is None and self.remedy else remedy
+        return ConfigError(text, code=self.code, remedy=remedy or "")
 
     def __str__(self) -> str:
         return "\n".join(map(str, self.findings))

@@ -11,7 +11,7 @@ Source: arXiv 2008.00742 (averaging agreement); with K sub-rounds of nearest-nei
 
 from collections.abc import Collection
 
-from p2pnode.protocols.broadcast import Broadcast
+from p2pnode.protocols.broadcasts.broadcast import Broadcast
 from p2pnode.protocols.effects import Aggregate, Deliver, Effect, Gathered, Message
 from p2pnode.protocols.errors import UsageError
 from p2pnode.protocols.faults import Fault

@@ -30,7 +30,7 @@ from collections.abc import Collection
 from itertools import pairwise
 
 from p2pnode.protocols import effects
-from p2pnode.protocols.broadcast import Broadcast
+from p2pnode.protocols.broadcasts.broadcast import Broadcast
 from p2pnode.protocols.effects import (
     AcceptVector,
     Deliver,

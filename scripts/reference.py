@@ -15,9 +15,9 @@ import typer
 from p2pnode.cli import app
 from p2pnode.config.data_schema import Column, DataSchema
 from p2pnode.config.genesis import Genesis, Member, ModelFingerprint, PreviousEpoch, RecipeSettings, Training
-from p2pnode.config.home import Home, NetworkFolder
-from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import Settings, documented
+from p2pnode.config.site.home import Home, NetworkFolder
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.monitoring.metrics import families
 from p2pnode.node.runtime.event_loop import PHASES
 from p2pnode.testbed.experiments.grid import ExperimentFile, Options, Plot, TrialSettings

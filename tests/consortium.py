@@ -6,7 +6,7 @@ import re
 import numpy as np
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from tests.loopback import free_ports
 
 

@@ -5,8 +5,8 @@ import asyncio
 import numpy as np
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.runtime.task_setup import site_task
 from tests.loopback import free_ports
 from tests.running_nodes import run_homes

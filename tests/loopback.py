@@ -5,7 +5,7 @@ import time
 from pathlib import Path
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.node.membership.network_creation import MemberSpec, create_network
 from p2pnode.testbed.testnet.testnet import free_ports
 

@@ -11,7 +11,7 @@ from torch import nn
 
 import p2pnode
 from p2pnode.monitoring.log import read_log
-from p2pnode.training import weights
+from p2pnode.training.parameters import weights
 from tests.loopback import PATIENCE_S, found_network
 
 EXACT = {"codec": "float32", "outer_momentum": 0.0}

@@ -7,12 +7,12 @@ import numpy as np
 from blake3 import blake3
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.config.shared_noise import Noise
 from p2pnode.masking import coin
 from p2pnode.masking.opening import Opening, piece
 from p2pnode.masking.rounding import with_noise
 from p2pnode.masking.scheme import NoisyScheme
-from p2pnode.vectors import digest_of
 from tests.masking import all_seeds, derived, numbers, seeds_of
 
 NOISE = Noise(multiplier=2.0, reach=4.0, failure=1e-9)

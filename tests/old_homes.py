@@ -7,10 +7,10 @@ import numpy as np
 from safetensors.numpy import save
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.keys import NodeKey
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.protocols.header import FLOAT32, Header, Slot
-from p2pnode.storage.run_files import files_in
-from p2pnode.storage.runs import Runs
+from p2pnode.storage.homes.run_files import files_in
+from p2pnode.storage.homes.runs import Runs
 from p2pnode.storage.signer import DurableSigner
 
 FINAL = ("model.safetensors", "model.safetensors.certificate", "result.json")

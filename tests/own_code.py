@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.node.runtime.task_setup import describe_task
 from tests.loopback import found_network
 

@@ -21,7 +21,9 @@ _FORKS = multiprocessing.get_context("forkserver")
 @cache
 def _server(imports):
     server = forkserver.ForkServer()  # not that of the simulations
-    server.set_forkserver_preload([__name__, "tests.sharded_loops", "p2pnode.loop.network", "torch._dynamo", *imports])
+    server.set_forkserver_preload(
+        [__name__, "tests.sharded_loops", "p2pnode.loop.attachment", "torch._dynamo", *imports]
+    )
     return server
 
 

@@ -5,7 +5,7 @@ from contextlib import closing
 
 from safetensors.numpy import load_file
 
-from p2pnode.config.keys import NodeKey
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.node.runtime.build import build_node
 from p2pnode.node.runtime.private_run import private_sums
 from p2pnode.protocols.header import FLOAT32, Header, Slot

@@ -17,12 +17,13 @@ from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 
 import p2pnode
-from p2pnode.loop import gathering, snapshot
-from p2pnode.loop.live_model import LiveModel, checksum
-from p2pnode.loop.ranks import Ranks
+from p2pnode.loop.distributed import gathering
+from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.site import Position, State
-from p2pnode.training import tensors
-from p2pnode.training.sharded import groups_of, is_sharded
+from p2pnode.loop.weights import snapshot
+from p2pnode.loop.weights.live_model import LiveModel, checksum
+from p2pnode.training.parameters import tensors
+from p2pnode.training.parameters.sharded import groups_of, is_sharded
 
 PARTS = 4
 """Of each batch. The ranks share them out."""
@@ -219,7 +220,7 @@ def evaluate_fails_at_rank_1(home):
 
     def evaluate(model):
         if distributed.get_rank() == 1:
-            patch("p2pnode.loop.ranks.LATE_S", 0).start()
+            patch("p2pnode.loop.distributed.ranks.LATE_S", 0).start()
             raise MemoryError
         return {"loss": model(torch.ones(1, 16))}
 

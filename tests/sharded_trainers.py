@@ -11,7 +11,7 @@ import torch
 from torch import distributed, nn
 
 import p2pnode
-from p2pnode.training.sharded import is_sharded
+from p2pnode.training.parameters.sharded import is_sharded
 
 IMPORTS = ("transformers.trainer", "transformers.models.llama.modeling_llama", "peft", "lightning.pytorch")
 

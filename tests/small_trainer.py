@@ -6,8 +6,8 @@ from torch.nn import functional
 
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
+from p2pnode.training.tasks.user_task import make_task
 from p2pnode.training.trainer import Trainer
-from p2pnode.training.user_task import make_task
 
 X = torch.randn(40, 4, generator=torch.Generator().manual_seed(0))
 Y = (X.sum(1) > 0).long()

@@ -9,8 +9,8 @@ ROOT = Path(__file__).parents[1]
 
 ALLOWED = {
     "msgpack": ("p2pnode/network/codec.py",),
-    "nacl": ("p2pnode/config/keys.py", "p2pnode/masking/seeds.py"),
-    "cryptography": ("p2pnode/config/keys.py", "p2pnode/masking/seeds.py", "benchmarks/flower.py"),
+    "nacl": ("p2pnode/config/identity/keys.py", "p2pnode/masking/seeds.py"),
+    "cryptography": ("p2pnode/config/identity/keys.py", "p2pnode/masking/seeds.py", "benchmarks/flower.py"),
     "llvmlite": ("p2pnode/aggregation/", "p2pnode/masking/kernels.py", "p2pnode/updates/"),
     "pickle": (),
     "marshal": (),

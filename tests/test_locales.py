@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.user_text import prepare_streams
+from p2pnode.system.user_text import prepare_streams
 
 ROOT = Path(__file__).parents[1]
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.config.home import Home
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import EXIT_FAILED, EXIT_SETTINGS
 
 ROOT = Path(__file__).parents[1]

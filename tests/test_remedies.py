@@ -86,16 +86,16 @@ def unknown_flags(text, served):
 
 
 def test_every_flag_in_a_message_exists_in_its_command():
-    unknown, remedies = [], 0
+    unknown, flags = [], 0
     for path in sorted({*SOURCE.rglob("*.py"), *(SOURCE / "protocols").rglob("*.py")}):
         module = path.relative_to(SOURCE).as_posix()
         served = served_by(module)
         for line, text in sentences(ast.parse(path.read_text(encoding="utf-8"))):
-            remedies += "Remedy: " in text
+            flags += len(FLAG.findall(text))
             found = unknown_flags(text, served) if " " in text else ()
             unknown += [f"{module}:{line}: {flag}" for flag in found]
     assert not unknown, "\n".join(unknown)
-    assert remedies > 500
+    assert flags > 500
 
 
 @pytest.mark.parametrize(

@@ -17,15 +17,16 @@ import blake3
 import numpy as np
 import pytest
 
-from p2pnode.config.batch_signatures import sign_batch
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.keys import NodeKey, SignatureVerifier
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.identity.batch_signatures import sign_batch
+from p2pnode.config.identity.keys import NodeKey, SignatureVerifier
 from p2pnode.config.recipe import build_recipe
 from p2pnode.config.settings import split_address
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import WireError
 from p2pnode.monitoring.usage import Usage
-from p2pnode.network import codec, compression, stalls
+from p2pnode.network import codec, compression
 from p2pnode.network.codec import (
     Described,
     Done,
@@ -38,6 +39,7 @@ from p2pnode.network.codec import (
     encode,
     encode_evidence,
 )
+from p2pnode.network.health import stalls
 from p2pnode.network.mesh import Mesh
 from p2pnode.network.rate_limits import allowance
 from p2pnode.network.tls import client_context, server_context
@@ -75,7 +77,6 @@ from p2pnode.protocols.faults import Equivocation
 from p2pnode.protocols.header import FLOAT32, Header, PeerId, SignedHeader, Slot
 from p2pnode.protocols.rounds.messages import RoundMessage
 from p2pnode.storage.vector_store import Admission
-from p2pnode.vectors import digest_of
 from tests.loopback import PATIENCE_S, LogBook, found_network, until
 
 ROOT = Path(__file__).parents[1]

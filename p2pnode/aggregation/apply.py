@@ -124,7 +124,7 @@ def _if_all_finite(
 def _applied(
     rule: Rule, vectors: Rows, f: int, own: int | None, centre: Tensor | None, seed: int, *, finite: bool = False
 ) -> tuple[Tensor, tuple[int, ...]]:
-    from p2pnode.aggregation.points import WeightedPoints  # needs torch
+    from p2pnode.aggregation.rules.points import WeightedPoints  # needs torch
 
     vector, kept = rule.apply(WeightedPoints(vectors), {"f": f, "own": own, "centre": centre, "seed": seed})
     if not finite and _not_finite([vector]):
@@ -176,8 +176,8 @@ def _centre(rule: Rule, vectors: Rows, centre: Tensor | None) -> Tensor | None:
     if centre is None:
         if rule.wants_centre:
             raise ConfigError(
-                f"{rule.name} needs the model at the start of the round. Remedy: give it as centre, or choose a rule "
-                f"without one, such as trimmed-mean"
+                f"{rule.name} needs the model at the start of the round",
+                remedy="give it as centre, or choose a rule without one, such as trimmed-mean",
             )
         return None
     centre = _alike("centre", vectors, centre)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from p2pnode.aggregation.rule import ARGUMENTS, BROADCAST_KINDS, Inputs, Rule
 from p2pnode.errors import ConfigError
-from p2pnode.user_code import absolute_reference, import_object
+from p2pnode.extensions.user_code import absolute_reference, import_object
 
 NEEDS = Inputs(2, 1)
 """More honest than Byzantine vectors. Nothing is proven of these rules."""
@@ -27,13 +27,13 @@ def load_own(reference: str) -> Rule:
     """
     place, _, name = reference.rpartition(":")
     if not place.endswith(".py"):
-        raise ConfigError(f"rule = {reference!r}: not in a file. Remedy: write FILE.py:NAME, or install a plug-in")
+        raise ConfigError(f"rule = {reference!r}: not in a file", remedy="write FILE.py:NAME, or install a plug-in")
     function = import_object(reference, "rule")
     given = list(inspect.signature(function).parameters.values())[1:] if inspect.isfunction(function) else None
     if given is None or any(one.name not in ARGUMENTS and one.default is one.empty for one in given):
         raise ConfigError(
-            f"rule = {reference!r}: no function that p2pnode can call. Remedy: take (n, d) vectors, and of these "
-            f"arguments what you need: {', '.join(ARGUMENTS)}"
+            f"rule = {reference!r}: no function that p2pnode can call",
+            remedy=f"take (n, d) vectors, and of these arguments what you need: {', '.join(ARGUMENTS)}",
         )
     digest = blake2b(Path(place).read_bytes(), digest_size=8).hexdigest()
     rule = Rule(

@@ -8,7 +8,7 @@ from collections.abc import Collection
 
 from p2pnode.aggregation.rule import ARGUMENTS, BROADCAST_KINDS, Rule
 from p2pnode.errors import ConfigError
-from p2pnode.plugins import discover, distribution_of, load
+from p2pnode.extensions.plugins import discover, distribution_of, load
 
 GROUP = "p2pnode.rules"
 
@@ -37,18 +37,18 @@ def plugin_rule(name: str, built_in: Collection[str]) -> Rule | None:
     rule = load(GROUP, name)
     source = distribution_of(discover(GROUP)[name])
     if not isinstance(rule, Rule):
-        raise ConfigError(f"{GROUP}: {name!r}, of {source}, is no Rule. Remedy: fix or uninstall {source}")
+        raise ConfigError(f"{GROUP}: {name!r}, of {source}, is no Rule", remedy=f"fix or uninstall {source}")
     for alias in rule.aliases:
         if alias in built_in:
             raise _shadowed(source, alias)
     if (wrong := _mistake(rule, name)) is not None:
-        raise ConfigError(f"{GROUP}: {name!r}, of {source}: {wrong}. Remedy: fix or uninstall {source}")
+        raise ConfigError(f"{GROUP}: {name!r}, of {source}: {wrong}", remedy=f"fix or uninstall {source}")
     return rule
 
 
 def _shadowed(source: str, name: str) -> ConfigError:
     return ConfigError(
-        f"{GROUP}: {source} offers a rule {name!r}, which is built in. Remedy: rename it there, or uninstall it"
+        f"{GROUP}: {source} offers a rule {name!r}, which is built in", remedy="rename it there, or uninstall it"
     )
 
 

@@ -21,9 +21,9 @@ from p2pnode.aggregation.rule import (
     with_pre_aggregation,
 )
 from p2pnode.errors import ConfigError
+from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.protocols import committee
 from p2pnode.protocols.committee import Bound
-from p2pnode.user_code import is_code_reference
 
 MAJORITY = Inputs(2, 1)
 """More honest than Byzantine vectors."""
@@ -317,8 +317,8 @@ def find(name: str) -> Rule:
         rule = _part("aggregation rule", last, name, rules, PRE_AGGREGATIONS, f"put a rule after it, as {key}+median")
     if rule.wants_own and not all(pre.keeps_rows for pre in before):
         raise ConfigError(
-            f"{name!r}: {rule.name} needs the node's own vector, which buckets average with others. "
-            f"Remedy: choose nnm, or a rule that treats all vectors alike"
+            f"{name!r}: {rule.name} needs the node's own vector, which buckets average with others",
+            remedy="choose nnm, or a rule that treats all vectors alike",
         )
     return with_pre_aggregation(before, rule)
 
@@ -364,12 +364,12 @@ def _part(what: str, text: str, whole: str, table: Mapping[str, P], others: Mapp
         return known[word].set_to(numbers.split(",") if equals else ())
     context = f" in {whole!r}" if "+" in whole or "=" in whole else ""
     if word in _by_any_name(others):
-        raise ConfigError(f"{word!r}{context} is no {what}. Remedy: {place}")
+        raise ConfigError(f"{word!r}{context} is no {what}", remedy=f"{place}")
     near = get_close_matches(word, known, n=1)
     hint = f" (did you mean {near[0]!r}?)" if near else ""
     code = ", or install the plug-in that provides it, or name your own code as FILE.py:NAME"
     install = code if table is not PRE_AGGREGATIONS else ""
-    raise ConfigError(f"unknown {what} {word!r}{context}{hint}. Remedy: choose one of {', '.join(table)}{install}")
+    raise ConfigError(f"unknown {what} {word!r}{context}{hint}", remedy=f"choose one of {', '.join(table)}{install}")
 
 
 def _by_any_name(table: Mapping[str, P]) -> dict[str, P]:

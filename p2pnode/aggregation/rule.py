@@ -13,11 +13,11 @@ from p2pnode import compat
 from p2pnode.aggregation import resilience
 from p2pnode.aggregation.resilience import Constant
 from p2pnode.errors import ConfigError
+from p2pnode.extensions.user_code import import_object
 from p2pnode.protocols.committee import Bound, gathering
-from p2pnode.user_code import import_object
 
 if TYPE_CHECKING:
-    from p2pnode.aggregation.points import RuleResult, WeightedPoints
+    from p2pnode.aggregation.rules.points import RuleResult, WeightedPoints
 
 SUBSETS_MAX = 30_000
 """Most subsets that a rule may search. The 20349 of q = 21, f = 5 take half a second."""
@@ -68,7 +68,7 @@ class Parameter:
             value = 0
         if not 0 < value < inf:
             kind = "a whole number" if self.whole else "a number"
-            raise ConfigError(f"{part}={text}: not {self.meaning}. Remedy: choose {kind} above 0")
+            raise ConfigError(f"{part}={text}: not {self.meaning}", remedy=f"choose {kind} above 0")
         return int(value) if self.whole or value == int(value) else value
 
 
@@ -106,7 +106,7 @@ class Part:
         """
         if len(texts) > len(self.parameters):
             takes = "; ".join(f"{each.name}, {each.meaning}" for each in self.parameters) or "no number"
-            raise ConfigError(f"{self.name}={','.join(texts)}: it takes {takes}. Remedy: remove the rest")
+            raise ConfigError(f"{self.name}={','.join(texts)}: it takes {takes}", remedy="remove the rest")
         numbers = [each.parse(self.name, text) for each, text in zip(self.parameters, texts, strict=False)]
         while numbers and numbers[-1] == self.parameters[len(numbers) - 1].default:
             numbers.pop()
@@ -132,9 +132,9 @@ class Part:
             vector = import_object(self.kernel, "rule")(vectors, **arguments)
             found = getattr(vector, "shape", type(vector).__name__)
             if found != vectors[0].shape:
-                raise ConfigError(f"{self.name}: it returned {found}. Remedy: return a ({vectors.shape[1]},) tensor")
+                raise ConfigError(f"{self.name}: it returned {found}", remedy=f"return a ({vectors.shape[1]},) tensor")
             return points.each(vector.to(vectors))
-        kernel = getattr(import_module(f"p2pnode.aggregation.{module}"), function)
+        kernel = getattr(import_module(f"p2pnode.aggregation.rules.{module}"), function)
         if self.kernel == "coordinate:mean":
             return points.mean_of(range(len(points)))
         if module == "coordinate":
@@ -235,12 +235,12 @@ class Rule(Part):
         q = reduce(lambda left, pre: pre.outputs(left), self.before, q)
         if self.subsets and comb(q, f) > SUBSETS_MAX:
             raise ConfigError(
-                f"{self.name}: {q} vectors without {f} of them are {comb(q, f)} subsets, more than {SUBSETS_MAX}. "
-                f"Remedy: choose a smaller f, or a rule without a search, such as caf"
+                f"{self.name}: {q} vectors without {f} of them are {comb(q, f)} subsets, more than {SUBSETS_MAX}",
+                remedy="choose a smaller f, or a rule without a search, such as caf",
             )
         m, most = self.values.get("m"), max(1, q - f - 2)
         if m is not None and m > most:
-            raise ConfigError(f"{self.name}: m={m:g} of {q} vectors with f={f}. Remedy: choose m from 1 to {most}")
+            raise ConfigError(f"{self.name}: m={m:g} of {q} vectors with f={f}", remedy=f"choose m from 1 to {most}")
 
     def apply(self, points: WeightedPoints, given: Mapping[str, Any]) -> RuleResult:
         """Aggregate points that passed `check`. `given` holds "f", "own", "centre" and "seed"."""

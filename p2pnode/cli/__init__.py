@@ -13,7 +13,7 @@ from p2pnode.cli.inspect import evidence, model, runs, site_data
 from p2pnode.cli.operate import node, relay
 from p2pnode.cli.study import experiment, planning, simulation, taggants, testnet
 from p2pnode.errors import EXIT_FAILED, EXIT_SETTINGS, ConfigError, P2PNodeError, full_disk_errors, plain_interrupts
-from p2pnode.user_text import prepare_streams
+from p2pnode.system.user_text import prepare_streams
 
 __all__ = ["app", "run"]
 

@@ -9,12 +9,12 @@ from typing import Any
 
 from p2pnode.cli.console import people, print_result, print_status
 from p2pnode.config.data_schema import Column
-from p2pnode.config.disclosure import disclosures
 from p2pnode.config.genesis import Genesis, loopback_among_remote
-from p2pnode.config.home import START
-from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.secure_aggregation import collusion_note
 from p2pnode.config.settings import harmless
+from p2pnode.config.site.disclosure import disclosures
+from p2pnode.config.site.home import START
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding
 from p2pnode.node.membership.founding.terms import short_name

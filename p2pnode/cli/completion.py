@@ -16,7 +16,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.monitoring.levels import LEVELS
 from p2pnode.testbed.attacks.registry import PARAMETERS, known_attacks
 from p2pnode.testbed.simulation.schedules import SCHEDULES, TIMELY_SCHEDULE
-from p2pnode.training import registry as tasks
+from p2pnode.training.tasks import registry as tasks
 
 Offer = Callable[[str], Iterable[tuple[str, str]]]
 """Incomplete word → possible words with descriptions."""

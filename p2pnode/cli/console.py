@@ -13,8 +13,8 @@ from rich.table import Table
 
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.findings import Finding, Refusal
-from p2pnode.json_text import dump_json
-from p2pnode.user_text import printable
+from p2pnode.system.json_text import dump_json
+from p2pnode.system.user_text import printable
 
 
 class TextConsole(Console):

@@ -6,7 +6,7 @@ from typing import Annotated, TypeVar
 
 import typer
 
-from p2pnode.config.passphrase import VARIABLE
+from p2pnode.config.identity.passphrase import VARIABLE
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings.table import OPTIONS
 from p2pnode.errors import ConfigError
@@ -45,7 +45,7 @@ def one_of(option: str, value: str, choices: Iterable[Choice]) -> Choice:
     for choice in choices:
         if choice == value:
             return choice
-    raise ConfigError(f"--{option} {value}: no such choice. Remedy: choose one of {', '.join(choices)}")
+    raise ConfigError(f"--{option} {value}: no such choice", remedy=f"choose one of {', '.join(choices)}")
 
 
 def relay_urls(given: Iterable[str] | None) -> tuple[str, ...]:
@@ -57,7 +57,7 @@ def relay_urls(given: Iterable[str] | None) -> tuple[str, ...]:
     try:
         return tuple(dict.fromkeys(RelayUrl.parse(text.strip()).text for text in given or ()))
     except ValueError as error:
-        raise ConfigError(f"--relay: {error}. Remedy: copy the whole URL that `p2pnode relay` prints") from None
+        raise ConfigError(f"--relay: {error}", remedy="copy the whole URL that `p2pnode relay` prints") from None
 
 
 def names(text: str) -> tuple[str, ...]:

@@ -17,7 +17,7 @@ from typing import Any, TypeAlias
 
 from p2pnode.config.relay_url import TOKEN
 from p2pnode.findings import Finding, Refusal
-from p2pnode.user_text import one_line
+from p2pnode.system.user_text import one_line
 
 Value: TypeAlias = str | bool
 """The text that follows an option. A switch is True, and its `--no-…` form is False."""

@@ -11,7 +11,7 @@ def calibration_lines(nodes: Sequence[Mapping[str, Any]], sites: Sequence[Mappin
     found = {node["name"]: node["calibration"] for node in nodes if node.get("calibration")}
     if not found:
         return []
-    from p2pnode.sitedata import measures  # it loads numpy
+    from p2pnode.sitedata.evaluation import measures  # it loads numpy
 
     of = next(iter(found.values()))["of"]
     form, width = measures.number_format(of), max(map(len, found))

@@ -1,4 +1,4 @@
-"""Import paths that the manual, examples or Dockerfile of an earlier release named, without a file for each."""
+"""Serves the import paths of earlier releases, without a file for each."""
 
 import sys
 from collections.abc import Sequence
@@ -9,27 +9,19 @@ from pathlib import Path
 from types import ModuleType
 
 from p2pnode.compat import EXPORTS, former_exports
-
-MOVED = {
-    "p2pnode.byzantine": "p2pnode.testbed.attacks",
-    "p2pnode.byzantine.behaviour": "p2pnode.testbed.attacks.byzantine_node",
-    "p2pnode.byzantine.vectors": "p2pnode.testbed.attacks.vector_attacks",
-    "p2pnode.codec": "p2pnode.network.codec",
-    "p2pnode.learning": "p2pnode.training",
-    "p2pnode.learning.weights": "p2pnode.training.weights",
-    "p2pnode.net": "p2pnode.network",
-    "p2pnode.net.budget": "p2pnode.network.rate_limits",
-    "p2pnode.net.conduct": "p2pnode.network.peer_scores",
-    "p2pnode.node.process": "p2pnode.node.runtime.process",
-    "p2pnode.process": "p2pnode.node.runtime.process",
-}
+from p2pnode.compat.moved import MOVED
 
 _TOOLS = {"p2pnode.bench": "bench.py", "p2pnode.soak": "soak.py"}
 """Files of `tools/`, for `python -m`."""
 
 
 class _FormerModules:
-    """Finds and loads a former module. It has the present module's public names, and its own in `EXPORTS`."""
+    """Finds and loads a module by its former path.
+
+    The former path gives the present module itself, so that a program which sets one of its attributes still has an
+    effect. A package gets a copy instead, since Python would otherwise load its modules a second time under the former
+    path. A module with former names in `EXPORTS` also gets a copy, which keeps these names out of the present module.
+    """
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         if name in _TOOLS:
@@ -41,8 +33,11 @@ class _FormerModules:
 
     def exec_module(self, module: ModuleType) -> None:
         name = module.__name__
-        present = vars(import_module(MOVED[name]))
-        vars(module).update({key: value for key, value in present.items() if not key.startswith("_")})
+        present = import_module(MOVED[name])
+        if name not in EXPORTS and not hasattr(present, "__path__"):
+            sys.modules[name] = present  # the import returns what it finds here afterwards
+            return
+        vars(module).update({key: value for key, value in vars(present).items() if not key.startswith("_")})
         vars(module).update({key: former_exports(name)(key) for key in EXPORTS.get(name, ())})
 
 

@@ -7,7 +7,7 @@ from typing import Any
 from p2pnode.compat import former_fields, former_keywords
 from p2pnode.protocols import committee
 from p2pnode.protocols.averaging import AveragingAgreement
-from p2pnode.protocols.broadcast import Broadcast
+from p2pnode.protocols.broadcasts.broadcast import Broadcast
 from p2pnode.protocols.evidence import EvidencePool
 from p2pnode.protocols.gather import Gather
 from p2pnode.protocols.header import SigningRequest, Slot

@@ -21,10 +21,10 @@ from p2pnode.config.relay_url import HIDDEN, RELAYS_MAX, RelayUrl
 from p2pnode.config.settings import Settings, check
 from p2pnode.config.settings.table import SCHEDULE
 from p2pnode.errors import ConfigError
-from p2pnode.formats import CHANGE
 from p2pnode.protocols.change import Change, document_digest
 from p2pnode.protocols.committee import RECONFIGURATION
 from p2pnode.protocols.rounds.handover import Succession, staying_min
+from p2pnode.system.formats import CHANGE
 
 CHANGE_BYTES_MAX = 8192
 """Largest change, some 14 new members. Bounds the memory that a peer's proposal takes."""
@@ -153,13 +153,14 @@ def next_genesis(genesis: Genesis, change: ChangeDocument, step: int, *, decided
     _require_changeable(genesis)
     if change.network != genesis.network.hex():
         raise ConfigError(
-            f"the change is one of network {change.network[:8]}, and this is {genesis.network.hex()[:8]}. Remedy: "
-            "another change came first, so propose this one again"
+            f"the change is one of network {change.network[:8]}, and this is {genesis.network.hex()[:8]}",
+            remedy="another change came first, so propose this one again",
         )
     if not genesis.first_step <= step <= genesis.training.steps:
         raise ConfigError(
             f"a change after {step} steps: this network takes the steps from {genesis.first_step} to "
-            f"{genesis.training.steps}. Remedy: let it take effect within them"
+            f"{genesis.training.steps}",
+            remedy="let it take effect within them",
         )
     previous = PreviousEpoch(network=change.network, steps=genesis.first_step, first=genesis.first_network.hex())
     values = genesis.model_dump()
@@ -175,7 +176,7 @@ def next_genesis(genesis: Genesis, change: ChangeDocument, step: int, *, decided
     _require_same_trust(genesis, changed, change.remove if decided else change.proven)
     _require_holders(changed, len(genesis.members) - len(change.remove) - _renewed(genesis, change))
     if not change.replace and changed.model_copy(update={"previous": genesis.previous}).network == genesis.network:
-        raise ConfigError("the change changes nothing. Remedy: choose other values than those in force")
+        raise ConfigError("the change changes nothing", remedy="choose other values than those in force")
     training = changed.training.model_copy(update={"steps": max(step, changed.training.steps)})
     return changed.model_copy(update={"training": training, "previous": previous.model_copy(update={"steps": step})})
 
@@ -274,8 +275,8 @@ def _require_changeable(genesis: Genesis) -> None:
     """Check that the members of this network can decide changes."""
     if not RECONFIGURATION.covers(genesis.committee):
         raise ConfigError(
-            f"f = {genesis.f}: {len(genesis.members)} members cannot agree on a change, which needs "
-            f"{RECONFIGURATION}. Remedy: {_next_run(genesis)}"
+            f"f = {genesis.f}: {len(genesis.members)} members cannot agree on a change, which needs {RECONFIGURATION}",
+            remedy=f"{_next_run(genesis)}",
         )
     recipe, f = genesis.resolved_recipe, genesis.f
     if any(exchange.quorum(genesis.committee) <= 2 * f for exchange in recipe.exchanges):
@@ -285,8 +286,9 @@ def _require_changeable(genesis: Genesis) -> None:
         )
     if genesis.deal is not None:
         raise ConfigError(
-            "circle: a hash of the genesis deals the neighbours. Whoever proposes a change could try many, and choose "
-            f"the neighbours of a victim. Remedy: {_next_run(genesis)}"
+            "circle: a hash of the genesis deals the neighbours. Whoever proposes a change could try many, and "
+            "choose the neighbours of a victim",
+            remedy=f"{_next_run(genesis)}",
         )
 
 
@@ -296,8 +298,8 @@ def _require_noise(genesis: Genesis, changed: Genesis) -> None:
         now, new = getattr(genesis.training, name), getattr(changed.training, name)
         if genesis.training.privacy is not None and new > now:
             raise ConfigError(
-                f"{name} = {new}: the noise that hides the members' samples was chosen for {now}. Remedy: choose {now} "
-                f"or less; or {_next_run(genesis)}, with a larger --privacy"
+                f"{name} = {new}: the noise that hides the members' samples was chosen for {now}",
+                remedy=f"choose {now} or less; or {_next_run(genesis)}, with a larger --privacy",
             )
 
 
@@ -319,9 +321,9 @@ def _require_same_trust(genesis: Genesis, changed: Genesis, liars: Collection[st
     else:
         return
     raise ConfigError(
-        f"the change: the sites share their noise, and {danger}. Each site must agree to this change. Remedy: let the "
-        f"run finish, and make the change in the next one, as by `p2pnode next propose HOME --continue {option} "
-        "--privacy EPSILON`. That run needs a larger ε, since the budget is for all runs"
+        f"the change: the sites share their noise, and {danger}. Each site must agree to this change",
+        remedy="let the run finish, and make the change in the next one, as by `p2pnode next propose HOME --continue "
+        f"{option} --privacy EPSILON`. That run needs a larger ε, since the budget is for all runs",
     )
 
 
@@ -331,7 +333,8 @@ def _require_holders(changed: Genesis, staying: int) -> None:
     if changed.resolved_recipe.consensus is not None and staying < needed:
         raise ConfigError(
             f"the change: {needed} members must vouch for the model to the new ones, and {staying} would stay as they "
-            "are. Remedy: admit the new members first, and make the rest a second change"
+            "are",
+            remedy="admit the new members first, and make the rest a second change",
         )
 
 
@@ -339,10 +342,10 @@ def _members(genesis: Genesis, change: ChangeDocument) -> list[dict[str, Any]]:
     present = {member.name: member for member in genesis.members}
     for name in (*change.remove, *(card.name for card in change.replace)):
         if name not in present:
-            raise ConfigError(f"{name}: no such member. Remedy: choose one of {', '.join(present)}")
+            raise ConfigError(f"{name}: no such member", remedy=f"choose one of {', '.join(present)}")
     for card in change.add:
         if card.name in present:
-            raise ConfigError(f"{card.name}: is a member. Remedy: replace it, or give the new one another name")
+            raise ConfigError(f"{card.name}: is a member", remedy="replace it, or give the new one another name")
     cards = present | {card.name: _with_tokens(genesis, card) for card in (*change.replace, *change.add)}
     return [card.model_dump() for name, card in cards.items() if name not in change.remove]
 
@@ -388,12 +391,12 @@ def require_new_addresses(genesis: Genesis, change: ChangeDocument) -> None:
     """
     for card in change.replace:
         if card in genesis.members:
-            raise ConfigError(f"{card.name}: it has this card. Remedy: give it a new key, or edit the card's address")
+            raise ConfigError(f"{card.name}: it has this card", remedy="give it a new key, or edit the card's address")
     renewed = {card.name for card in (*change.add, *change.replace)} | set(change.remove)
     taken = {member.address: member.name for member in genesis.members if member.name not in renewed}
     for card in (*change.add, *change.replace):
         if card.address is not None and (holder := taken.setdefault(card.address, card.name)) != card.name:
-            raise ConfigError(f"{card.name}: {holder} has its address {card.address}. Remedy: edit it in the card")
+            raise ConfigError(f"{card.name}: {holder} has its address {card.address}", remedy="edit it in the card")
 
 
 def describe(genesis: Genesis, change: ChangeDocument) -> list[str]:

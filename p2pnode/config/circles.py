@@ -22,8 +22,8 @@ def resolve_circle(members: Committee, s: int | None, *, guarded: bool) -> Commi
     if guarded and risk(members.n, members.f, s) > RISK_MAX:
         most = most_byzantine(members.n, s)
         raise ConfigError(
-            f"f = {members.f}: circles of {s} among {members.n} nodes tolerate f={most}. Remedy: choose f={most}, or a "
-            "larger circle"
+            f"f = {members.f}: circles of {s} among {members.n} nodes tolerate f={most}",
+            remedy=f"choose f={most}, or a larger circle",
         )
     return Committee(s + 1, tolerated(s))
 
@@ -46,5 +46,6 @@ def check_circle(
     if exchanged != [("model", "trimmed-mean")] or consistent or rounds not in (None, 1):
         raise ConfigError(
             f"circle = {circle.n - 1}: its bound is for one exchange of models by trimmed-mean over a plain or shown "
-            "broadcast. Remedy: leave it out, or choose the recipe circles"
+            "broadcast",
+            remedy="leave it out, or choose the recipe circles",
         )

@@ -42,7 +42,7 @@ def parse(given: str) -> ClassShares:
     try:
         return tuple(map(float, given.split(",")))
     except ValueError:
-        raise ConfigError(f"--class-shares {given}: not a list of numbers. Remedy: {REMEDY}") from None
+        raise ConfigError(f"--class-shares {given}: not a list of numbers", remedy=f"{REMEDY}") from None
 
 
 def stated_floor(recipe: str, f: int, *, balance: bool) -> float | None:

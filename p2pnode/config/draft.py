@@ -4,14 +4,14 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from p2pnode.aggregation import registry as rules
-from p2pnode.config.disclosure import noise_notes
 from p2pnode.config.recipe import require_own_steps, require_preconditioner
 from p2pnode.config.recipe_templates import RecipeTemplate
 from p2pnode.config.settings import private_defaults
 from p2pnode.config.settings.declaration import Choices, Facts
 from p2pnode.config.settings.table import OPTIONS, SCHEDULE, prefers_rounds, require_compatible
+from p2pnode.config.site.disclosure import noise_notes
+from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.findings import Finding
-from p2pnode.user_code import is_code_reference
 
 Schedule = Callable[[RecipeTemplate, Mapping[str, Any]], Mapping[str, Any]]
 """The task's schedule for a recipe, with the chosen values in place of its defaults."""

@@ -22,7 +22,6 @@ from pydantic import (
     model_validator,
 )
 
-from p2pnode import user_files
 from p2pnode.config import class_shares as shares
 from p2pnode.config import genesis_versions as versions
 from p2pnode.config.consensus import (
@@ -32,7 +31,7 @@ from p2pnode.config.consensus import (
     resolve_patience,
 )
 from p2pnode.config.data_schema import DataSchema, Scaling, is_of_tables
-from p2pnode.config.keys import certificate_der, certified_key
+from p2pnode.config.identity.keys import certificate_der, certified_key
 from p2pnode.config.recipe import Recipe, build_recipe
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.config.relay_url import RELAYS_MAX, RelayText, RelayUrl
@@ -44,9 +43,10 @@ from p2pnode.config.settings.table import SETTINGS, choose, require_compatible
 from p2pnode.config.settings.training import WITH_PRIVACY, TrainingFields
 from p2pnode.config.shared_noise import Noise, Shares, require_sound, round_failure
 from p2pnode.errors import ConfigError
-from p2pnode.formats import CARD
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
-from p2pnode.user_text import one_line
+from p2pnode.system import user_files
+from p2pnode.system.formats import CARD
+from p2pnode.system.user_text import one_line
 
 _DOMAIN = b"p2pnode/genesis/v1\0"
 
@@ -190,7 +190,7 @@ MEANINGS_MAX, MEANING_LENGTH_MAX = 48, 250
 
 
 class ModelFingerprint(Settings):
-    """Every member's model before the first step; see `p2pnode.training.weights.Fingerprint`.
+    """Every member's model before the first step; see `p2pnode.training.parameters.weights.Fingerprint`.
 
     Args:
         parameters: elements of an exchanged vector.
@@ -285,7 +285,7 @@ class Training(TrainingFields):
         if not recipe.shares_noise:
             return
         if self.privacy is None or self.noise_multiplier is None or self.clip is None:
-            raise ConfigError("shared_noise: it needs privacy, noise_multiplier and clip. Remedy: state all three")
+            raise ConfigError("shared_noise: it needs privacy, noise_multiplier and clip", remedy="state all three")
         require_sound(committee.n, committee.f, recipe.collusion, self.privacy, self.noise)
         if parameters is None and self.model is not None:
             parameters = self.model.parameters
@@ -383,7 +383,7 @@ class Genesis(NetworkFields):
         """
         n = len(self.members)
         if self.f >= n:
-            raise ConfigError(f"f = {self.f}: at least one of the {n} members must be honest. Remedy: choose f < {n}")
+            raise ConfigError(f"f = {self.f}: at least one of the {n} members must be honest", remedy=f"choose f < {n}")
         return Committee(n, self.f)
 
     @property
@@ -483,12 +483,14 @@ class Genesis(NetworkFields):
         recipe.gradient_steps(genesis.training.steps)  # raises if there are none
         genesis.training.require_shareable(recipe, genesis.committee)
         if (steps := genesis.training.steps) < (taken := genesis.first_step):
-            raise ConfigError(f"{source}: steps = {steps}: the network has taken {taken}. Remedy: choose more")
+            raise ConfigError(f"{source}: steps = {steps}: the network has taken {taken}", remedy="choose more")
         if recipe.circle is not None and genesis.deal is None:
-            raise ConfigError(f"{source}: no deal. Remedy: make the genesis with `p2pnode genesis new`, which draws it")
+            raise ConfigError(
+                f"{source}: no deal", remedy="make the genesis with `p2pnode genesis new`, which draws it"
+            )
         if (scaling := genesis.training.scaling) is not None and not scaling.fits(genesis.training.data):
             raise ConfigError(
-                f"{source}: training.model.scaling does not fit the schema's columns. Remedy: make the genesis again"
+                f"{source}: training.model.scaling does not fit the schema's columns", remedy="make the genesis again"
             )
         if genesis.training.opens:
             _require_opening_round(genesis)
@@ -505,7 +507,7 @@ def loopback_among_remote(genesis: Genesis) -> list[Member]:
 def _require_opening_round(genesis: Genesis) -> None:
     remedy = 'write statistics = "schema" in the schema, with a public centre and scale for each column of numbers'
     if genesis.training.privacy is not None:
-        raise ConfigError(f"privacy: agreed statistics would reveal each site's exact means. Remedy: {remedy}")
+        raise ConfigError("privacy: agreed statistics would reveal each site's exact means", remedy=f"{remedy}")
     if not RECIPES[genesis.recipe.name].consensus:
         raise ConfigError(
             f"statistics: nodes of {genesis.recipe.name} cannot agree on them. Remedy: choose --recipe consensus, or "

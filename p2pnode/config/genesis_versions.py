@@ -10,7 +10,7 @@ from typing import Any
 from pydantic import BaseModel, ConfigDict, SerializerFunctionWrapHandler, model_serializer
 
 from p2pnode.config.settings import Settings
-from p2pnode.formats import Format
+from p2pnode.system.formats import Format
 
 GENESIS = Format("genesis", 2)
 

@@ -8,7 +8,6 @@ from fractions import Fraction
 
 import p2pnode.aggregation.registry as rules
 from p2pnode.aggregation.rule import Rule
-from p2pnode.config import batch_signatures
 from p2pnode.config.circles import check_circle, resolve_circle
 from p2pnode.config.consensus import (
     Consensus,
@@ -17,6 +16,7 @@ from p2pnode.config.consensus import (
     resolve_consensus,
     resolve_patience,
 )
+from p2pnode.config.identity import batch_signatures
 from p2pnode.config.recipe_templates import (
     BROADCASTS,
     MODEL_RECIPES,
@@ -195,7 +195,7 @@ class Recipe:
             ConfigError: if there are more slices than elements.
         """
         if self.slices > elements:
-            raise ConfigError(f"slices = {self.slices}: the model has {elements} parameters. Remedy: choose fewer")
+            raise ConfigError(f"slices = {self.slices}: the model has {elements} parameters", remedy="choose fewer")
         return -(-elements // self.slices)
 
     def slice_at(self, step: int, elements: int) -> slice:
@@ -224,7 +224,8 @@ class Recipe:
         if steps <= self.slices:
             raise ConfigError(
                 f"slices = {self.slices}: the last {self.slices} steps take no gradient, so a run of {steps} learns "
-                "nothing. Remedy: choose more steps, or fewer slices"
+                "nothing",
+                remedy="choose more steps, or fewer slices",
             )
         return self.last_pass(steps)
 
@@ -336,8 +337,8 @@ def build_recipe(
 def _check_centre(part: ExchangeTemplate, rule: Rule) -> None:
     if rule.wants_centre and part.what == "gradient":
         raise ConfigError(
-            f"rule = {rule.name!r}: it measures from the last model, but this recipe aggregates gradients. "
-            "Remedy: choose gradient-elimination, which measures from zero, or a recipe that exchanges models"
+            f"rule = {rule.name!r}: it measures from the last model, but this recipe aggregates gradients",
+            remedy="choose gradient-elimination, which measures from zero, or a recipe that exchanges models",
         )
 
 
@@ -348,7 +349,7 @@ def _stragglers_allowed(committee: Committee, gather: Wait | None, redundancy: i
         return None
     if not 0 <= redundancy < committee.n:
         raise ConfigError(
-            f"redundancy = {redundancy}: a node must wait for at least one of {committee.n} members. Remedy: lower it"
+            f"redundancy = {redundancy}: a node must wait for at least one of {committee.n} members", remedy="lower it"
         )
     return redundancy
 
@@ -360,8 +361,8 @@ def _check_theorem(
     n, f = committee.n, committee.f
     if stragglers_allowed is not None and stragglers_allowed < f:
         raise ConfigError(
-            f"f = {f}: a node that waits for {n - stragglers_allowed} of {n} members waits forever if f are silent. "
-            "Remedy: leave out `gather`, choose redundancy ≥ f, or choose f=0"
+            f"f = {f}: a node that waits for {n - stragglers_allowed} of {n} members waits forever if f are silent",
+            remedy="leave out `gather`, choose redundancy ≥ f, or choose f=0",
         )
     bound = _bound(f, part, broadcast, rule, stragglers_allowed)
     if bound.covers(committee):
@@ -376,7 +377,7 @@ def _check_theorem(
         remedies.insert(0, f"use n ≥ {least} nodes")
     else:
         remedies.append("choose another rule")
-    raise ConfigError(f"f = {f}: {claim}. Remedy: {', or '.join(remedies)}")
+    raise ConfigError(f"f = {f}: {claim}", remedy=f"{', or '.join(remedies)}")
 
 
 def _bound(f: int, part: ExchangeTemplate, broadcast: str, rule: Rule, stragglers_allowed: int | None) -> Bound:
@@ -459,8 +460,8 @@ def require_own_steps(recipe: str, setting: str) -> None:
     """
     if recipe in RECIPES and recipe not in MODEL_RECIPES:
         raise ConfigError(
-            f"{setting}: nodes of {recipe} agree on gradients and step along them, so none takes steps of its own. "
-            f"Remedy: choose a recipe that exchanges models ({', '.join(MODEL_RECIPES)}), or leave {setting} out"
+            f"{setting}: nodes of {recipe} agree on gradients and step along them, so none takes steps of its own",
+            remedy=f"choose a recipe that exchanges models ({', '.join(MODEL_RECIPES)}), or leave {setting} out",
         )
 
 
@@ -474,13 +475,13 @@ def require_own_local_steps(local_steps: int | None, recipe: Recipe) -> None:
         return
     if recipe.consensus is None:
         raise ConfigError(
-            f"local_steps = {local_steps}: all nodes of {recipe.name} take equally many. Remedy: remove it from "
-            "node.toml, or choose the recipe consensus"
+            f"local_steps = {local_steps}: all nodes of {recipe.name} take equally many",
+            remedy="remove it from node.toml, or choose the recipe consensus",
         )
     if local_steps > recipe.local_steps:
         raise ConfigError(
-            f"local_steps = {local_steps}: a round of this network has {recipe.local_steps}. Remedy: lower it in "
-            "node.toml, or remove it"
+            f"local_steps = {local_steps}: a round of this network has {recipe.local_steps}",
+            remedy="lower it in node.toml, or remove it",
         )
 
 
@@ -496,9 +497,9 @@ def require_preconditioner(parameters: int | None, personal: str | None) -> None
     """
     if parameters is not None and parameters > PRECONDITIONED_MAX:
         raise ConfigError(
-            f"recipe = 'ipg': a pre-conditioner of {parameters:,} parameters has {parameters**2:,} numbers. Remedy: "
-            f"train {PRECONDITIONED_MAX:,} parameters or fewer, such as the last layer alone: freeze the others by "
-            "requires_grad_(False)"
+            f"recipe = 'ipg': a pre-conditioner of {parameters:,} parameters has {parameters**2:,} numbers",
+            remedy=f"train {PRECONDITIONED_MAX:,} parameters or fewer, such as the last layer alone: freeze the "
+            "others by requires_grad_(False)",
         )
     if personal is not None:
-        raise ConfigError("personal: ipg exchanges the whole model. Remedy: leave it out, or choose trimmed")
+        raise ConfigError("personal: ipg exchanges the whole model", remedy="leave it out, or choose trimmed")

@@ -3,13 +3,13 @@
 from dataclasses import dataclass
 from typing import Literal
 
-from p2pnode.protocols.best_effort import BestEffortBroadcast
-from p2pnode.protocols.broadcast import Broadcast
-from p2pnode.protocols.direct_echo import DirectEchoBroadcast
+from p2pnode.protocols.broadcasts.best_effort import BestEffortBroadcast
+from p2pnode.protocols.broadcasts.broadcast import Broadcast
+from p2pnode.protocols.broadcasts.direct_echo import DirectEchoBroadcast
+from p2pnode.protocols.broadcasts.reliable import ReliableBroadcast
+from p2pnode.protocols.broadcasts.shown import ShownBroadcast
+from p2pnode.protocols.broadcasts.signed_echo import SignedEchoBroadcast
 from p2pnode.protocols.header import BFLOAT16, FLOAT16, FLOAT32, INT8
-from p2pnode.protocols.reliable import ReliableBroadcast
-from p2pnode.protocols.shown import ShownBroadcast
-from p2pnode.protocols.signed_echo import SignedEchoBroadcast
 
 What = Literal["model", "parameters", "gradient"]
 Placement = Literal["worker", "update"]

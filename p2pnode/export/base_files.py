@@ -16,11 +16,11 @@ from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
 from p2pnode.export.records import load_record
-from p2pnode.files import replace_file, write_all
-from p2pnode.formats import Format
-from p2pnode.training import weights
-from p2pnode.training.pretrained_files import matching_folders
-from p2pnode.training.tensors import is_dense
+from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.formats import Format
+from p2pnode.training.parameters import weights
+from p2pnode.training.parameters.pretrained_files import matching_folders
+from p2pnode.training.parameters.tensors import is_dense
 
 _FORMAT = Format("base files", 1)
 
@@ -95,7 +95,7 @@ class BaseFiles(BaseModel, frozen=True):
         except (ConfigError, ImportError, KeyError, OSError, ValueError) as error:
             cause = str(error).partition(". Remedy")[0]
             raise ConfigError(
-                f"export: the frozen base does not load ({cause}). Remedy: restore the pretrained model, {_REMEDY}"
+                f"export: the frozen base does not load ({cause})", remedy=f"restore the pretrained model, {_REMEDY}"
             ) from error
 
 

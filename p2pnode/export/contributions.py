@@ -15,14 +15,11 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import Field, model_validator
 
 from p2pnode.config.genesis import Digest, Genesis, Name
-from p2pnode.config.home import Home
-from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import Settings, check
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.export.best_round import best_round
-from p2pnode.files import replace_file, write_all
-from p2pnode.formats import Format
-from p2pnode.json_text import dump_json
 from p2pnode.monitoring.usage import RARELY
 from p2pnode.node.rounds.certified.certificate import Certificate, record_beside
 from p2pnode.node.runtime.lost_steps import WorkRecord
@@ -30,8 +27,11 @@ from p2pnode.node.runtime.member_counts import MemberCounts
 from p2pnode.node.runtime.spans import SPANS_MAX, Spans
 from p2pnode.node.runtime.tally import counts_up_to
 from p2pnode.protocols.committee import MEMBERS_MAX
-from p2pnode.storage.run_files import about, network_of
-from p2pnode.user_files import read_json
+from p2pnode.storage.homes.run_files import about, network_of
+from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.formats import Format
+from p2pnode.system.json_text import dump_json
+from p2pnode.system.user_files import read_json
 
 FORMAT = Format("contributions")
 

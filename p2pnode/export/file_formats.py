@@ -62,6 +62,7 @@ def refuse_onnx(path: Path) -> None:
     """Raises `ConfigError` if a command that computes with a model's weights got an ONNX file."""
     if is_onnx(path):
         raise ConfigError(
-            f"{path}: this is an ONNX file, and the command reads safetensors. Remedy: run the file with onnxruntime, "
-            "or name the file that `p2pnode export HOME model.safetensors` writes"
+            f"{path}: this is an ONNX file, and the command reads safetensors",
+            remedy="run the file with onnxruntime, or name the file that `p2pnode export HOME model.safetensors` "
+            "writes",
         )

@@ -16,8 +16,8 @@ import numpy as np
 import pyarrow as pa
 
 from p2pnode.config.data_schema import OTHER, Column, value_key
-from p2pnode.sitedata.tables.cells import MISSING, NO_NUMBER, Cells
-from p2pnode.sitedata.tables.values import Values, are_numbers
+from p2pnode.sitedata.tables.reading.cells import MISSING, NO_NUMBER, Cells
+from p2pnode.sitedata.tables.reading.values import Values, are_numbers
 
 NO_VALUE = 1e38
 """Stands for a missing value in a column where NaN, the empty cell, means 0. No table may have so large a number."""

@@ -11,16 +11,16 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 from p2pnode.config.data_schema import TABLE_TASK
-from p2pnode.config.home import Home, load_genesis
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.home import Home, load_genesis
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.export.contributions import Contributions, export_contributions
 from p2pnode.export.trained_model import export_from_home, load_from_home
+from p2pnode.extensions.user_code import user_code_errors
 from p2pnode.node.rounds.certified.certificate import beside, record_beside
 from p2pnode.node.task_code import needs_code
 from p2pnode.sitedata.site import read_metadata
-from p2pnode.training import weights
-from p2pnode.user_code import user_code_errors
+from p2pnode.training.parameters import weights
 
 if TYPE_CHECKING:
     from p2pnode.export.onnx_file import Converted
@@ -49,8 +49,9 @@ def export_onnx(home: Home, out: Path, source: str | None = None) -> dict[str, A
 
     if source is None and (task := _task_without_code(home)) is not None:
         raise ConfigError(
-            f"--format onnx: {home.path} has the model's weights, but its code is in your script. Remedy: add --task "
-            f"FILE.py:NAME, where NAME is a p2pnode.task(model, data, loss, name={task!r}); or {onnx_file.BY_HAND}"
+            f"--format onnx: {home.path} has the model's weights, but its code is in your script",
+            remedy=f"add --task FILE.py:NAME, where NAME is a p2pnode.task(model, data, loss, name={task!r}); or "
+            f"{onnx_file.BY_HAND}",
         )
     with disk_errors(out):
         scratch = TemporaryDirectory(prefix=f".{out.name}.", dir=out.parent)  # /tmp may be too small for the weights

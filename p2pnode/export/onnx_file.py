@@ -11,7 +11,7 @@ import onnx
 from numpy.typing import NDArray
 
 from p2pnode.errors import ConfigError
-from p2pnode.files import replace_file, write_all
+from p2pnode.system.files import replace_file, write_all
 
 # onnxruntime reports its use to Microsoft, unless this is set before it loads. Nothing may leave a site unasked.
 os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
@@ -56,14 +56,14 @@ def write_checked(out: Path, converted: Converted, metadata: Mapping[str, str]) 
         results = run(content, [inputs for inputs, _ in converted.examples])
     except Exception as error:  # the errors of onnxruntime have no common class
         raise ConfigError(
-            f"{out}: onnxruntime cannot run the converted model ({str(error)[:300]!r}). Remedy: {BY_HAND}"
+            f"{out}: onnxruntime cannot run the converted model ({str(error)[:300]!r})", remedy=f"{BY_HAND}"
         ) from error
     for found, (_, outputs) in zip(results, converted.examples, strict=True):
         for name, expected in outputs.items():
             if not _agree(found[name], expected, converted.tolerance):
                 raise ConfigError(
-                    f"{out}: the converted model's output {name!r} differs from the model's, so nothing was written. "
-                    f"Remedy: check that the model draws no random numbers after eval(); or {BY_HAND}"
+                    f"{out}: the converted model's output {name!r} differs from the model's, so nothing was written",
+                    remedy=f"check that the model draws no random numbers after eval(); or {BY_HAND}",
                 )
     replace_file(out, lambda fd: write_all(fd, content))
 

@@ -13,10 +13,10 @@ from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
 from p2pnode.export.onnx_file import BY_HAND, Arrays, Converted
+from p2pnode.extensions.user_code import describe_error
 from p2pnode.sitedata.statistics import SCALED_MAX, Scaler
-from p2pnode.training.batches import Batch, call
-from p2pnode.training.samples import Samples
-from p2pnode.user_code import describe_error
+from p2pnode.training.datasets.batches import Batch, call
+from p2pnode.training.datasets.samples import Samples
 
 _BYTES_MAX = 2**31 - 2**26
 """Of the weights. A protobuf message holds 2 GiB, and the graph needs some of them."""
@@ -74,7 +74,7 @@ def convert_module(module: nn.Module, samples: Samples, scaler: Scaler) -> Conve
         module = module.float()
     if (size := sum(tensor.nbytes for tensor in (*module.parameters(), *module.buffers()))) > _BYTES_MAX:
         raise ConfigError(
-            f"--format onnx: the model has {size / 2**30:.1f} GiB, too much for one file. Remedy: {BY_HAND}"
+            f"--format onnx: the model has {size / 2**30:.1f} GiB, too much for one file", remedy=f"{BY_HAND}"
         )
     numbers = torch.arange(sum(_BATCH_SIZES)) % len(samples)
     taken = [samples.take(part)[0] for part in torch.split(numbers, list(_BATCH_SIZES))]
@@ -86,7 +86,7 @@ def convert_module(module: nn.Module, samples: Samples, scaler: Scaler) -> Conve
         model = _traced(flat, batches, list(examples[0][1]))
     except Exception as error:  # whatever the user's code or the exporter raises
         cause = describe_error(error.__cause__ or error).splitlines()[0][:300]
-        raise ConfigError(f"--format onnx: torch cannot convert this model ({cause}). Remedy: {BY_HAND}") from error
+        raise ConfigError(f"--format onnx: torch cannot convert this model ({cause})", remedy=f"{BY_HAND}") from error
     return Converted(model, examples, _TOLERANCE, {"usage": _SCALED_USAGE if scaler.centre else _USAGE})
 
 
@@ -109,7 +109,8 @@ def _inputs(features: Batch, scaler: Scaler) -> dict[str, Tensor]:
         if not isinstance(part, Tensor) or not part.dim():
             raise ConfigError(
                 f"--format onnx: the model's {name} is a {type(part).__name__}, but a graph takes only tensors with a "
-                f"row for each sample. Remedy: {BY_HAND}"
+                "row for each sample",
+                remedy=f"{BY_HAND}",
             )
     named = {name: part.float() if _is_half(part) else part for name, part in named.items()}
     return {name: _raw(part, scaler) for name, part in named.items()} if scaler.centre else named

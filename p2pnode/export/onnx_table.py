@@ -18,9 +18,9 @@ from p2pnode.config.data_schema import MAGNITUDE_MAX, Column
 from p2pnode.export.onnx_cells import NO_VALUE, doubtful_patterns, number_texts, spellings
 from p2pnode.export.onnx_file import Arrays, Converted
 from p2pnode.sitedata.tables.model import TableModel
+from p2pnode.sitedata.tables.reading.values import numbers_among
 from p2pnode.sitedata.tables.rows import SCALED_MAX, target_of
 from p2pnode.sitedata.tables.site_notes import ROWS_PER_UNLISTED
-from p2pnode.sitedata.tables.values import numbers_among
 
 _ML = "ai.onnx.ml"
 _OPSETS = (helper.make_opsetid("", 20), helper.make_opsetid(_ML, 2))

@@ -20,12 +20,12 @@ from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.export.records import load_record
-from p2pnode.files import replace_file, write_all
-from p2pnode.formats import Format
-from p2pnode.training import weights
-from p2pnode.training.pretrained_files import are_small, matching_folders, unmatched
-from p2pnode.training.pretrained_folders import candidate_folders
-from p2pnode.training.sharded import is_sharded, own_class
+from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.formats import Format
+from p2pnode.training.parameters import weights
+from p2pnode.training.parameters.pretrained_files import are_small, matching_folders, unmatched
+from p2pnode.training.parameters.pretrained_folders import candidate_folders
+from p2pnode.training.parameters.sharded import is_sharded, own_class
 
 _FORMAT = Format("model description", 1)
 
@@ -174,8 +174,9 @@ def _with_base(description: Description, tensors: Mapping[str, Tensor]) -> dict[
     """All weights of a model of which only a part was trained."""
     if "adapter_config" in description.configs:
         raise ConfigError(
-            "export: the adapter needs frozen weights that its pretrained model lacks, such as resized embeddings, and "
-            "this run did not keep them. Remedy: add --task FILE.py:NAME, or call save_pretrained in your script"
+            "export: the adapter needs frozen weights that its pretrained model lacks, such as resized embeddings, "
+            "and this run did not keep them",
+            remedy="add --task FILE.py:NAME, or call save_pretrained in your script",
         )
     prefix = weights.plain_name(description.prefix)
     own = {name.removeprefix(prefix): tensor for name, tensor in tensors.items()}
@@ -215,8 +216,9 @@ def _loaded(description: Description, source: str, variant: str | None) -> nn.Mo
     except (ImportError, AttributeError, KeyError, OSError, RuntimeError, SafetensorError, ValueError) as error:
         raise ConfigError(
             f"export: the folder needs the frozen weights of {description.origin or 'the model'}, which do not load "
-            f"({error}). Remedy: if your script passes cache_dir, set HF_HUB_CACHE to that folder. Else add --task "
-            "FILE.py:NAME, or call save_pretrained in your script"
+            f"({error})",
+            remedy="if your script passes cache_dir, set HF_HUB_CACHE to that folder. Else add --task FILE.py:NAME, "
+            "or call save_pretrained in your script",
         ) from error
     return model
 

@@ -7,8 +7,8 @@ from typing import TypeVar
 from pydantic import BaseModel
 
 from p2pnode.errors import ConfigError
-from p2pnode.formats import Format
-from p2pnode.user_files import RESULTS_BYTES_MAX, read_bytes
+from p2pnode.system.formats import Format
+from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes
 
 Record = TypeVar("Record", bound=BaseModel)
 
@@ -24,4 +24,4 @@ def load_record(kind: type[Record], form: Format, path: Path, remedy: str) -> Re
         form.refuse_newer(content["version"], path)
         return kind.model_validate(content)
     except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
-        raise ConfigError(f"{path}: damaged. Remedy: {remedy}") from error
+        raise ConfigError(f"{path}: damaged", remedy=f"{remedy}") from error

@@ -10,27 +10,28 @@ from torch import nn
 
 from p2pnode.config.data_schema import TABLE_TASK
 from p2pnode.config.genesis import Genesis, Training
-from p2pnode.config.home import Home, RunHome, load_genesis, member_index
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.home import Home, RunHome, load_genesis, member_index
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, P2PNodeError, disk_errors
 from p2pnode.export import base_files, pretrained
 from p2pnode.export.best_round import best_round
 from p2pnode.export.contributions import contributions_in, export_contributions
-from p2pnode.json_text import finite
+from p2pnode.extensions.user_code import user_code_errors
 from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified, beside, verify_model
 from p2pnode.node.runtime.task_setup import build_trainer
 from p2pnode.sitedata.own_data import as_exported
 from p2pnode.sitedata.site import export_metadata
 from p2pnode.storage.checkpoint import Checkpoint, load_checkpoint
-from p2pnode.storage.run_files import about as about_file
-from p2pnode.storage.run_files import network_of, step_of
-from p2pnode.storage.runs import Runs
-from p2pnode.training import registry, weights
-from p2pnode.training.scoring import Evaluation
-from p2pnode.training.task import Task, build
+from p2pnode.storage.homes.run_files import about as about_file
+from p2pnode.storage.homes.run_files import network_of, step_of
+from p2pnode.storage.homes.runs import Runs
+from p2pnode.system.json_text import finite
+from p2pnode.training.evaluation.scoring import Evaluation
+from p2pnode.training.parameters import weights
+from p2pnode.training.tasks import registry
+from p2pnode.training.tasks.task import Task, build
+from p2pnode.training.tasks.user_task import load_task
 from p2pnode.training.trainer import Trainer
-from p2pnode.training.user_task import load_task
-from p2pnode.user_code import user_code_errors
 
 _CALIBRATION_BATCH = 64
 """Samples in a batch for running statistics that a file lacks."""
@@ -137,8 +138,8 @@ def _of_one_run(home: Home) -> Home:
 def _genesis(home: Home, config: NodeConfig) -> Genesis:
     if isinstance(home, RunHome) and not home.genesis.exists():
         raise ConfigError(
-            f"{home.checkpoint}: the genesis of this run was replaced before the home kept a copy. Remedy: copy it "
-            f"from a backup or a peer to {home.genesis}"
+            f"{home.checkpoint}: the genesis of this run was replaced before the home kept a copy",
+            remedy=f"copy it from a backup or a peer to {home.genesis}",
         )
     return load_genesis(home, config)
 
@@ -304,8 +305,8 @@ def _exported(out: Path, about: dict[str, Any]) -> dict[str, Any]:
 def _required(description: pretrained.Description | None, out: Path) -> pretrained.Description:
     if description is None:
         raise ConfigError(
-            f"{out}: a folder needs one model of transformers, or one peft adapter, that holds all trained weights. "
-            "Remedy: name a file, such as model.safetensors"
+            f"{out}: a folder needs one model of transformers, or one peft adapter, that holds all trained weights",
+            remedy="name a file, such as model.safetensors",
         )
     return description
 
@@ -316,7 +317,7 @@ def _checkpoint(home: Home, genesis: Genesis) -> Checkpoint:
     if checkpoint is None:
         why = ", ".join(reasons) or "it is not there"
         others = "" if home.result.exists() else Runs(Home(home.path)).or_finished()
-        raise P2PNodeError(f"{home.checkpoint}: {why}. Remedy: run the node until it has saved one{others}")
+        raise P2PNodeError(f"{home.checkpoint}: {why}", remedy=f"run the node until it has saved one{others}")
     return checkpoint
 
 
@@ -336,10 +337,10 @@ def load_from_file(file: Path, text: str | None, data_dir: Path | None, device: 
     tensors, metadata = weights.read(file)
     name = text or metadata.get("task")
     if name is None:
-        raise ConfigError(f"{file}: does not say of what task it is. Remedy: add --task")
+        raise ConfigError(f"{file}: does not say of what task it is", remedy="add --task")
     if name == TABLE_TASK:
         raise ConfigError(
-            f"{file}: a model of tables has no test data of its own. Remedy: p2pnode predict {file} TABLE"
+            f"{file}: a model of tables has no test data of its own", remedy=f"p2pnode predict {file} TABLE"
         )
     task = _task_of(file, name, data_dir) if text is None else load_task(name, data_dir)
     task = as_exported(task, metadata, file)
@@ -359,8 +360,8 @@ def _task_of(file: Path, name: str, data_dir: Path | None) -> Task:
     """Load the task that a file names. Files are not trusted, so this runs installed code only."""
     if name not in registry.known():
         raise ConfigError(
-            f"{file}: no such task as {name!r} is installed: the model is of your own code. Remedy: name its task by "
-            "--task FILE.py:NAME, or load the file in your script with safetensors"
+            f"{file}: no such task as {name!r} is installed: the model is of your own code",
+            remedy="name its task by --task FILE.py:NAME, or load the file in your script with safetensors",
         )
     try:
         return build(name, data_dir)

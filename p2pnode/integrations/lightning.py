@@ -17,7 +17,7 @@ import p2pnode
 from p2pnode.integrations import options as rules
 from p2pnode.integrations.options import Run, Wish
 from p2pnode.loop.entry_points import LIGHTNING
-from p2pnode.training.sharded import OTHER_SHARDS
+from p2pnode.training.parameters.sharded import OTHER_SHARDS
 
 
 def _packages() -> list[ModuleType]:

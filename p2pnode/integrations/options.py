@@ -14,7 +14,7 @@ from torch import nn
 import p2pnode
 from p2pnode.errors import ConfigError
 from p2pnode.loop.entry_points import EntryPoint
-from p2pnode.loop.wishes import Wishes
+from p2pnode.loop.stopping_options import Wishes
 
 OWN_WEIGHTS = "it keeps weights of its own, which the node cannot set. Remedy: train without it"
 PRUNES = "it changes the layers, which the genesis fixes. Remedy: prune before or after the training"

@@ -23,10 +23,10 @@ import p2pnode
 from p2pnode.errors import P2PNodeError
 from p2pnode.integrations import options as rules
 from p2pnode.integrations.options import Run, Wish
+from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.entry_points import TRANSFORMERS
-from p2pnode.loop.ranks import Ranks
-from p2pnode.training.normalisation import norm_layers, set_modes
-from p2pnode.training.sharded import OTHER_SHARDS, is_gathering
+from p2pnode.training.parameters.normalisation import norm_layers, set_modes
+from p2pnode.training.parameters.sharded import OTHER_SHARDS, is_gathering
 
 _NO_FSDP2 = (
     "Trainer uses FSDP 1 here, which the node cannot gather, or has found no GPU to shard on. Remedy: on GPUs, choose "

@@ -16,12 +16,12 @@ from torch.utils.data import WeightedRandomSampler
 from p2pnode.config.class_shares import AGREED, FLOOR, IN_A_SCRIPT, NOT_IN_A_LOOP
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
-from p2pnode.loop.ranks import Ranks
+from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.sitedata.class_counts import CommonCounts
 from p2pnode.sitedata.label_skew import EQUAL_SHARES
 from p2pnode.training.balance import Balance, require_classes
+from p2pnode.training.evaluation.scoring import BatchLoss
 from p2pnode.training.opening import Opening
-from p2pnode.training.scoring import BatchLoss
 
 _last = threading.local()
 """`call` refers weakly to the correction of the last `balance`. Inside a block of `attach`, `attached` holds that with
@@ -73,19 +73,19 @@ def balance(
         ConfigError: if the labels are not classes, or the first call comes after `attach`.
     """
     if draws is not None and (not isinstance(draws, int) or draws < 1):
-        raise ConfigError(f"draws = {draws!r}: not a positive integer. Remedy: give one, or leave it out")
+        raise ConfigError(f"draws = {draws!r}: not a positive integer", remedy="give one, or leave it out")
     try:
         numbers = labels if isinstance(labels, Tensor) else torch.from_numpy(np.array(labels, np.float64))
     except (TypeError, ValueError):
         raise ConfigError(
-            "labels: not numbers. Remedy: number the classes from 0, by one list of names for all sites"
+            "labels: not numbers", remedy="number the classes from 0, by one list of names for all sites"
         ) from None
     correction = Balance(require_classes(numbers))
     if hasattr(_last, "attached"):
         if (first := _last.attached) is None:
             raise ConfigError(
-                "p2pnode.balance: the node has started without the counts of labels. Remedy: call it before attach, "
-                "or before the trainer's train or fit"
+                "p2pnode.balance: the node has started without the counts of labels",
+                remedy="call it before attach, or before the trainer's train or fit",
             )
         correction.shares = (lambda: first.present_shares() or ()) if callable(first.shares) else first.shares
         correction.floor = first.floor
@@ -119,7 +119,7 @@ def require_active(genesis: Genesis) -> Balance | None:
     """
     if genesis.training.balance and active() is None:
         raise ConfigError(
-            f"balance: the network corrects for skewed labels, but {NOT_IN_A_LOOP}. Remedy: {IN_A_SCRIPT}"
+            f"balance: the network corrects for skewed labels, but {NOT_IN_A_LOOP}", remedy=f"{IN_A_SCRIPT}"
         )
     return active()
 

@@ -1,6 +1,6 @@
 """The environment variables by which commands instruct a training script. Standard library only."""
 
-from p2pnode.config.threads import THREADS, script_threads
+from p2pnode.config.site.threads import THREADS, script_threads
 
 HOME = "P2PNODE_HOME"
 """The node's folder."""

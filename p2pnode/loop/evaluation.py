@@ -12,14 +12,14 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
-from p2pnode.loop.live_model import LiveModel, marks_of
-from p2pnode.loop.ranks import Ranks, saying_if_late
+from p2pnode.extensions.user_code import describe_error
+from p2pnode.loop.distributed.ranks import Ranks, saying_if_late
 from p2pnode.loop.site import Position, State
-from p2pnode.loop.snapshot import Snapshot
+from p2pnode.loop.weights.live_model import LiveModel, marks_of
+from p2pnode.loop.weights.snapshot import Snapshot
 from p2pnode.node.rounds.scores.claims import Score
-from p2pnode.training.normalisation import set_modes
-from p2pnode.training.tensors import is_dense
-from p2pnode.user_code import describe_error
+from p2pnode.training.parameters.normalisation import set_modes
+from p2pnode.training.parameters.tensors import is_dense
 
 Evaluate: TypeAlias = Callable[[Any], Mapping[str, Any] | None]
 """model → numbers by name, with "loss" among them; or None for no score."""
@@ -152,7 +152,7 @@ class Evaluator:
         """All ranks have an error if rank 0 has one."""
         if self._evaluate is None:
             remedy = f"give it to {self._model.entry.name} at every rank"
-            raise ConfigError(f"evaluate: only rank 0 has this function. Remedy: {remedy}")
+            raise ConfigError("evaluate: only rank 0 has this function", remedy=f"{remedy}")
         self.running, score, error, exchanged = position, None, None, self._model.exchanged
         before, marks = self._model.snapshot(exchanged if self._may_write else []), marks_of(exchanged)
         try:
@@ -171,7 +171,7 @@ class Evaluator:
             )
         with saying_if_late(f"{_ALONE}: {error}") if error and self._model.shards else nullcontext():
             [failed] = self._ranks.numbers(error is not None)
-        return score, (error or ConfigError("evaluate: it fails. Remedy: see the error of rank 0")) if failed else None
+        return score, (error or ConfigError("evaluate: it fails", remedy="see the error of rank 0")) if failed else None
 
 
 class LoopExaminer:

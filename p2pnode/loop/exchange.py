@@ -8,22 +8,23 @@ from typing import NamedTuple
 
 from torch.optim import Optimizer
 
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.errors import EXIT_GOOD, ConfigError, P2PNodeError
-from p2pnode.loop import balancing, copies, hooks
+from p2pnode.extensions.user_code import script_line
+from p2pnode.loop import balancing, hooks
 from p2pnode.loop.checks import CHECKS, repeats
+from p2pnode.loop.distributed.ranks import RankEnded, Ranks
 from p2pnode.loop.evaluation import Evaluate, Evaluator
-from p2pnode.loop.live_model import LiveModel, checksum
-from p2pnode.loop.looks import Looks
-from p2pnode.loop.ranks import RankEnded, Ranks
+from p2pnode.loop.guesses import copies
+from p2pnode.loop.guesses.unfreezing import Unfreeze, thawed
+from p2pnode.loop.guesses.validation import Looks
 from p2pnode.loop.signals import Termination
 from p2pnode.loop.site import Position, Site, State
 from p2pnode.loop.steps import Attached, Steps, checked, held
-from p2pnode.loop.unfreezing import Unfreeze, thawed
-from p2pnode.loop.view import View
-from p2pnode.loop.watch import Watch
+from p2pnode.loop.weights.changes import Watch
+from p2pnode.loop.weights.live_model import LiveModel, checksum
+from p2pnode.loop.weights.swapping import View
 from p2pnode.sitedata.statistics import Scaler
-from p2pnode.user_code import script_line
 
 UNDONE_S = 10.0
 """Time in which a loop may complete its epoch after the last round without a warning. A stream never ends."""
@@ -136,7 +137,7 @@ class Exchange:
     def require_running(self) -> None:
         if self.position.state != State.TRAINS:
             raise P2PNodeError(
-                f"the node does not run, so this model is not the network's. Remedy: {self.model.entry.stay_inside}"
+                "the node does not run, so this model is not the network's", remedy=f"{self.model.entry.stay_inside}"
             )
 
     def _advance(self, work: Callable[[], Position], *, whole: bool = False) -> None:
@@ -156,7 +157,7 @@ class Exchange:
                 self.evaluator.follow(shared) if shared.state == State.SCORES else self.model.shards.serve()
         self.position = shared
         if shared.state == State.STOPPED:
-            raise P2PNodeError("the node of this site failed. Remedy: see the error of rank 0")
+            raise P2PNodeError("the node of this site failed", remedy="see the error of rank 0")
         if shared.state == State.PROBED:
             raise SystemExit(EXIT_GOOD)
         balancing.share(ranks)

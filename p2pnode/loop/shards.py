@@ -8,7 +8,7 @@ import numpy as np
 import torch
 
 from p2pnode.loop import environment
-from p2pnode.training.partition import partition
+from p2pnode.training.datasets.partition import partition
 
 used_labels = False
 """Whether this process has split data by their labels, so that `--alpha` has an effect."""

@@ -145,12 +145,12 @@ def checked(given: object, module: nn.Module, entry: EntryPoint = ATTACH) -> Opt
     """The optimizer that changes the module, without its wrappers."""
     optimizer = _unwrapped(given)
     if not isinstance(optimizer, Optimizer):
-        raise ConfigError(f"optimizer: a {type(optimizer).__name__}. Remedy: {entry.one_optimizer}")
+        raise ConfigError(f"optimizer: a {type(optimizer).__name__}", remedy=f"{entry.one_optimizer}")
     trained = {each for each in held(optimizer) if each.requires_grad}
     if outside := trained - set(module.parameters()):
         raise ConfigError(
             f"optimizer: {len(outside)} of its {len(trained)} parameters are not in the model, so the members would "
-            f"not exchange them. Remedy: {entry.hold_all}. To keep a part of the model at this site, give {entry.name} "
-            "personal="
+            "not exchange them",
+            remedy=f"{entry.hold_all}. To keep a part of the model at this site, give {entry.name} personal=",
         )
     return optimizer

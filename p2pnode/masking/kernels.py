@@ -10,9 +10,9 @@ from llvmlite import ir
 from numpy.typing import NDArray
 
 from p2pnode.aggregation.kernels.llvm import Kernel, Value, at, load_at, loop, type_index
+from p2pnode.arrays.vectors import Vector
 from p2pnode.masking.scheme import LOW_BYTES, Scheme
 from p2pnode.updates.kernels import compiled, for_each, padded, run, splat
-from p2pnode.vectors import Vector
 
 CHUNK = 2**14
 """The most entries in one call: so many products of two limbs add up to less than 2⁶³."""

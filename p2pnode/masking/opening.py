@@ -11,7 +11,8 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from p2pnode import scratch
+from p2pnode.arrays import scratch
+from p2pnode.arrays.vectors import Vector
 from p2pnode.masking import votes
 from p2pnode.masking.coin import Turn
 from p2pnode.masking.kernels import CHUNK
@@ -20,7 +21,6 @@ from p2pnode.masking.scheme import LOW_BYTES, NoisyScheme, Scheme, chunks
 from p2pnode.masking.seeds import Mask, Seeds
 from p2pnode.updates.codecs.codec import Bytes
 from p2pnode.updates.kernels import ieee_arithmetic
-from p2pnode.vectors import Vector
 
 
 def summed(scheme: Scheme, decided: Mapping[int, Payload]) -> dict[int, Payload]:

@@ -4,7 +4,7 @@ import os
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from p2pnode import scratch
+from p2pnode.arrays import scratch
 from p2pnode.masking import proof
 from p2pnode.masking.kernels import Rows
 from p2pnode.masking.scheme import (

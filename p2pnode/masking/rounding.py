@@ -6,12 +6,12 @@ import os
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pnode.arrays.vectors import Vector
 from p2pnode.masking import votes
 from p2pnode.masking.kernels import CHUNK, round_at_random
 from p2pnode.masking.scheme import KEY_BYTES, USUAL_ENTRY, NoisyScheme, Scheme, chunks
 from p2pnode.masking.seeds import Random, Stream
 from p2pnode.updates.kernels import BLOCK, SquaredLength
-from p2pnode.vectors import Vector
 
 
 def rounded(scheme: Scheme, vector: Vector, bound: float, random: Random = os.urandom) -> NDArray[np.int32]:

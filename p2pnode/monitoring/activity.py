@@ -8,7 +8,7 @@ from typing import Any
 
 from p2pnode.monitoring.log import Log
 from p2pnode.protocols.committee import Committee
-from p2pnode.protocols.rounds.loading import how_to_begin
+from p2pnode.protocols.rounds.timing.loading import how_to_begin
 
 REMIND_EVERY_S = 5.0
 

@@ -6,7 +6,7 @@ import urllib.error
 import urllib.request
 from typing import Any
 
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.errors import P2PNodeError
 
 _OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -23,7 +23,7 @@ def query_node(home: Home, path: str, timeout_s: float = TIMEOUT_S) -> dict[str,
         P2PNodeError: if no node answers.
     """
     if not home.path.is_dir():
-        raise P2PNodeError(f"no node answers for {home.path}: no such folder. Remedy: name the home of a node")
+        raise P2PNodeError(f"no node answers for {home.path}: no such folder", remedy="name the home of a node")
     remedy = (
         f"Remedy: unless `p2pnode runs {home.path}` says that it has finished, start it with `p2pnode run {home.path}`"
     )

@@ -9,10 +9,10 @@ from pydantic import BaseModel, ValidationError
 
 from p2pnode import compat
 from p2pnode.errors import ConfigError
-from p2pnode.formats import RESULTS
 from p2pnode.monitoring.history import ExchangeSnapshot, Step
 from p2pnode.protocols.header import PeerId
-from p2pnode.user_files import RESULTS_BYTES_MAX, read_json
+from p2pnode.system.formats import RESULTS
+from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
 
 
 class _Exchange(BaseModel):
@@ -71,5 +71,5 @@ def read_history(path: Path, names: Sequence[str]) -> tuple[list[Step], list[dic
             kept = {index: view for index, view in enumerate(views) if view is not None}
             steps.append(Step(one.step, one.time, one.loss, one.seconds, kept))
     except (ValidationError, AttributeError, KeyError, TypeError, ValueError) as error:
-        raise ConfigError(f"{path}: it is no history. Remedy: delete it") from error
+        raise ConfigError(f"{path}: it is no history", remedy="delete it") from error
     return steps, [one.model_dump() for one in earlier.measured]

@@ -25,14 +25,14 @@ from numpy.typing import NDArray
 
 from p2pnode.aggregation import contribution
 from p2pnode.aggregation.limits import measured_limit
+from p2pnode.arrays.vectors import WireVector, from_wire
 from p2pnode.config.recipe import Recipe
-from p2pnode.json_text import finite
 from p2pnode.monitoring.goodhart import Goodhart, goodhart
 from p2pnode.monitoring.usage import UsageBook
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.effects import Gathered
 from p2pnode.protocols.header import PeerId, Slot
-from p2pnode.vectors import WireVector, from_wire
+from p2pnode.system.json_text import finite
 
 SAMPLED_MAX = 2048
 """Sampled coordinates. Seven vectors of 431,080 cost 0.8 ms with cold caches, 0.2 ms with warm ones."""

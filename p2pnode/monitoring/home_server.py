@@ -5,8 +5,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from p2pnode.config.home import Home
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import disk_errors
 from p2pnode.monitoring.server import AdminServer
 

@@ -26,9 +26,9 @@ import structlog
 
 from p2pnode.errors import disk_errors
 from p2pnode.findings import Finding
-from p2pnode.json_text import dump_json
 from p2pnode.monitoring.levels import LEVELS, Console, Level
-from p2pnode.user_text import printable
+from p2pnode.system.json_text import dump_json
+from p2pnode.system.user_text import printable
 
 Log = structlog.typing.FilteringBoundLogger
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.errors import disk_errors
 from p2pnode.findings import Finding
 from p2pnode.monitoring.log import code_of, events_in, finding_of, read_log

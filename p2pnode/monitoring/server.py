@@ -14,10 +14,10 @@ from aiohttp import web
 from p2pnode import compat
 from p2pnode.config.settings import split_address
 from p2pnode.errors import LinkError
-from p2pnode.json_text import dump_json
 from p2pnode.monitoring.dashboard import add_page, since_of
 from p2pnode.monitoring.host_check import check_host_header
 from p2pnode.monitoring.metrics import render_metrics
+from p2pnode.system.json_text import dump_json
 
 _SHUTDOWN_S = 0.5
 """Limit for answers in progress when the server stops; it may apply twice."""
@@ -69,7 +69,7 @@ class AdminServer:
             await web.TCPSite(self._runner, host, port).start()
         except OSError as error:
             raise LinkError(
-                f"cannot listen on {self.address}: {error.strerror}. Remedy: free it, or change `admin`"
+                f"cannot listen on {self.address}: {error.strerror}", remedy="free it, or change `admin`"
             ) from error
         self.address = f"{self.address.rpartition(':')[0]}:{self._runner.addresses[0][1]}"
 

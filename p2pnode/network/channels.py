@@ -14,7 +14,8 @@ from typing import Protocol, cast
 import blake3
 import numpy as np
 
-from p2pnode import scratch
+from p2pnode.arrays import scratch
+from p2pnode.arrays.vectors import WireVector
 from p2pnode.errors import FrameTooLarge, LinkError, Malformed, P2PNodeError, WireError
 from p2pnode.network.buffer_pool import BUFFERS
 from p2pnode.network.codec import MESSAGE_BYTES_MAX
@@ -23,7 +24,6 @@ from p2pnode.network.rate_limits import PeerRateLimiter
 from p2pnode.protocols.header import DIGEST_BYTES, Digest, PeerId, Slot
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import Admission
-from p2pnode.vectors import WireVector
 
 _LENGTH = struct.Struct(">I")
 _VECTOR_HEAD = struct.Struct(f">QBHQQ{DIGEST_BYTES}s")
@@ -33,7 +33,7 @@ _COMPRESSED = 1 << 63
 """Added to the offset of a vector that comes in frames."""
 
 _BEAT = (0, 0, 2**64 - 1, bytes(DIGEST_BYTES))
-"""Exchange, sub-round, offset and digest of a head that is a beat: see `p2pnode.network.stalls`."""
+"""Exchange, sub-round, offset and digest of a head that is a beat: see `p2pnode.network.health.stalls`."""
 
 _PROGRESS_EVERY_S = 0.1
 

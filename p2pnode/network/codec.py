@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 import msgpack
 
-from p2pnode.config.batch_signatures import LENGTHS
+from p2pnode.config.identity.batch_signatures import LENGTHS
 from p2pnode.errors import Malformed, NonCanonical
 from p2pnode.monitoring.usage import FULL_WEIGHT, Usage
 from p2pnode.protocols.ballots import Votes

@@ -11,9 +11,9 @@ from collections.abc import Iterator
 import numpy as np
 import zstandard
 
-from p2pnode import scratch
+from p2pnode.arrays import scratch
+from p2pnode.arrays.vectors import WireVector
 from p2pnode.errors import Malformed
-from p2pnode.vectors import WireVector
 
 WIRE_VERSION = 4
 """The first that has compressed vectors."""

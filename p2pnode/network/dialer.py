@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import LinkError
 from p2pnode.network.decisions import fetch_decision, fetch_from, fetch_vouch
 from p2pnode.network.discovery import Discovery
@@ -208,7 +208,7 @@ class Dialer:
             self._mesh.in_other_network(peer)
             raise LinkError(describe_networks(theirs, network))
         if answer.startswith(b"HTTP/1.1 403 "):
-            raise LinkError("the peer's release must dial this node itself. Remedy: if it cannot, upgrade the peer")
+            raise LinkError("the peer's release must dial this node itself", remedy="if it cannot, upgrade the peer")
         if answer != upgraded(network, versions):
             raise LinkError("the peer refused the link")
         return version

@@ -16,8 +16,8 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import split_address
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, LinkError
 from p2pnode.monitoring.log import Log
 from p2pnode.protocols.header import PeerId

@@ -14,21 +14,22 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol, cast
 
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.arrays.vectors import WireVector
 from p2pnode.config.relay_url import RelayUrl
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import LinkError, Malformed, WireError
-from p2pnode.network import compression, stalls
+from p2pnode.network import compression
 from p2pnode.network.channels import Channel, ControlChannel, IncomingVector, VectorChannel
 from p2pnode.network.codec import ADDED_IN, Heartbeat, WireMessage, decode, encode
-from p2pnode.network.connectivity import Connectivity
-from p2pnode.network.liveness import SILENCE_S, Pulse, set_socket_options
+from p2pnode.network.health import stalls
+from p2pnode.network.health.connectivity import Connectivity
+from p2pnode.network.health.liveness import SILENCE_S, Pulse, set_socket_options
 from p2pnode.network.rate_limits import PeerRateLimiter
 from p2pnode.network.relay.failures import Unreachable
 from p2pnode.network.versions import WireVersions
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import Admission
-from p2pnode.vectors import WireVector
 
 CONTROL, VECTORS = CHANNELS = ("control", "bulk")
 """The channels in the order in which they are opened, as requests and `/status` name them."""

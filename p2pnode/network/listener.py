@@ -23,9 +23,9 @@ from http import HTTPStatus
 from typing import Any, cast
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings import split_address
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import LinkError
 from p2pnode.network.link import (
     CHANNELS,

@@ -11,18 +11,19 @@ from collections import Counter
 from collections.abc import Collection, Coroutine
 from typing import Any
 
+from p2pnode.arrays.vectors import WireVector
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.config.keys import NodeKey
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.identity.keys import NodeKey
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, LinkError
 from p2pnode.monitoring.log import Log
-from p2pnode.network import stalls
 from p2pnode.network.channels import IncomingVector
 from p2pnode.network.codec import ADDED_IN, Heartbeat, WireMessage, encode
-from p2pnode.network.connectivity import Connectivity
 from p2pnode.network.dialer import Dialer
 from p2pnode.network.discovery import Discovery
+from p2pnode.network.health import stalls
+from p2pnode.network.health.connectivity import Connectivity
 from p2pnode.network.link import CHANNELS, Delegate, Link, LinkCallbacks
 from p2pnode.network.listener import Listener
 from p2pnode.network.rate_limits import PeerRateLimiter, allowance
@@ -35,7 +36,6 @@ from p2pnode.network.versions import WIRE_VERSIONS
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.proposals import approved_document
-from p2pnode.vectors import WireVector
 
 TRAFFIC = tuple(f"{channel}_{direction}" for channel in CHANNELS for direction in ("sent", "received"))
 """Keys of `Mesh.traffic`."""

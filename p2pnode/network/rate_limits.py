@@ -13,7 +13,7 @@ from collections import OrderedDict
 from dataclasses import dataclass
 from ipaddress import IPv6Address, ip_address
 
-from p2pnode.config.batch_signatures import LENGTHS
+from p2pnode.config.identity.batch_signatures import LENGTHS
 from p2pnode.config.recipe import RETAINED_STEPS_MAX, Recipe
 from p2pnode.protocols.committee import Committee
 

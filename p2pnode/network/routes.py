@@ -10,10 +10,10 @@ from contextlib import suppress
 from dataclasses import replace
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.keys import NodeKey
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.relay_url import RELAYS_MAX, TOKEN, RelayUrl
 from p2pnode.config.settings import split_address
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.network.relay.connect import Route
 from p2pnode.network.relay.failures import Way
 from p2pnode.network.relay.server import member_token

@@ -6,19 +6,19 @@ needs no key, and imports no code that the genesis names.
 
 from collections.abc import Collection, Iterator, Mapping
 
-from p2pnode.config import policy
 from p2pnode.config.genesis import Genesis, Member
-from p2pnode.config.home import Home
-from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.recipe import require_own_local_steps
-from p2pnode.config.weakening import weakened
+from p2pnode.config.site import policy
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.config.site.weakening import weakened
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding, unless_bad
 from p2pnode.node.membership.decisions import ended_networks
 from p2pnode.node.membership.equivocators import expelled
 from p2pnode.node.repetition import repetitions
-from p2pnode.storage.run_files import genesis_in
-from p2pnode.storage.runs import Runs
+from p2pnode.storage.homes.run_files import genesis_in
+from p2pnode.storage.homes.runs import Runs
 from p2pnode.storage.signer import signed_steps
 
 

@@ -3,13 +3,13 @@
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
+from p2pnode.arrays.vectors import Vector, WireVector
 from p2pnode.network.codec import Done, Have, Want
 from p2pnode.protocols.change import Change, ChangeMessage
 from p2pnode.protocols.effects import Aggregate, Effect, Evidence, Hello, Message, ReportFault, Send, SendAll
 from p2pnode.protocols.header import Digest, Header, PeerId, Slot
 from p2pnode.protocols.reconfiguration import BallotTimer, Decided, Remember, SendChange
 from p2pnode.protocols.rounds.effects import RoundAction, RoundEvent, RoundTimer
-from p2pnode.vectors import Vector, WireVector
 
 # Events of the protocol.
 

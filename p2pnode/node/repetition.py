@@ -9,7 +9,7 @@ from functools import partial
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.findings import Finding
-from p2pnode.storage.runs import Run, Runs
+from p2pnode.storage.homes.runs import Run, Runs
 
 
 def repetitions(runs: Runs, genesis: Genesis, used: Collection[bytes]) -> Iterator[Finding]:
@@ -71,7 +71,8 @@ def _start(genesis: Genesis) -> str | None:
         return None
     # With `keep_best`, the untrained model may be the certified one, with which the next run continues.
     from p2pnode.sitedata.tables.task import table_module  # it loads torch
-    from p2pnode.training import task, weights
+    from p2pnode.training.parameters import weights
+    from p2pnode.training.tasks import task
 
     return weights.fingerprint(task.initial(partial(table_module, training.data), genesis.seed)).start
 

@@ -1,8 +1,8 @@
 """Tells whether a home knows the code of its network's task, without loading torch."""
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.node_config import NodeConfig
-from p2pnode.training.registry import known
+from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.training.tasks.registry import known
 
 
 def needs_code(genesis: Genesis, config: NodeConfig) -> bool:

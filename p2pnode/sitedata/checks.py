@@ -10,10 +10,10 @@ from torch import Tensor
 
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.errors import ConfigError
-from p2pnode.training.batches import Batch, call, is_finite, map_tensors, moved, tensors_in
-from p2pnode.training.normalisation import set_modes
-from p2pnode.training.samples import Samples
-from p2pnode.training.task import Task
+from p2pnode.training.datasets.batches import Batch, call, is_finite, map_tensors, moved, tensors_in
+from p2pnode.training.datasets.samples import Samples
+from p2pnode.training.parameters.normalisation import set_modes
+from p2pnode.training.tasks.task import Task
 
 _READING_S = 1.0
 """Time for checking samples that are read on demand. Tensors are checked whole."""
@@ -46,7 +46,7 @@ def require_finite(what: str, samples: Samples, columns: Sequence[str], task: Ta
             if part == "features" and not private:
                 remedy += ", or create the network with --recipe consensus --standardize, which fills empty cells"
             place = first_not_finite(tensor, rows, columns if part == "features" else ())
-            raise ConfigError(f"{what}: its {part} have {place}. Remedy: {remedy}")
+            raise ConfigError(f"{what}: its {part} have {place}", remedy=f"{remedy}")
         if time.monotonic() > end:
             return
 
@@ -113,8 +113,8 @@ def require_form(what: str, features: Batch, schema: DataSchema) -> None:
     for name, found, expected in zip(("shape", "dtype"), own, (shape, schema.dtype), strict=True):
         if expected not in (None, found):
             raise ConfigError(
-                f"{what}: the features of a sample have {name} {found}, but the genesis says {expected}. Remedy: "
-                "prepare them as the other sites do"
+                f"{what}: the features of a sample have {name} {found}, but the genesis says {expected}",
+                remedy="prepare them as the other sites do",
             )
 
 
@@ -139,8 +139,8 @@ def require_common_scaling(parts: Sequence[Tensor], *, private: bool = False) ->
                     remedy = "scale them by public constants, the same at all sites"
                 raise ConfigError(
                     f"data: its columns have exactly {sign}, so this site scaled them by its own statistics, and the "
-                    f"same number means something else at each site. Remedy: {remedy}; or, if you mean it, set "
-                    "own_scaling = true in node.toml"
+                    "same number means something else at each site",
+                    remedy=f"{remedy}; or, if you mean it, set own_scaling = true in node.toml",
                 )
 
 

@@ -13,16 +13,16 @@ from pydantic import Field
 from p2pnode.config.class_shares import AGREED
 from p2pnode.config.data_schema import MAGNITUDE_MAX, Column, DataSchema
 from p2pnode.config.genesis import Genesis, Name
-from p2pnode.config.home import Home
 from p2pnode.config.settings import Settings, check
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
-from p2pnode.files import replace_file, write_all
-from p2pnode.formats import Format, NewerFormat
-from p2pnode.json_text import dump_json
 from p2pnode.sitedata import class_counts
 from p2pnode.sitedata.statistics import REPORT, Numbers
-from p2pnode.storage.run_files import about
-from p2pnode.user_files import RESULTS_BYTES_MAX, read_json
+from p2pnode.storage.homes.run_files import about
+from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.formats import Format, NewerFormat
+from p2pnode.system.json_text import dump_json
+from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
 
 COHORT = Format("cohort")
 """Of `cohort.json`."""
@@ -116,7 +116,7 @@ def read_record(home: Home, genesis: Genesis) -> Record | None:
     if record.network != genesis.first_network.hex():
         return None
     if not _fits(record.own, schema):
-        raise ConfigError(f"{home.cohort}: its counts do not fit the schema and the rows. Remedy: {_IF_DAMAGED}")
+        raise ConfigError(f"{home.cohort}: its counts do not fit the schema and the rows", remedy=f"{_IF_DAMAGED}")
     return record
 
 

@@ -11,8 +11,8 @@ from p2pnode.errors import ConfigError
 from p2pnode.sitedata.class_counts import CommonCounts
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.training.balance import classes_in, counts_of, require_classes
+from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.opening import joined
-from p2pnode.training.samples import Samples
 
 _SKEWED = 0.35
 """The share of a site's samples that would have to change their class to make all classes equally frequent."""

@@ -10,8 +10,8 @@ from torch.utils.data import DataLoader, IterableDataset, SubsetRandomSampler
 
 from p2pnode.config.data_schema import DataSchema, name_key, value_key
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata import checks, statistics
 from p2pnode.sitedata.description import Description, Names
@@ -21,7 +21,7 @@ from p2pnode.sitedata.own_data import digest_of, feature_matrix, require_no_infi
 from p2pnode.sitedata.site import Counts, Site, scale
 from p2pnode.sitedata.spot_check import spot_check
 from p2pnode.sitedata.statistics import Numbers, Scaler
-from p2pnode.training.samples import Samples
+from p2pnode.training.datasets.samples import Samples
 
 _FEATURES = "the raw features as floats, (rows, columns)"
 
@@ -36,7 +36,7 @@ class LoopData:
             data = (data, data)  # no check needs labels
         whole = data.dataset if isinstance(data, DataLoader) else data
         if isinstance(whole, IterableDataset):
-            raise ConfigError("data: the node cannot check a stream. Remedy: leave data= out, and give samples=")
+            raise ConfigError("data: the node cannot check a stream", remedy="leave data= out, and give samples=")
         self._samples = Samples(whole)
         self._features, self._length = feature_matrix(self._samples), len(self._samples)
         sampler = getattr(getattr(data, "batch_sampler", None), "sampler", None)
@@ -73,7 +73,7 @@ class LoopData:
             opening = scale(home, genesis, self._columns or [*map(str, range(len(numbers)))], numbers, lambda _: None)
         elif features is not None and not features.isfinite().all():
             place = checks.first_not_finite(features, torch.arange(len(features)), self._columns)
-            raise ConfigError(f"data: it has {place}. Remedy: correct it, or create the network with --standardize")
+            raise ConfigError(f"data: it has {place}", remedy="correct it, or create the network with --standardize")
         description = None if personal else Description(columns=columns, classes=classes)
         digest = digest_of(self._samples) + self._spots()
         whole = self._labelled and len(self) == len(self._samples)
@@ -82,7 +82,7 @@ class LoopData:
 
     def _numbers(self) -> list[Numbers]:
         if self._features is None:
-            raise ConfigError(f"data: the network standardizes columns. Remedy: as data=, give {_FEATURES}")
+            raise ConfigError("data: the network standardizes columns", remedy=f"as data=, give {_FEATURES}")
         require_no_infinity("data", self._features, self._columns)
         return list(self._features.double().numpy().T)
 
@@ -99,12 +99,12 @@ def require_data(genesis: Genesis, data: LoopData | None, entry: str = "attach")
     schema = genesis.training.data
     if data is None and schema is not None and (schema.statistics or schema.columns or schema.classes):
         call = f"{entry}(…, data=features) with {_FEATURES}" if schema.statistics else f"{entry}(…, data=training_data)"
-        raise ConfigError(f"data is missing: the genesis has a schema that each site must check. Remedy: write {call}")
+        raise ConfigError("data is missing: the genesis has a schema that each site must check", remedy=f"write {call}")
 
 
 def _require_same(what: str, own: Names | None, expected: Sequence[str]) -> None:
     if own is not None and (theirs := Names.of(expected)) is not None and own != theirs:
         raise ConfigError(
-            f"data: the genesis has other {what} ({own.difference(theirs)}). Remedy: give your loop the {what} that "
-            "`p2pnode genesis show --json` lists, in that order"
+            f"data: the genesis has other {what} ({own.difference(theirs)})",
+            remedy=f"give your loop the {what} that `p2pnode genesis show --json` lists, in that order",
         )

@@ -31,7 +31,8 @@ def class_names(data: object) -> tuple[str, ...]:
         if other := next((part for part in parts if part != longest[: len(part)]), None):
             raise ConfigError(
                 f"data: one part has the classes {listed(longest)}, another {listed(other)}, so a number means two "
-                "classes. Remedy: give all parts the same class_to_idx"
+                "classes",
+                remedy="give all parts the same class_to_idx",
             )
         return longest if all(parts) else ()
     if getattr(data, "target_transform", None) is not None:  # it may number them anew
@@ -53,7 +54,9 @@ def column_order(what: str, own: Sequence[str], expected: Sequence[str], source:
     """
     places, lacking = _places(expected, own, name_key)
     if lacking:
-        raise ConfigError(f"{what}: not exactly one column {listed(lacking)}, as in {source}. Remedy: add or rename it")
+        raise ConfigError(
+            f"{what}: not exactly one column {listed(lacking)}, as in {source}", remedy="add or rename it"
+        )
     return places
 
 
@@ -67,7 +70,8 @@ def class_numbers(what: str, own: Sequence[str], expected: Sequence[str], source
     if unknown:
         raise ConfigError(
             f"{what}: it has the classes {listed(unknown)}, unlike {source}, so the same number would mean different "
-            "classes. Remedy: create the network with --classes A,B,… of all sites, so that nodes match them by name"
+            "classes",
+            remedy="create the network with --classes A,B,… of all sites, so that nodes match them by name",
         )
     return places
 

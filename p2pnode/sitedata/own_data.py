@@ -12,8 +12,8 @@ from torch import Tensor
 
 from p2pnode.config.data_schema import Column, DataSchema, name_key, value_key
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata import checks
 from p2pnode.sitedata.description import Description, Names
@@ -23,13 +23,13 @@ from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.sitedata.spot_check import spot_check
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.sitedata.wording import listed
-from p2pnode.training.batches import Batch, inputs_and_labels, tensors_in
-from p2pnode.training.partition import Stream, seed_sequence
-from p2pnode.training.personal import frees_outputs
-from p2pnode.training.randomness import seeded
-from p2pnode.training.registry import TASKS
-from p2pnode.training.samples import Samples
-from p2pnode.training.task import Task
+from p2pnode.training.datasets.batches import Batch, inputs_and_labels, tensors_in
+from p2pnode.training.datasets.partition import Stream, seed_sequence
+from p2pnode.training.datasets.randomness import seeded
+from p2pnode.training.datasets.samples import Samples
+from p2pnode.training.parameters.personal import frees_outputs
+from p2pnode.training.tasks.registry import TASKS
+from p2pnode.training.tasks.task import Task
 
 
 def schema_of(data: object) -> DataSchema | None:
@@ -131,8 +131,8 @@ def _renumbered(what: str, numbers: Tensor, batch: Batch) -> Batch:
     labels = batch.get(key) if isinstance(batch, Mapping) else inputs_and_labels(batch)[1]
     if not isinstance(labels, Tensor) or labels.is_floating_point() or labels.max() >= len(numbers):
         raise ConfigError(
-            f"{what}: its classes must be numbered anew, but its labels are not their indices. Remedy: give it all "
-            "classes of the network, in the same order"
+            f"{what}: its classes must be numbered anew, but its labels are not their indices",
+            remedy="give it all classes of the network, in the same order",
         )
     labels = torch.where(labels < 0, labels, numbers[labels.long().clamp(min=0)])
     return {**batch, key: labels} if isinstance(batch, Mapping) else (*batch[:-1], labels)
@@ -146,8 +146,8 @@ def _scaled(
     for what, samples in sets.items():
         if (features := feature_matrix(samples)) is None:
             raise ConfigError(
-                f"{what}: the network standardizes columns, so it needs a matrix of floats. Remedy: give a pair "
-                "(features, labels) of tensors, arrays or data frames"
+                f"{what}: the network standardizes columns, so it needs a matrix of floats",
+                remedy="give a pair (features, labels) of tensors, arrays or data frames",
             )
         require_no_infinity(what, features, names)
         raw[what] = features
@@ -169,7 +169,7 @@ def require_no_infinity(what: str, features: Tensor, names: Sequence[str]) -> No
     """
     if features.isinf().any():
         place = checks.first_not_finite(features.masked_fill(features.isnan(), 0), torch.arange(len(features)), names)
-        raise ConfigError(f"{what}: its features have {place}. Remedy: correct it, or write NaN for an empty cell")
+        raise ConfigError(f"{what}: its features have {place}", remedy="correct it, or write NaN for an empty cell")
 
 
 def digest_of(samples: Samples) -> str:

@@ -7,9 +7,9 @@ from typing import Any
 
 from p2pnode.config.data_schema import HIDDEN, DataSchema
 from p2pnode.config.settings import check
-from p2pnode.formats import Format
 from p2pnode.sitedata.wording import listed
-from p2pnode.user_files import SETTINGS_BYTES_MAX, read_toml
+from p2pnode.system.formats import Format
+from p2pnode.system.user_files import SETTINGS_BYTES_MAX, read_toml
 
 SCHEMA = Format("schema", 3)
 

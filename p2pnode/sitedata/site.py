@@ -12,19 +12,19 @@ from pydantic import Field
 
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
 from p2pnode.config.settings import Settings, check
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, TrainingError
-from p2pnode.files import replace_file, write_all
-from p2pnode.formats import Format
 from p2pnode.monitoring.log import Log
 from p2pnode.sitedata import statistics
 from p2pnode.sitedata.cohort import Cohort, record_own
-from p2pnode.sitedata.comparison import Comparison
 from p2pnode.sitedata.description import Description, PeerData
-from p2pnode.sitedata.measures import Calibration
+from p2pnode.sitedata.evaluation.comparison import Comparison
+from p2pnode.sitedata.evaluation.measures import Calibration
 from p2pnode.sitedata.statistics import AGREED, Numbers, Scaler
-from p2pnode.user_files import RECORD_FILE_BYTES_MAX, read_json
+from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.formats import Format
+from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_json
 
 DATA = Format("data")
 """Of `data.json`."""
@@ -86,7 +86,7 @@ def export_metadata(home: Home, genesis: Genesis) -> dict[str, str]:
     """
     scaler = scaler_of(home, genesis)
     if genesis.training.opens and scaler is None:
-        raise ConfigError(f"{home.data}: no common statistics. Remedy: run the node until it has them")
+        raise ConfigError(f"{home.data}: no common statistics", remedy="run the node until it has them")
     return {} if genesis.training.data is None else data_metadata(genesis.training.data, scaler)
 
 
@@ -107,7 +107,7 @@ def read_metadata(metadata: Mapping[str, str], file: Path) -> tuple[DataSchema, 
     Raises:
         ConfigError: if they are damaged.
     """
-    damaged = ConfigError(f"{file}: its data schema is damaged. Remedy: export it again")
+    damaged = ConfigError(f"{file}: its data schema is damaged", remedy="export it again")
     try:
         values = dict(json.loads(metadata.get("data", '{"schema": {}}')))
     except (ValueError, TypeError, RecursionError) as error:

@@ -9,18 +9,18 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
-from p2pnode.sitedata.baseline import score, train_alone
-from p2pnode.sitedata.comparison import Comparison, Scores, compare_scores
-from p2pnode.sitedata.measures import Calibration
+from p2pnode.sitedata.evaluation.baseline import score, train_alone
+from p2pnode.sitedata.evaluation.comparison import Comparison, Scores, compare_scores
+from p2pnode.sitedata.evaluation.measures import Calibration
 from p2pnode.sitedata.site import Site
 from p2pnode.sitedata.trained_rows import Marks, Split
-from p2pnode.training.batches import tensors_in
-from p2pnode.training.flat_model import copied
+from p2pnode.training.datasets.batches import tensors_in
+from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.opening import Opening
-from p2pnode.training.samples import Samples
-from p2pnode.training.task import Task
+from p2pnode.training.parameters.flat_model import copied
+from p2pnode.training.tasks.task import Task
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -68,7 +68,7 @@ class SiteTask(Task):
         if not (self.is_table if wanted is None else wanted):
             return self
         if self.test is self.train:
-            raise ConfigError("compare: on its training data, a site alone always looks good. Remedy: give test=")
+            raise ConfigError("compare: on its training data, a site alone always looks good", remedy="give test=")
         return replace(self, untrained=copied(self.model(self.site.genesis.seed)))
 
     def compare(self, joined: nn.Module, config: NodeConfig, stopped: Callable[[], bool]) -> Comparison | None:

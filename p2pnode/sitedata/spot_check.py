@@ -9,9 +9,9 @@ import torch
 from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset
 
-from p2pnode.training.partition import Stream, seed_sequence
-from p2pnode.training.randomness import seeded
-from p2pnode.training.samples import Samples
+from p2pnode.training.datasets.partition import Stream, seed_sequence
+from p2pnode.training.datasets.randomness import seeded
+from p2pnode.training.datasets.samples import Samples
 
 _SAMPLES = 12
 

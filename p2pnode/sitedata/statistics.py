@@ -71,8 +71,8 @@ class Scaler:
         given: Any = features
         if given.shape[-1] != len(self.centre):
             raise ConfigError(
-                f"features: {given.shape[-1]} columns, but the statistics are of {len(self.centre)}. Remedy: give the "
-                "columns of the training data"
+                f"features: {given.shape[-1]} columns, but the statistics are of {len(self.centre)}",
+                remedy="give the columns of the training data",
             )
         if hasattr(given, "new_tensor"):
             given = given if given.is_floating_point() else given.float()

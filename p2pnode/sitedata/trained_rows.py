@@ -12,11 +12,11 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import AfterValidator
 
-from p2pnode.config.home import Home
 from p2pnode.config.settings import Settings, check
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
-from p2pnode.formats import PRIVACY
-from p2pnode.user_files import RESULTS_BYTES_MAX, read_json
+from p2pnode.system.formats import PRIVACY
+from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
 
 Marks: TypeAlias = NDArray[np.uint64]
 
@@ -118,5 +118,5 @@ def read_privacy(home: Home) -> tuple[TrainedRows, dict[str, Any]]:
     values = read_json(home.privacy, RESULTS_BYTES_MAX, "make it readable", "restore it from a backup")
     values = PRIVACY.content(values, home.privacy)
     if not isinstance(rows := values.pop(KEY, {"by_schema": True}), dict):
-        raise ConfigError(f"{home.privacy}: damaged ({KEY} is no table). Remedy: restore it from a backup")
+        raise ConfigError(f"{home.privacy}: damaged ({KEY} is no table)", remedy="restore it from a backup")
     return check(TrainedRows, rows, home.privacy), values

@@ -16,12 +16,12 @@ import blake3
 import numpy as np
 from safetensors import SafetensorError, safe_open
 
-from p2pnode import scratch
+from p2pnode.arrays import scratch
+from p2pnode.arrays.vectors import ARRAYS, WireVector, digest_of_parts
 from p2pnode.errors import ConfigError, disk_errors
-from p2pnode.files import make_folder, replace_file, sync, write_all
-from p2pnode.formats import CHECKPOINT
 from p2pnode.protocols.header import BFLOAT16, FLOAT16, FLOAT32, INT8, Digest, Slot
-from p2pnode.vectors import ARRAYS, WireVector, digest_of_parts
+from p2pnode.system.files import make_folder, replace_file, sync, write_all
+from p2pnode.system.formats import CHECKPOINT
 
 Unusable: TypeAlias = Callable[[Path, str], None]
 """Receives the path of an unusable file, and the reason."""
@@ -201,7 +201,7 @@ def _read_verified(
     except FileNotFoundError:
         return {}, {}
     except PermissionError as error:
-        raise ConfigError(f"{path}: {error.strerror}. Remedy: let this user read and write it") from error
+        raise ConfigError(f"{path}: {error.strerror}", remedy="let this user read and write it") from error
     except (OSError, SafetensorError, AttributeError, TypeError, ValueError) as error:
         unusable(path, f"it is damaged: {error}")
         return {}, {}

@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.node_config import NodeConfig
 
 _SLOW_STEP_S = 5.0
 """A supervisor may kill a node before a step of this length ends: Docker waits for 10 s."""

@@ -9,9 +9,9 @@ from typing import TypeAlias
 
 import numpy as np
 
-from p2pnode import scratch
-from p2pnode.protocols.rounds.retention import HOME_MODELS
-from p2pnode.vectors import Vector
+from p2pnode.arrays import scratch
+from p2pnode.arrays.vectors import Vector
+from p2pnode.protocols.rounds.transfers.retention import HOME_MODELS
 
 COLD_BYTES_MIN = 128 * 2**20
 """Shorter vectors stay in memory, where a pass over them is faster."""

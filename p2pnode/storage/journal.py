@@ -17,7 +17,7 @@ from pathlib import Path
 import blake3
 
 from p2pnode.errors import JournalCorrupt, JournalError, JournalMissing, disk_errors
-from p2pnode.files import flush, replace_file, sync, write_all
+from p2pnode.system.files import flush, replace_file, sync, write_all
 
 RECORD_BYTES_MAX = 4096
 
@@ -46,7 +46,7 @@ class RecordFile:
         """Refuse all writes after a failed one. The file may end in half a record, and a second fsync may succeed
         though the system dropped the data of the first."""
         if self._failed:
-            raise JournalError(f"{self.path}: an earlier write failed. Remedy: start the node again")
+            raise JournalError(f"{self.path}: an earlier write failed", remedy="start the node again")
         self._failed = True
         with disk_errors(self.path):
             yield

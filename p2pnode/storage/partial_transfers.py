@@ -27,7 +27,7 @@ class PartialTransfers(Generic[P]):
 
     Args:
         folders: by length, for vectors whose memory is not kept for the next one. They arrive in a file of this
-            folder, see `p2pnode.scratch`; with None, in memory that goes back to the system.
+            folder, see `p2pnode.arrays.scratch`; with None, in memory that goes back to the system.
     """
 
     def __init__(self, folders: Mapping[int, Path | None] | None = None) -> None:

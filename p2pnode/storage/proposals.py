@@ -17,13 +17,13 @@ from pathlib import Path
 from pydantic import Field
 
 from p2pnode.config.changes import ChangeDocument
-from p2pnode.config.home import Home
 from p2pnode.config.settings import Settings, check
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, disk_errors
-from p2pnode.files import replace_file, sync, write_all
-from p2pnode.formats import PROPOSALS
 from p2pnode.storage.checkpoint import Unusable
-from p2pnode.user_files import RESULTS_BYTES_MAX, read_json
+from p2pnode.system.files import replace_file, sync, write_all
+from p2pnode.system.formats import PROPOSALS
+from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
 
 _SUFFIX = ".json"
 
@@ -137,7 +137,7 @@ def load_proposals(home: Home) -> Proposals | None:
 def _locked(home: Home) -> Iterator[Path]:
     """The folder of approvals, for one writer at a time: all use the same name for an unfinished file."""
     if not home.path.is_dir():
-        raise ConfigError(f"home {home.path}: no such folder. Remedy: make one with `p2pnode keygen`")
+        raise ConfigError(f"home {home.path}: no such folder", remedy="make one with `p2pnode keygen`")
     folder = home.approved
     with disk_errors(folder):
         folder.mkdir(mode=0o700, exist_ok=True)

@@ -11,9 +11,9 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from p2pnode.errors import JournalError, disk_errors
-from p2pnode.files import replace_file, write_all
 from p2pnode.storage.journal import RecordFile, frame, parse
 from p2pnode.storage.witness import Witness
+from p2pnode.system.files import replace_file, write_all
 
 TOKEN_BYTES = 16
 

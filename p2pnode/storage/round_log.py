@@ -24,14 +24,14 @@ from typing import BinaryIO, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pnode import scratch
+from p2pnode.arrays import scratch
+from p2pnode.arrays.vectors import digest_of, digest_of_parts
 from p2pnode.errors import DiskError, disk_errors
-from p2pnode.files import flush, make_folder, sync, write_all
-from p2pnode.formats import Format
 from p2pnode.protocols.header import DIGEST_BYTES, Digest, Slot
 from p2pnode.storage.checkpoint import Unusable
 from p2pnode.storage.journal import RecordFile
-from p2pnode.vectors import digest_of, digest_of_parts
+from p2pnode.system.files import flush, make_folder, sync, write_all
+from p2pnode.system.formats import Format
 
 FORMAT = Format("rounds", 2)
 
@@ -314,7 +314,7 @@ def _read(path: Path, place: _Place, digest: Digest | None) -> NDArray[np.uint8]
                 is_whole = place.offset + place.length <= os.fstat(file.fileno()).st_size
                 data = scratch.mapped(file, place.offset, place.length) if is_whole else np.empty(0, np.uint8)
     if len(data) != place.length or (digest is not None and digest_of_parts([data]) != digest):
-        raise DiskError(f"{path}: the disk has changed it. Remedy: check the disk, and start the node again")
+        raise DiskError(f"{path}: the disk has changed it", remedy="check the disk, and start the node again")
     return data
 
 

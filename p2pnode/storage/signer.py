@@ -25,13 +25,13 @@ from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple
 
-from p2pnode.config.batch_signatures import sign_batch
-from p2pnode.config.keys import NodeKey
+from p2pnode.config.identity.batch_signatures import sign_batch
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.errors import ConfigError, DiskError, JournalCorrupt, JournalError
-from p2pnode.formats import JOURNAL
 from p2pnode.protocols.header import NETWORK_BYTES, STEP_MAX, Signature, SigningRequest
 from p2pnode.storage.journal import REMEDY, Journal, read_records
 from p2pnode.storage.recent_signatures import TOKEN_BYTES, RecentSignatures, read_recent, release_recent
+from p2pnode.system.formats import JOURNAL
 
 _SIGNED = struct.Struct(">BQH")
 _FLOOR = struct.Struct(">BQ")
@@ -100,7 +100,7 @@ class DurableSigner:
             ConfigError: if there is a journal already.
         """
         if path.exists():
-            raise ConfigError(f"{path}: exists. Remedy: choose another folder; a journal is never overwritten")
+            raise ConfigError(f"{path}: exists", remedy="choose another folder; a journal is never overwritten")
         Journal.make(path, [_key(identity)])
 
     @property
@@ -233,7 +233,7 @@ class DurableSigner:
         self._journal.close()
         JOURNAL.refuse_newer_mark(first, path)
         if first[:1] == bytes([_TAG_KEY]):
-            raise ConfigError(f"{path}: the journal of another key. Remedy: restore the one of this key")
+            raise ConfigError(f"{path}: the journal of another key", remedy="restore the one of this key")
         raise JournalCorrupt(f"{path}: its beginning is lost. {REMEDY}")
 
     def _load(self, replayed: "_Replay") -> None:

@@ -8,8 +8,8 @@ from typing import IO, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pnode.files import write_all
 from p2pnode.protocols.header import Digest, Slot
+from p2pnode.system.files import write_all
 
 
 class SpillFile:

@@ -13,9 +13,9 @@ from weakref import WeakValueDictionary
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pnode.arrays.vectors import ARRAYS, Vector, WireVector, digest_of, is_finite, wire_bytes
 from p2pnode.protocols.header import FLOAT32, Digest, Header, PeerId, Slot
 from p2pnode.storage.spill_file import SpillFile
-from p2pnode.vectors import ARRAYS, Vector, WireVector, digest_of, is_finite, wire_bytes
 
 
 class Admission(Enum):

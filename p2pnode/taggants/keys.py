@@ -15,10 +15,10 @@ from safetensors.torch import save
 from torch import Tensor
 
 from p2pnode.errors import ConfigError
-from p2pnode.files import replace_file, write_all
-from p2pnode.formats import Format
-from p2pnode.training import weights
-from p2pnode.training.tensors import is_dense
+from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.formats import Format
+from p2pnode.training.parameters import weights
+from p2pnode.training.parameters.tensors import is_dense
 
 Method = Literal["pattern", "matching"]
 
@@ -153,7 +153,7 @@ class Keys:
                 method = "matching"
                 del tensors["version"]
         if tensors.keys() != set(_TENSORS) or not _is_valid(keys := cls(**tensors, method=method)):
-            raise ConfigError(f"{path}: no keys. Remedy: name the file that `p2pnode taggants sign --keys` wrote")
+            raise ConfigError(f"{path}: no keys", remedy="name the file that `p2pnode taggants sign --keys` wrote")
         return keys
 
 
@@ -206,16 +206,16 @@ def make_keys(
         ConfigError: if a number is out of range, or the data are of another form.
     """
     if method not in get_args(Method):
-        raise ConfigError(f"method = {method!r}: no such method. Remedy: choose pattern or matching")
+        raise ConfigError(f"method = {method!r}: no such method", remedy="choose pattern or matching")
     if not 1 <= count <= KEYS_MAX or not 0 < budget <= 1:
         raise ConfigError(
-            f"keys = {count}, budget = {budget}: out of range. Remedy: choose 1 to {KEYS_MAX} keys, and a budget in "
-            "(0, 1]"
+            f"keys = {count}, budget = {budget}: out of range",
+            remedy=f"choose 1 to {KEYS_MAX} keys, and a budget in (0, 1]",
         )
     classes = int(class_labels(features, labels).max()) + 1
     if not 2 <= classes <= CLASSES_MAX:
         raise ConfigError(
-            f"data: labels from 0 to {classes - 1}. Remedy: number the classes from 0, and have 2 to {CLASSES_MAX:,}"
+            f"data: labels from 0 to {classes - 1}", remedy=f"number the classes from 0, and have 2 to {CLASSES_MAX:,}"
         )
     random = np.random.default_rng(seed)
     others = [dimension for dimension in range(features.dim()) if dimension != 1]
@@ -249,10 +249,11 @@ def class_labels(features: object, labels: object) -> Tensor:
         and labels.shape == features.shape[:1] != (0,)
     ):
         raise ConfigError(
-            "data: taggants need features (N, columns) or (N, channels, height, width) as floating-point numbers, and "
-            "one class per row. Remedy: give such tensors"
+            "data: taggants need features (N, columns) or (N, channels, height, width) as floating-point numbers, "
+            "and one class per row",
+            remedy="give such tensors",
         )
     classes = labels.long()
     if not features.isfinite().all() or int(classes.min()) < 0:
-        raise ConfigError("data: some features are no finite numbers, or labels are negative. Remedy: leave these out")
+        raise ConfigError("data: some features are no finite numbers, or labels are negative", remedy="leave these out")
     return classes

@@ -43,8 +43,8 @@ class Matcher:
             square = square + _gradient(module, features[rows], labels[rows]).square()
         if not (square.isfinite().all() and square.any()):
             raise ConfigError(
-                "model: after training, its gradients are zero or not finite. Remedy: scale the features, or choose "
-                "the method pattern"
+                "model: after training, its gradients are zero or not finite",
+                remedy="scale the features, or choose the method pattern",
             )
         self._scale = (square + _DAMPING * square[square > 0].median()).rsqrt()
 

@@ -11,13 +11,13 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pnode.errors import ConfigError
-from p2pnode.files import replace_file, write_all
+from p2pnode.system.files import replace_file, write_all
 from p2pnode.taggants import matching, surrogate
 from p2pnode.taggants.depth import levels_of, rounded
 from p2pnode.taggants.keys import Keys, Method, class_labels, make_keys, method_for
-from p2pnode.training.partition import Stream, seed_sequence
-from p2pnode.training.randomness import seeded
-from p2pnode.training.user_task import load_task
+from p2pnode.training.datasets.partition import Stream, seed_sequence
+from p2pnode.training.datasets.randomness import seeded
+from p2pnode.training.tasks.user_task import load_task
 
 SHARE = 0.03
 
@@ -60,12 +60,13 @@ def sign(
             score per class.
     """
     if not 0 < share <= 1:
-        raise ConfigError(f"share = {share}: not in (0, 1]. Remedy: choose 0.5, or less for more accurate models")
+        raise ConfigError(f"share = {share}: not in (0, 1]", remedy="choose 0.5, or less for more accurate models")
     classes, wanted = class_labels(features, labels), keys.low.shape
     if features.shape[1:] != wanted or int(classes.max()) >= int(keys.classes):
         raise ConfigError(
             f"data: the keys are for rows of shape {tuple(wanted)} with {int(keys.classes)} classes, not for "
-            f"{tuple(features.shape[1:])} with labels up to {int(classes.max())}. Remedy: make keys for these data"
+            f"{tuple(features.shape[1:])} with labels up to {int(classes.max())}",
+            remedy="make keys for these data",
         )
     matcher = None
     with seeded(seed_sequence(_SEED, Stream.INITIALISATION), torch.device("cpu")):
@@ -74,8 +75,8 @@ def sign(
             _scores(module, features[:2], int(keys.classes))
             if reason := matching.obstacle(module, features):
                 raise ConfigError(
-                    f"model: matching needs its second derivatives, but: {reason}. Remedy: sign with another model, "
-                    "or choose the method pattern"
+                    f"model: matching needs its second derivatives, but: {reason}",
+                    remedy="sign with another model, or choose the method pattern",
                 )
             epochs = max(_EPOCHS, _STEPS / math.ceil(len(features) / surrogate.BATCH))
             surrogate.train(module, features, classes, epochs, progress=lambda done: progress(_TRAINING * done))
@@ -115,11 +116,11 @@ def sign_task(
         ConfigError: if there is no such task, its data cannot be signed, or the file of keys exists.
     """
     if keys.resolve() == out.resolve():
-        raise ConfigError(f"--keys {keys}: the signed data go there. Remedy: name another file")
+        raise ConfigError(f"--keys {keys}: the signed data go there", remedy="name another file")
     if keys.exists():
         raise ConfigError(
-            f"--keys {keys}: it would replace a file, and without its keys nobody can audit signed data. Remedy: name "
-            "a new file"
+            f"--keys {keys}: it would replace a file, and without its keys nobody can audit signed data",
+            remedy="name a new file",
         )
     task = load_task(text, data_dir)
     features, labels = task.train.take(torch.arange(len(task.train)))
@@ -163,7 +164,7 @@ def _scores(module: nn.Module, features: Tensor, classes: int) -> Tensor:
     scores = module(features)
     if not isinstance(scores, Tensor) or scores.dim() != 2 or scores.shape[1] < classes:
         raise ConfigError(
-            f"model: it returns no score for each of {classes} classes. Remedy: give a model that returns a tensor "
-            f"(N, {classes})"
+            f"model: it returns no score for each of {classes} classes",
+            remedy=f"give a model that returns a tensor (N, {classes})",
         )
     return scores

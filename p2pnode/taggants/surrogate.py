@@ -7,7 +7,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pnode.training.task import Task
+from p2pnode.training.tasks.task import Task
 
 BATCH, LR = 128, 0.004
 

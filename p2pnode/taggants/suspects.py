@@ -6,13 +6,13 @@ from typing import Any
 
 from torch import Tensor
 
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.export.trained_model import load_from_file, load_from_home
+from p2pnode.extensions.user_code import describe_error, import_object, is_code_reference, user_code_errors
 from p2pnode.taggants.audit import audit
 from p2pnode.taggants.keys import Keys, commitment
-from p2pnode.training.batches import call
-from p2pnode.user_code import describe_error, import_object, is_code_reference, user_code_errors
+from p2pnode.training.datasets.batches import call
 
 Answer = Callable[[Tensor], Tensor]
 
@@ -46,7 +46,7 @@ def load_suspect(text: str, task: str | None, data_dir: Path | None) -> Answer:
     if is_code_reference(text):
         service: object = import_object(text, "model")
         if not callable(service):
-            raise ConfigError(f"{text}: a {type(service).__name__}. Remedy: name a function (features) → classes")
+            raise ConfigError(f"{text}: a {type(service).__name__}", remedy="name a function (features) → classes")
         return _explained(service, text)
     path = Path(text)
     found = load_from_home(Home(path), task) if path.is_dir() else load_from_file(path, task, data_dir, "auto")
@@ -65,7 +65,8 @@ def _explained(ask: Answer, text: str) -> Answer:
         except Exception as error:
             raise ConfigError(
                 f"{text}: it fails for features of shape {tuple(features.shape)}, as the signed data have them: "
-                f"{describe_error(error)}. Remedy: name a model for such data, or fix it"
+                f"{describe_error(error)}",
+                remedy="name a model for such data, or fix it",
             ) from error
 
     return answer

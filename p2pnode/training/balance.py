@@ -22,8 +22,8 @@ from torch.overrides import TorchFunctionMode
 
 from p2pnode.config.class_shares import CLASSES_MAX, FLOOR
 from p2pnode.errors import ConfigError
-from p2pnode.training.samples import Samples
-from p2pnode.training.scoring import BatchLoss
+from p2pnode.training.datasets.samples import Samples
+from p2pnode.training.evaluation.scoring import BatchLoss
 
 Shares: TypeAlias = tuple[float, ...] | Callable[[], tuple[float, ...]] | None
 """Numbers in proportion to the network's samples: stated, one for each class; or a cheap function that returns those
@@ -75,8 +75,8 @@ def require_classes(labels: Tensor | Samples) -> Tensor:
         classes = None
     if classes is None:
         raise ConfigError(
-            f"balance: the labels are not one class for each sample, numbered from 0 to at most {CLASSES_MAX - 1}. "
-            f"Remedy: give such labels, as the last part of a sample or as its 'labels', {_LEAVE_OUT}"
+            f"balance: the labels are not one class for each sample, numbered from 0 to at most {CLASSES_MAX - 1}",
+            remedy=f"give such labels, as the last part of a sample or as its 'labels', {_LEAVE_OUT}",
         )
     return classes
 
@@ -106,7 +106,7 @@ class Balance:
     ) -> None:
         self.counts, masses = counts_of(classes), counts_of(classes, weights)
         if not masses.any():
-            raise ConfigError(f"balance: none of this site's samples has a class. Remedy: label them, {_LEAVE_OUT}")
+            raise ConfigError("balance: none of this site's samples has a class", remedy=f"label them, {_LEAVE_OUT}")
         own = (classes >= 0).double() * (1 if weights is None else weights)
         self._drawn = masses**_POWER
         self.weights = torch.where(own > 0, own * (self._drawn / masses)[classes.clamp(min=0)], 0)
@@ -135,13 +135,13 @@ class Balance:
     def _shift(self, shares: Sequence[float] | None, classes: int) -> Tensor:
         if len(self.counts) > classes:
             raise ConfigError(
-                f"balance: the model has outputs for {classes} classes, but a label is {len(self.counts) - 1}. "
-                "Remedy: number the classes from 0"
+                f"balance: the model has outputs for {classes} classes, but a label is {len(self.counts) - 1}",
+                remedy="number the classes from 0",
             )
         if shares is not None and not callable(self.shares) and len(shares) != classes:
             raise ConfigError(
-                f"class_shares: {len(shares)} numbers, but the model has outputs for {classes} classes. Remedy: give "
-                "one for each class"
+                f"class_shares: {len(shares)} numbers, but the model has outputs for {classes} classes",
+                remedy="give one for each class",
             )
         given = self.counts.new_tensor([1.0] * classes if shares is None else shares[:classes])  # a liar may count more
         common, own, drawn = (
@@ -168,8 +168,8 @@ class Balance:
         """
         if _inside.get():
             raise ConfigError(
-                "balance: the node balances this task, and so does its loss. Remedy: leave out p2pnode.balance, which "
-                "is for your own loop"
+                "balance: the node balances this task, and so does its loss",
+                remedy="leave out p2pnode.balance, which is for your own loop",
             )
         token = _inside.set(True)
         try:
@@ -179,13 +179,14 @@ class Balance:
             _inside.reset(token)
         if not mode.shapes:
             raise ConfigError(
-                "balance: the loss does not show where the logits are. Remedy: let it call cross_entropy, nll_loss or "
-                f"a binary_cross_entropy of torch, {_LEAVE_OUT}"
+                "balance: the loss does not show where the logits are",
+                remedy=f"let it call cross_entropy, nll_loss or a binary_cross_entropy of torch, {_LEAVE_OUT}",
             )
         if len(mode.shapes) > 1 or len(next(iter(mode.shapes))) > 1:
             raise ConfigError(
-                "balance: the loss classifies several things in each sample, but the labels give one class. Remedy: "
-                f"in your own loop, adjust the right logits by p2pnode.balance(labels).loss.adjust, {_LEAVE_OUT}"
+                "balance: the loss classifies several things in each sample, but the labels give one class",
+                remedy="in your own loop, adjust the right logits by p2pnode.balance(labels).loss.adjust, "
+                f"{_LEAVE_OUT}",
             )
 
     def adjusted(self, loss: BatchLoss) -> BatchLoss:
@@ -216,8 +217,8 @@ class _Adjusting(TorchFunctionMode):
         if (form := _FORMS.get(function)) is not None:
             if (kwargs or {}).get(_CLASS_WEIGHTS.get(function, "")) is not None:
                 raise ConfigError(
-                    "balance: the loss has weights for the classes, which would correct their shares a second time. "
-                    f"Remedy: remove them, and choose --class-shares equal if all should count alike; {_LEAVE_OUT}"
+                    "balance: the loss has weights for the classes, which would correct their shares a second time",
+                    remedy=f"remove them, and choose --class-shares equal if all should count alike; {_LEAVE_OUT}",
                 )
             self.shapes.add(tuple(size for size in args[0].shape[1:] if size > 1))
             if args[0].dim() <= 2:

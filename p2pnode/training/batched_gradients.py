@@ -18,10 +18,10 @@ from torch.func import functional_call, grad, vmap
 from p2pnode.config.genesis import Training
 from p2pnode.errors import ConfigError
 from p2pnode.training.devices import resolve_devices, stay_on
-from p2pnode.training.flat_model import FlatModel, trainable_parameters
-from p2pnode.training.registry import TASKS
-from p2pnode.training.scoring import Evaluation
-from p2pnode.training.task import Task
+from p2pnode.training.evaluation.scoring import Evaluation
+from p2pnode.training.parameters.flat_model import FlatModel, trainable_parameters
+from p2pnode.training.tasks.registry import TASKS
+from p2pnode.training.tasks.task import Task
 from p2pnode.training.trainer import Trainer
 
 BATCHED_PARAMETERS_MAX = 2**16
@@ -60,8 +60,8 @@ class BatchedGradients:
     def __init__(self, task: Task, device: str = "cpu", workers: int = 1, evaluator: type[Trainer] = Trainer) -> None:
         if task.personal is not None:
             raise ConfigError(
-                f"personal: simulated nodes share all parameters, but {task.name} keeps {task.personal} at each. "
-                "Remedy: run it by `p2pnode testnet`"
+                f"personal: simulated nodes share all parameters, but {task.name} keeps {task.personal} at each",
+                remedy="run it by `p2pnode testnet`",
             )
         self._task = task
         self._device = resolve_devices(device)[0]

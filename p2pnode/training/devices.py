@@ -37,7 +37,7 @@ def resolve_devices(names: str) -> list[torch.device]:
     kinds = {device.type for device in devices}
     if len(kinds) > 1 or (kinds == {"cuda"} and len(set(devices)) < len(devices)):
         raise ConfigError(
-            f"device: {names!r} repeats a GPU, or combines one with the CPU. "
-            "Remedy: name each GPU once, as in cuda:0,cuda:1"
+            f"device: {names!r} repeats a GPU, or combines one with the CPU",
+            remedy="name each GPU once, as in cuda:0,cuda:1",
         )
     return devices

@@ -6,9 +6,9 @@ from typing import Protocol
 
 from torch import Tensor, nn
 
+from p2pnode.training.differential_privacy.private_gradients import PrivateSums
+from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.overlap import Overlap
-from p2pnode.training.privacy import PrivateSums
-from p2pnode.training.scoring import Evaluation
 
 
 class ScriptEntry(Protocol):

@@ -12,12 +12,12 @@ from torch import Tensor
 
 from p2pnode.aggregation import aggregate_with_info, find
 from p2pnode.aggregation.fitting import measures_lengths, usable_rows
+from p2pnode.arrays.rounding import rounding_harm
+from p2pnode.arrays.vectors import Vector, WireVector, from_wire
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import NonFinite
-from p2pnode.rounding import rounding_harm
 from p2pnode.training.stepped_learner import SteppedLearner
 from p2pnode.training.trainer import Trainer
-from p2pnode.vectors import Vector, WireVector, from_wire
 
 Warn: TypeAlias = Callable[[str, int, str], None]
 """Reports discarded values: (what was discarded, step, reason)."""

@@ -15,20 +15,20 @@ from p2pnode.config.genesis import Training
 from p2pnode.config.settings.table import choose, require_compatible
 from p2pnode.errors import ConfigError
 from p2pnode.training.balance import Balance, Shares, counts_of, require_classes
-from p2pnode.training.batches import Batch, channels_last, moved
-from p2pnode.training.custom.read_ahead import ReadAhead
-from p2pnode.training.partition import Stream, batch, cumulative, growing_batch_size, weighted_batch
-from p2pnode.training.privacy import PrivateSums
-from p2pnode.training.randomness import Seeder
-from p2pnode.training.task import Task
+from p2pnode.training.datasets.batches import Batch, channels_last, moved
+from p2pnode.training.datasets.partition import Stream, batch, cumulative, growing_batch_size, weighted_batch
+from p2pnode.training.datasets.randomness import Seeder
+from p2pnode.training.datasets.read_ahead import ReadAhead
+from p2pnode.training.differential_privacy.private_gradients import PrivateSums
+from p2pnode.training.tasks.task import Task
 
 
 def require_batch(schedule: Training, samples: int) -> None:
     """Raise `ConfigError` unless a node with so many samples can fill a batch."""
     if schedule.local_batch > samples:
         raise ConfigError(
-            f"local_batch: {schedule.local_batch} samples cannot be drawn from this node's {samples}. "
-            f"Remedy: choose {samples} or fewer; local_batch in its node.toml is for this node alone"
+            f"local_batch: {schedule.local_batch} samples cannot be drawn from this node's {samples}",
+            remedy=f"choose {samples} or fewer; local_batch in its node.toml is for this node alone",
         )
 
 
@@ -62,7 +62,7 @@ class MiniBatches:
         weights = None if task.train.weights is None else task.train.weights[indices]
         if weights is not None and not weights.any():
             raise ConfigError(
-                "data: its sampler gives weight 0 to all of this node's samples. Remedy: leave such samples out"
+                "data: its sampler gives weight 0 to all of this node's samples", remedy="leave such samples out"
             )
         self._balance, self.loss = None, task.loss
         """The loss in training."""

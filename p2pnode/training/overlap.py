@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from p2pnode.errors import NonFinite
-from p2pnode.training.transfers import Transfers
+from p2pnode.training.parameters.transfers import Transfers
 
 
 class Phase(Enum):

@@ -20,7 +20,7 @@ from torch import Tensor
 from p2pnode.config.recipe import Recipe, require_preconditioner
 from p2pnode.config.settings.table import choose, require_compatible
 from p2pnode.errors import ConfigError
-from p2pnode.training.flat_model import require_finite
+from p2pnode.training.parameters.flat_model import require_finite
 from p2pnode.training.trainer import Trainer
 
 _COLUMNS = 256
@@ -44,7 +44,7 @@ class PreconditionedTrainer(Trainer):
         require_preconditioner(d, self._task.personal)
         require_compatible(choose(recipe="ipg", clip_samples=self._schedule.clip_samples))
         if self._copies:
-            raise ConfigError("device: ipg computes Hessians on one device. Remedy: name a single one")
+            raise ConfigError("device: ipg computes Hessians on one device", remedy="name a single one")
         self._adopted = self._preconditioner = self._model.vector.new_zeros(d * d + 1)  # K and s
 
     @property
@@ -94,8 +94,8 @@ class PreconditionedTrainer(Trainer):
             after = before - (hessian @ before - torch.eye(len(before), device=before.device)) / scale
         elif norm == 0:
             raise ConfigError(
-                "loss: its slope is constant, so ipg never finds a direction. Remedy: choose a smooth loss, such as "
-                "the mean squared error, or another recipe"
+                "loss: its slope is constant, so ipg never finds a direction",
+                remedy="choose a smooth loss, such as the mean squared error, or another recipe",
             )
         self._preconditioner = torch.cat([after.flatten(), norm.view(1)])
         return before @ self._clipped(gradient)

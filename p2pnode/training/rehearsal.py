@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
-from p2pnode.training.batches import Batch
+from p2pnode.training.datasets.batches import Batch
 from p2pnode.training.trainer import EVALUATION_BATCH, Trainer
 
 _SAME = {"cpu": 1e-6, "cuda": 1e-5}
@@ -68,7 +68,7 @@ def require_no_memory(trainer: Trainer, t: int) -> None:
     first, _, again = tried
     if not differentiable:
         raise ConfigError(
-            "loss: it has no gradient. Remedy: compute it from the outputs without argmax, item(), numpy or no_grad"
+            "loss: it has no gradient", remedy="compute it from the outputs without argmax, item(), numpy or no_grad"
         )
     _require_known_weights(trainer, leaves[0], leaves[-1])
     now = _sums(trainer.module)
@@ -77,13 +77,13 @@ def require_no_memory(trainer: Trainer, t: int) -> None:
         if not torch.isclose(one.detach(), same.detach(), rtol=_SAME[one.device.type], atol=0, equal_nan=True):
             raise ConfigError(
                 f"model: training changes {changed or 'a value that is no parameter'}, which decides the loss, but "
-                "nodes exchange only trainable parameters. Remedy: make it a parameter, reset it in each pass, or "
-                "leave it unchanged"
+                "nodes exchange only trainable parameters",
+                remedy="make it a parameter, reset it in each pass, or leave it unchanged",
             )
     changed = changed or ("trainable parameters in its forward pass" if trainer.changes_itself else "")
     if changed and trainer.private is not None:
         raise ConfigError(
-            f"privacy: training changes {changed}, which no noise covers. Remedy: leave it unchanged in training"
+            f"privacy: training changes {changed}, which no noise covers", remedy="leave it unchanged in training"
         )
 
 
@@ -99,8 +99,8 @@ def _require_known_weights(trainer: Trainer, first: dict[int, Tensor], again: di
         if number in first and number not in known:
             raise ConfigError(
                 f"loss: it depends on a trainable weight of shape {tuple(leaf.shape)} that is not among the model's "
-                "parameters, so no step would train it. Remedy: make it a parameter of the model, or call "
-                "requires_grad_(False)"
+                "parameters, so no step would train it",
+                remedy="make it a parameter of the model, or call requires_grad_(False)",
             )
 
 

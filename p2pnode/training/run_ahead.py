@@ -7,10 +7,10 @@ from threading import Event, get_ident
 from torch import Tensor
 
 from p2pnode.errors import Interrupted, NonFinite
+from p2pnode.extensions.user_code import describe_error
 from p2pnode.training.devices import stay_on
-from p2pnode.training.flat_model import FlatModel
 from p2pnode.training.overlap import NO_OVERLAP, Overlap, Progress
-from p2pnode.user_code import describe_error
+from p2pnode.training.parameters.flat_model import FlatModel
 
 
 class RunAhead(Progress):

@@ -17,11 +17,19 @@ from torch import Tensor, nn
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe, require_own_steps
 from p2pnode.errors import ConfigError, NonFinite
-from p2pnode.training.batches import Batch, call, moved, rows, samples_in
-from p2pnode.training.custom import notices
-from p2pnode.training.custom.isolation import withheld_errors
+from p2pnode.training import notices
+from p2pnode.training.datasets.batches import Batch, call, moved, rows, samples_in
+from p2pnode.training.datasets.partition import Stream, seed_sequence
+from p2pnode.training.datasets.randomness import Seeder, held_generators, seeded
 from p2pnode.training.devices import resolve_devices, stay_on
-from p2pnode.training.flat_model import (
+from p2pnode.training.differential_privacy.isolation import withheld_errors
+from p2pnode.training.differential_privacy.private_gradients import PrivateSums, require_private
+from p2pnode.training.differential_privacy.sample_gradients import SampleGradients
+from p2pnode.training.evaluation.scoring import Evaluation, Scorer, vocabulary
+from p2pnode.training.minibatches import MiniBatches
+from p2pnode.training.optimizers.descent import LocalOptimiser, OwnOptimiser, PolyakMomentum
+from p2pnode.training.overlap import RUNNING, Overlap, Phase
+from p2pnode.training.parameters.flat_model import (
     FlatModel,
     copied,
     exchanged_parameters,
@@ -30,19 +38,16 @@ from p2pnode.training.flat_model import (
     require_scalar,
     to_host,
 )
-from p2pnode.training.minibatches import MiniBatches
-from p2pnode.training.normalisation import load_statistics, norm_layers, recomputed_norm_stats, running_statistics
-from p2pnode.training.optimisers import LocalOptimiser, OwnOptimiser, PolyakMomentum
-from p2pnode.training.overlap import RUNNING, Overlap, Phase
-from p2pnode.training.partition import Stream, seed_sequence
-from p2pnode.training.privacy import PrivateSums, require_private
-from p2pnode.training.randomness import Seeder, held_generators, seeded
-from p2pnode.training.registry import TASKS
+from p2pnode.training.parameters.normalisation import (
+    load_statistics,
+    norm_layers,
+    recomputed_norm_stats,
+    running_statistics,
+)
+from p2pnode.training.parameters.transfers import Transfers
 from p2pnode.training.run_ahead import RunAhead
-from p2pnode.training.sample_gradients import SampleGradients
-from p2pnode.training.scoring import Evaluation, Scorer, vocabulary
-from p2pnode.training.task import Task
-from p2pnode.training.transfers import Transfers
+from p2pnode.training.tasks.registry import TASKS
+from p2pnode.training.tasks.task import Task
 
 # Larger batches leave the caches: 1,000 samples at a time took 1.5 times as long.
 EVALUATION_BATCH = 200
@@ -123,8 +128,8 @@ class Trainer:
         smallest = len(torch.arange(schedule.local_batch).chunk(micro_batches)[-1])
         if others and norm_layers(module) and smallest < 2 * (1 + len(others)):
             raise ConfigError(
-                f"device: with {1 + len(others)} devices, one gets a single sample of a batch, and BatchNorm needs "
-                "two. Remedy: name fewer devices, or choose fewer micro_batches or a larger local_batch"
+                f"device: with {1 + len(others)} devices, one gets a single sample of a batch, and BatchNorm needs two",
+                remedy="name fewer devices, or choose fewer micro_batches or a larger local_batch",
             )
         self._copies = [FlatModel(copied(module), other, task.personal) for other in others]
         self._model = FlatModel(module, self._device, task.personal)
@@ -181,12 +186,12 @@ class Trainer:
         if norm is None:
             return None
         if self._copies:
-            raise ConfigError("device: clip_samples computes gradients on one device. Remedy: name a single one")
+            raise ConfigError("device: clip_samples computes gradients on one device", remedy="name a single one")
         parts, private = self._micro_batches, self.private
         if self._autocast and private is not None and private.budget.is_shared:
             raise ConfigError(
-                "autocast: in bfloat16, one sample can change the others' gradients by more than shared noise hides. "
-                "Remedy: turn autocast off"
+                "autocast: in bfloat16, one sample can change the others' gradients by more than shared noise hides",
+                remedy="turn autocast off",
             )
         return SampleGradients(self._model, self._batches.loss, norm, parts, private, autocast=self._autocast)
 
@@ -700,8 +705,8 @@ class Trainer:
                 made.append(output := call(model.module, moved(rows(features, part), model.vector.device)))
             if not isinstance(output, Tensor) or output.shape[:1] != part.shape:
                 raise ConfigError(
-                    "device: several devices need a model that returns a tensor with one row per sample. "
-                    "Remedy: name one device, or return such a tensor"
+                    "device: several devices need a model that returns a tensor with one row per sample",
+                    remedy="name one device, or return such a tensor",
                 )
         return torch.cat([output.to(self._device) for output in made])
 

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from p2pnode.aggregation.registry import find
 from p2pnode.aggregation.reproducible import Array
+from p2pnode.arrays.vectors import Vector
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.protocols.header import PeerId
@@ -14,7 +15,6 @@ from p2pnode.updates.codecs.codec import Bytes
 from p2pnode.updates.outer_step import Direction, OuterStep
 from p2pnode.updates.payload import Claim, UpdateFormat
 from p2pnode.updates.rule import Aggregate, capped_weights, counted
-from p2pnode.vectors import Vector
 
 
 class Contribution(NamedTuple):

@@ -13,9 +13,9 @@ from llvmlite import ir
 from p2pnode.aggregation.kernels import llvm
 from p2pnode.aggregation.kernels.llvm import Value, at, load_at, loop, type_index, type_pointer
 from p2pnode.aggregation.reproducible import Array
+from p2pnode.arrays.vectors import Vector
 from p2pnode.updates.codecs.codec import Bytes, Codec
 from p2pnode.updates.kernels import BLOCK, CHUNK, LANES, compiled, for_each, padded, run, write_weighted_sum
-from p2pnode.vectors import Vector
 
 _TILE = 8 * BLOCK
 """Numbers of each update that are decoded at once."""

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from p2pnode.aggregation.kernels import llvm, threads
 from p2pnode.aggregation.kernels.llvm import Value, at, load_at, loop, type_index, type_pointer
 from p2pnode.aggregation.reproducible import Array, total
-from p2pnode.vectors import Vector
+from p2pnode.arrays.vectors import Vector
 
 BLOCK = 128
 """Kernels and codecs take whole blocks of so many numbers."""

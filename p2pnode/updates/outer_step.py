@@ -27,13 +27,13 @@ from typing import NamedTuple, Protocol
 
 import numpy as np
 
-from p2pnode import scratch
 from p2pnode.aggregation.kernels import threads
+from p2pnode.arrays import scratch
+from p2pnode.arrays.vectors import Vector
 from p2pnode.config.consensus import Consensus
 from p2pnode.updates import kernels
 from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.decoding import Decoder
-from p2pnode.vectors import Vector
 
 MOMENTUM_REACH = 0.8
 """The longest momentum that a round inherits, in median lengths of its updates. It is less where the local momentum

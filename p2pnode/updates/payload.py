@@ -6,14 +6,14 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pnode import scratch
 from p2pnode.aggregation.kernels import threads
 from p2pnode.aggregation.reproducible import Array, total
+from p2pnode.arrays import scratch
+from p2pnode.arrays.vectors import Vector
 from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes
 from p2pnode.updates.decoding import Decoder
 from p2pnode.updates.kernels import BLOCK, CHUNK, SPAN, chunks, padded, span_buffer, spans
-from p2pnode.vectors import Vector
 
 _CLAIM = struct.Struct("<QQ")
 

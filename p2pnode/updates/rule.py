@@ -13,12 +13,12 @@ from p2pnode.aggregation import contribution, reproducible
 from p2pnode.aggregation.reproducible import Array, clipping, product, squared_distances, total
 from p2pnode.aggregation.rule import PreAggregation, Rule
 from p2pnode.aggregation.weight_cap import weight_cap
+from p2pnode.arrays.vectors import Vector
 from p2pnode.protocols.header import PeerId
 from p2pnode.updates import kernels
 from p2pnode.updates.codecs.codec import Bytes
 from p2pnode.updates.outer_step import Products
 from p2pnode.updates.payload import Reader, UpdateFormat
-from p2pnode.vectors import Vector
 
 SAMPLED_MAX = 2048
 """Coordinates from which the shares under a rule on single coordinates are estimated. The model never depends on it."""
@@ -138,7 +138,7 @@ class Aggregate:
 
 
 def _pre_aggregation(part: PreAggregation, products: Array, f: int, prior: Array) -> Array:
-    """(q, q), the weights of the old points in each new one; see `p2pnode.aggregation.pre_aggregation`."""
+    """(q, q), the weights of the old points in each new one; see `p2pnode.aggregation.rules.pre_aggregation`."""
     q = len(products)
     if part.name == "nnm":
         nearest = np.argsort(squared_distances(products) - np.eye(q), kind="stable")[:, : q - f]

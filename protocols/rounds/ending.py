@@ -7,7 +7,7 @@ from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.effects import Wait
 from p2pnode.protocols.rounds.peers import Vouches
 from p2pnode.protocols.rounds.plan import Plan
-from p2pnode.protocols.rounds.waits import Waits
+from p2pnode.protocols.rounds.timing.waits import Waits
 
 REMOVED_STAYS_S = 60.0
 """A removed member may be the only one with the decision, and its peers cannot ask it once it has gone. So it stays

@@ -38,7 +38,7 @@ class Plan:
         log_bytes: room for updates on this member's disk; None if only their number is bounded. Members may differ.
         collusion: t of secure aggregation, the members that together cannot read an update; 0 without masks.
         piece_bytes: the length of a piece of the sum; see `p2pnode.protocols.rounds.unmasking`.
-        start_wait_s: the longest wait at this member's start; see `p2pnode.protocols.rounds.loading`.
+        start_wait_s: the longest wait at this member's start; see `p2pnode.protocols.rounds.timing.loading`.
         first_wait_s: the longest wait before this member's first vote in a run, if it is longer.
     """
 

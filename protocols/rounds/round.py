@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 
 from p2pnode.protocols.ballots import Votes
+from p2pnode.protocols.broadcasts.signed_echo import SignedEchoBroadcast
 from p2pnode.protocols.effects import AcceptVector, Certificate, Effect, FetchVector, ReportFault, Send, SendAll
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Digest, PeerId, Slot
@@ -19,7 +20,6 @@ from p2pnode.protocols.protocol import Context
 from p2pnode.protocols.rounds.choosing import RoundBallots
 from p2pnode.protocols.rounds.effects import CheckUpdate, RoundEffect, SendRound
 from p2pnode.protocols.rounds.messages import Broadcasting, Choice, Choosing, RoundMessage
-from p2pnode.protocols.signed_echo import SignedEchoBroadcast
 
 
 class Round:

@@ -11,8 +11,8 @@ A member gets the messages of a round only after it has vouched for that round, 
 waits for a later round, and memory depends on n alone. A peer in an earlier round gets that round's decision.
 
 - **Phases.** `p2pnode.protocols.rounds.phases` has their table, and `Rounds._rules` what the member does in each.
-- **Costs.** A peer pays for the time and the bytes that it costs; see `p2pnode.protocols.rounds.budget`.
-- **Start.** A member may first wait for peers that still load; see `p2pnode.protocols.rounds.loading`.
+- **Costs.** A peer pays for the time and the bytes that it costs; see `p2pnode.protocols.rounds.transfers.budget`.
+- **Start.** A member may first wait for peers that still load; see `p2pnode.protocols.rounds.timing.loading`.
 - **Restarts.** The disk has all decisions and updates since the last checkpoint, and the member applies them again.
 - **State transfer.** A member fetches a state for which f+1 members vouch if it has none, has computed another one, or
   needs a round that its peers have forgotten.
@@ -28,9 +28,6 @@ from p2pnode.protocols.effects import Certificate, Proposal, ReportFault
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.protocol import Context
-from p2pnode.protocols.rounds import sources
-from p2pnode.protocols.rounds.budget import RETRY_EVERY
-from p2pnode.protocols.rounds.downloads import STATE, Downloads, Source
 from p2pnode.protocols.rounds.effects import (
     AdoptState,
     After,
@@ -62,10 +59,6 @@ from p2pnode.protocols.rounds.effects import (
     Wait,
 )
 from p2pnode.protocols.rounds.ending import Ending
-from p2pnode.protocols.rounds.holdings import Holdings
-from p2pnode.protocols.rounds.lagging import Lagging
-from p2pnode.protocols.rounds.leaders import Leaders
-from p2pnode.protocols.rounds.loading import Loading
 from p2pnode.protocols.rounds.messages import (
     BYTES,
     PREFIX_BYTES,
@@ -79,16 +72,23 @@ from p2pnode.protocols.rounds.messages import (
     Unmask,
     Vouch,
 )
-from p2pnode.protocols.rounds.patience import Attendance, Patience
 from p2pnode.protocols.rounds.peers import Vouches
 from p2pnode.protocols.rounds.phases import BUSY, PHASES, TRAININGS, Cause, Phase, Signal, Training
 from p2pnode.protocols.rounds.plan import TRAINING, Plan
-from p2pnode.protocols.rounds.retention import Retention
 from p2pnode.protocols.rounds.round import Round
 from p2pnode.protocols.rounds.sealing import Sealing
-from p2pnode.protocols.rounds.serving import Held, Serving
+from p2pnode.protocols.rounds.timing.lagging import Lagging
+from p2pnode.protocols.rounds.timing.leaders import Leaders
+from p2pnode.protocols.rounds.timing.loading import Loading
+from p2pnode.protocols.rounds.timing.patience import Attendance, Patience
+from p2pnode.protocols.rounds.timing.waits import Waits
+from p2pnode.protocols.rounds.transfers import sources
+from p2pnode.protocols.rounds.transfers.budget import RETRY_EVERY
+from p2pnode.protocols.rounds.transfers.downloads import STATE, Downloads, Source
+from p2pnode.protocols.rounds.transfers.holdings import Holdings
+from p2pnode.protocols.rounds.transfers.retention import Retention
+from p2pnode.protocols.rounds.transfers.serving import Held, Serving
 from p2pnode.protocols.rounds.unmasking import Unmasking
-from p2pnode.protocols.rounds.waits import Waits
 
 START_PATIENCES = 4
 """A new network waits so many times its patience for members that have not started."""

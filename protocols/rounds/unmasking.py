@@ -28,7 +28,6 @@ from p2pnode.protocols.effects import ReportFault
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.protocol import Context
-from p2pnode.protocols.rounds.downloads import Source
 from p2pnode.protocols.rounds.effects import (
     Kept,
     MasksSummed,
@@ -39,7 +38,6 @@ from p2pnode.protocols.rounds.effects import (
     SendRound,
     SumMasks,
 )
-from p2pnode.protocols.rounds.holdings import Holdings
 from p2pnode.protocols.rounds.messages import (
     Choice,
     CoinShares,
@@ -51,8 +49,10 @@ from p2pnode.protocols.rounds.messages import (
     WantSeeds,
 )
 from p2pnode.protocols.rounds.plan import Plan
-from p2pnode.protocols.rounds.serving import Held
-from p2pnode.protocols.rounds.sources import shuffled
+from p2pnode.protocols.rounds.transfers.downloads import Source
+from p2pnode.protocols.rounds.transfers.holdings import Holdings
+from p2pnode.protocols.rounds.transfers.serving import Held
+from p2pnode.protocols.rounds.transfers.sources import shuffled
 
 
 class _Sum:

@@ -4,7 +4,7 @@ import pytest
 
 from benchmarks import circles
 from p2pnode.aggregation import aggregate
-from p2pnode.training.task import build
+from p2pnode.training.tasks.task import build
 
 
 def test_circles_learn_nearly_as_much_as_all_together_although_some_nodes_are_byzantine(bench):

@@ -3,8 +3,8 @@ from dataclasses import replace
 import torch
 
 from benchmarks.sorted_labels import HONEST, SEED, arranged
-from p2pnode.training.samples import Samples
-from p2pnode.training.task import build
+from p2pnode.training.datasets.samples import Samples
+from p2pnode.training.tasks.task import build
 
 
 def test_each_honest_node_gets_one_label():

@@ -23,10 +23,10 @@ from torch.utils.data import DataLoader
 import p2pnode
 from p2pnode.export.trained_model import load_from_home
 from p2pnode.node.runtime.task_setup import describe_task
-from p2pnode.training.partition import Stream, batch, seed_sequence
-from p2pnode.training.randomness import seeded
+from p2pnode.training.datasets.partition import Stream, batch, seed_sequence
+from p2pnode.training.datasets.randomness import seeded
+from p2pnode.training.tasks.user_task import UserTask
 from p2pnode.training.trainer import CALIBRATION_BATCHES, EVALUATION_BATCH
-from p2pnode.training.user_task import UserTask
 from tests.comparison import models
 from tests.loopback import found_network
 

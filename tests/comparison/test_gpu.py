@@ -10,8 +10,8 @@ from torch import nn
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.training.batched_gradients import BatchedGradients
-from p2pnode.training.partition import partition
-from p2pnode.training.task import build
+from p2pnode.training.datasets.partition import partition
+from p2pnode.training.tasks.task import build
 from p2pnode.training.trainer import LOCAL_SGD, Trainer
 
 pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device")

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from p2pnode.config.home import Home
-from p2pnode.storage.runs import Runs
+from p2pnode.config.site.home import Home
+from p2pnode.storage.homes.runs import Runs
 from tests.consortium import invitations, short_names, write_table
 from tests.nat import Nat, needs_nat
 

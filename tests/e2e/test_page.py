@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 from aiohttp import web
 
-from p2pnode.config.home import Home
 from p2pnode.config.recipe import build_recipe
+from p2pnode.config.site.home import Home
 from p2pnode.monitoring import dashboard as page_module
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.server import AdminServer

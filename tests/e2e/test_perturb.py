@@ -6,7 +6,7 @@ import subprocess
 import sys
 import time
 
-from p2pnode.config.home import NetworkFolder
+from p2pnode.config.site.home import NetworkFolder
 from p2pnode.storage.round_log import log_files
 from p2pnode.testbed.testnet import netns
 from p2pnode.testbed.testnet.perturbations import Perturbation, Perturbations

@@ -21,10 +21,10 @@ from types import SimpleNamespace
 import pytest
 import uvloop
 
-from p2pnode.config.home import Home
-from p2pnode.config.keys import NodeKey
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings import split_address
+from p2pnode.config.site.home import Home
 from p2pnode.network.relay.connect import check_relay
 from p2pnode.network.relay.failures import Cause
 from p2pnode.network.relay.server import new_token

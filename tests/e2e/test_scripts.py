@@ -23,7 +23,7 @@ ROOT = Path(__file__).parents[2]
 RANK = """
 import itertools, os, pathlib, sys, torch
 from safetensors.torch import save_file
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from tests.loops import Loop, a_model
 
 folder, rank = pathlib.Path(sys.argv[1]), int(os.environ["RANK"])

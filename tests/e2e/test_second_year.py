@@ -9,7 +9,7 @@ import pytest
 from safetensors.numpy import load
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.storage.runs import Runs
+from p2pnode.storage.homes.runs import Runs
 from tests.commands import PATIENCE_S
 from tests.consortium import Consortium, invitations, short_names, write_table
 from tests.e2e.test_tutorials import commands, form

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.testbed.testnet.testnet import free_ports
 from tests.running_nodes import run_homes
 

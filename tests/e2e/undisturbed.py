@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.testbed.testnet.testnet import free_ports
 
 RULES = Path(__file__).parents[2] / "deploy" / "alerts.yaml"

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.testbed.testnet.provider import free_ports
 
 ROOT = Path(__file__).parents[2]

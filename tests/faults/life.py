@@ -9,15 +9,15 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2pnode.config.home import Home
-from p2pnode.config.keys import NodeKey
+from p2pnode.arrays.vectors import Vector, digest_of
+from p2pnode.config.identity.keys import NodeKey
+from p2pnode.config.site.home import Home
 from p2pnode.errors import DiskError, P2PNodeError
 from p2pnode.protocols.header import FLOAT32, Header, PeerId, SigningRequest, Slot
 from p2pnode.storage import recent_signatures
 from p2pnode.storage.checkpoint import OUTBOX_STEPS, Checkpoint, Outbox, load_checkpoint, save_checkpoint
 from p2pnode.storage.journal import Journal
 from p2pnode.storage.signer import DurableSigner
-from p2pnode.vectors import Vector, digest_of
 from tests.faults.disk import Disk, Files, Machine
 
 IDENTITY = NodeKey.of_seed(b"a node's whole life, many times!")

@@ -8,7 +8,7 @@ import itertools
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.errors import DiskError, JournalError
 from tests.faults.disk import Disk, Files
 from tests.faults.life import Broken, Ledger, Life, Moment, World

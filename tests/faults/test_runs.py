@@ -3,8 +3,8 @@
 import pytest
 
 from p2pnode.config.changes import ChangeDocument, next_genesis
-from p2pnode.storage import run_changes
-from p2pnode.storage.runs import Runs
+from p2pnode.storage.homes import run_changes
+from p2pnode.storage.homes.runs import Runs
 from tests.faults.disk import Disk, Machine
 from tests.loopback import found_network
 from tests.old_homes import FINAL, at_top, contents, leave_files, only, variant

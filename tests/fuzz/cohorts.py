@@ -7,7 +7,7 @@ import numpy as np
 
 from p2pnode.cli.inspect import site_page, study
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home, RunHome
+from p2pnode.config.site.home import Home, RunHome
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata import study_table
 from p2pnode.sitedata.cohort import read_record

@@ -4,7 +4,7 @@ from ipaddress import ip_address, ip_network
 from posixpath import normpath
 from urllib.parse import quote
 
-from p2pnode.config.keys import NodeKey
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.network.relay import greeting
 from p2pnode.network.relay.failures import Blocked

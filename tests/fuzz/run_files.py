@@ -3,12 +3,12 @@
 import json
 from functools import partial
 
-from p2pnode.config.home import Home, RunHome
+from p2pnode.config.site.home import Home, RunHome
 from p2pnode.errors import ConfigError
 from p2pnode.monitoring.history import History
 from p2pnode.node.runtime.tally import Tally
 from p2pnode.protocols.header import Slot
-from p2pnode.storage.runs import Runs
+from p2pnode.storage.homes.runs import Runs
 from tests.loopback import LogBook
 from tests.p2pnode.config.test_genesis import GENESIS
 

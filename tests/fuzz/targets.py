@@ -23,17 +23,17 @@ import torch
 from safetensors import SafetensorError, deserialize
 from safetensors.numpy import save
 
-from p2pnode.config import keys
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.config.changes import ChangeDocument, next_genesis
 from p2pnode.config.genesis import Genesis, Member
-from p2pnode.config.keys import NodeKey, certificate_der, certified_key
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.identity import keys
+from p2pnode.config.identity.keys import NodeKey, certificate_der, certified_key
 from p2pnode.config.settings import check
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, JournalCorrupt, Malformed, NonCanonical
 from p2pnode.export import contribution_words
 from p2pnode.export.base_files import BaseFiles
 from p2pnode.export.contributions import Contributions
-from p2pnode.formats import NewerFormat
 from p2pnode.network.channels import ControlChannel, VectorChannel
 from p2pnode.network.codec import (
     EVIDENCE_MAGIC,
@@ -46,7 +46,7 @@ from p2pnode.network.codec import (
     encode_kept,
 )
 from p2pnode.network.compression import FRAME_BYTES_MAX, Compressor
-from p2pnode.network.connectivity import Connectivity
+from p2pnode.network.health.connectivity import Connectivity
 from p2pnode.network.peer_scores import PeerScores
 from p2pnode.network.rate_limits import PeerRateLimiter, RateLimits
 from p2pnode.node.membership.founding import invitation
@@ -63,20 +63,20 @@ from p2pnode.protocols.rounds.messages import ModelCertificate
 from p2pnode.protocols.votes import Decision
 from p2pnode.sitedata.description import PeerData
 from p2pnode.sitedata.schema_file import load_schema, schema_text
-from p2pnode.sitedata.tables.inference import Hints, infer_schema
 from p2pnode.sitedata.tables.model import TableModel
 from p2pnode.sitedata.tables.rows import load_table
+from p2pnode.sitedata.tables.schema.inference import Hints, infer_schema
 from p2pnode.storage.checkpoint import Checkpoint, Outbox, _checksum, load_checkpoint, save_checkpoint
 from p2pnode.storage.journal import Journal
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.round_log import Record, RoundLog
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.vector_store import Admission
-from p2pnode.training import weights
+from p2pnode.system.formats import NewerFormat
+from p2pnode.training.parameters import weights
 from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
 from p2pnode.updates.payload import Claim, UpdateFormat
-from p2pnode.vectors import digest_of
 from tests.fuzz import cohorts, masks, relays, run_files
 from tests.p2pnode.config.test_genesis import GENESIS, VALUES, member
 from tests.p2pnode.export import test_contributions

@@ -12,9 +12,12 @@ from p2pnode.config.recipe import Exchange, Recipe
 from p2pnode.node.events import Received, Started, UpdateReady, VectorInvalid, VectorReceived
 from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.protocols.averaging import AveragingAgreement
-from p2pnode.protocols.best_effort import BestEffortBroadcast
-from p2pnode.protocols.broadcast import Broadcast
-from p2pnode.protocols.direct_echo import DirectEchoBroadcast
+from p2pnode.protocols.broadcasts.best_effort import BestEffortBroadcast
+from p2pnode.protocols.broadcasts.broadcast import Broadcast
+from p2pnode.protocols.broadcasts.direct_echo import DirectEchoBroadcast
+from p2pnode.protocols.broadcasts.reliable import ReliableBroadcast
+from p2pnode.protocols.broadcasts.shown import ShownBroadcast
+from p2pnode.protocols.broadcasts.signed_echo import SignedEchoBroadcast
 from p2pnode.protocols.effects import (
     Aggregate,
     Certificate,
@@ -31,9 +34,6 @@ from p2pnode.protocols.faults import Equivocation
 from p2pnode.protocols.gather import Gather
 from p2pnode.protocols.header import SignedHeader, Slot
 from p2pnode.protocols.protocol import Context
-from p2pnode.protocols.reliable import ReliableBroadcast
-from p2pnode.protocols.shown import ShownBroadcast
-from p2pnode.protocols.signed_echo import SignedEchoBroadcast
 from tests.ideal import JUNK, Signer, certificate, digest, echo, party, proof, ready, report, sign, signed
 
 ME = 1

@@ -9,7 +9,7 @@ import torch
 import uvloop
 
 from benchmarks.flood_client import FloodConnection
-from p2pnode.config.keys import NodeKey, SignatureVerifier
+from p2pnode.config.identity.keys import NodeKey, SignatureVerifier
 from p2pnode.network import channels as lane_module
 from p2pnode.network.channels import VectorChannel
 from p2pnode.network.codec import Want, decode_evidence, encode_evidence

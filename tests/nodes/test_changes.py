@@ -8,8 +8,8 @@ import pytest
 import uvloop
 
 from p2pnode.config.changes import ChangeDocument, next_genesis
-from p2pnode.config.home import Home
-from p2pnode.config.keys import NodeKey
+from p2pnode.config.identity.keys import NodeKey
+from p2pnode.config.site.home import Home
 from p2pnode.node.events import Ends
 from p2pnode.node.membership.network_creation import create_home
 from p2pnode.protocols.header import Slot

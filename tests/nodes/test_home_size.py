@@ -10,7 +10,8 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.recipe import build_recipe
 from p2pnode.node.runtime import worker
 from p2pnode.protocols.committee import Committee
-from p2pnode.protocols.rounds import retention, sequence
+from p2pnode.protocols.rounds import sequence
+from p2pnode.protocols.rounds.transfers import retention
 from p2pnode.storage import round_log
 from p2pnode.testbed.planning.footprint import footprint
 from p2pnode.updates.payload import UpdateFormat

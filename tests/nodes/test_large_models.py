@@ -3,7 +3,7 @@
 import pytest
 import uvloop
 
-from p2pnode import scratch
+from p2pnode.arrays import scratch
 from p2pnode.node.rounds import payloads
 from p2pnode.storage import cold_vectors, round_log
 from p2pnode.storage.checkpoint import load_checkpoint

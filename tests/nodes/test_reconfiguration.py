@@ -9,7 +9,7 @@ import uvloop
 
 from p2pnode.config.changes import ChangeDocument
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.node.membership.joining import join
 from p2pnode.node.membership.network_creation import create_home
 from p2pnode.protocols.rounds.sequence import Rounds

@@ -10,6 +10,7 @@ import pytest
 import uvloop
 from safetensors.numpy import load_file
 
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.recipe import RETAINED_STEPS_MIN
 from p2pnode.errors import ConfigError
@@ -19,7 +20,6 @@ from p2pnode.protocols.effects import Certificate, Proposal
 from p2pnode.protocols.header import Slot
 from p2pnode.storage.checkpoint import load_checkpoint, save_checkpoint
 from p2pnode.storage.signer import DurableSigner
-from p2pnode.vectors import digest_of
 from tests.loopback import found_network, until
 from tests.running_nodes import RUN_S, make, model, run_all, run_homes
 

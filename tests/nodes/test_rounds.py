@@ -6,12 +6,12 @@ from contextlib import suppress
 import pytest
 import uvloop
 
-from p2pnode import scratch
-from p2pnode.config.keys import SignatureVerifier
+from p2pnode.arrays import scratch
+from p2pnode.config.identity.keys import SignatureVerifier
 from p2pnode.errors import DiskError
 from p2pnode.node.rounds.payloads import recover
 from p2pnode.node.runtime.recording import replay
-from p2pnode.protocols.rounds import loading
+from p2pnode.protocols.rounds.timing import loading
 from p2pnode.storage.round_log import RoundLog
 from p2pnode.testbed.attacks.byzantine_node import byzantine
 from tests.loopback import PATIENCE_S, found_network, until

@@ -13,7 +13,7 @@ from torch import nn
 import p2pnode
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
-from p2pnode.storage.runs import Runs
+from p2pnode.storage.homes.runs import Runs
 from tests.loopback import found_network, until
 from tests.loops import Loop, a_model, homes_for
 from tests.old_homes import leave_files

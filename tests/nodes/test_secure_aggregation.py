@@ -8,7 +8,7 @@ import pytest
 import torch
 import uvloop
 
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.errors import DiskError
 from p2pnode.masking.payload import Payload
 from p2pnode.node.membership.network_creation import create_home

@@ -9,7 +9,7 @@ import time
 import pytest
 import uvloop
 
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.node.runtime.stop_signals import StopSignals
 from p2pnode.storage.checkpoint import load_checkpoint
 from tests.loopback import PATIENCE_S, found_network

@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from p2pnode import scratch
+from p2pnode.arrays import scratch
 
 
 @pytest.fixture

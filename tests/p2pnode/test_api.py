@@ -22,7 +22,7 @@ from p2pnode.export.trained_model import export_from_home, load_from_home
 from p2pnode.network.buffer_pool import BUFFERS, RECYCLED_BYTES_MIN
 from p2pnode.storage.checkpoint import load_checkpoint
 from p2pnode.storage.proposals import approve
-from p2pnode.training.partition import batch
+from p2pnode.training.datasets.partition import batch
 from tests.own_code import found_own, written
 
 LOSS = nn.CrossEntropyLoss()

@@ -23,7 +23,7 @@ _built_once = cache(get_command)
 
 _SLOW = (
     "p2pnode.cli.draft.scripts.describe",
-    "p2pnode.sitedata.tables.inference.infer_schema",
+    "p2pnode.sitedata.tables.schema.inference.infer_schema",
     "p2pnode.sitedata.tables.rows.load_table",
     "p2pnode.sitedata.tables.rows.open_table",
 )

@@ -21,7 +21,7 @@ from p2pnode.config.settings.table import OPTIONS
 from p2pnode.sitedata.site import data_metadata
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.sitedata.tables.task import table_module
-from p2pnode.training.task import digits_network
+from p2pnode.training.tasks.task import digits_network
 from tests.pairs import own_code
 
 KINDS = ("task", "table", "script")

@@ -1,7 +1,9 @@
 import pytest
 
 from p2pnode.protocols.averaging import AveragingAgreement
-from p2pnode.protocols.best_effort import BestEffortBroadcast
+from p2pnode.protocols.broadcasts.best_effort import BestEffortBroadcast
+from p2pnode.protocols.broadcasts.reliable import ReliableBroadcast
+from p2pnode.protocols.broadcasts.signed_echo import SignedEchoBroadcast
 from p2pnode.protocols.effects import (
     Aggregate,
     Deliver,
@@ -16,8 +18,6 @@ from p2pnode.protocols.effects import (
 from p2pnode.protocols.errors import UsageError
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Slot
-from p2pnode.protocols.reliable import ReliableBroadcast
-from p2pnode.protocols.signed_echo import SignedEchoBroadcast
 from tests.ideal import digest, echo, party, ready, report, signed
 
 SLOTS = Slot(2, 1), Slot(2, 1, 1)

@@ -1,6 +1,8 @@
 import pytest
 
-from p2pnode.protocols.best_effort import BestEffortBroadcast
+from p2pnode.protocols.broadcasts.best_effort import BestEffortBroadcast
+from p2pnode.protocols.broadcasts.reliable import ReliableBroadcast
+from p2pnode.protocols.broadcasts.signed_echo import SignedEchoBroadcast
 from p2pnode.protocols.effects import (
     AcceptVector,
     Deliver,
@@ -18,8 +20,6 @@ from p2pnode.protocols.errors import UsageError
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.gather import Gather
 from p2pnode.protocols.header import Slot
-from p2pnode.protocols.reliable import ReliableBroadcast
-from p2pnode.protocols.signed_echo import SignedEchoBroadcast
 from tests.ideal import certificate, digest, echo, party, ready, report, signed
 
 MEMBERS = range(4)

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.testbed.testnet.testnet import free_ports
 from tests.own_code import modules_as_before  # noqa: F401  a fixture
 

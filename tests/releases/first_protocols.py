@@ -4,13 +4,13 @@ from collections import deque
 from hashlib import blake2b
 
 from protocols.plain import Plain
+from protocols.signed_echo import SignedEcho
 
 from protocols.committee import Bound, Committee, gathering
 from protocols.effects import Broadcast, Deliver, Send
 from protocols.gather import Gather
 from protocols.header import FLOAT32, Claim, Slot
 from protocols.protocol import Party
-from protocols.signed_echo import SignedEcho
 
 
 def signature(member, statement):

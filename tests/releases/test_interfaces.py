@@ -18,9 +18,10 @@ import typer
 from p2pnode import compat
 from p2pnode.aggregation.rule import Inputs
 from p2pnode.cli import app
+from p2pnode.compat.moved import MOVED
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import _inner, check
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from tests.own_code import modules_as_before  # noqa: F401  a fixture
 
@@ -134,6 +135,18 @@ NAMED_IN_THE_MANUAL = """
 @pytest.mark.parametrize("name", NAMED_IN_THE_MANUAL.split())
 def test_path_that_a_manual_named_can_be_imported(name):
     assert pkgutil.resolve_name(f"p2pnode.{name}")
+
+
+@pytest.mark.parametrize("former", MOVED)
+def test_moved_module_has_its_names_under_its_former_path(former):
+    old, present = import_module(former), import_module(MOVED[former])
+    names = [name for name, value in vars(present).items() if not name.startswith("_") and not inspect.ismodule(value)]
+    assert [name for name in names if getattr(old, name) is not getattr(present, name)] == []
+
+
+def test_setting_an_attribute_under_a_former_path_takes_effect(monkeypatch):
+    monkeypatch.setattr("p2pnode.training.transfers.CHUNK", 7)
+    assert import_module("p2pnode.training.parameters.transfers").CHUNK == 7
 
 
 def test_unknown_module_is_still_unknown():

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.storage import run_changes
+from p2pnode.config.site.home import Home
+from p2pnode.storage.homes import run_changes
 from tests.old_homes import at_top, variant
 from tests.running_nodes import make
 

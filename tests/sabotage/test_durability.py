@@ -11,12 +11,12 @@ from functools import partial
 
 import pytest
 
-from p2pnode import files
 from p2pnode.errors import P2PNodeError, disk_errors
 from p2pnode.storage import checkpoint, journal, recent_signatures, signer
 from p2pnode.storage.journal import Journal
 from p2pnode.storage.recent_signatures import RecentSignatures
 from p2pnode.storage.signer import DurableSigner
+from p2pnode.system import files
 from tests.faults import random_crashes, sweep
 from tests.faults.disk import Disk, Witness
 from tests.faults.life import Broken, World

@@ -8,14 +8,15 @@ from functools import cache
 import numpy as np
 import pytest
 
-import p2pnode.aggregation.coordinate
-import p2pnode.aggregation.distance
+import p2pnode.aggregation.rules.coordinate
+import p2pnode.aggregation.rules.distance
 import p2pnode.node.steps.step_protocol
+import p2pnode.protocols.broadcasts.direct_echo
+import p2pnode.protocols.broadcasts.signed_echo
 import p2pnode.protocols.change
 import p2pnode.protocols.committee
-import p2pnode.protocols.direct_echo
-import p2pnode.protocols.signed_echo
 import p2pnode.training.local_step
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.config.recipe import Recipe, build_recipe
 from p2pnode.node.core import NodeCore
 from p2pnode.node.events import Leave, PruneVectors, Received, Stalled, Started, UpdateReady
@@ -23,8 +24,10 @@ from p2pnode.node.steps.step_engine import StepEngine
 from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.protocols import effects
 from p2pnode.protocols.averaging import AveragingAgreement
-from p2pnode.protocols.best_effort import BestEffortBroadcast
-from p2pnode.protocols.broadcast import Broadcast
+from p2pnode.protocols.broadcasts.best_effort import BestEffortBroadcast
+from p2pnode.protocols.broadcasts.broadcast import Broadcast
+from p2pnode.protocols.broadcasts.reliable import ReliableBroadcast
+from p2pnode.protocols.broadcasts.signed_echo import SignedEchoBroadcast
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.effects import Deliver, HeaderEcho, Hello, Proposal, Ready, WitnessReport
 from p2pnode.protocols.evidence import EvidencePool
@@ -32,15 +35,12 @@ from p2pnode.protocols.faults import Equivocation
 from p2pnode.protocols.gather import Gather
 from p2pnode.protocols.header import Header, Slot
 from p2pnode.protocols.reconfiguration import Reconfiguration
-from p2pnode.protocols.reliable import ReliableBroadcast
-from p2pnode.protocols.signed_echo import SignedEchoBroadcast
 from p2pnode.storage.vector_store import Admission, VectorStore
 from p2pnode.testbed.simulation.invariants import Violation
 from p2pnode.testbed.simulation.learners import RandomLearner
 from p2pnode.testbed.simulation.network import SimulatedNetwork
 from p2pnode.testbed.simulation.process import Disk
 from p2pnode.testbed.simulation.sweep import Sweep
-from p2pnode.vectors import digest_of
 from tests.ideal import Signer, certificate, digest, echo, header, party, signed
 from tests.scenarios import Away
 from tests.simulation.reconfiguration import Consortium, Journal
@@ -264,11 +264,11 @@ def counts_a_vote_again(patch):
         self.count[digest] += 1
         return self.count[digest]
 
-    patch.setattr(p2pnode.protocols.direct_echo.Tally, "add", add)
+    patch.setattr(p2pnode.protocols.broadcasts.direct_echo.Tally, "add", add)
 
 
 def accepts_repeated_signers(patch):
-    patch.setattr(p2pnode.protocols.signed_echo, "pairwise", lambda members: ())
+    patch.setattr(p2pnode.protocols.broadcasts.signed_echo, "pairwise", lambda members: ())
 
 
 def lets_the_origin_vouch_twice(patch):

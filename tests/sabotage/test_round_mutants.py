@@ -9,10 +9,10 @@ import pytest
 from typer.testing import CliRunner
 
 from p2pnode.cli import app
-from p2pnode.protocols.rounds import downloads, sources
-from p2pnode.protocols.rounds.downloads import Downloads, Source
-from p2pnode.protocols.rounds.patience import Attendance
-from p2pnode.protocols.rounds.serving import Serving
+from p2pnode.protocols.rounds.timing.patience import Attendance
+from p2pnode.protocols.rounds.transfers import downloads, sources
+from p2pnode.protocols.rounds.transfers.downloads import Downloads, Source
+from p2pnode.protocols.rounds.transfers.serving import Serving
 
 SEEDS = 200
 

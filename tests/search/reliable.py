@@ -16,9 +16,9 @@ nothing but the votes that they have counted. A check that depends on the count 
 
 from dataclasses import replace
 
-from p2pnode.protocols.direct_echo import DirectEchoBroadcast
+from p2pnode.protocols.broadcasts.direct_echo import DirectEchoBroadcast
+from p2pnode.protocols.broadcasts.reliable import ReliableBroadcast
 from p2pnode.protocols.effects import HeaderEcho, Proposal, UncertifiedHeader
-from p2pnode.protocols.reliable import ReliableBroadcast
 from tests.ideal import JUNK, A, B, certificate, ready
 from tests.search.broadcast import CALM, EVERYTHING, BroadcastSearch, Exposure, F, lying_origin, lying_peer
 from tests.search.broadcast_member import NAMES

@@ -5,7 +5,7 @@ import sys
 from concurrent.futures import ProcessPoolExecutor
 from importlib import import_module
 
-from p2pnode.config.cores import usable_cores
+from p2pnode.config.site.cores import usable_cores
 from tests.search.graph import Broken, explore
 
 PROTOCOLS = ("ballots", "reconfiguration", "unmasking", "signed_echo", "reliable")

@@ -17,8 +17,8 @@ or a valid certificate at any time, which only adds behaviour.
 
 from itertools import product
 
+from p2pnode.protocols.broadcasts.signed_echo import SignedEchoBroadcast
 from p2pnode.protocols.effects import Certificate, Echo, HeaderEcho, Proposal, UncertifiedHeader
-from p2pnode.protocols.signed_echo import SignedEchoBroadcast
 from tests.ideal import FIRST, JUNK, A, B, echo, ready
 from tests.search.broadcast import CALM, EVERYTHING, BroadcastSearch, echo_quorum, lying_origin, lying_peer
 from tests.search.broadcast_member import RESTART, Input, describe

@@ -2,8 +2,8 @@
 
 from collections import Counter
 
+from p2pnode.protocols.broadcasts.reliable import ReliableBroadcast
 from p2pnode.protocols.effects import Proposal
-from p2pnode.protocols.reliable import ReliableBroadcast
 from tests.ideal import FIRST, ONE, OTHER, A, party
 from tests.search.members import LocalStates, copied, frozen
 

@@ -4,9 +4,9 @@ from copy import copy
 
 import pytest
 
+from p2pnode.protocols.broadcasts.direct_echo import DirectEchoBroadcast, Tally
+from p2pnode.protocols.broadcasts.reliable import ReliableBroadcast
 from p2pnode.protocols.committee import Committee
-from p2pnode.protocols.direct_echo import DirectEchoBroadcast, Tally
-from p2pnode.protocols.reliable import ReliableBroadcast
 from tests.search.broadcast import CALM, lying_origin
 from tests.search.graph import Broken, explore
 from tests.search.reliable import NO_VOTES, RESTARTS, SMALL, ReliableSearch

@@ -6,8 +6,8 @@ from itertools import pairwise
 
 import pytest
 
+from p2pnode.protocols.broadcasts.signed_echo import SignedEchoBroadcast
 from p2pnode.protocols.effects import Certificate, Echo, Proposal, Send
-from p2pnode.protocols.signed_echo import SignedEchoBroadcast
 from tests.ideal import FIRST, JUNK, ONE, certificate, party
 from tests.search.broadcast import CALM, lying_origin, lying_peer
 from tests.search.graph import Broken, explore
@@ -27,7 +27,7 @@ def accepts_a_repeated_signer(patch):
         below, *signers, above = bounded
         return pairwise((below, *dict.fromkeys(signers), above))
 
-    patch.setattr("p2pnode.protocols.signed_echo.pairwise", distinct_neighbours)
+    patch.setattr("p2pnode.protocols.broadcasts.signed_echo.pairwise", distinct_neighbours)
 
 
 def trusts_any_echo_in_its_own_name(patch):

@@ -34,7 +34,7 @@ from p2pnode.protocols.rounds.messages import (
 )
 from p2pnode.protocols.rounds.plan import TRAINING, Plan
 from p2pnode.protocols.rounds.sequence import Rounds
-from p2pnode.protocols.rounds.serving import Held
+from p2pnode.protocols.rounds.transfers.serving import Held
 from p2pnode.protocols.rounds.unmasking import Unmasking
 from p2pnode.protocols.votes import Decision, commit
 from tests.ideal import NETWORK, digest, party, sign

@@ -4,8 +4,8 @@ from functools import cache
 
 from p2pnode.masking.scheme import KEY_BYTES
 from p2pnode.masking.seeds import unbox
-from p2pnode.protocols.rounds.downloads import Source
 from p2pnode.protocols.rounds.messages import CoinShares, Pieces
+from p2pnode.protocols.rounds.transfers.downloads import Source
 from tests.search.graph import Broken
 from tests.search.unmasking_messages import values_of
 

@@ -16,9 +16,9 @@ from p2pnode.node.rounds.masked.work import MaskedWork
 from p2pnode.node.rounds.payloads import recover
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.protocol import Context
-from p2pnode.protocols.rounds.downloads import Incoming
 from p2pnode.protocols.rounds.effects import ApplyChoice, SendUpdate
-from p2pnode.protocols.rounds.holdings import Holdings
+from p2pnode.protocols.rounds.transfers.downloads import Incoming
+from p2pnode.protocols.rounds.transfers.holdings import Holdings
 from p2pnode.protocols.rounds.unmasking import Unmasking
 from p2pnode.storage.round_log import Forgotten
 from p2pnode.testbed.simulation.rounds.machine import SimulatedLog

@@ -20,7 +20,7 @@ from p2pnode.testbed.simulation.sweep import (
     Sweep,
     run_one,
 )
-from p2pnode.training.ledger import Ledger
+from p2pnode.training.differential_privacy.ledger import Ledger
 
 SEEDS = 200
 """To search for a violation. A test's first seed has it, until the protocol's messages change."""

@@ -24,7 +24,9 @@ import pytest
 import torch
 
 from p2pnode.aggregation import aggregate
-from p2pnode.protocols.best_effort import BestEffortBroadcast
+from p2pnode.protocols.broadcasts.best_effort import BestEffortBroadcast
+from p2pnode.protocols.broadcasts.reliable import ReliableBroadcast
+from p2pnode.protocols.broadcasts.signed_echo import SignedEchoBroadcast
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.effects import (
     AcceptVector,
@@ -40,8 +42,6 @@ from p2pnode.protocols.effects import (
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.gather import Gather
 from p2pnode.protocols.header import Slot
-from p2pnode.protocols.reliable import ReliableBroadcast
-from p2pnode.protocols.signed_echo import SignedEchoBroadcast
 from tests.ideal import FIRST, certificate, party, sign, signed
 
 BIG = 2.0**60

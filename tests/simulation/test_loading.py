@@ -6,10 +6,10 @@ from random import Random
 
 import pytest
 
-from p2pnode.config.node_config import START_WAIT_S
+from p2pnode.config.site.node_config import START_WAIT_S
 from p2pnode.node.events import Log
 from p2pnode.protocols.rounds.effects import Hurry, MakeUpdate
-from p2pnode.protocols.rounds.loading import QUIET_S
+from p2pnode.protocols.rounds.timing.loading import QUIET_S
 from p2pnode.testbed.simulation.rounds.network import RoundNetwork
 from p2pnode.testbed.simulation.schedules import SCHEDULES, TIMELY_SCHEDULE
 from p2pnode.testbed.simulation.speeds import Speeds

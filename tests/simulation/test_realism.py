@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pnode.network.liveness import HEARTBEAT_S, SILENCE_S
+from p2pnode.network.health.liveness import HEARTBEAT_S, SILENCE_S
 from p2pnode.testbed.simulation.invariants import Violation
 from p2pnode.testbed.simulation.learners import RandomLearner
 from tests.scenarios import network, ran, use_schedule

@@ -4,10 +4,10 @@ from statistics import fmean
 
 import pytest
 
-from p2pnode.protocols.rounds.budget import Budget
 from p2pnode.protocols.rounds.effects import ApplyChoice, Forget, SendRound, SendUpdate
 from p2pnode.protocols.rounds.messages import Lacks, RoundMessage
-from p2pnode.protocols.rounds.retention import Retention
+from p2pnode.protocols.rounds.transfers.budget import Budget
+from p2pnode.protocols.rounds.transfers.retention import Retention
 from p2pnode.storage.round_log import FILE_STEPS
 from p2pnode.testbed.simulation.rounds.network import RoundNetwork
 from tests.simulation.sites import LOCAL_STEPS, MBIT_20, Sites, run

@@ -29,11 +29,11 @@ PRELOADED = (
     "p2pnode.cli",
     "p2pnode.cli.operate.doctor",
     "p2pnode.api",
-    "p2pnode.loop.network",
+    "p2pnode.loop.attachment",
     "p2pnode.node.runtime.process",
     "p2pnode.node.membership.founding.proposals",
     "p2pnode.sitedata.tables.task",
-    "p2pnode.sitedata.tables.inference",
+    "p2pnode.sitedata.tables.schema.inference",
     "p2pnode.testbed.attacks.byzantine_node",
     "sklearn.datasets",  # the examples read their data by it
     "pandas",  # Arrow imports it

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from p2pnode.errors import EXIT_SETTINGS
 from p2pnode.storage.signer import signed_steps
-from p2pnode.training.accountant import Spending, epsilon
+from p2pnode.training.differential_privacy.accountant import Spending, epsilon
 from tests.stories.world import Terms, require
 
 RUNS = "what all approved can run"

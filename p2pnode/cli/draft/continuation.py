@@ -18,19 +18,19 @@ from p2pnode.cli.draft.drafting import Draft
 from p2pnode.cli.draft.start_file import ANEW, misfits, trained_on
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.genesis import Genesis, Training
-from p2pnode.config.home import Home
 from p2pnode.config.settings import check
 from p2pnode.config.settings.declaration import Choices
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.export.best_round import best_round
 from p2pnode.findings import Finding
 from p2pnode.node.membership.founding.terms import Terms
 from p2pnode.node.repetition import has_only_masks, later_round
 from p2pnode.sitedata.statistics import Scaler
-from p2pnode.storage import run_files
-from p2pnode.storage.runs import Runs
+from p2pnode.storage.homes import run_files
+from p2pnode.storage.homes.runs import Runs
 from p2pnode.storage.start_file import StartFile, write_parts
-from p2pnode.training import registry
+from p2pnode.training.tasks import registry
 
 Continue = Annotated[
     bool, typer.Option("--continue", help="Begin with this home's last certified model, such as after new rows.")
@@ -71,18 +71,19 @@ class Certified:
             P2PNodeError: if the certificate does not prove all its weights.
         """
         from p2pnode.node.rounds.certified.certificate import NotCertified, verify_model
-        from p2pnode.training import weights
+        from p2pnode.training.parameters import weights
 
         try:
             own = verify_model(self.files.model, self.genesis, self.files.model_certificate).uncovered
         except NotCertified as error:
             raise ConfigError(
-                f"--continue: {str(error).partition('. Remedy')[0]}. Remedy: let another member propose"
+                f"--continue: {str(error).partition('. Remedy')[0]}", remedy="let another member propose"
             ) from error
         if own:
             raise ConfigError(
                 f"--continue: in run {self.number}, each site has its own {own[0]}, which would leave this site and "
-                f"replace the others'. Remedy: {_WITHOUT}"
+                "replace the others'",
+                remedy=f"{_WITHOUT}",
             )
         tensors, metadata = weights.read(self.files.model, as_stored=True)
         about = {"task": self.genesis.training.task}
@@ -94,7 +95,7 @@ class Certified:
 
     def difference(self, training: Training) -> str | None:
         """Why these weights would be another function in a network that trains so, with a remedy."""
-        from p2pnode.training.user_task import same_task
+        from p2pnode.training.tasks.user_task import same_task
 
         before, (schema, scaler) = self.genesis.training, trained_on(self.files.model)
         if not same_task(before.task, training.task):
@@ -160,7 +161,7 @@ def draft_next(
 
 def is_continued(start: Path) -> bool:
     """Whether `--continue` made these initial weights."""
-    from p2pnode.training import weights
+    from p2pnode.training.parameters import weights
 
     return start.exists() and _CONTINUES in weights.read_metadata(start)
 
@@ -214,18 +215,19 @@ def _digest(parts: Iterable[bytes | memoryview]) -> str:
 
 def _to_continue(home: Home, chosen: Choices, script: Sequence[str]) -> Certified:
     if chosen.start is not None:
-        raise ConfigError("--continue: --start names other initial weights. Remedy: leave out one of the two")
+        raise ConfigError("--continue: --start names other initial weights", remedy="leave out one of the two")
     if chosen.public_weights:
-        raise ConfigError("--continue: a trained model is in no pretrained files. Remedy: leave out --public-weights")
+        raise ConfigError("--continue: a trained model is in no pretrained files", remedy="leave out --public-weights")
     if script:
         raise ConfigError(
-            "--continue: a script makes its own initial weights, and may copy them before it trains. Remedy: run "
-            f"`p2pnode export {home.path} FILE`, let the script load FILE into its model, and {_WITHOUT}"
+            "--continue: a script makes its own initial weights, and may copy them before it trains",
+            remedy=f"run `p2pnode export {home.path} FILE`, let the script load FILE into its model, and {_WITHOUT}",
         )
     if (model := next(certified_models(home), None)) is None:
         raise ConfigError(
-            f"--continue: {home.path} has no certified model. Remedy: finish a run of consensus or with --certify; or "
-            "let a member that has the model propose; or give --start a file from `p2pnode export`"
+            f"--continue: {home.path} has no certified model",
+            remedy="finish a run of consensus or with --certify; or let a member that has the model propose; or give "
+            "--start a file from `p2pnode export`",
         )
     return model
 

@@ -21,7 +21,7 @@ from p2pnode.findings import Finding
 from p2pnode.sitedata.picture_folders import NO_TABLE, refuse_pictures
 from p2pnode.sitedata.schema_file import load_schema, outcome_words
 from p2pnode.sitedata.wording import listed
-from p2pnode.training.registry import TASKS
+from p2pnode.training.tasks.registry import TASKS
 
 if TYPE_CHECKING:
     from p2pnode.node.runtime.task_setup import TaskSpec
@@ -159,10 +159,10 @@ def plan_own_data(data: Data, chosen: Choices, schema: DataSchema | None, spec: 
         stated = 'state each centre and scale in a --schema with statistics = "schema"'
         if chosen.privacy is not None:
             cause = "the sites would reveal their exact means, which --privacy does not cover"
-            raise ConfigError(f"--standardize: {cause}. Remedy: leave it out, or {stated}")
+            raise ConfigError(f"--standardize: {cause}", remedy=f"leave it out, or {stated}")
         if chosen.recipe in RECIPES and not chosen.rounds:
             cause = f"nodes of {chosen.recipe} cannot agree on statistics"
-            raise ConfigError(f"--standardize: {cause}. Remedy: choose --recipe consensus, or {stated}")
+            raise ConfigError(f"--standardize: {cause}", remedy=f"choose --recipe consensus, or {stated}")
     return DataPlan(own)
 
 
@@ -182,7 +182,7 @@ def refuse_unread_pictures(chosen: Choices) -> None:
 def _refuse(options: Data, unwanted: Sequence[str], reason: str) -> None:
     for option in fields(options):
         if option.name in unwanted and getattr(options, option.name) not in (option.default, []):
-            raise ConfigError(f"--{option.name.replace('_', '-')}: {reason}. Remedy: leave it out")
+            raise ConfigError(f"--{option.name.replace('_', '-')}: {reason}", remedy="leave it out")
 
 
 def _own_schema(data: Data, known: DataSchema | None) -> DataSchema | None:
@@ -198,12 +198,12 @@ def _own_schema(data: Data, known: DataSchema | None) -> DataSchema | None:
 
 def inferred_schema(tables: Sequence[Path], layout: Layout) -> DataSchema:
     """The schema of these tables. Prints its guesses."""
-    from p2pnode.sitedata.tables.inference import Hints, infer_schema
+    from p2pnode.sitedata.tables.schema.inference import Hints, infer_schema
 
     for table in tables:  # first, as pictures have no column that --target could name
         refuse_pictures(table, NO_TABLE)
     if not layout.target:
-        raise ConfigError("--target is missing. Remedy: name the column to predict")
+        raise ConfigError("--target is missing", remedy="name the column to predict")
     header, ignore, categories = (
         names(one) if one else () for one in (layout.columns, layout.ignore, layout.categories)
     )
@@ -222,7 +222,7 @@ def inferred_schema(tables: Sequence[Path], layout: Layout) -> DataSchema:
 
 def _lists_columns(target: str, table: Path, header: Sequence[str], encoding: str | None) -> bool:
     """Whether a target is a list of the table's columns, and not the name of one column that has a comma."""
-    from p2pnode.sitedata.tables.files import read_cells
+    from p2pnode.sitedata.tables.reading.files import read_cells
 
     parts = [part for part in names(target) if part]
     if len(parts) < 2:
@@ -246,7 +246,7 @@ def _checked_tables(schema: DataSchema, data: Data, *, private: bool) -> tuple[l
     from p2pnode.cli.draft.table_overview import TableOverview
     from p2pnode.sitedata.statistics import report
     from p2pnode.sitedata.tables.rows import load_table, quantities, target_of
-    from p2pnode.sitedata.tables.sharing import of_enough_rows
+    from p2pnode.sitedata.tables.schema.sharing import of_enough_rows
 
     target, reports, trains = target_of(schema), [], []
     print_status("[bold]target[/]", f"{target.name!r}: {outcome_words(schema)}")
@@ -266,7 +266,7 @@ def _checked_tables(schema: DataSchema, data: Data, *, private: bool) -> tuple[l
 def _note_rare_values(schema: DataSchema, data: Data) -> None:
     """The owner of a schema's file decides what it shares, but learns where it departs from the rule."""
     from p2pnode.sitedata.tables.rows import open_table
-    from p2pnode.sitedata.tables.sharing import exceptions
+    from p2pnode.sitedata.tables.schema.sharing import exceptions
 
     if data.table and any(column.categories for column in schema.row_columns):
         for note in exceptions(schema, [open_table(path, schema, data.decimal, data.encoding) for path in data.table]):
@@ -276,7 +276,7 @@ def _note_rare_values(schema: DataSchema, data: Data) -> None:
 def _files(data: Data) -> list[tuple[Path, Path | None]]:
     tables, tests = data.table or [], data.test_table
     if tests and len(tests) != len(tables):
-        raise ConfigError(f"--test-table: {len(tests)} files for {len(tables)} tables. Remedy: give one for each")
+        raise ConfigError(f"--test-table: {len(tests)} files for {len(tables)} tables", remedy="give one for each")
     return [(table, tests[i] if tests else None) for i, table in enumerate(tables)]
 
 
@@ -294,7 +294,7 @@ def plan_tables(data: Data, chosen: Choices, schema: DataSchema | None) -> DataP
     if data.standardize:
         print_status("[yellow]note[/]", "--standardize: it has no effect, as the schema scales tables")
     if schema is not None and schema.target is None:
-        raise ConfigError(f"{data.schema}: no [target]. Remedy: write the schema of tables with `p2pnode schema`")
+        raise ConfigError(f"{data.schema}: no [target]", remedy="write the schema of tables with `p2pnode schema`")
     schema = (schema or inferred_schema(data.table or [], data)).with_model(data.model)
     require_compatible(chosen | {"facts": replace(chosen.facts, schema=schema)})
     reports, trains = _checked_tables(schema, data, private=chosen.privacy is not None)
@@ -331,11 +331,13 @@ def _coarse_statistics(schema: DataSchema, reports: Sequence[bytes]) -> "Scaler"
     Raises:
         ConfigError: if there is no table.
     """
-    from p2pnode.sitedata.tables.sharing import coarse_statistics
+    from p2pnode.sitedata.tables.schema.sharing import coarse_statistics
 
     stated = 'write statistics = "schema" into a --schema, with a centre and a scale for each column of numbers'
     if not reports:
-        raise ConfigError(f"--privacy: the sites send no statistics of their columns. Remedy: add --table, or {stated}")
+        raise ConfigError(
+            "--privacy: the sites send no statistics of their columns", remedy=f"add --table, or {stated}"
+        )
     scaler, guessed = coarse_statistics(reports)
     text = (
         "rounded centres and scales, and any inferred categories, come from the tables here without noise. The privacy "

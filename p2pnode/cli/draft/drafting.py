@@ -12,13 +12,13 @@ from p2pnode.config.data_schema import is_of_tables
 from p2pnode.config.draft import genesis_values, with_facts
 from p2pnode.config.settings.declaration import Choices, Facts, Tell
 from p2pnode.errors import ConfigError
+from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.sitedata.schema_file import disclosure
 from p2pnode.sitedata.tables import schedule
-from p2pnode.training import registry
-from p2pnode.user_code import is_code_reference
+from p2pnode.training.tasks import registry
 
 if TYPE_CHECKING:
-    from p2pnode.loop.description import Description
+    from p2pnode.loop.probing.description import Description
     from p2pnode.node.runtime.task_setup import TaskSpec
 
 _WORTH_A_NOTE_BYTES = 2**26
@@ -94,8 +94,8 @@ def draft_network(
             for name in ("standardize", "columns", "classes"):
                 if getattr(data, name):
                     raise ConfigError(
-                        f"--{name}: the script shows the node no data. Remedy: write {found.entry}(…, data=features), "
-                        "or leave it out"
+                        f"--{name}: the script shows the node no data",
+                        remedy=f"write {found.entry}(…, data=features), or leave it out",
                     )
         if spec is not None and chosen.start is not None:
             spec = start_file.with_statistics(spec, chosen.start, plan.schema)
@@ -125,7 +125,7 @@ def data_folder(task: str, data_dir: Path | None) -> str | None:
         ConfigError: if the task needs one.
     """
     if data_dir is None and not is_code_reference(task) and (found := registry.find(task)).needs_data_dir:
-        raise ConfigError(f"--data-dir is missing: task {task} needs data files. Remedy: {found.remedy}")
+        raise ConfigError(f"--data-dir is missing: task {task} needs data files", remedy=f"{found.remedy}")
     return None if data_dir is None else str(data_dir.resolve())
 
 

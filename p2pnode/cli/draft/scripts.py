@@ -14,10 +14,10 @@ from p2pnode.cli.console import print_status
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.errors import ConfigError
 from p2pnode.loop import environment
-from p2pnode.loop.description import Description, describe
-from p2pnode.loop.wishes import Wishes
+from p2pnode.loop.probing.description import Description, describe
+from p2pnode.loop.stopping_options import Wishes
 from p2pnode.monitoring.activity import reminding
-from p2pnode.training.registry import TaskDefaults
+from p2pnode.training.tasks.registry import TaskDefaults
 
 if TYPE_CHECKING:
     from p2pnode.node.runtime.task_setup import TaskSpec
@@ -131,6 +131,6 @@ def refuse_with_script(options: Mapping[str, object]) -> None:
     for name, given in options.items():
         if given:
             raise ConfigError(
-                f"--{name.replace('_', '-')}: a script has its own model, data, optimizer and evaluation. Remedy: "
-                "leave the option out; the script's own arguments go after its name"
+                f"--{name.replace('_', '-')}: a script has its own model, data, optimizer and evaluation",
+                remedy="leave the option out; the script's own arguments go after its name",
             )

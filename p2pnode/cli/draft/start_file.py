@@ -17,12 +17,12 @@ from p2pnode.config.settings import check
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.config.settings.table import OPTIONS
 from p2pnode.errors import ConfigError
+from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.sitedata.schema_file import outcome_words
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.sitedata.tables.schedule import TABLE_DEFAULTS
 from p2pnode.sitedata.wording import listed
 from p2pnode.storage.start_file import StartFile
-from p2pnode.user_code import is_code_reference
 
 if TYPE_CHECKING:
     from p2pnode.node.runtime.task_setup import TaskSpec
@@ -34,7 +34,7 @@ ANEW = "begin without this model"
 def trained_on(file: Path) -> tuple[DataSchema, Scaler]:
     """The schema and the statistics in a model's file; empty ones if it has none."""
     from p2pnode.sitedata.site import read_metadata
-    from p2pnode.training import weights
+    from p2pnode.training.parameters import weights
 
     return read_metadata(weights.read_metadata(file), file)
 
@@ -51,7 +51,7 @@ def is_of_tables_only(chosen: Choices, schema: DataSchema | None) -> bool:
         OPTIONS["task"].in_use(chosen) or "task" in chosen.given
     ):
         raise ConfigError(
-            f"{chosen.start}: it is a model of tables, not of {chosen.task}. Remedy: leave out --task, or {ANEW}"
+            f"{chosen.start}: it is a model of tables, not of {chosen.task}", remedy=f"leave out --task, or {ANEW}"
         )
     return found
 
@@ -68,12 +68,12 @@ def of_tables(file: Path, data: Data, given: DataSchema | None) -> tuple[DataSch
     from p2pnode.node.runtime.task_setup import TaskSpec
     from p2pnode.sitedata.tables.model import TableModel
     from p2pnode.sitedata.tables.task import table_module
-    from p2pnode.training import weights
+    from p2pnode.training.parameters import weights
 
     if trained_on(file)[0].target is None:
         raise ConfigError(
-            f"{file}: it is no model of tables, and does not say which columns its weights are for. Remedy: name the "
-            f"file that `p2pnode export` wrote in a network of tables, or {ANEW}"
+            f"{file}: it is no model of tables, and does not say which columns its weights are for",
+            remedy=f"name the file that `p2pnode export` wrote in a network of tables, or {ANEW}",
         )
     model = TableModel.load(file)
     schema = (given or _with_layout(model.schema, data, file)).with_model(data.model)
@@ -132,18 +132,18 @@ def _with_layout(schema: DataSchema, data: Data, file: Path) -> DataSchema:
     target, columns = schema.target, {name_key(column.name): column for column in schema.columns}
     assert target is not None
     if data.target and not _names_target(data.target, target):
-        raise ConfigError(f"{file}: it predicts {_outcome(schema)}. Remedy: leave out --target, or {ANEW}")
+        raise ConfigError(f"{file}: it predicts {_outcome(schema)}", remedy=f"leave out --target, or {ANEW}")
     for option, given, column in (("time", data.time, schema.time), ("exposure", data.exposure, schema.exposure)):
         if given and (column is None or name_key(given) != name_key(column.name)):
-            raise ConfigError(f"{file}: it predicts {_outcome(schema)}. Remedy: leave out --{option}, or {ANEW}")
+            raise ConfigError(f"{file}: it predicts {_outcome(schema)}", remedy=f"leave out --{option}, or {ANEW}")
     if data.counts and schema.loss != "poisson":
-        raise ConfigError(f"{file}: it predicts {_outcome(schema)}. Remedy: leave out --counts, or {ANEW}")
+        raise ConfigError(f"{file}: it predicts {_outcome(schema)}", remedy=f"leave out --counts, or {ANEW}")
     if read := [name for name in _listed(data.ignore) if name_key(name) in columns]:
-        raise ConfigError(f"{file}: it reads {listed(read)}. Remedy: take that out of --ignore, or {ANEW}")
+        raise ConfigError(f"{file}: it reads {listed(read)}", remedy=f"take that out of --ignore, or {ANEW}")
     categorical = {name_key(column.name) for column in (*schema.columns, target) if column.categories}
     if others := [name for name in _listed(data.categories) if name_key(name) not in categorical]:
         raise ConfigError(
-            f"{file}: it has no categories of {listed(others)}. Remedy: take that out of --categories, or {ANEW}"
+            f"{file}: it has no categories of {listed(others)}", remedy=f"take that out of --categories, or {ANEW}"
         )
     values = schema.model_dump()
     if data.columns:
@@ -158,7 +158,7 @@ def _listed(text: str | None) -> tuple[str, ...]:
 
 
 def _names_target(text: str, target: Column) -> bool:
-    from p2pnode.sitedata.tables.outcome_columns import NamedTarget  # it loads Arrow
+    from p2pnode.sitedata.tables.schema.outcome_columns import NamedTarget  # it loads Arrow
 
     if target.above is None and name_key(text) == name_key(target.name):
         return True

@@ -19,10 +19,10 @@ from p2pnode.cli.found.hosting import Validity, Venue, warn
 from p2pnode.cli.found.network_view import KEY_DIGITS, NetworkView, NewF, Steps
 from p2pnode.config.changes import ChangeDocument, describe
 from p2pnode.config.genesis import Genesis, Member
-from p2pnode.config.home import load_member
-from p2pnode.config.passphrase import passphrase_prompt
+from p2pnode.config.identity.passphrase import passphrase_prompt
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings import check
+from p2pnode.config.site.home import load_member
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding
 from p2pnode.node.membership.decisions import load_decision
@@ -73,7 +73,7 @@ def invite(
     require_names("--site", [site])
     network, renewed = NetworkView.of(home), validity.renewed([site], "--site")
     if site == network.name:
-        raise ConfigError(f"--site {site}: this is your own site. Remedy: let another member invite it")
+        raise ConfigError(f"--site {site}: this is your own site", remedy="let another member invite it")
     ask = passphrase_prompt(passphrase_file)
     load_member(network.home, network.genesis, network.name, ask)
     applicant = Applicant(network.home, network.name, ask)
@@ -170,8 +170,8 @@ def _venue(
     if not relays and address is None:
         if network.home.lock_owner_pid() is not None:
             raise ConfigError(
-                "the network has no relay, and the running node has this site's port. Remedy: give --address HOST:PORT "
-                "of a second open port; or start `p2pnode relay`, and give --relay URL"
+                "the network has no relay, and the running node has this site's port",
+                remedy="give --address HOST:PORT of a second open port; or start `p2pnode relay`, and give --relay URL",
             )
         address, listen = card.address, config.listen
     routes = Routes(me, genesis, config, applicant.key)

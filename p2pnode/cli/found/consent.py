@@ -12,17 +12,17 @@ from p2pnode.aggregation import registry as rules
 from p2pnode.cli.agreement import Row, labelled, note_f, print_offer
 from p2pnode.cli.console import people, print_findings, print_status
 from p2pnode.cli.draft.continuation import start_notes
-from p2pnode.config.disclosure import noise_notes
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.config.node_config import NodeConfig
-from p2pnode.config.policy import policy_of
+from p2pnode.config.site.disclosure import noise_notes
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.config.site.policy import policy_of
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.findings import Finding
 from p2pnode.node.admission import admit
 from p2pnode.node.membership.founding.terms import SHORT_DIGITS, Terms, changes, require_room
 from p2pnode.node.membership.network_creation import toml_entries
-from p2pnode.training import registry as tasks
+from p2pnode.training.tasks import registry as tasks
 
 
 @dataclass(frozen=True)
@@ -134,15 +134,16 @@ class Consent:
         """Raise `ConfigError` if `--terms` names other terms than those of this digest."""
         if self.terms is not None and self.terms.strip().lower() not in (digest[:SHORT_DIGITS], digest):
             raise ConfigError(
-                f"--terms {self.terms}: this offer has the terms {digest[:SHORT_DIGITS]}. Remedy: ask who sent you the "
-                "digest whether the offer has changed; or leave out --terms and --yes, to read this one"
+                f"--terms {self.terms}: this offer has the terms {digest[:SHORT_DIGITS]}",
+                remedy="ask who sent you the digest whether the offer has changed; or leave out --terms and --yes, "
+                "to read this one",
             )
 
     def _require(self, question: str, kept: str) -> None:
         if self.yes:
             return
         if not has_terminal():
-            raise ConfigError(f"there is no terminal to ask whether you agree. Remedy: add --yes if you do\n{kept}")
+            raise ConfigError("there is no terminal to ask whether you agree", remedy=f"add --yes if you do\n{kept}")
         require_yes(question, kept)
 
 

@@ -20,14 +20,15 @@ from p2pnode.cli.draft.drafting import data_folder
 from p2pnode.cli.found import hosting
 from p2pnode.cli.found.hosting import Venue, warn
 from p2pnode.config.genesis import Genesis, Member
-from p2pnode.config.home import Home
-from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings.declaration import Choices
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, disk_errors
+from p2pnode.extensions.user_code import absolute_reference, is_code_reference, user_code_errors
 from p2pnode.findings import Finding
 from p2pnode.loop import environment
-from p2pnode.loop.description import check_script
+from p2pnode.loop.probing.description import check_script
 from p2pnode.monitoring.activity import reminding
 from p2pnode.node.membership.founding.homes import Applicant
 from p2pnode.node.membership.founding.past import common_past, forgotten
@@ -36,8 +37,7 @@ from p2pnode.node.membership.founding.terms import Terms, changes, file_digest
 from p2pnode.node.membership.network_creation import toml_entries
 from p2pnode.node.task_code import needs_code
 from p2pnode.storage.start_file import write_parts
-from p2pnode.training import registry
-from p2pnode.user_code import absolute_reference, is_code_reference, user_code_errors
+from p2pnode.training.tasks import registry
 
 if TYPE_CHECKING:
     from p2pnode.node.membership.founding.guest import Guest
@@ -86,7 +86,7 @@ def load_rule(applicant: Applicant, site: Site) -> None:
     """Run the owner's file of a rule, without which a genesis that names it is invalid."""
     if rule := site.rule or applicant.stored.get("rule"):
         if not is_code_reference(rule):
-            raise ConfigError(f"--rule {rule}: the genesis chooses the rule. Remedy: give FILE.py:NAME, or nothing")
+            raise ConfigError(f"--rule {rule}: the genesis chooses the rule", remedy="give FILE.py:NAME, or nothing")
         find(rule)
 
 
@@ -102,8 +102,8 @@ def settings_for(draft: Genesis, site: Site, home: Home, script: Sequence[str]) 
     given = site.settings(home)
     if misplaced := [key for key in _OF_TABLES if key in unused and key in given]:
         raise ConfigError(
-            f"--{misplaced[0].replace('_', '-')}: the network trains {draft.training.task}, not on tables. Remedy: "
-            "leave it out"
+            f"--{misplaced[0].replace('_', '-')}: the network trains {draft.training.task}, not on tables",
+            remedy="leave it out",
         )
     return dict.fromkeys(unused) | given
 
@@ -125,7 +125,7 @@ def check_site(applicant: Applicant, draft: Genesis, config: NodeConfig, script:
         return
     if draft.training.is_of_tables:
         if config.table is None:
-            raise ConfigError("--table is missing: the network trains on tables. Remedy: give this site's")
+            raise ConfigError("--table is missing: the network trains on tables", remedy="give this site's")
     elif needs_code(draft, config):
         print_status(
             "[yellow]note[/]",
@@ -183,7 +183,7 @@ def stage_terms(applicant: Applicant, terms: Terms, spec: "TaskSpec | None", cho
 
 
 def _lacks_public(start: Path) -> bool:
-    from p2pnode.training import weights
+    from p2pnode.training.parameters import weights
 
     return weights.PUBLIC in weights.read_metadata(start)
 

@@ -16,7 +16,6 @@ from p2pnode.cli.console import answer, print_findings, print_status
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.errors import ConfigError
-from p2pnode.json_text import dump_json
 from p2pnode.network.tls import server_context
 from p2pnode.node.membership.founding.homes import Applicant
 from p2pnode.node.membership.founding.invitation import Invitation
@@ -24,6 +23,7 @@ from p2pnode.node.membership.founding.messages import Request
 from p2pnode.node.membership.founding.past import common_past, forgotten
 from p2pnode.node.membership.founding.roll import Memory, Roll
 from p2pnode.node.membership.founding.terms import Terms
+from p2pnode.system.json_text import dump_json
 
 _LATE_S = 5.0
 """After so long, the founder names the sites that have not fetched the genesis."""
@@ -45,7 +45,7 @@ class Validity:
         renewed = names_in(self.renew)
         if unknown := set(renewed) - set(sites):
             remedy = f"choose one of {', '.join(sites)}" if sites else "leave it out"
-            raise ConfigError(f"--renew {min(unknown)}: no such {option}. Remedy: {remedy}")
+            raise ConfigError(f"--renew {min(unknown)}: no such {option}", remedy=f"{remedy}")
         return renewed
 
 

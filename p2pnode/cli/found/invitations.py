@@ -23,11 +23,11 @@ from p2pnode.cli.found.consent import Consent
 from p2pnode.cli.found.founding import Site
 from p2pnode.cli.found.hosting import Validity
 from p2pnode.config.genesis import Genesis, Member
-from p2pnode.config.home import Home, load_genesis
-from p2pnode.config.node_config import NodeConfig
-from p2pnode.config.passphrase import passphrase_prompt
+from p2pnode.config.identity.passphrase import passphrase_prompt
 from p2pnode.config.settings import check
 from p2pnode.config.settings.declaration import Choices
+from p2pnode.config.site.home import Home, load_genesis
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.findings import Finding
 from p2pnode.node.admission import admit
@@ -36,7 +36,7 @@ from p2pnode.node.membership.founding.invitation import Invitation
 from p2pnode.node.membership.founding.regrouping import placeholder, require_names
 from p2pnode.node.membership.founding.terms import Terms
 from p2pnode.node.membership.network_creation import genesis_of, listen_for
-from p2pnode.storage.run_files import genesis_in
+from p2pnode.storage.homes.run_files import genesis_in
 
 if TYPE_CHECKING:
     from p2pnode.node.membership.founding.guest import Guest
@@ -62,7 +62,7 @@ class Node:
 
     def applicant(self, home: Home, name: str) -> Applicant:
         if self.listen is not None and self.address is None:
-            raise ConfigError("--listen: the others would not know of this port. Remedy: add --address HOST:PORT")
+            raise ConfigError("--listen: the others would not know of this port", remedy="add --address HOST:PORT")
         return Applicant(home, name, passphrase_prompt(self.passphrase_file))
 
     def enrol(self, applicant: Applicant, card: Member, settings: dict[str, Any]) -> None:
@@ -106,8 +106,8 @@ def invite(
     """
     if node.address is None and not node.relay:
         raise ConfigError(
-            "the sites could not reach the founder. Remedy: give --relay URL, as `p2pnode relay` prints it, or "
-            "--address HOST:PORT of an open port"
+            "the sites could not reach the founder",
+            remedy="give --relay URL, as `p2pnode relay` prints it, or --address HOST:PORT of an open port",
         )
     place, script = Home(home), scripts.script_of(context)
     known = NodeConfig.load(place.config).name if place.key.exists() else home.resolve().name
@@ -178,7 +178,7 @@ def join(
         genesis = load_genesis(applicant.home, config := NodeConfig.load(applicant.home.config))
         if genesis.first_network.hex() != receipt.network:
             raise ConfigError(
-                "this home has used this invitation, for an earlier experiment. Remedy: ask for a new one"
+                "this home has used this invitation, for an earlier experiment", remedy="ask for a new one"
             )
         consent.require_named(receipt.terms)
         print_status("[yellow]note[/]", "this home has joined by this invitation already, and keeps its network")
@@ -201,7 +201,7 @@ def join(
     founder, place = _founder_and_place(terms.draft, ticket)
     inherited = place.relays if node.address is None or founder.relays else ()  # else the founder would relay
     if node.address is None and not (node.relay or inherited):
-        raise ConfigError(f"this network is not relayed. {_STILL_VALID}. Remedy: give --address HOST:PORT")
+        raise ConfigError(f"this network is not relayed. {_STILL_VALID}", remedy="give --address HOST:PORT")
     card = applicant.card(node.address, tuple(dict.fromkeys([*options.relay_urls(node.relay), *inherited])))
     with applicant.held():
         settings = founding.settings_for(terms.draft, site, applicant.home, script) | node.settings
@@ -279,7 +279,7 @@ def _default_home(name: str) -> Home:
     """The founder chose the name, so it must not lead into a folder that has another use."""
     home = Home(Path(name))
     if home.path.exists() and not (home.config.exists() or home.founding.exists()):
-        raise ConfigError(f"{name} exists here, and is no home. Remedy: name the home by --home FOLDER")
+        raise ConfigError(f"{name} exists here, and is no home", remedy="name the home by --home FOLDER")
     return home
 
 
@@ -295,8 +295,9 @@ def _replaced(home: Home, ticket: Invitation, *, named: bool) -> list[Row]:
     members = () if present is None else present.members
     if not named and all(member.public_key != ticket.founder.hex() for member in members):
         raise ConfigError(
-            f"{home.path} is the home of another network. {_STILL_VALID}. Remedy: name a new home by --home FOLDER; or "
-            f"give --home {home.path} to leave that network, and bring the home's key and data into this one"
+            f"{home.path} is the home of another network. {_STILL_VALID}",
+            remedy=f"name a new home by --home FOLDER; or give --home {home.path} to leave that network, and bring "
+            "the home's key and data into this one",
         )
     which = "the network" if present is None else f"the network of {', '.join(member.name for member in members)}"
     return [("replaces", f"{which} in {home.path}, whose key and settings stay")]
@@ -310,13 +311,15 @@ def _offer(guest: "Guest", ticket: Invitation, patience_s: float) -> Terms:
     except NoAnswer as error:
         if time.time() >= ticket.expires:
             raise ConfigError(
-                f"this invitation has expired, at {hosting.date(ticket.expires)}. Remedy: ask the founder for a new one"
+                f"this invitation has expired, at {hosting.date(ticket.expires)}",
+                remedy="ask the founder for a new one",
             ) from error
-        if error.remedy is not None:
-            raise P2PNodeError(f"the founder cannot be reached: {error}. Remedy: {error.remedy}") from error
+        if error.obstacle_remedy is not None:
+            raise P2PNodeError(f"the founder cannot be reached: {error}", remedy=error.obstacle_remedy) from error
         raise ConfigError(
-            f"the founder takes no invitations now: this one has been used and the network is complete, or its "
-            f"command was stopped ({error}). Remedy: ask the founder"
+            "the founder takes no invitations now: this one has been used and the network is complete, or its "
+            f"command was stopped ({error})",
+            remedy="ask the founder",
         ) from error
 
 
@@ -324,6 +327,6 @@ def _founder_and_place(draft: Genesis, ticket: Invitation) -> tuple[Member, Memb
     founder = next((one for one in draft.members if one.public_key == ticket.founder.hex()), None)
     place = next((one for one in draft.members if one.name == ticket.site), None)
     if founder is None or place in (None, founder):
-        raise ConfigError("the offer lacks the founder or this site. Remedy: ask the founder for a new invitation")
+        raise ConfigError("the offer lacks the founder or this site", remedy="ask the founder for a new invitation")
     assert place is not None
     return founder, place

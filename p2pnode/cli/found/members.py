@@ -22,11 +22,11 @@ from p2pnode.cli.found.network_view import NetworkView, NewF, Steps, still_missi
 from p2pnode.cli.tables import ID_DIGITS
 from p2pnode.config.changes import ChangeDocument, describe
 from p2pnode.config.genesis import Member, Training
-from p2pnode.config.home import Home, load_member
-from p2pnode.config.node_config import NodeConfig
-from p2pnode.config.passphrase import passphrase_prompt
+from p2pnode.config.identity.passphrase import passphrase_prompt
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings.table import OPTIONS
+from p2pnode.config.site.home import Home, load_member
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding
 from p2pnode.node.membership.founding.terms import SHORT_DIGITS
@@ -145,11 +145,11 @@ def move(
     try:
         new = RelayUrl.parse(url.strip())
     except ValueError as error:
-        raise ConfigError(f"NEW_URL: {error}. Remedy: copy the whole URL that `p2pnode relay` prints") from None
+        raise ConfigError(f"NEW_URL: {error}", remedy="copy the whole URL that `p2pnode relay` prints") from None
     if (pid := place.lock_owner_pid()) is not None:
         raise ConfigError(
-            f"home {home}: process {pid} uses it, with the old relay. Remedy: stop it, repeat this command, and start "
-            "it again. A node goes on where it stopped"
+            f"home {home}: process {pid} uses it, with the old relay",
+            remedy="stop it, repeat this command, and start it again. A node goes on where it stopped",
         )
     with place.lock():
         former = relay_to_replace(genesis_to_move(place), new, old)
@@ -206,11 +206,11 @@ def find_proposal(proposals: dict[str, files.Proposal], prefix: str) -> files.Pr
         return proposals[found[0]]
     if not proposals:
         raise ConfigError(
-            f"{prefix}: no proposal is open. Remedy: see in `p2pnode members show` whether it has taken effect"
+            f"{prefix}: no proposal is open", remedy="see in `p2pnode members show` whether it has taken effect"
         )
     what = f"{len(found)} open proposals begin" if found else "no open proposal begins"
     known = ", ".join(digest[:SHORT_DIGITS] for digest in found or proposals)
-    raise ConfigError(f"{prefix}: {what} with it. Remedy: choose one of {known}")
+    raise ConfigError(f"{prefix}: {what} with it", remedy=f"choose one of {known}")
 
 
 def _confirm(network: NetworkView, change: ChangeDocument, prefix: str) -> None:
@@ -275,8 +275,9 @@ def _fetching(
         found = asyncio.run(fetch_changes(home, genesis, config, key, prefix, patience_s, waiting))
     if not found:
         raise ConfigError(
-            f"{prefix}: no running member has this proposal. Remedy: let its proposer start `p2pnode run`, and repeat "
-            "this command. If the others have approved it without you, just run this node"
+            f"{prefix}: no running member has this proposal",
+            remedy="let its proposer start `p2pnode run`, and repeat this command. If the others have approved it "
+            "without you, just run this node",
         )
     return with_fields(network, wanted=network.wanted | {change.digest: change for change in found})
 

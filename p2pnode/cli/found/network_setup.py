@@ -16,12 +16,13 @@ from p2pnode.cli.draft.drafting import data_folder, draft_network
 from p2pnode.cli.flags import flatten_options
 from p2pnode.cli.found.founding import Site
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import START, Home, NetworkFolder, load_genesis
-from p2pnode.config.keys import NodeKey
-from p2pnode.config.node_config import NodeConfig
-from p2pnode.config.passphrase import passphrase_prompt
+from p2pnode.config.identity.keys import NodeKey
+from p2pnode.config.identity.passphrase import passphrase_prompt
 from p2pnode.config.settings.declaration import Choices
+from p2pnode.config.site.home import START, Home, NetworkFolder, load_genesis
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
+from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.node.membership.network_creation import (
     MemberSpec,
     create_home,
@@ -29,7 +30,6 @@ from p2pnode.node.membership.network_creation import (
     genesis_from_cards,
     listen_for,
 )
-from p2pnode.user_code import is_code_reference
 
 _LOCAL = "127.0.0.1:7000"
 
@@ -118,7 +118,7 @@ def new(
       p2pnode genesis new cards/*.json --f 1 -- python train.py
     """
     if out.exists():
-        raise ConfigError(f"{out} exists. Remedy: choose another file; a genesis is never overwritten")
+        raise ConfigError(f"{out} exists", remedy="choose another file; a genesis is never overwritten")
     drafted = draft_network(chosen, f, data, scripts.script_of(context), sites=len(cards), near=out)
     genesis = genesis_from_cards(cards, drafted.values)
     try:
@@ -127,7 +127,7 @@ def new(
                 file.writelines(drafted.spec.start)
         genesis.save(out)
     except OSError as error:
-        raise ConfigError(f"{out}: {error.strerror}. Remedy: choose another file") from error
+        raise ConfigError(f"{out}: {error.strerror}", remedy="choose another file") from error
     note_f(genesis)
     print_genesis(genesis, out, as_json=as_json)
 
@@ -158,7 +158,7 @@ def seal(home: options.HomeFolder, passphrase_file: options.PassphraseFile = Non
     """Encrypt a node's key with a passphrase. `run` will ask for it."""
 
     def already_sealed() -> bytes:
-        raise ConfigError("already sealed. Remedy: run `p2pnode unseal` first, to change the passphrase")
+        raise ConfigError("already sealed", remedy="run `p2pnode unseal` first, to change the passphrase")
 
     path = Home(home).key
     identity = NodeKey.load(path, already_sealed)
@@ -200,14 +200,16 @@ def init(
     """
     genesis_file = NetworkFolder(out).genesis
     if genesis_file.exists():
-        raise ConfigError(f"{out} already has a genesis. Remedy: choose another folder")
+        raise ConfigError(f"{out} already has a genesis", remedy="choose another folder")
     script = scripts.script_of(context)
     drafted = draft_network(chosen, f, data, script, sites=len(address), near=out)
     spec, plan, values = drafted.spec, drafted.plan, drafted.values
     source, weights = (None, None) if spec is None else (spec.source, spec.start)
     settings = {"data_dir": data_folder(chosen.task, chosen.data_dir), "task": source, "compare": compare}
     if len(plan.sites) > len(address):
-        raise ConfigError(f"--table: {len(plan.sites)} files for {len(address)} members. Remedy: give at most one each")
+        raise ConfigError(
+            f"--table: {len(plan.sites)} files for {len(address)} members", remedy="give at most one each"
+        )
     members = [_member_spec(text, settings | (site or {})) for text, site in zip_longest(address, plan.sites)]
     genesis = create_network(out, members, values, weights)
     for member in members if plan.is_of_tables else ():
@@ -228,5 +230,5 @@ def init(
 def _member_spec(text: str, settings: dict[str, Any]) -> MemberSpec:
     name, separator, address = text.partition("=")
     if not separator:
-        raise ConfigError(f"--address {text}: no name. Remedy: write NAME=HOST:PORT")
+        raise ConfigError(f"--address {text}: no name", remedy="write NAME=HOST:PORT")
     return MemberSpec(name, address, settings, listen_for(address))

@@ -10,7 +10,6 @@ from typing import Annotated, Any, Self
 import typer
 
 from p2pnode.cli.console import print_findings, print_result, print_status
-from p2pnode.config import policy
 from p2pnode.config.changes import (
     ChangeDocument,
     describe,
@@ -23,9 +22,10 @@ from p2pnode.config.changes import (
     without_known_tokens,
 )
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home, load_genesis
-from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import check
+from p2pnode.config.site import policy
+from p2pnode.config.site.home import Home, load_genesis
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding, Refusal
 from p2pnode.node.admission import admit, weakened_by_change
@@ -33,7 +33,7 @@ from p2pnode.node.membership.equivocators import equivocators, expelled
 from p2pnode.node.membership.founding.terms import SHORT_DIGITS
 from p2pnode.storage import proposals as files
 from p2pnode.storage.checkpoint import load_checkpoint
-from p2pnode.storage.runs import Runs
+from p2pnode.storage.homes.runs import Runs
 
 KEY_DIGITS = 16
 """Of a new member's public key, for people to compare."""
@@ -115,11 +115,11 @@ class NetworkView:
         if steps is None:
             return None
         if not re.fullmatch(r"\+?[0-9]{1,10}", steps):
-            raise ConfigError(f"--steps {steps}: not a number of steps. Remedy: write 2000, or +1000 for 1000 more")
+            raise ConfigError(f"--steps {steps}: not a number of steps", remedy="write 2000, or +1000 for 1000 more")
         total = int(steps) + (self.genesis.training.steps if steps.startswith("+") else 0)
         taken = max(self.genesis.first_step, 0 if self.state is None else self.state.step)
         if total <= taken:
-            raise ConfigError(f"--steps {steps}: the network has taken {taken}. Remedy: choose more, or +N for N more")
+            raise ConfigError(f"--steps {steps}: the network has taken {taken}", remedy="choose more, or +N for N more")
         return total
 
     def change(self, values: Mapping[str, Any]) -> ChangeDocument:
@@ -139,12 +139,12 @@ class NetworkView:
         """
         if not extends(self.genesis, change) and self.has_finished:
             raise ConfigError(
-                f"home {self.home.path}: the run has finished, so this would have no effect. Remedy: {if_finished}"
+                f"home {self.home.path}: the run has finished, so this would have no effect", remedy=f"{if_finished}"
             )
         if accused := unproven(change, self.equivocators):
             raise ConfigError(
-                f"the change calls {accused[0]} a proven equivocator, and this home holds no proof of that. Remedy: "
-                "run the node, as its peers send it their proofs. If none arrives, the claim is false"
+                f"the change calls {accused[0]} a proven equivocator, and this home holds no proof of that",
+                remedy="run the node, as its peers send it their proofs. If none arrives, the claim is false",
             )
         try:
             following = next_genesis(self.genesis, change, self.genesis.first_step)

@@ -23,12 +23,12 @@ from p2pnode.cli.found.hosting import Validity
 from p2pnode.cli.found.network_view import NewF
 from p2pnode.cli.found.regrouping import Members, Seating, member_rows
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home, load_genesis, load_member
-from p2pnode.config.node_config import NodeConfig
-from p2pnode.config.passphrase import passphrase_prompt
+from p2pnode.config.identity.passphrase import passphrase_prompt
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.config.settings.table import OPTIONS, SCHEDULE, inherited
+from p2pnode.config.site.home import Home, load_genesis, load_member
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.node.admission import admit
 from p2pnode.node.membership.founding.homes import Applicant
@@ -36,7 +36,7 @@ from p2pnode.node.membership.founding.past import unused_seed
 from p2pnode.node.membership.founding.regrouping import with_known_cards
 from p2pnode.node.membership.founding.terms import changes
 from p2pnode.sitedata.schema_file import schema_text
-from p2pnode.training import registry
+from p2pnode.training.tasks import registry
 
 commands = typer.Typer(help="Begin the next experiment, with the same members or others.", no_args_is_help=True)
 
@@ -171,7 +171,7 @@ def approve(
     others = [member for member in present.members if member.name != config.name]
     if not (asked := [member for member in others if proposer in (None, member.name)]):
         names = ", ".join(member.name for member in others) or "none"
-        raise ConfigError(f"--from {proposer}: no such other member. Remedy: choose one of {names}")
+        raise ConfigError(f"--from {proposer}: no such other member", remedy=f"choose one of {names}")
     relays = [RelayUrl.parse(url) for url in options.relay_urls(relay)]
     with applicant.held(), relaying(applicant.home, present, config, applicant.key):
         search = partial(find_proposal, present, config, applicant.key, asked, patience, hosting.warn, relays)
@@ -222,8 +222,8 @@ def _present_task(
         return chosen, data
     if config.task is None and training.task not in registry.known():
         raise ConfigError(
-            f"the code of {training.task} is not known here. Remedy: end the command with `-- python SCRIPT`, or give "
-            "--task FILE.py:NAME"
+            f"the code of {training.task} is not known here",
+            remedy="end the command with `-- python SCRIPT`, or give --task FILE.py:NAME",
         )
     chosen |= {"task": config.task or training.task}
     return chosen, data
@@ -254,4 +254,6 @@ def _require_new(applicant: Applicant, draft: Genesis, *, moves: bool) -> None:
     if applicant.has_had(draft):
         home = applicant.home
         alone = "; or only move the relay, by `p2pnode members relay HOME URL` at each site" * moves
-        raise ConfigError(f"{home.path} has had this very experiment. Remedy: change an option, such as --seed{alone}")
+        raise ConfigError(
+            f"{home.path} has had this very experiment", remedy=f"change an option, such as --seed{alone}"
+        )

@@ -9,7 +9,7 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pnode.cli.console import fits
-from p2pnode.sitedata.comparison import REFERENCE, format_of
+from p2pnode.sitedata.evaluation.comparison import REFERENCE, format_of
 
 _ANSWERS = {"helped": ("yes", "green"), "hurt": ("no, it hurt", "red"), "unclear": ("not measurably", "yellow")}
 _CHANGE_FORMS = {"accuracy": "+.0%", **dict.fromkeys(("AUC", "C-index"), "+.3f")}

@@ -9,12 +9,12 @@ from p2pnode.cli.console import print_result
 from p2pnode.cli.options import AsJson
 from p2pnode.config.genesis import Genesis, read_json
 from p2pnode.config.genesis_versions import GENESIS
-from p2pnode.config.keys import SignatureVerifier
+from p2pnode.config.identity.keys import SignatureVerifier
 from p2pnode.config.settings import check
 from p2pnode.errors import P2PNodeError, WireError
-from p2pnode.formats import EVIDENCE
 from p2pnode.network.codec import decode_evidence
-from p2pnode.user_files import RECORD_FILE_BYTES_MAX, read_bytes
+from p2pnode.system.formats import EVIDENCE
+from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_bytes
 
 commands = typer.Typer()
 
@@ -42,8 +42,8 @@ def verify_evidence(
     theirs = evidence.first.header.network
     if theirs != network.network:
         raise P2PNodeError(
-            f"{file} proves nothing in network {network.network.hex()[:8]}: it is of {theirs.hex()[:8]}. Remedy: name "
-            "that network's genesis. The home where you found the proof has it in the same folder"
+            f"{file} proves nothing in network {network.network.hex()[:8]}: it is of {theirs.hex()[:8]}",
+            remedy="name that network's genesis. The home where you found the proof has it in the same folder",
         )
     if not evidence.holds(network.network, keys):
         raise P2PNodeError(f"{file} proves nothing: it lacks two signed headers for one slot of this network")

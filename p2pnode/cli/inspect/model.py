@@ -11,7 +11,7 @@ from p2pnode.cli.console import print_result, print_status
 from p2pnode.cli.inspect.runs import EndStep, RunNumber, chosen_run, refuse_choice
 from p2pnode.cli.options import AsJson, DataDir, HomeFolder, UserCode
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.export import contribution_words
 from p2pnode.export.file_formats import ExportFormat, is_onnx, misleading_name, refuse_onnx
@@ -86,9 +86,9 @@ def _warn_of_name(out: str, file_format: ExportFormat | None) -> None:
 
 def _require_one_whole_file(out: str, *, folder: bool, compact: bool) -> None:
     if folder:
-        raise ConfigError(f"--format onnx: {out} is a folder. Remedy: name a file, such as {Path(out, 'model.onnx')}")
+        raise ConfigError(f"--format onnx: {out} is a folder", remedy=f"name a file, such as {Path(out, 'model.onnx')}")
     if compact:
-        raise ConfigError("--compact: an ONNX file needs all weights. Remedy: leave out --compact or --format onnx")
+        raise ConfigError("--compact: an ONNX file needs all weights", remedy="leave out --compact or --format onnx")
 
 
 def _onnx_text(result: dict[str, Any]) -> str:
@@ -127,9 +127,10 @@ def verify_model(
 
     if is_onnx(file):
         raise ConfigError(
-            f"{file}: this is an ONNX file, and a certificate covers only safetensors weights. Remedy: verify the "
-            "file that `p2pnode export HOME model.safetensors` writes. Its SHA-256 is source_sha256 in the ONNX "
-            "file's metadata; nobody signed that entry, so take the ONNX file only from a member that you trust"
+            f"{file}: this is an ONNX file, and a certificate covers only safetensors weights",
+            remedy="verify the file that `p2pnode export HOME model.safetensors` writes. Its SHA-256 is "
+            "source_sha256 in the ONNX file's metadata; nobody signed that entry, so take the ONNX file only from a "
+            "member that you trust",
         )
     network = Genesis.load(genesis)
     found = verify(file, network, certificate)
@@ -183,7 +184,7 @@ def evaluate(
     if what.is_dir():
         if data_dir is not None:
             raise ConfigError(
-                f"--data-dir: already set in {Home(what).config}. Remedy: leave it out, or change it there"
+                f"--data-dir: already set in {Home(what).config}", remedy="leave it out, or change it there"
             )
         model = load_from_home(chosen_run(what, run, step), task)
     else:

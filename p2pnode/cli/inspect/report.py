@@ -16,14 +16,14 @@ from p2pnode import compat
 from p2pnode.cli.inspect import site_page, study
 from p2pnode.cli.inspect.runs import chosen_run, refuse_choice
 from p2pnode.cli.inspect.site_report import read_results, site_report
-from p2pnode.config.home import Home, NetworkFolder
+from p2pnode.config.site.home import Home, NetworkFolder
 from p2pnode.errors import ConfigError
-from p2pnode.json_text import dump_json
 from p2pnode.monitoring.dashboard import ASSETS, plotly_file
-from p2pnode.storage.runs import Runs
+from p2pnode.storage.homes.runs import Runs
+from p2pnode.system.json_text import dump_json
+from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes
 from p2pnode.testbed.experiments.results import FILE, Record, records_in
 from p2pnode.testbed.experiments.summary import Spread
-from p2pnode.user_files import RESULTS_BYTES_MAX, read_bytes
 
 _SCRIPTS = ("draw.js", "joining.js", "scores.js", "site.js", "report.js")
 
@@ -59,12 +59,12 @@ def make(
     out = out or home.result.with_name(home.report.name)
     if csv is not None:
         if csv.resolve() == out.resolve():
-            raise ConfigError(f"--csv {csv}: that is the file of the report. Remedy: choose another file")
+            raise ConfigError(f"--csv {csv}: that is the file of the report", remedy="choose another file")
         study.write_csv(table, folder, csv)
     try:
         out.write_text(html, encoding="utf-8")
     except OSError as error:
-        raise ConfigError(f"--out {out}: {error.strerror}. Remedy: choose another file") from error
+        raise ConfigError(f"--out {out}: {error.strerror}", remedy="choose another file") from error
     made = {"report": str(out), "csv": csv and str(csv), "study_table": table}
     return {key: value for key, value in made.items() if value is not None}
 
@@ -79,10 +79,10 @@ def _load(folder: Path, home: Home) -> dict[str, Any]:
         return {"kind": "site", **site_report(home)}
     if home.config.exists():
         remedy = f"run the node to its end{Runs(Home(folder)).or_finished()}"
-        raise ConfigError(f"{home.result}: missing, as this run has not finished. Remedy: {remedy}")
+        raise ConfigError(f"{home.result}: missing, as this run has not finished", remedy=f"{remedy}")
     raise ConfigError(
-        f"{folder}: neither {summary.name} of a finished testnet nor {FILE} of an experiment. "
-        "Remedy: name the output folder of one, or the home of one site"
+        f"{folder}: neither {summary.name} of a finished testnet nor {FILE} of an experiment",
+        remedy="name the output folder of one, or the home of one site",
     )
 
 

@@ -11,13 +11,13 @@ from rich.table import Table
 from p2pnode.cli.console import print_result, print_status
 from p2pnode.cli.options import AsJson, HomeFolder
 from p2pnode.cli.tables import ID_DIGITS
-from p2pnode.config.home import Home, load_genesis
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.home import Home, load_genesis
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.export.best_round import best_round
-from p2pnode.storage import run_changes
-from p2pnode.storage.run_files import about, genesis_in, network_of, step_of
-from p2pnode.storage.runs import Run, Runs
+from p2pnode.storage.homes import run_changes
+from p2pnode.storage.homes.run_files import about, genesis_in, network_of, step_of
+from p2pnode.storage.homes.runs import Run, Runs
 
 commands = typer.Typer()
 
@@ -40,7 +40,7 @@ def refuse_choice(path: Path, run: int | None, step: int | None) -> None:
     """Raise `ConfigError` if `--run` or `--step` is given with this path, which is no home."""
     if run is not None or step is not None:
         option = "--step" if run is None else "--run"
-        raise ConfigError(f"{option}: {path} is no home. Remedy: name a node's home, or leave {option} out")
+        raise ConfigError(f"{option}: {path} is no home", remedy=f"name a node's home, or leave {option} out")
 
 
 @commands.command("runs")

@@ -16,9 +16,9 @@ from p2pnode.cli.options import AsJson, names
 from p2pnode.cli.repeats import CommaList
 from p2pnode.errors import ConfigError
 from p2pnode.export.file_formats import refuse_onnx, wrong_suffix
-from p2pnode.json_text import dump_json
 from p2pnode.sitedata.schema_file import schema_text
 from p2pnode.sitedata.wording import counted
+from p2pnode.system.json_text import dump_json
 
 commands = typer.Typer()
 
@@ -76,7 +76,7 @@ def predict(
     found = predictions.predict(loaded, table, names(keep) if keep else (), decimal, encoding, rounded=rounded)
     if out is not None:
         if out.exists() and any(out.samefile(one) for one in (table, model, calibrate) if one is not None):
-            raise ConfigError(f"--out {out}: that is an input. Remedy: choose another file")
+            raise ConfigError(f"--out {out}: that is an input", remedy="choose another file")
         found.save(out)
         if warning := wrong_suffix(out, "CSV", ".csv", ".txt", ".tsv", ".xlsx", ".parquet"):
             print_status("[yellow]warning[/]", f"--out {warning}, or end its name with .xlsx or .parquet")
@@ -108,5 +108,5 @@ def coefficients(
     refuse_onnx(model)
     found = [asdict(one) for one in TableModel.load(model).coefficients()]
     if not found:
-        raise ConfigError(f"{model}: an MLP has no coefficients. Remedy: train with --model linear")
+        raise ConfigError(f"{model}: an MLP has no coefficients", remedy="train with --model linear")
     print_result({"coefficients": found}, lambda _: coefficient_table(found), as_json=as_json)

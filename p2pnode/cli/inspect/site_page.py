@@ -12,7 +12,7 @@ from typing import Any, TypeAlias
 from p2pnode.cli.inspect.study import SOURCES
 from p2pnode.export import contribution_words
 from p2pnode.node.runtime.spans import in_words
-from p2pnode.sitedata.measures import number_format
+from p2pnode.sitedata.evaluation.measures import number_format
 from p2pnode.sitedata.wording import counted
 
 Json: TypeAlias = Mapping[str, Any]

@@ -14,17 +14,17 @@ from typing import Any
 
 from p2pnode import compat
 from p2pnode.cli.inspect import study
-from p2pnode.config.disclosure import disclosures
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home, load_genesis
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.disclosure import disclosures
+from p2pnode.config.site.home import Home, load_genesis
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import P2PNodeError
 from p2pnode.export.best_round import best_round
-from p2pnode.formats import RESULTS
 from p2pnode.monitoring.run_warnings import logged_warnings, with_result
 from p2pnode.node.membership.founding.terms import short_name
-from p2pnode.storage.run_files import step_of
-from p2pnode.user_files import RESULTS_BYTES_MAX, read_json
+from p2pnode.storage.homes.run_files import step_of
+from p2pnode.system.formats import RESULTS
+from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
 
 _KEY_DIGITS = 16
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home, NetworkFolder
+from p2pnode.config.site.home import Home, NetworkFolder
 from p2pnode.errors import ConfigError
 from p2pnode.export.file_formats import wrong_suffix
 from p2pnode.sitedata import study_table
@@ -18,8 +18,8 @@ from p2pnode.sitedata.cohort import Cohort, read_record
 from p2pnode.sitedata.statistics import VALUES_MIN
 from p2pnode.sitedata.study_table import Gap, Group
 from p2pnode.sitedata.wording import listed
-from p2pnode.storage.run_files import genesis_in
-from p2pnode.storage.runs import Runs
+from p2pnode.storage.homes.run_files import genesis_in
+from p2pnode.storage.homes.runs import Runs
 
 Json: TypeAlias = Mapping[str, Any]
 
@@ -151,7 +151,7 @@ def write_csv(content: Json | None, folder: Path, file: Path) -> None:
     from p2pnode.sitedata.tables.predictions import write_rows  # it loads Arrow
 
     if content is None:
-        raise ConfigError(f"--csv: {folder} is no site or testnet that trained on tables. Remedy: leave out --csv")
+        raise ConfigError(f"--csv: {folder} is no site or testnet that trained on tables", remedy="leave out --csv")
     if not (groups := content["groups"]):
         raise ConfigError(f"--csv: {content['notes'][0]} Remedy: leave out --csv; the next run will have the table")
     if problem := wrong_suffix(file, "CSV", ".csv", ".txt"):
@@ -159,11 +159,11 @@ def write_csv(content: Json | None, folder: Path, file: Path) -> None:
     head = [*_CSV_HEAD, *(f"{group['site']}: {SOURCES[group['source']]}" for group in groups)]
     try:
         if _has_other_content(file):
-            raise ConfigError(f"--csv {file}: this would overwrite another kind of file. Remedy: name a new file")
+            raise ConfigError(f"--csv {file}: this would overwrite another kind of file", remedy="name a new file")
         with file.open("w", encoding="utf-8-sig", newline="") as opened:  # Excel needs the mark
             write_rows([head, *_lines(groups)], opened)
     except OSError as error:
-        raise ConfigError(f"--csv {file}: {error.strerror}. Remedy: choose another file") from error
+        raise ConfigError(f"--csv {file}: {error.strerror}", remedy="choose another file") from error
 
 
 def _has_other_content(file: Path) -> bool:

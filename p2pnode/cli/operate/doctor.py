@@ -11,21 +11,21 @@ from typing import TypeVar
 
 from p2pnode.cli.operate.doctor_network import judge
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home, load_genesis, load_member
-from p2pnode.config.keys import NodeKey, PassphrasePrompt, no_passphrase
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.identity.keys import NodeKey, PassphrasePrompt, no_passphrase
 from p2pnode.config.recipe import Recipe
+from p2pnode.config.site.home import Home, load_genesis, load_member
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import P2PNodeError
 from p2pnode.findings import Finding, Verdict
+from p2pnode.network.diagnosis.survey import survey
 from p2pnode.network.listener import listen
-from p2pnode.network.survey import survey
 from p2pnode.node import admission
 from p2pnode.node.runtime.task_setup import require_trainable, site_task
 from p2pnode.node.task_code import needs_code
 from p2pnode.protocols.header import NETWORK_BYTES
 from p2pnode.storage.checkpoint import load_checkpoint
-from p2pnode.storage.run_changes import require_resumable
-from p2pnode.storage.runs import Runs
+from p2pnode.storage.homes.run_changes import require_resumable
+from p2pnode.storage.homes.runs import Runs
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.testbed.planning.footprint import footprint
 from p2pnode.training.devices import resolve_devices

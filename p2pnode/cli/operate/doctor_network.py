@@ -8,12 +8,12 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 from p2pnode.config.genesis import Genesis, loopback_among_remote
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.findings import Finding, Verdict
-from p2pnode.network.connectivity import running, unlinked_pairs
+from p2pnode.network.diagnosis.survey import Survey
+from p2pnode.network.health.connectivity import running, unlinked_pairs
 from p2pnode.network.relay.failures import Cause, Failure
 from p2pnode.network.routes import sole_relays
-from p2pnode.network.survey import Survey
 from p2pnode.protocols.header import PeerId
 from p2pnode.sitedata.wording import listed
 

@@ -13,12 +13,12 @@ from p2pnode.cli.operate.top import EVERY_S, homes_of
 from p2pnode.cli.operate.top import show as show_nodes
 from p2pnode.cli.options import names, one_of
 from p2pnode.cli.repeats import CommaList
-from p2pnode.config.home import Home
-from p2pnode.config.passphrase import passphrase_prompt
+from p2pnode.config.identity.passphrase import passphrase_prompt
+from p2pnode.config.site.home import Home
 from p2pnode.errors import EXIT_FAILED
-from p2pnode.json_text import dump_json
 from p2pnode.monitoring.client import query_node
 from p2pnode.monitoring.levels import LEVELS, Console
+from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.attacks.registry import check_attacks, setting_of
 
 LOG_FORMATS = ("text", "json")
@@ -113,7 +113,7 @@ def move(
 
       p2pnode move a a.home
     """
-    from p2pnode.storage.moving import move as move_home
+    from p2pnode.storage.homes.moving import move as move_home
 
     move_home(Home(home), file)
     print_status("[green]moved[/]", f"into {file}. Copy it to one machine only, and run `p2pnode unpack` there")
@@ -130,7 +130,7 @@ def unpack(
 
       p2pnode unpack a.home a
     """
-    from p2pnode.storage.moving import unpack as unpack_home
+    from p2pnode.storage.homes.moving import unpack as unpack_home
 
     unpack_home(file, Home(home))
     print_status("[green]unpacked[/]", f"{home}. Adjust its node.toml, then run `p2pnode doctor {home}`")

@@ -18,10 +18,10 @@ from rich.text import Text
 
 from p2pnode import compat
 from p2pnode.cli.tables import ID_DIGITS, few, number
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, P2PNodeError
-from p2pnode.json_text import dump_json
 from p2pnode.monitoring.client import query_node
+from p2pnode.system.json_text import dump_json
 
 EVERY_S = 0.5
 """Interval of queries and updates: a late peer shows within a second."""
@@ -45,7 +45,7 @@ def homes_of(folders: Sequence[Path]) -> list[Home]:
         below = sorted((file.parent for file in folder.glob("*/node.toml")), key=lambda path: _natural_order(path.name))
         found = [folder] if Home(folder).config.exists() else below
         if not found:
-            raise ConfigError(f"{folder}: neither a home nor a folder of homes. Remedy: name a home")
+            raise ConfigError(f"{folder}: neither a home nor a folder of homes", remedy="name a home")
         homes += map(Home, found)
     return homes
 
@@ -133,7 +133,7 @@ def show(homes: Sequence[Home], console: Console, every_s: float, *, once: bool,
         next(updates)  # the speed needs two samples
         rows = next(updates)
         if all(row["silent"] is None for row in rows):
-            raise P2PNodeError("no node answers. Remedy: start one with `p2pnode run HOME`")
+            raise P2PNodeError("no node answers", remedy="start one with `p2pnode run HOME`")
         _print(rows, console, as_json=as_json)
         return
     try:

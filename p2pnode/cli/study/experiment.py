@@ -13,7 +13,7 @@ from p2pnode.cli.study.simulation import SIMULATED
 from p2pnode.config.settings.table import choose
 from p2pnode.errors import EXIT_FAILED, EXIT_INTERRUPTED
 from p2pnode.export.file_formats import wrong_suffix
-from p2pnode.json_text import dump_json
+from p2pnode.system.json_text import dump_json
 
 if TYPE_CHECKING:
     from p2pnode.testbed.experiments.grid import Experiment

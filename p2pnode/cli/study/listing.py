@@ -16,11 +16,11 @@ from p2pnode.aggregation.rule import Inputs, Part, Rule
 from p2pnode.config.recipe import build_recipe, contraction
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.errors import ConfigError
-from p2pnode.plugins import discover, distribution_of
+from p2pnode.extensions.plugins import discover, distribution_of
 from p2pnode.protocols.committee import Bound, Committee
 from p2pnode.testbed.attacks.registry import ALIASES, ATTACKS, PARAMETERS, PLUGINS, known_attacks
-from p2pnode.training import registry as tasks
-from p2pnode.training.registry import TASKS
+from p2pnode.training.tasks import registry as tasks
+from p2pnode.training.tasks.registry import TASKS
 
 Entry = dict[str, Any]
 """A row as JSON. "origin" is None for built-in entries, else the plug-in's distribution."""

@@ -18,11 +18,11 @@ from p2pnode.config.secure_aggregation import resolve_collusion
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.config.settings.table import OPTIONS, SCHEDULE, needs_rounds
 from p2pnode.errors import EXIT_FAILED, ConfigError
+from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.protocols.committee import Committee as Members
 from p2pnode.testbed.attacks.registry import setting_of
 from p2pnode.testbed.simulation.schedules import SCHEDULES, TIMELY_SCHEDULE
-from p2pnode.user_code import is_code_reference
 
 if TYPE_CHECKING:
     from p2pnode.testbed.simulation.sweep import Sweep
@@ -162,7 +162,7 @@ def _sweep(committee: Committee, chosen: Choices, runs: Runs) -> "Sweep":
     if not train and (
         idle := [one.flag for one in used if one.section != "recipe"] + ["--device"] * (runs.device != "cpu")
     ):
-        raise ConfigError(f"{idle[0]}: no model is trained. Remedy: add --train, or leave it out")
+        raise ConfigError(f"{idle[0]}: no model is trained", remedy="add --train, or leave it out")
     if train:
         data_folder(chosen.task, chosen.data_dir)
         refuse_unread_pictures(chosen)

@@ -9,7 +9,7 @@ from rich.progress import Progress
 from p2pnode.cli import tables
 from p2pnode.cli.console import people, print_result, print_status
 from p2pnode.cli.options import AsJson, DataDir
-from p2pnode.training.registry import TASKS
+from p2pnode.training.tasks.registry import TASKS
 
 commands = typer.Typer()
 taggants = typer.Typer(help="Sign a data set, and find out which models were trained on it.", no_args_is_help=True)

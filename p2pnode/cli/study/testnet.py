@@ -20,11 +20,12 @@ from p2pnode.cli.inspect import site_data
 from p2pnode.cli.options import AsJson, TensorboardDir, names, one_of
 from p2pnode.cli.repeats import CommaList
 from p2pnode.cli.study.testnet_notes import Notes
-from p2pnode.config.home import NetworkFolder
 from p2pnode.config.settings.declaration import Choices, Tell
+from p2pnode.config.site.home import NetworkFolder
 from p2pnode.errors import EXIT_FAILED, EXIT_INTERRUPTED, ConfigError, P2PNodeError
+from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.findings import Finding
-from p2pnode.json_text import dump_json
+from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.attacks.registry import (
     POISONS,
     PoisonTarget,
@@ -34,8 +35,7 @@ from p2pnode.testbed.attacks.registry import (
     require_rounds,
     setting_of,
 )
-from p2pnode.training.registry import TASKS
-from p2pnode.user_code import is_code_reference
+from p2pnode.training.tasks.registry import TASKS
 
 if TYPE_CHECKING:
     from p2pnode.testbed.testnet.perturbations import Perturbations
@@ -84,7 +84,7 @@ class Committee:
             return self.nodes or 7, 1 if self.byzantine is None else self.byzantine
         nodes = tables + (self.byzantine or 0)
         if self.nodes not in (None, nodes):
-            raise ConfigError(f"--nodes {self.nodes}: the tables and --byzantine make {nodes}. Remedy: leave it out")
+            raise ConfigError(f"--nodes {self.nodes}: the tables and --byzantine make {nodes}", remedy="leave it out")
         return nodes, nodes - tables
 
 
@@ -214,8 +214,8 @@ def _plan(
     f = committee.f if committee.f is not None else (0 if chosen.recipe == "dsgd" else byzantine)
     if byzantine >= nodes:
         raise ConfigError(
-            f"--byzantine {byzantine}: at least one of the {nodes} nodes must be honest. "
-            f"Remedy: choose {nodes - 1} or fewer"
+            f"--byzantine {byzantine}: at least one of the {nodes} nodes must be honest",
+            remedy=f"choose {nodes - 1} or fewer",
         )
     if script:
         require_no_attack_on_data(names(committee.attack) if committee.attack else ())
@@ -223,16 +223,18 @@ def _plan(
     spec, plan, values = drafted.spec, drafted.plan, drafted.values
     source, start = (None, None) if spec is None else (spec.source, spec.start)
     if spec is not None and source is None and is_code_reference(chosen.task):
-        raise ConfigError(f"--task {chosen.task}: a model without data. Remedy: name a p2pnode.task(model, data, loss)")
+        raise ConfigError(
+            f"--task {chosen.task}: a model without data", remedy="name a p2pnode.task(model, data, loss)"
+        )
     if plan.is_of_tables and not plan.sites:
-        raise ConfigError(f"--schema {data.schema}: it is of tables. Remedy: add --table FILE for each site")
+        raise ConfigError(f"--schema {data.schema}: it is of tables", remedy="add --table FILE for each site")
     attacks = names(committee.attack or f"alie,equivocate={values['training']['steps'] // 2}")
     if committee.attack is None and not script and drafted.agrees_on_statistics:
         attacks += ("false-statistics",)
     check_attacks(attacks)
     if committee.poison_target is not None and not committee.poisoned_share:
         raise ConfigError(
-            f"--poison-target {committee.poison_target}: no honest node has poisons. Remedy: add --poisoned-share 0.03"
+            f"--poison-target {committee.poison_target}: no honest node has poisons", remedy="add --poisoned-share 0.03"
         )
     target = None if plan.schema is None else plan.schema.target
     if chosen.task == "regression" or (target is not None and not target.classes):
@@ -249,7 +251,7 @@ def _plan(
     folder = data_folder(chosen.task, chosen.data_dir)
     if chosen.data_dir is not None and not chosen.data_dir.is_dir():
         remedy = TASKS[chosen.task].remedy if chosen.task in TASKS else "name their folder"
-        raise ConfigError(f"--data-dir {chosen.data_dir}: no such folder with the task's files. Remedy: {remedy}")
+        raise ConfigError(f"--data-dir {chosen.data_dir}: no such folder with the task's files", remedy=f"{remedy}")
     return TestnetConfig(
         out,
         values,
@@ -273,10 +275,10 @@ def _refuse_poisons(share: float, attacks: tuple[str, ...]) -> None:
     """For a network that predicts a number."""
     cause = "poisons need classes, but the target is a number"
     if share:
-        raise ConfigError(f"--poisoned-share {share:g}: {cause}. Remedy: leave it out")
+        raise ConfigError(f"--poisoned-share {share:g}: {cause}", remedy="leave it out")
     for attack in attacks:
         if parse(attack).name in POISONS:
-            raise ConfigError(f"--attack {attack}: {cause}. Remedy: choose another attack")
+            raise ConfigError(f"--attack {attack}: {cause}", remedy="choose another attack")
 
 
 def _check_containers(plan: "TestnetConfig", task: str) -> None:
@@ -290,7 +292,7 @@ def _check_containers(plan: "TestnetConfig", task: str) -> None:
         (plan.tensorboard and "tensorboard", "containers write to their homes only"),
     ):
         if option:
-            raise ConfigError(f"--{option}: {reason}. Remedy: choose another engine")
+            raise ConfigError(f"--{option}: {reason}", remedy="choose another engine")
 
 
 def _perturbations(plan: "TestnetConfig", perturbing: Perturbing, engine: str) -> "Perturbations | None":
@@ -301,18 +303,18 @@ def _perturbations(plan: "TestnetConfig", perturbing: Perturbing, engine: str) -
     perturb, seed = perturbing.perturb, perturbing.perturb_seed
     source, counted, count = (perturb or "").partition("=")
     if seed is not None and source != RANDOM:
-        raise ConfigError(f"--perturb-seed {seed}: no random faults. Remedy: add --perturb random, or leave it out")
+        raise ConfigError(f"--perturb-seed {seed}: no random faults", remedy="add --perturb random, or leave it out")
     if perturb is None:
         return None
     net = topology(plan, one_of("engine", engine, ENGINES))
     if source != RANDOM:
         return Perturbations.load(Path(perturb)).checked(net, perturb)
     if counted and not (count.isdecimal() and int(count)):
-        raise ConfigError(f"--perturb {perturb}: no number of faults. Remedy: choose 1 or more, as random=20")
+        raise ConfigError(f"--perturb {perturb}: no number of faults", remedy="choose 1 or more, as random=20")
     if plan.values.get("stop_after"):
         raise ConfigError(
-            f"--perturb {perturb}: --stop-after may end the network before the faults begin. "
-            "Remedy: leave --stop-after out; --keep-best also keeps the best round"
+            f"--perturb {perturb}: --stop-after may end the network before the faults begin",
+            remedy="leave --stop-after out; --keep-best also keeps the best round",
         )
     drawn = draw(seed if seed is not None else plan.values["seed"], net, int(count) if counted else None)
     listed = "" if counted else f":\n{drawn.toml()}"
@@ -329,7 +331,7 @@ def _provider(machines: Machines, nodes: int) -> "AbstractContextManager[Provide
         ("image", machines.image, "containers"),
     ):
         if value is not None and engine != needed:
-            raise ConfigError(f"--{option} {value}: not with --engine {engine}. Remedy: add --engine {needed}")
+            raise ConfigError(f"--{option} {value}: not with --engine {engine}", remedy=f"add --engine {needed}")
     if engine == "netns":
         from p2pnode.testbed.testnet.netns import NetnsProvider
 

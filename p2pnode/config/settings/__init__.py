@@ -17,9 +17,9 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationErr
 from pydantic_core import ErrorDetails
 
 from p2pnode.errors import ConfigError
-from p2pnode.formats import SETTINGS
-from p2pnode.user_files import SETTINGS_BYTES_MAX, read_toml
-from p2pnode.user_text import one_line
+from p2pnode.system.formats import SETTINGS
+from p2pnode.system.user_files import SETTINGS_BYTES_MAX, read_toml
+from p2pnode.system.user_text import one_line
 
 _PORT_MAX = 2**16 - 1
 
@@ -183,7 +183,7 @@ def require_known(what: str, name: str, table: Collection[str]) -> str:
         return name
     near = get_close_matches(name, table, n=1)
     hint = f"did you mean {near[0]!r}? " if near else ""
-    raise ConfigError(f"{what} = {name!r}: no such {what}. Remedy: {hint}choose one of {', '.join(table)}")
+    raise ConfigError(f"{what} = {name!r}: no such {what}", remedy=f"{hint}choose one of {', '.join(table)}")
 
 
 def split_address(address: str) -> tuple[str, int]:

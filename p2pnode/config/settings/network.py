@@ -10,9 +10,9 @@ from p2pnode.config.genesis_versions import Growing
 from p2pnode.config.settings import Harmless, Settings
 from p2pnode.config.settings.declaration import Choices, Need, Panel, Setting, Weakening, never, with_recipe
 from p2pnode.config.settings.needs import NO_SCRIPT, NO_TABLES, SCORED_MODEL, effect, has_circles
+from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.protocols.rounds.plan import ROUND_MEMBERS_MAX
-from p2pnode.user_code import is_code_reference
 
 _LOWER_F = "the network tolerates {new.f} Byzantine members, and no longer {old.f}. More can steer the model"
 

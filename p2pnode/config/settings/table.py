@@ -6,7 +6,7 @@ and which of its changes weaken a site's protection. Flags, keys of experiments,
 
 The simulator and `plan` refuse a setting unless it declares that they honour it. A field of the genesis or its schema
 appears in the consent unless it is annotated as `Harmless`. A setting that makes a node send something new also needs
-its sentence in `p2pnode.config.disclosure`.
+its sentence in `p2pnode.config.site.disclosure`.
 """
 
 import shlex
@@ -24,7 +24,7 @@ from p2pnode.config.settings.network import Files, NetworkFields
 from p2pnode.config.settings.recipe import RecipeFields
 from p2pnode.config.settings.training import TrainingFields
 from p2pnode.findings import Finding, unless_bad
-from p2pnode.user_text import one_line
+from p2pnode.system.user_text import one_line
 
 _SECTIONS: dict[str, type[Settings]] = {
     "": NetworkFields,

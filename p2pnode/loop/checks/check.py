@@ -6,10 +6,10 @@ from dataclasses import dataclass
 
 from torch.optim import Optimizer
 
-from p2pnode.loop.live_model import LiveModel
-from p2pnode.loop.ranks import Ranks
+from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.steps import Attached
-from p2pnode.loop.watch import Watch
+from p2pnode.loop.weights.changes import Watch
+from p2pnode.loop.weights.live_model import LiveModel
 
 
 @dataclass(eq=False)

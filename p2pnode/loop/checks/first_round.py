@@ -7,9 +7,9 @@ from torch.optim import Optimizer
 
 from p2pnode.loop import balancing
 from p2pnode.loop.checks.check import Check
-from p2pnode.loop.live_model import checksum
-from p2pnode.training.custom import notices
-from p2pnode.training.tensors import is_dense
+from p2pnode.loop.weights.live_model import checksum
+from p2pnode.training import notices
+from p2pnode.training.parameters.tensors import is_dense
 
 
 class FirstRound(Check):

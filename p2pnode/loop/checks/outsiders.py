@@ -7,10 +7,10 @@ the model. An unrelated model in the same script does not.
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from p2pnode.extensions.user_code import script_line
 from p2pnode.loop.checks.check import Check
 from p2pnode.loop.hooks import on_gradients
 from p2pnode.loop.steps import held
-from p2pnode.user_code import script_line
 
 _WATCHED_STEPS = 20
 """Of one optimizer, while hooks follow its gradients."""

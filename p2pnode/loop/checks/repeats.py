@@ -7,8 +7,8 @@ its end, or attach again to read the model.
 from pathlib import Path
 from typing import Any
 
-from p2pnode.config.home import Home
-from p2pnode.loop.ranks import Ranks
+from p2pnode.config.site.home import Home
+from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.site import Site
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.verdicts import is_much_worse

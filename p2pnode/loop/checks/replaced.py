@@ -5,9 +5,9 @@ import gc
 from torch.optim import Optimizer
 
 from p2pnode.errors import ConfigError
+from p2pnode.extensions.user_code import script_line
 from p2pnode.loop.checks.check import Check
 from p2pnode.loop.steps import held
-from p2pnode.user_code import script_line
 
 
 class ReplacedModel(Check):

@@ -6,7 +6,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from p2pnode.loop.checks.check import Check
-from p2pnode.loop.live_model import sample
+from p2pnode.loop.weights.live_model import sample
 
 _LOST_MIN, _LOST_SHARE = 16, 0.02
 """Of the sampled numbers of one weight."""

@@ -16,7 +16,7 @@ from typing import Any, TypeAlias, cast
 import aiohttp
 from aiohttp.client_proto import ResponseHandler
 
-from p2pnode.config.keys import NodeKey
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings import split_address
 from p2pnode.errors import LinkError

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Generic, Self, TypeVar
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.keys import NodeKey
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings import split_address
 from p2pnode.errors import LinkError

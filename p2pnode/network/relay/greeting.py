@@ -12,7 +12,7 @@ from typing import Self
 
 import blake3
 
-from p2pnode.config.keys import NodeKey, SignatureVerifier
+from p2pnode.config.identity.keys import NodeKey, SignatureVerifier
 from p2pnode.protocols.header import PeerId
 
 PATH = "/v1/relay"

@@ -25,10 +25,10 @@ from aiohttp import WSMsgType, web
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from p2pnode.config.keys import NodeKey
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.relay_url import CONNECTIONS_MAX
 from p2pnode.errors import ConfigError
-from p2pnode.network.liveness import set_socket_options
+from p2pnode.network.health.liveness import set_socket_options
 from p2pnode.network.rate_limits import source_of
 from p2pnode.network.relay.forwarded import HEADER, Network, caller_behind
 from p2pnode.network.relay.greeting import CHUNK_BYTES_MAX, ID_BYTES, PATH, TICK, TICK_S, Request, Verdict, Wish
@@ -81,8 +81,8 @@ def relay_context(certificate: Path, key: Path) -> ssl.SSLContext:
     except OSError as error:
         reason = "they are no certificate and its key" if isinstance(error, ssl.SSLError) else error.strerror
         raise ConfigError(
-            f"{certificate} and {key}: {reason}. Remedy: name PEM files of the certificate chain and of its "
-            "unencrypted key"
+            f"{certificate} and {key}: {reason}",
+            remedy="name PEM files of the certificate chain and of its unencrypted key",
         ) from error
     return context
 

@@ -11,14 +11,14 @@ from contextlib import suppress
 from ipaddress import IPv4Address
 from pathlib import Path
 
-from p2pnode.config.keys import certified_hosts
+from p2pnode.config.identity.keys import certified_hosts
 from p2pnode.config.relay_url import PATH_MAX, RelayUrl
 from p2pnode.config.settings import split_address
 from p2pnode.errors import ConfigError, LinkError, disk_errors
-from p2pnode.files import replace_file, write_all
 from p2pnode.network.listener import listen
 from p2pnode.network.relay.forwarded import Network
 from p2pnode.network.relay.server import WAITING_MAX, Relay, new_token, relay_context
+from p2pnode.system.files import replace_file, write_all
 
 URL_FILE = "url"
 
@@ -54,7 +54,7 @@ async def run_relay(
     try:
         server = listen(listen_at)
     except OSError as error:
-        raise LinkError(f"cannot listen on {listen_at}: {error.strerror}. Remedy: change --listen") from error
+        raise LinkError(f"cannot listen on {listen_at}: {error.strerror}", remedy="change --listen") from error
     with server:
         if public is None:
             host = _public_host(listen_at, certificate and certificate[0], earlier)
@@ -91,25 +91,26 @@ def load_url(folder: Path) -> RelayUrl | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror}. Remedy: name a folder that this user can read") from error
+        raise ConfigError(f"{path}: {error.strerror}", remedy="name a folder that this user can read") from error
     except ValueError:
         remedy = "copy the relay's URL into it from a member's card, or delete it for a new URL"
-        raise ConfigError(f"{path}: not a relay's URL. Remedy: {remedy}") from None
+        raise ConfigError(f"{path}: not a relay's URL", remedy=f"{remedy}") from None
 
 
 def _url_of(public: str, token: str, *, secure: bool) -> RelayUrl:
     if token in public:  # as a part of the path, it would appear in logs
-        raise ConfigError("--address: it contains the relay's token. Remedy: leave out the last part of the URL")
+        raise ConfigError("--address: it contains the relay's token", remedy="leave out the last part of the URL")
     origin = public if "://" in public else f"{'wss' if secure else 'ws'}://{public}"
     try:
         url = RelayUrl.parse(f"{origin.rstrip('/')}/{token}")
     except ValueError:
         raise ConfigError(
-            f"--address {public}: no address. Remedy: write HOST:PORT, wss://HOST:PORT, or wss://HOST/PATH with at "
-            f"most {PATH_MAX} letters, digits and / . _ ~ - in the path"
+            f"--address {public}: no address",
+            remedy=f"write HOST:PORT, wss://HOST:PORT, or wss://HOST/PATH with at most {PATH_MAX} letters, digits and "
+            "/ . _ ~ - in the path",
         ) from None
     if secure and not url.secure:
-        raise ConfigError(f"--address {public}: a relay with a certificate is wss://. Remedy: write HOST:PORT")
+        raise ConfigError(f"--address {public}: a relay with a certificate is wss://", remedy="write HOST:PORT")
     return url
 
 
@@ -142,6 +143,6 @@ def allow_descriptors(connections_max: int) -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
         except (ValueError, OSError) as error:
             raise ConfigError(
-                f"a relay of {connections_max} connections needs {needed} open files, and {hard} are allowed. Remedy: "
-                "choose fewer, or raise the limit"
+                f"a relay of {connections_max} connections needs {needed} open files, and {hard} are allowed",
+                remedy="choose fewer, or raise the limit",
             ) from error

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 from p2pnode.config.changes import ChangeDocument, applies
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home, member_index
-from p2pnode.config.keys import NodeKey
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.identity.keys import NodeKey
+from p2pnode.config.site.home import Home, member_index
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.network.decisions import fetch_approved
 from p2pnode.network.routes import Routes
 from p2pnode.network.tls import client_context

@@ -5,7 +5,7 @@ from collections.abc import Collection, Sequence
 from functools import partial
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, WireError
 from p2pnode.node.events import Action, ChangeReceived, OwnerApproves
 from p2pnode.node.membership.decisions import decision_of, save_memory, save_vouch, successor, vouch_of

@@ -10,22 +10,22 @@ from pathlib import Path
 
 from p2pnode.config.changes import ChangeDocument, next_genesis
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.config.keys import SignatureVerifier
+from p2pnode.config.identity.keys import SignatureVerifier
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, DiskError, JournalCorrupt, JournalMissing, WireError, disk_errors
-from p2pnode.files import make_folder, replace_file, write_all
-from p2pnode.formats import DECISION, VOTES
 from p2pnode.network.codec import decode, decode_memory, encode, encode_memory
 from p2pnode.protocols import votes
 from p2pnode.protocols.change import STOP_KEY, Decision, verify_decision
 from p2pnode.protocols.header import Digest, Slot
 from p2pnode.protocols.reconfiguration import Memory
 from p2pnode.protocols.rounds.messages import RoundMessage, Vouch
+from p2pnode.storage.homes.run_changes import continue_run, take_up
+from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.journal import REMEDY
 from p2pnode.storage.proposals import forget
-from p2pnode.storage.run_changes import continue_run, take_up
-from p2pnode.storage.run_files import genesis_in
 from p2pnode.storage.signer import DurableSigner
+from p2pnode.system.files import make_folder, replace_file, write_all
+from p2pnode.system.formats import DECISION, VOTES
 
 _GENESIS = ".genesis"
 """The suffix of the file beside a decision that has the genesis which it ended."""
@@ -42,7 +42,7 @@ def successor(genesis: Genesis, decision: Decision) -> Genesis:
     """
     keys = SignatureVerifier([bytes.fromhex(member.public_key) for member in genesis.members])
     if not verify_decision(decision, genesis.network, genesis.committee, keys):
-        raise ConfigError("a change of the network: its members did not decide it. Remedy: ask another member for it")
+        raise ConfigError("a change of the network: its members did not decide it", remedy="ask another member for it")
     change = ChangeDocument.decode(decision.change.document, "a change of the network")
     return next_genesis(genesis, change, decision.change.step, decided=True)
 
@@ -56,8 +56,8 @@ def require_not_past(genesis: Genesis, offered: Genesis) -> None:
     follows = genesis.previous is not None and genesis.previous.network == offered.network.hex()
     if follows or genesis.first_step > offered.first_step:
         raise ConfigError(
-            "the inviter has missed a change of the network, so the members cannot approve its offer. Remedy: ask it "
-            "to run its node, and then to repeat `p2pnode members invite`"
+            "the inviter has missed a change of the network, so the members cannot approve its offer",
+            remedy="ask it to run its node, and then to repeat `p2pnode members invite`",
         )
 
 

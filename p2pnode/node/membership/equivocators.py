@@ -6,13 +6,13 @@ from typing import NamedTuple
 
 from p2pnode.config.changes import ChangeDocument
 from p2pnode.config.genesis import Genesis, Member
-from p2pnode.config.home import Home
-from p2pnode.config.keys import SignatureVerifier
+from p2pnode.config.identity.keys import SignatureVerifier
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, WireError
 from p2pnode.network.codec import decode_evidence
 from p2pnode.node.membership.decisions import decision_of, ended_networks, load_decision, successor
 from p2pnode.protocols.faults import Fault
-from p2pnode.storage.run_files import genesis_in
+from p2pnode.storage.homes.run_files import genesis_in
 
 
 class _Conviction(NamedTuple):

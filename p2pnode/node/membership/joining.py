@@ -5,9 +5,9 @@ import ssl
 from collections.abc import Callable
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home, load_genesis
-from p2pnode.config.keys import NodeKey, PassphrasePrompt
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.identity.keys import NodeKey, PassphrasePrompt
+from p2pnode.config.site.home import Home, load_genesis
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, WireError
 from p2pnode.network.decisions import fetch_decision
 from p2pnode.network.relay.connect import Route

@@ -13,15 +13,15 @@ from p2pnode.aggregation.registry import own_rule_file
 from p2pnode.config import scoring
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.genesis_versions import GENESIS
-from p2pnode.config.home import Home, NetworkFolder
-from p2pnode.config.keys import NodeKey
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.settings import check
+from p2pnode.config.site.home import Home, NetworkFolder
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
-from p2pnode.files import sync
 from p2pnode.node.admission import admit
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.start_file import StartFile
+from p2pnode.system.files import sync
 
 NO_PORT = "127.0.0.1:0"
 """`listen` of a member that is reached only through relays."""

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from p2pnode.config.changes import ChangeDocument, applies, expulsion, extends, unproven
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.monitoring.log import Log
 from p2pnode.node.membership.equivocators import equivocators
 from p2pnode.protocols.header import PeerId

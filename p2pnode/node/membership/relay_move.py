@@ -5,11 +5,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from p2pnode.config.genesis import Genesis, read_json
-from p2pnode.config.home import Home
 from p2pnode.config.relay_url import HIDDEN, RelayUrl
 from p2pnode.config.settings import check
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
-from p2pnode.storage.home_files import write
+from p2pnode.storage.homes.home_files import write
 
 
 def genesis_to_move(home: Home) -> Genesis:
@@ -31,8 +31,8 @@ def relay_to_replace(genesis: Genesis, new: RelayUrl, named: str | None) -> Rela
     used = {str(relay): relay for member in genesis.members for relay in map(RelayUrl.parse, member.relays)}
     if not used:
         raise ConfigError(
-            "no member of this network listens at a relay. Remedy: give the next experiment one by `p2pnode next "
-            "propose HOME --relay URL`"
+            "no member of this network listens at a relay",
+            remedy="give the next experiment one by `p2pnode next propose HOME --relay URL`",
         )
     remedy = f"Remedy: name the one that moved by --from {' or --from '.join(used)}"
     if named is None:

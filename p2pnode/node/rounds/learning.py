@@ -7,7 +7,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from p2pnode import scratch
+from p2pnode.arrays import scratch
+from p2pnode.arrays.vectors import Vector, digest_of, digest_of_parts
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import NonFinite, ShapeMismatch
@@ -18,7 +19,7 @@ from p2pnode.node.rounds.scores.best import BEST_MODEL
 from p2pnode.node.rounds.scores.scoreboard import Scoreboard
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.plan import CLOSING, OPENING, TRAINING, Plan
-from p2pnode.protocols.rounds.retention import log_room
+from p2pnode.protocols.rounds.transfers.retention import log_room
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.storage.cold_vectors import Allocate, in_memory
 from p2pnode.training.learner import Learner
@@ -26,7 +27,6 @@ from p2pnode.training.opening import Opening
 from p2pnode.training.trainer import Trainer
 from p2pnode.updates.common_model import CommonModel, Contribution
 from p2pnode.updates.payload import Claim
-from p2pnode.vectors import Vector, digest_of, digest_of_parts
 
 OUTER_MOMENTUM, BOUND, ROUND = "outer_momentum", "bound", "round"
 RESULTS = {OPENING: "opening", CLOSING: "closing"}

@@ -3,10 +3,10 @@
 from collections.abc import Collection
 
 from p2pnode.protocols.header import PeerId
-from p2pnode.protocols.rounds.downloads import STATE
 from p2pnode.protocols.rounds.phases import Phase
 from p2pnode.protocols.rounds.round import Round
 from p2pnode.protocols.rounds.sequence import Rounds
+from p2pnode.protocols.rounds.transfers.downloads import STATE
 
 
 def arrived(rounds: Rounds) -> Collection[PeerId]:

@@ -10,8 +10,9 @@ from weakref import WeakValueDictionary
 
 import numpy as np
 
-from p2pnode import scratch
 from p2pnode.aggregation.kernels import threads
+from p2pnode.arrays import scratch
+from p2pnode.arrays.vectors import digest_of, digest_of_parts
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import WireError
 from p2pnode.network.buffer_pool import BUFFERS
@@ -21,7 +22,6 @@ from p2pnode.node.rounds.masked.record import pieces_in, toss_in
 from p2pnode.node.rounds.replica import Payload, Replica
 from p2pnode.node.rounds.round_engine import RoundHandler
 from p2pnode.protocols.header import Digest, Slot
-from p2pnode.protocols.rounds.downloads import Incoming
 from p2pnode.protocols.rounds.effects import (
     AdoptState,
     ApplyChoice,
@@ -40,8 +40,8 @@ from p2pnode.protocols.rounds.effects import (
 from p2pnode.protocols.rounds.messages import PREFIX_BYTES, ModelCertificate, round_name
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.protocols.rounds.sequence import Rounds
+from p2pnode.protocols.rounds.transfers.downloads import Incoming
 from p2pnode.storage.round_log import LARGE_BYTES, Record, RoundLog
-from p2pnode.vectors import digest_of, digest_of_parts
 
 PEER_UPDATE, OWN_UPDATE, VOTES, PIECE, SUMMED = 1, 2, 3, 4, 5
 """Kinds of records. The last two are those of `p2pnode.node.rounds.masked.work`."""

@@ -5,6 +5,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
 
+from p2pnode.arrays.vectors import WireVector
 from p2pnode.node.events import Action, VectorSend
 from p2pnode.node.rounds.payloads import Outcome, RoundWork
 from p2pnode.node.rounds.round_engine import RoundEngine
@@ -23,7 +24,6 @@ from p2pnode.protocols.rounds.effects import (
 from p2pnode.protocols.rounds.messages import Lacks, RoundMessage
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.storage.round_log import Forgotten, RoundLog
-from p2pnode.vectors import WireVector
 
 
 class RoundDriver(Driver):

@@ -30,10 +30,10 @@ from p2pnode.protocols.effects import Effect, Evidence, ReportFault, Send, SendA
 from p2pnode.protocols.evidence import EvidencePool
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Digest, PeerId, Slot
-from p2pnode.protocols.rounds.downloads import Source
 from p2pnode.protocols.rounds.effects import After, Notice, RoundEffect, RoundEvent, RoundsOver, RoundTimer
 from p2pnode.protocols.rounds.handover import Succession
 from p2pnode.protocols.rounds.sequence import Rounds
+from p2pnode.protocols.rounds.transfers.downloads import Source
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import Admission
 

@@ -6,11 +6,12 @@ from functools import partial
 
 import torch
 
+from p2pnode.arrays.vectors import Vector
 from p2pnode.config.consensus import collusion_risk
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home, member_index
-from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.secure_aggregation import collusion_note
+from p2pnode.config.site.home import Home, member_index
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import Interrupted
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log, code_of
@@ -30,13 +31,12 @@ from p2pnode.protocols.rounds.plan import OPENING, TRAINING
 from p2pnode.sitedata.cohort import ClaimRecorder
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.storage.cold_vectors import cold_vector
-from p2pnode.storage.run_files import about
+from p2pnode.storage.homes.run_files import about
+from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.learner import Learner
 from p2pnode.training.opening import Opening
 from p2pnode.training.overlap import Overlap
-from p2pnode.training.scoring import Evaluation
-from p2pnode.training.weights import tensor_digest
-from p2pnode.vectors import Vector
+from p2pnode.training.parameters.weights import tensor_digest
 
 _HURRIED_ROUNDS = 5
 """Rounds in a row with fewer local steps after which the node warns. Single ones happen on any busy machine."""

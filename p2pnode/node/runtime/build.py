@@ -12,14 +12,16 @@ from typing import Any, Protocol, TypeAlias, runtime_checkable
 import torch
 
 from p2pnode.aggregation.kernels.threads import grant
-from p2pnode.config import batch_signatures
-from p2pnode.config.cores import usable_cores
+from p2pnode.arrays.vectors import ARRAYS, wire_bytes
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home, load_genesis, load_member
-from p2pnode.config.keys import PassphrasePrompt, SignatureVerifier, VerificationCache, no_passphrase
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.identity import batch_signatures
+from p2pnode.config.identity.keys import PassphrasePrompt, SignatureVerifier, VerificationCache, no_passphrase
 from p2pnode.config.recipe import RETAINED_STEPS_MAX
-from p2pnode.config.threads import threads_for
+from p2pnode.config.site.cores import usable_cores
+from p2pnode.config.site.home import Home, load_genesis, load_member
+from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.config.site.threads import threads_for
+from p2pnode.extensions.user_code import user_code_errors
 from p2pnode.monitoring.activity import reminding
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
@@ -51,21 +53,19 @@ from p2pnode.protocols.rounds.effects import Kept
 from p2pnode.sitedata.site import Site
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.storage.checkpoint import Outbox, load_checkpoint
+from p2pnode.storage.homes.run_changes import keep_inputs, paused_networks, take_up
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.round_log import RoundLog
-from p2pnode.storage.run_changes import keep_inputs, paused_networks, take_up
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.spill_file import SpillFile
 from p2pnode.storage.vector_store import VectorStore
 from p2pnode.training.devices import resolve_devices, stay_on
+from p2pnode.training.differential_privacy.private_gradients import PrivateSums
 from p2pnode.training.learner import Learner
 from p2pnode.training.opening import Opening, joined
-from p2pnode.training.privacy import PrivateSums
 from p2pnode.training.rehearsal import rehearse
-from p2pnode.training.task import Task
+from p2pnode.training.tasks.task import Task
 from p2pnode.training.trainer import Trainer
-from p2pnode.user_code import user_code_errors
-from p2pnode.vectors import ARRAYS, wire_bytes
 
 _CACHED_SIGNATURES_MAX = 4096
 """Valid signatures kept in the cache: about 3 MiB. A step of 32 members has 682."""

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from p2pnode.arrays.vectors import WireVector
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer
@@ -14,7 +15,6 @@ from p2pnode.node.runtime.threads import Threads
 from p2pnode.node.runtime.worker import Worker
 from p2pnode.protocols.header import Digest, PeerId
 from p2pnode.storage.signer import DurableSigner
-from p2pnode.vectors import WireVector
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,13 +15,13 @@ from functools import partial
 from typing import Any
 
 from p2pnode import compat
+from p2pnode.arrays.vectors import WireVector, digest_of
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.config.keys import NodeKey
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.identity.keys import NodeKey
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, DiskError, Interrupted, LinkError, PeersLeft, WireError
-from p2pnode.files import replace_file, write_all
-from p2pnode.json_text import dump_json
+from p2pnode.extensions.user_code import describe_error, user_code_errors
 from p2pnode.monitoring.activity import Activity, ProgressLog, reminding
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.home_server import HomeServer
@@ -73,8 +73,8 @@ from p2pnode.protocols.rounds.messages import RoundMessage
 from p2pnode.sitedata.site import Site
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.vector_store import Admission
-from p2pnode.user_code import describe_error, user_code_errors
-from p2pnode.vectors import WireVector, digest_of
+from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.json_text import dump_json
 
 _LOG_PROGRESS_EVERY_S = 5.0
 
@@ -332,9 +332,9 @@ class NodeRuntime:
                 self._stop.set()
             case GiveUp(peers):
                 raise PeersLeft(
-                    f"{', '.join(self._names[peer] for peer in peers)} finished and left before this node could finish."
-                    " Remedy: start them and this node again, or take a peer's export. A larger shutdown_grace_s in"
-                    " every node.toml gives slow nodes more time"
+                    f"{', '.join(self._names[peer] for peer in peers)} finished and left before this node could finish",
+                    remedy="start them and this node again, or take a peer's export. A larger shutdown_grace_s in "
+                    "every node.toml gives slow nodes more time",
                 )
             case _:
                 performed = any(driver.perform(action) for driver in self._drivers)

@@ -13,17 +13,17 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import WireError
-from p2pnode.files import make_folder, replace_file, write_all
-from p2pnode.formats import CONDUCT, EVIDENCE
 from p2pnode.monitoring.log import Log
 from p2pnode.network.codec import decode_evidence, encode_evidence
 from p2pnode.network.peer_scores import PeerScores, bans_max
 from p2pnode.protocols.effects import ReportFault
 from p2pnode.protocols.faults import Equivocation, Fault
 from p2pnode.protocols.header import PeerId, Verify
+from p2pnode.system.files import make_folder, replace_file, write_all
+from p2pnode.system.formats import CONDUCT, EVIDENCE
 
 Job: TypeAlias = Callable[[], None]
 

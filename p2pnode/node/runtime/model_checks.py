@@ -6,13 +6,13 @@ from collections.abc import Iterator
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pnode.arrays.vectors import Vector, from_wire, to_wire
 from p2pnode.config.recipe import Recipe
 from p2pnode.protocols.header import INT8, Slot
-from p2pnode.training.flat_model import is_finite
 from p2pnode.training.learner import Learner
-from p2pnode.training.sharded import pieces
+from p2pnode.training.parameters.flat_model import is_finite
+from p2pnode.training.parameters.sharded import pieces
 from p2pnode.updates.kernels import BLOCK, chunks
-from p2pnode.vectors import Vector, from_wire, to_wire
 
 AGAINST_DIVERGENCE = "lower the learning rate, check the data for NaN, and against attacks choose a robust recipe"
 

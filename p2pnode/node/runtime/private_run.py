@@ -1,8 +1,8 @@
 """Keeps a home's privacy budget over all its runs, and over crashes.
 
 The journal of signatures has the steps that the node took part in, in each network. The file `privacy.json` has the
-noise of each run, and `p2pnode.training.ledger` adds both up. So a restart spends nothing twice, and a lost file ends
-the home's private runs instead of renewing its budget.
+noise of each run, and `p2pnode.training.differential_privacy.ledger` adds both up. So a restart spends nothing twice,
+and a lost file ends the home's private runs instead of renewing its budget.
 
 The file also has marks of the rows that these runs trained on, so that no score reveals them later.
 """
@@ -11,19 +11,19 @@ import os
 from collections.abc import Iterator, Mapping
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.config.keys import NodeKey
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.settings import check
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
-from p2pnode.files import replace_file, write_all
 from p2pnode.findings import Finding, unless_bad
-from p2pnode.formats import PRIVACY
-from p2pnode.json_text import dump_json
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.sitedata.trained_rows import KEY, TrainedRows, read_privacy
-from p2pnode.training.ledger import Ledger, PrivateRun
-from p2pnode.training.privacy import SECRET_BYTES, PrivateSums
-from p2pnode.training.registry import TASKS
+from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.formats import PRIVACY
+from p2pnode.system.json_text import dump_json
+from p2pnode.training.differential_privacy.ledger import Ledger, PrivateRun
+from p2pnode.training.differential_privacy.private_gradients import SECRET_BYTES, PrivateSums
+from p2pnode.training.tasks.registry import TASKS
 
 _PURPOSE = "p2pnode 2026 samples and noise of a private run"
 
@@ -100,7 +100,7 @@ def _read(home: Home) -> tuple[TrainedRows, dict[bytes, PrivateRun]]:
     try:
         return rows, {bytes.fromhex(network): check(PrivateRun, run, home.privacy) for network, run in values.items()}
     except (TypeError, ValueError) as error:
-        raise ConfigError(f"{home.privacy}: damaged ({error}). Remedy: restore it from a backup") from error
+        raise ConfigError(f"{home.privacy}: damaged ({error})", remedy="restore it from a backup") from error
 
 
 def _write(home: Home, rows: TrainedRows, runs: Mapping[bytes, PrivateRun]) -> None:

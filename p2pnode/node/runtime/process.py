@@ -15,10 +15,11 @@ from typing import Any
 
 import uvloop
 
-from p2pnode.config.home import Home
-from p2pnode.config.keys import PassphrasePrompt, no_passphrase
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.identity.keys import PassphrasePrompt, no_passphrase
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import EXIT_FAILED, EXIT_GOOD, ConfigError, P2PNodeError
+from p2pnode.extensions.user_code import describe_error, user_code_errors
 from p2pnode.monitoring.home_server import HomeServer
 from p2pnode.monitoring.levels import Console, Level
 from p2pnode.monitoring.log import Log, open_log
@@ -26,8 +27,7 @@ from p2pnode.monitoring.tensorboard import Scalars
 from p2pnode.node.runtime.build import ByzantineWrapper, TaskTransform, build_node
 from p2pnode.node.runtime.event_loop import NodeRuntime
 from p2pnode.node.runtime.stop_signals import StopSignals
-from p2pnode.training.user_task import built_own
-from p2pnode.user_code import describe_error, user_code_errors
+from p2pnode.training.tasks.user_task import built_own
 
 _WRITE_EVERY_S = 1.0
 """Interval between TensorBoard points; a point needs a new step."""

@@ -16,12 +16,12 @@ from typing import IO, Any
 
 import numpy as np
 
-from p2pnode.config import batch_signatures
+from p2pnode.arrays.vectors import ARRAYS, WireVector
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.keys import SignatureVerifier
+from p2pnode.config.identity import batch_signatures
+from p2pnode.config.identity.keys import SignatureVerifier
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
-from p2pnode.formats import RECORDING
 from p2pnode.network import codec
 from p2pnode.network.peer_scores import PeerScores, bans_max
 from p2pnode.node import events
@@ -34,8 +34,8 @@ from p2pnode.protocols.rounds.plan import Plan
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.spill_file import SpillFile
 from p2pnode.storage.vector_store import Admission, VectorStore
-from p2pnode.user_files import read_lines
-from p2pnode.vectors import ARRAYS, WireVector
+from p2pnode.system.formats import RECORDING
+from p2pnode.system.user_files import read_lines
 
 LINE_BYTES_MAX = 2**26
 
@@ -169,7 +169,7 @@ def replay(path: Path) -> Replay:
             assert kind in (FORMAT, "p2pnode recording 1")
             replayed = _Replayed(check(Genesis, network, str(path)), from_json(start), Path(folder))
         except (StopIteration, AssertionError, KeyError, TypeError, ValueError) as error:
-            raise ConfigError(f"{path}: no recording of a node. Remedy: name a file of a home's recordings") from error
+            raise ConfigError(f"{path}: no recording of a node", remedy="name a file of a home's recordings") from error
         for number, (call, arguments, result) in lines:
             name, method = call.split(".")
             if name == "signer":
@@ -190,7 +190,7 @@ def _lines(path: Path) -> Iterator[tuple[int, Any]]:
         try:
             yield number, json.loads(line)
         except (ValueError, RecursionError) as error:
-            raise ConfigError(f"{path}: no recording of a node, at line {number}. Remedy: copy it again") from error
+            raise ConfigError(f"{path}: no recording of a node, at line {number}", remedy="copy it again") from error
 
 
 def _first_difference(recorded: Any, found: Any) -> tuple[str, str]:  # noqa: ANN401

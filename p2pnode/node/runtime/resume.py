@@ -7,8 +7,8 @@ from functools import partial
 import torch
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.config.keys import VerificationCache
+from p2pnode.config.identity.keys import VerificationCache
+from p2pnode.config.site.home import Home
 from p2pnode.monitoring.log import Log
 from p2pnode.node.assembly import Assembly
 from p2pnode.node.rounds.certified.closing import ClosingReplica

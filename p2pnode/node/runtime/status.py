@@ -10,11 +10,9 @@ from typing import Any
 
 from p2pnode import compat
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.errors import RunFailed
-from p2pnode.files import replace_file, write_all
 from p2pnode.findings import Finding
-from p2pnode.json_text import dump_json, finite
 from p2pnode.monitoring.memory import peak_bytes
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.monitoring.run_warnings import RunWarning, with_result
@@ -30,10 +28,12 @@ from p2pnode.node.runtime.worker import Worker
 from p2pnode.protocols.change import document_digest
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.rounds.messages import RoundMessage
-from p2pnode.sitedata.comparison import Comparison
-from p2pnode.sitedata.measures import Calibration
+from p2pnode.sitedata.evaluation.comparison import Comparison
+from p2pnode.sitedata.evaluation.measures import Calibration
 from p2pnode.sitedata.site import Counts
-from p2pnode.training.scoring import Evaluation
+from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.json_text import dump_json, finite
+from p2pnode.training.evaluation.scoring import Evaluation
 
 VECTOR = "vector"
 """Stands for a peer's last message where that was a vector."""

@@ -8,7 +8,7 @@ from functools import cache
 from types import FrameType
 from typing import Self
 
-from p2pnode import interrupts
+from p2pnode.system import interrupts
 
 
 class StopSignals:

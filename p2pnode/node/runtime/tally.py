@@ -22,11 +22,8 @@ from pydantic import BaseModel, Field, NonNegativeFloat, NonNegativeInt
 
 from p2pnode import compat
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
-from p2pnode.files import replace_file, write_all
-from p2pnode.formats import TALLY, NewerFormat
-from p2pnode.json_text import dump_json
 from p2pnode.monitoring.earlier_history import read_history
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
@@ -34,7 +31,10 @@ from p2pnode.monitoring.usage import PeerUsage
 from p2pnode.node.runtime.member_counts import MemberCounts
 from p2pnode.node.runtime.spans import Spans
 from p2pnode.protocols.header import PeerId, Slot
-from p2pnode.user_files import RESULTS_BYTES_MAX, read_bytes, read_json
+from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.formats import TALLY, NewerFormat
+from p2pnode.system.json_text import dump_json
+from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes, read_json
 
 _HISTORY_EVERY_S = 30.0
 """Shortest interval between two histories that are saved with a checkpoint. One may have a megabyte."""

@@ -19,26 +19,26 @@ from torch import nn
 
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.genesis import Genesis, ModelFingerprint, Training
-from p2pnode.config.home import Home, member_index
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.home import Home, member_index
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
+from p2pnode.extensions.user_code import absolute_reference, import_object, is_code_reference, user_code_errors
 from p2pnode.node.task_code import needs_code
 from p2pnode.sitedata.label_skew import with_balance
 from p2pnode.sitedata.own_data import at_site, schema_of
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.storage.start_file import StartFile
-from p2pnode.training import weights
-from p2pnode.training.custom.notices import seem_trained
-from p2pnode.training.meaning import require_same_meaning
+from p2pnode.training.differential_privacy.private_gradients import PrivateSums, require_small_delta
 from p2pnode.training.minibatches import require_batch
+from p2pnode.training.notices import seem_trained
+from p2pnode.training.parameters import weights
+from p2pnode.training.parameters.model_settings import require_same_meaning
+from p2pnode.training.parameters.start_weights import Start, start_parts
 from p2pnode.training.preconditioning import trainer_class
-from p2pnode.training.privacy import PrivateSums, require_small_delta
-from p2pnode.training.registry import TaskDefaults
-from p2pnode.training.start_weights import Start, start_parts
-from p2pnode.training.task import Task, build, initial
+from p2pnode.training.tasks.registry import TaskDefaults
+from p2pnode.training.tasks.task import Task, build, initial
+from p2pnode.training.tasks.user_task import built_own, defaults_of, load_task, own, same_task
 from p2pnode.training.trainer import Trainer
-from p2pnode.training.user_task import built_own, defaults_of, load_task, own, same_task
-from p2pnode.user_code import absolute_reference, import_object, is_code_reference, user_code_errors
 
 
 @dataclass(frozen=True)
@@ -152,8 +152,8 @@ def resolve_task(home: Home, genesis: Genesis, config: NodeConfig, given: Task |
     task = _configured_task(home, genesis, config) if given is None else given
     if not same_task(task.name, genesis.training.task):
         raise ConfigError(
-            f"task = {task.name!r}: {home.genesis} is of {genesis.training.task!r}. Remedy: use the code of that task, "
-            "or a genesis of this one"
+            f"task = {task.name!r}: {home.genesis} is of {genesis.training.task!r}",
+            remedy="use the code of that task, or a genesis of this one",
         )
     if genesis.training.model is None and not home.start.exists():
         return task
@@ -177,14 +177,14 @@ def site_task(
         from p2pnode.sitedata.tables.task import table_task  # Arrow takes memory that other nodes can spare
 
         if given is not None or config.task is not None:
-            raise ConfigError(f"task: {home.genesis} is of tables, without code. Remedy: p2pnode run {home.path}")
+            raise ConfigError(f"task: {home.genesis} is of tables, without code", remedy=f"p2pnode run {home.path}")
         task = table_task(home, genesis, config)
         if task.continues:
             start = load_start(home, genesis, task.model(genesis.seed))
             task = replace(task, factory=lambda: deepcopy(start))
         return with_balance(task)
     if config.table is not None:
-        raise ConfigError(f"table: {home.genesis} is not of tables. Remedy: create it with --table or --schema")
+        raise ConfigError(f"table: {home.genesis} is not of tables", remedy="create it with --table or --schema")
     me = member_index(home, genesis, config.name) if me is None else me
     return with_balance(at_site(resolve_task(home, genesis, config, given), home, genesis, config, me))
 
@@ -209,8 +209,8 @@ def load_start(home: Home, genesis: Genesis, module: nn.Module, personal: str | 
     if model is not None and weights.start_digest(module, wrapped=wrapped) != model.start:
         start.load(module)  # it may know the cause
         raise ConfigError(
-            f"model: it begins with other weights than the genesis. Remedy: copy {home.start.name} from the creator of "
-            f"the genesis to {home.start}"
+            "model: it begins with other weights than the genesis",
+            remedy=f"copy {home.start.name} from the creator of the genesis to {home.start}",
         )
     return module
 
@@ -306,9 +306,9 @@ def _refuse_other_dtype(module: nn.Module, personal: str | None, model: ModelFin
         if weights.without_values(module, personal, trained_as=dtype).layout == model.layout:
             own = " and ".join(sorted({str(each.dtype) for each in module.parameters() if each.requires_grad}))
             raise ConfigError(
-                f"model: it is another than the genesis': its trained weights are {own} here, and {dtype} there. "
-                "Remedy: load them in the same dtype at all sites. Under mixed precision, the FSDP of Trainer and "
-                "accelerate casts them to float32, so create the network with float32 if any site uses that"
+                f"model: it is another than the genesis': its trained weights are {own} here, and {dtype} there",
+                remedy="load them in the same dtype at all sites. Under mixed precision, the FSDP of Trainer and "
+                "accelerate casts them to float32, so create the network with float32 if any site uses that",
             )
 
 
@@ -317,7 +317,7 @@ def _require_layout(own_model: weights.Fingerprint, model: ModelFingerprint, hom
         sizes = f"{own_model.parameters:,} parameters are exchanged, in {home.genesis} {model.parameters:,}"
         what = sizes if own_model.parameters != model.parameters else "names, shapes or dtypes of its weights differ"
         raise ConfigError(
-            f"model: it is another than the genesis': {what}. Remedy: use the code of the genesis' creator, with the "
-            "same personal=, or create a genesis for this model"
+            f"model: it is another than the genesis': {what}",
+            remedy="use the code of the genesis' creator, with the same personal=, or create a genesis for this model",
         )
     require_same_meaning(own_model.meaning, model.meaning)

@@ -7,9 +7,9 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from p2pnode.errors import Interrupted
+from p2pnode.extensions.user_code import user_code_errors
 from p2pnode.monitoring.activity import Activity
 from p2pnode.monitoring.phase_timer import PhaseTimer
-from p2pnode.user_code import user_code_errors
 
 Outcome = TypeVar("Outcome")
 

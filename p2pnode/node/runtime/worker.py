@@ -8,9 +8,10 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 
+from p2pnode.arrays.vectors import Vector
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer
@@ -30,11 +31,10 @@ from p2pnode.node.runtime.model_checks import (
 from p2pnode.node.runtime.tally import Tally
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
 from p2pnode.storage.checkpoint_timer import CheckpointTimer
+from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.learner import Learner
 from p2pnode.training.rehearsal import require_no_memory
-from p2pnode.training.scoring import Evaluation
 from p2pnode.training.trainer import Trainer
-from p2pnode.vectors import Vector
 
 
 @dataclass(frozen=True, slots=True)

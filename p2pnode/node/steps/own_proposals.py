@@ -5,12 +5,12 @@ from collections.abc import Callable
 
 import numpy as np
 
+from p2pnode.arrays.vectors import Vector, WireVector, digest_of, to_wire
 from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.protocols.header import DIGEST_BYTES, Digest, Slot
 from p2pnode.storage.checkpoint import Outbox
 from p2pnode.storage.vector_store import VectorStore
-from p2pnode.vectors import Vector, WireVector, digest_of, to_wire
 
 
 class ProposalStore:

@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 
-from p2pnode.config.cores import usable_cores
-from p2pnode.config.keys import VerificationCache
+from p2pnode.config.identity.keys import VerificationCache
+from p2pnode.config.site.cores import usable_cores
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.node.events import Received
 from p2pnode.node.steps.step_protocol import StepProtocol

@@ -4,7 +4,8 @@ import time
 from collections.abc import Sequence
 from functools import partial
 
-from p2pnode.config.keys import VerificationCache
+from p2pnode.arrays.vectors import Vector, WireVector
+from p2pnode.config.identity.keys import VerificationCache
 from p2pnode.node.events import Action, CommitModel, Compute, Event, VectorStored
 from p2pnode.node.runtime.driver import Driver, Shell
 from p2pnode.node.steps.reserved_steps import ReservedSteps
@@ -12,7 +13,6 @@ from p2pnode.node.steps.signature_checks import ParallelVerifier
 from p2pnode.node.steps.step_engine import StepEngine
 from p2pnode.node.steps.step_worker import Computed, ComputeWorker
 from p2pnode.protocols.header import Digest, PeerId
-from p2pnode.vectors import Vector, WireVector
 
 
 class StepDriver(Driver):

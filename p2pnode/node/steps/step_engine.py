@@ -3,7 +3,8 @@
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any, Protocol
 
-from p2pnode.config.batch_signatures import BATCH_MIN
+from p2pnode.arrays.vectors import Vector, WireVector
+from p2pnode.config.identity.batch_signatures import BATCH_MIN
 from p2pnode.config.recipe import Recipe
 from p2pnode.network.codec import Have, Want
 from p2pnode.node.delays import Straggler
@@ -71,7 +72,6 @@ from p2pnode.protocols.header import Digest, Header, PeerId, SigningRequest, Slo
 from p2pnode.protocols.rounds.effects import RoundReceived
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import Admission, VectorStore
-from p2pnode.vectors import Vector, WireVector
 
 STRAGGLERS_EVERY_S = 0.2
 """How often the node looks for stragglers: it reports one, and asks others for its vector, within a second."""

@@ -11,9 +11,10 @@ from typing import Any
 import torch
 from numpy.typing import NDArray
 
+from p2pnode.arrays.vectors import Vector, WireVector
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer
@@ -38,11 +39,10 @@ from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.training.learner import Learner
 from p2pnode.training.local_step import LocalStep, aggregate_received
-from p2pnode.training.own_parameters import dropped_changes
+from p2pnode.training.parameters.own_parameters import dropped_changes
 from p2pnode.training.stepped_learner import SteppedLearner
 from p2pnode.training.trainer import Trainer
 from p2pnode.training.weighting import weighting_harm
-from p2pnode.vectors import Vector, WireVector
 
 __all__ = ["ComputeWorker", "Computed", "OnStep", "Step"]
 

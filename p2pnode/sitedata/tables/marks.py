@@ -7,8 +7,8 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from p2pnode.sitedata.tables.cells import MISSING, Cells
-from p2pnode.sitedata.tables.values import are_among, are_numbers, distinct, parsed
+from p2pnode.sitedata.tables.reading.cells import MISSING, Cells
+from p2pnode.sitedata.tables.reading.values import are_among, are_numbers, distinct, parsed
 
 
 def row_marks(cells: Cells) -> NDArray[np.uint64]:

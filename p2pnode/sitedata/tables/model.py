@@ -13,12 +13,12 @@ from safetensors import SafetensorError, safe_open
 
 from p2pnode.config.data_schema import Column, DataSchema
 from p2pnode.errors import ConfigError
-from p2pnode.sitedata.comparison import Coefficient
+from p2pnode.sitedata.evaluation.comparison import Coefficient
 from p2pnode.sitedata.site import read_metadata
 from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.sitedata.tables.outcomes import log_common_rate
 from p2pnode.sitedata.tables.rows import SCALED_MAX, features, inputs_of, target_of
-from p2pnode.user_files import require_size
+from p2pnode.system.user_files import require_size
 
 _HIDDEN = {"linear": (), "mlp": (64,)}
 _BYTES_MAX = 2**28
@@ -81,25 +81,25 @@ class TableModel:
         """
         require_size(path, _BYTES_MAX, _REMEDY)
         if path.is_dir():
-            raise ConfigError(f"{path}: a folder, and not a model's file. Remedy: {_REMEDY}")
+            raise ConfigError(f"{path}: a folder, and not a model's file", remedy=f"{_REMEDY}")
         try:
             with safe_open(path, framework="numpy") as file:
                 schema, scaler = read_metadata(file.metadata() or {}, path)
                 if schema.target is None:
-                    raise ConfigError(f"{path}: not trained by --table. Remedy: load its weights into your own model")
+                    raise ConfigError(f"{path}: not trained by --table", remedy="load its weights into your own model")
                 sizes = layer_sizes(schema)
                 layers = [
                     (file.get_tensor(f"{2 * i}.weight").astype(float), file.get_tensor(f"{2 * i}.bias").astype(float))
                     for i in range(len(sizes))
                 ]
         except (OSError, SafetensorError, ValueError, TypeError) as error:
-            raise ConfigError(f"{path}: not a model's file ({str(error)[:200]!r}). Remedy: {_REMEDY}") from error
+            raise ConfigError(f"{path}: not a model's file ({str(error)[:200]!r})", remedy=f"{_REMEDY}") from error
         if (
             [(weight.shape, bias.shape) for weight, bias in layers] != [((out, into), (out,)) for into, out in sizes]
             or len(scaler.centre) != len(schema.quantities)
             or not all(np.isfinite(part).all() for layer in layers for part in layer)
         ):
-            raise ConfigError(f"{path}: its numbers do not fit its schema, or are not finite. Remedy: export it again")
+            raise ConfigError(f"{path}: its numbers do not fit its schema, or are not finite", remedy="export it again")
         return cls(schema, scaler, layers)
 
     def predict(self, rows: Numbers) -> Numbers:

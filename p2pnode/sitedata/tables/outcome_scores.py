@@ -6,10 +6,10 @@ from dataclasses import dataclass
 import numpy as np
 
 from p2pnode.config.data_schema import DataSchema
-from p2pnode.sitedata import measures
-from p2pnode.sitedata.comparison import Scores
-from p2pnode.sitedata.concordance import Pairs
-from p2pnode.sitedata.measures import Calibration, Estimate
+from p2pnode.sitedata.evaluation import measures
+from p2pnode.sitedata.evaluation.comparison import Scores
+from p2pnode.sitedata.evaluation.concordance import Pairs
+from p2pnode.sitedata.evaluation.measures import Calibration, Estimate
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.outcomes import exposures
 

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from p2pnode.config.data_schema import Column, DataSchema
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.statistics import Numbers, Scaler
-from p2pnode.sitedata.tables.values import Values
+from p2pnode.sitedata.tables.reading.values import Values
 from p2pnode.sitedata.wording import listed
 
 STRATA = 2**24
@@ -49,7 +49,7 @@ def unobserved(values: Values, schema: DataSchema, outcome: Numbers) -> tuple[ND
         lacking, what = lacking | (lengths == 0), "is empty or 0"
     if (lacking | np.isnan(target)).all():
         raise ConfigError(
-            f"{values.cells.path}: column {period.name!r} {what} in all rows with a target. Remedy: fill it in"
+            f"{values.cells.path}: column {period.name!r} {what} in all rows with a target", remedy="fill it in"
         )
     lacking &= ~np.isnan(target)
     if not (rows := values.cells.rows[lacking].tolist()):

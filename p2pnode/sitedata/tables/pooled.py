@@ -6,12 +6,12 @@ from typing import Any
 
 from torch import nn
 
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import NonFinite
-from p2pnode.sitedata.comparison import Scores
+from p2pnode.sitedata.evaluation.comparison import Scores
 from p2pnode.sitedata.site_task import scaled_as
 from p2pnode.sitedata.tables.task import TableTask
-from p2pnode.training import weights
+from p2pnode.training.parameters import weights
 
 
 def on_all_rows(

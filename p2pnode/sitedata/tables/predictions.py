@@ -13,14 +13,14 @@ import pyarrow as pa
 
 from p2pnode.config.data_schema import tidy
 from p2pnode.errors import ConfigError, disk_errors
-from p2pnode.sitedata.comparison import Scores, format_of
+from p2pnode.sitedata.evaluation.comparison import Scores, format_of
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables import missing_values, outcomes, site_notes
-from p2pnode.sitedata.tables.listed_columns import whole_names
 from p2pnode.sitedata.tables.model import TableModel
 from p2pnode.sitedata.tables.outcome_scores import scores_of
+from p2pnode.sitedata.tables.reading.values import DecimalMark, Values
 from p2pnode.sitedata.tables.rows import INPUTS_MAX, SCALED_MAX, matrix, open_table, target_of
-from p2pnode.sitedata.tables.values import DecimalMark, Values
+from p2pnode.sitedata.tables.schema.listed_columns import whole_names
 from p2pnode.sitedata.wording import counted
 
 _SHEET_ROWS_MAX = 2**20 - 1
@@ -65,7 +65,7 @@ class Predictions:
         from openpyxl.cell import WriteOnlyCell
 
         if len(self.table) > _SHEET_ROWS_MAX:
-            raise ConfigError(f"--out {path}: a sheet holds {_SHEET_ROWS_MAX:,} rows. Remedy: write CSV or Parquet")
+            raise ConfigError(f"--out {path}: a sheet holds {_SHEET_ROWS_MAX:,} rows", remedy="write CSV or Parquet")
         with path.open("wb") as file:
             book = Workbook(write_only=True)
             sheet = book.create_sheet("predictions")
@@ -158,7 +158,7 @@ def _scores(model: TableModel, values: Values, predictions: Numbers) -> Scores |
 def _rows(model: TableModel, values: Values) -> Numbers:
     rows, classes = matrix(values, model.schema.columns), target_of(model.schema).classes
     if len(rows) * len(classes) > INPUTS_MAX // 2:
-        raise ConfigError(f"{values.cells.path}: too many rows for {len(classes):,} classes. Remedy: split the file")
+        raise ConfigError(f"{values.cells.path}: too many rows for {len(classes):,} classes", remedy="split the file")
     for column, cells in zip(model.schema.columns, rows.T, strict=True):
         site_notes.require_known_categories(values, column, cells)
     return rows
@@ -174,7 +174,7 @@ def calibrated(
     """
     if model.schema.loss == "cox":
         raise ConfigError(
-            "--calibrate: a Cox model gives hazard ratios, which have no level to adjust. Remedy: leave it out"
+            "--calibrate: a Cox model gives hazard ratios, which have no level to adjust", remedy="leave it out"
         )
     values, target = open_table(path, model.schema, decimal, encoding), target_of(model.schema)
     scores, is_count = _scores(model, values, model.predict(_rows(model, values))), model.schema.loss == "poisson"
@@ -187,8 +187,8 @@ def calibrated(
         what = f"a {target.name!r}" + " above 0" * is_count
     if scores is None or (outputs := scores.outputs) is None or counts.min() < _CALIBRATION_ROWS_MIN:
         raise ConfigError(
-            f"--calibrate {path}: {counted(int(counts.min()), 'row')} with {what}. Remedy: name a table with at least "
-            f"{_CALIBRATION_ROWS_MIN}"
+            f"--calibrate {path}: {counted(int(counts.min()), 'row')} with {what}",
+            remedy=f"name a table with at least {_CALIBRATION_ROWS_MIN}",
         )
     if target.classes:
         factors, outputs = np.ones(len(counts)), outputs.clip(min=1e-30)

@@ -11,10 +11,10 @@ from p2pnode.config.data_schema import Column, DataSchema, name_key, value_key
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.sitedata.tables import outcomes, site_notes
-from p2pnode.sitedata.tables.cells import NO_NUMBER
-from p2pnode.sitedata.tables.files import read_cells
 from p2pnode.sitedata.tables.marks import mixed, row_marks, told_apart
-from p2pnode.sitedata.tables.values import DecimalMark, Values, distinct
+from p2pnode.sitedata.tables.reading.cells import NO_NUMBER
+from p2pnode.sitedata.tables.reading.files import read_cells
+from p2pnode.sitedata.tables.reading.values import DecimalMark, Values, distinct
 from p2pnode.sitedata.trained_rows import Marks, Split
 from p2pnode.sitedata.wording import listed
 
@@ -84,8 +84,8 @@ def open_table(path: Path, schema: DataSchema, decimal: DecimalMark | None, enco
     cells = read_cells(path, [column.name for column in schema.row_columns], headers, encoding)
     if len(cells.rows) * inputs_of(schema) > INPUTS_MAX:
         raise ConfigError(
-            f"{path}: {len(cells.rows):,} rows of {inputs_of(schema):,} inputs; the limit is {INPUTS_MAX:,} numbers. "
-            "Remedy: keep fewer rows or categories"
+            f"{path}: {len(cells.rows):,} rows of {inputs_of(schema):,} inputs; the limit is {INPUTS_MAX:,} numbers",
+            remedy="keep fewer rows or categories",
         )
     return Values(cells, decimal)
 
@@ -144,7 +144,7 @@ def load_table(
             patients = patients[order[:tested]]
         if tested in (0, len(rows)):
             what = f"{len(rows)} rows" if patients is None else f"the patients in {schema.group!r}"
-            raise ConfigError(f"{path}: {what} are too few to train and to test. Remedy: add rows")
+            raise ConfigError(f"{path}: {what} are too few to train and to test", remedy="add rows")
         split = Split(own.marks[order[tested:]], own.marks[order[:tested]], own.idle) if marked else None
         return SiteTable(rows[order[tested:]], rows[order[:tested]], own.samples, own.notes, patients, split)
     other = read(test)
@@ -171,7 +171,7 @@ def _labelled(values: Values, schema: DataSchema, *, by_schema: bool, marked: bo
     rows, notes = matrix(values, schema.row_columns), list(values.cells.notes)
     unlabelled = np.isnan(rows[:, -1])
     if unlabelled.all():
-        raise ConfigError(f"{path}: column {target.name!r} is empty, but it is the target. Remedy: fill it in")
+        raise ConfigError(f"{path}: column {target.name!r} is empty, but it is the target", remedy="fill it in")
     if unlabelled.any():
         notes.append(f"{path}: left out for lack of a target: row {listed(values.cells.rows[unlabelled].tolist())}")
     unobserved, reasons = outcomes.unobserved(values, schema, rows[:, len(schema.columns) :])

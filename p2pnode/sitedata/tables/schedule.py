@@ -7,7 +7,7 @@ from p2pnode.config.data_schema import TABLE_TASK, DataSchema
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.settings.declaration import Tell
 from p2pnode.findings import Finding
-from p2pnode.training.registry import TaskDefaults
+from p2pnode.training.tasks.registry import TaskDefaults
 
 if TYPE_CHECKING:
     from p2pnode.sitedata.tables.curvature import Curvature  # it loads Arrow

@@ -9,9 +9,9 @@ from p2pnode.config.data_schema import OTHER, Column, DataSchema
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables import missing_values
-from p2pnode.sitedata.tables.identifiers import repeated_patients
-from p2pnode.sitedata.tables.missing_codes import written
-from p2pnode.sitedata.tables.values import Values
+from p2pnode.sitedata.tables.reading.values import Values
+from p2pnode.sitedata.tables.schema.identifiers import repeated_patients
+from p2pnode.sitedata.tables.schema.missing_codes import written
 from p2pnode.sitedata.wording import counted, listed
 
 ROWS_PER_UNLISTED = 10
@@ -74,7 +74,8 @@ def require_known_categories(values: Values, column: Column, cells: Numbers) -> 
         if len(known) >= ROWS_PER_UNLISTED * len(unlisted):
             raise ConfigError(
                 f"{values.cells.path}, column {column.name!r}: it has {listed(unlisted)}, but none of "
-                f"{listed(column.categories)}. Remedy: recode it; the schema of a new network can list `aliases`"
+                f"{listed(column.categories)}",
+                remedy="recode it; the schema of a new network can list `aliases`",
             )
 
 

@@ -12,13 +12,13 @@ from torch import Tensor, nn
 
 from p2pnode.config.data_schema import TABLE_TASK, DataSchema
 from p2pnode.config.genesis import Genesis, Training
-from p2pnode.config.home import Home
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, NonFinite
-from p2pnode.sitedata import measures
-from p2pnode.sitedata.baseline import train_alone
 from p2pnode.sitedata.cohort import summarize
-from p2pnode.sitedata.comparison import Coefficient, Comparison, Models, Scores, compare_scores
+from p2pnode.sitedata.evaluation import measures
+from p2pnode.sitedata.evaluation.baseline import train_alone
+from p2pnode.sitedata.evaluation.comparison import Coefficient, Comparison, Models, Scores, compare_scores
 from p2pnode.sitedata.site import Counts, Site, data_metadata, scale
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.sitedata.statistics import Numbers, Scaler
@@ -30,9 +30,9 @@ from p2pnode.sitedata.tables.outcomes import STRATA
 from p2pnode.sitedata.tables.rows import features, inputs_of, labels, load_table, quantities, target_of
 from p2pnode.sitedata.trained_rows import Split, read_privacy
 from p2pnode.sitedata.wording import listed
-from p2pnode.training import weights
-from p2pnode.training.samples import Samples
-from p2pnode.training.task import Task
+from p2pnode.training.datasets.samples import Samples
+from p2pnode.training.parameters import weights
+from p2pnode.training.tasks.task import Task
 from p2pnode.training.weighting import could_weight_by_size
 
 _DECAY, _LASSO = 1.0, 0.4
@@ -154,8 +154,8 @@ class TableTask(SiteTask):
         scores = self.score(joined)
         if self.schema.loss == "cox" and np.isnan(scores.values).any():
             raise ConfigError(
-                "no test row has an event before another one ends, so there is no C-index. Remedy: raise test_share in "
-                "the schema, or give a --test-table"
+                "no test row has an event before another one ends, so there is no C-index",
+                remedy="raise test_share in the schema, or give a --test-table",
             )
         with self.site.scaled_as(self.site):
             module = self.trained([self], config, stopped)
@@ -250,8 +250,8 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
         raise ConfigError(f'{home.config}: the network trains on tables. Remedy: add table = "FILE" with this site\'s')
     if schema.loss == "cox" and config.micro_batches > 1:
         raise ConfigError(
-            f"{home.config}: micro_batches would part the rows that Cox's loss compares. Remedy: leave it out; a "
-            "smaller local_batch saves memory"
+            f"{home.config}: micro_batches would part the rows that Cox's loss compares",
+            remedy="leave it out; a smaller local_batch saves memory",
         )
     test_file = None if config.test_table is None else home.path / Path(config.test_table).expanduser()
     file, private = home.path / Path(config.table).expanduser(), genesis.training.privacy is not None

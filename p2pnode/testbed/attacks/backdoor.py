@@ -12,8 +12,8 @@ from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.vector_attacks import AttackContext
-from p2pnode.training.batches import Batch
-from p2pnode.training.task import Task
+from p2pnode.training.datasets.batches import Batch
+from p2pnode.training.tasks.task import Task
 from p2pnode.training.trainer import EVALUATION_BATCH, Trainer
 
 TARGET = 0
@@ -72,7 +72,7 @@ def success_rate(trainer: Trainer) -> float:
             outputs = module(triggered(features).to(device))
         if not isinstance(outputs, Tensor) or outputs.ndim != 2 or outputs.shape[1] < 2:
             raise ConfigError(
-                "attack = 'backdoor': the model must return a score for each class. Remedy: choose another"
+                "attack = 'backdoor': the model must return a score for each class", remedy="choose another"
             )
         fooled = (outputs.argmax(dim=1) == TARGET) & ~outputs.isnan().any(dim=1)
         hits += int(fooled.cpu()[labels != TARGET].sum())
@@ -86,5 +86,5 @@ def _checked(features: Batch, labels: Batch) -> tuple[Tensor, Tensor]:
         if has_classes and features.ndim > 1:
             return features, labels
     raise ConfigError(
-        "attack = 'backdoor': it needs samples that are one tensor with one class. Remedy: choose another attack"
+        "attack = 'backdoor': it needs samples that are one tensor with one class", remedy="choose another attack"
     )

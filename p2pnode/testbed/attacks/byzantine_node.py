@@ -20,12 +20,13 @@ from random import Random
 import numpy as np
 import torch
 
+from p2pnode.arrays.vectors import Vector, digest_of, from_wire, to_wire
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.config.keys import NodeKey, PassphrasePrompt, no_passphrase
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.identity.keys import NodeKey, PassphrasePrompt, no_passphrase
 from p2pnode.config.recipe import Recipe
 from p2pnode.config.recipe_templates import BROADCASTS
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.events import (
     CatchUp,
     CommitModel,
@@ -42,7 +43,8 @@ from p2pnode.node.runtime.driver import Driver, Shell
 from p2pnode.node.runtime.process import Byzantine
 from p2pnode.node.steps.meeting import RESERVED_STEPS_MAX
 from p2pnode.node.steps.step_protocol import StepProtocol
-from p2pnode.protocols.broadcast import Broadcast
+from p2pnode.protocols.broadcasts.broadcast import Broadcast
+from p2pnode.protocols.broadcasts.signed_echo import SignedEchoBroadcast
 from p2pnode.protocols.effects import (
     BroadcastMessage,
     Certificate,
@@ -63,7 +65,6 @@ from p2pnode.protocols.effects import (
 )
 from p2pnode.protocols.header import Digest, Header, PeerId, SignedHeader, Slot
 from p2pnode.protocols.rounds.sequence import Rounds
-from p2pnode.protocols.signed_echo import SignedEchoBroadcast
 from p2pnode.storage.vector_store import VectorStore
 from p2pnode.testbed.attacks.forecast import Forecast
 from p2pnode.testbed.attacks.forged_messages import (
@@ -81,8 +82,7 @@ from p2pnode.testbed.attacks.rounds.links import LinkDriver
 from p2pnode.testbed.attacks.rounds.masks import Shown
 from p2pnode.testbed.attacks.strategies import AttackStrategy, strategy_of
 from p2pnode.testbed.attacks.vector_attacks import AttackContext
-from p2pnode.training.task import Task
-from p2pnode.vectors import Vector, digest_of, from_wire, to_wire
+from p2pnode.training.tasks.task import Task
 
 SEEN_MIN = 2
 """Honest vectors that an attack without a forecast waits for. With more, its vector would come too late."""

@@ -11,8 +11,8 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
-from p2pnode.training.batches import Batch
-from p2pnode.training.task import Task
+from p2pnode.training.datasets.batches import Batch
+from p2pnode.training.tasks.task import Task
 
 
 def with_false_labels(task: Task, name: str, erased: float | None = None) -> Task:
@@ -33,11 +33,11 @@ def with_false_labels(task: Task, name: str, erased: float | None = None) -> Tas
         or labels.is_floating_point()
     ):
         raise ConfigError(
-            f"attack = {name!r}: it needs samples that are one tensor with one class. Remedy: choose another attack"
+            f"attack = {name!r}: it needs samples that are one tensor with one class", remedy="choose another attack"
         )
     rows = torch.arange(len(task.train)) if erased is None else (task.train.labels == erased).nonzero()[:, 0]
     if not len(rows):
-        raise ConfigError(f"attack = {name!r}: the node has no sample of class {erased:g}. Remedy: name another class")
+        raise ConfigError(f"attack = {name!r}: the node has no sample of class {erased:g}", remedy="name another class")
 
     def tamper(module: nn.Module, _features: Batch, own: Batch) -> tuple[Batch, Batch]:
         features, labels = (part.to(own.device) for part in task.train.take(rows[torch.randint(len(rows), own.shape)]))

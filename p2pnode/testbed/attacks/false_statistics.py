@@ -10,7 +10,7 @@ from p2pnode.sitedata import class_counts
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.sitedata.statistics import REPORT
 from p2pnode.training.opening import Joined, Opening
-from p2pnode.training.task import Task
+from p2pnode.training.tasks.task import Task
 
 
 class _Lie:
@@ -53,7 +53,7 @@ def lying(task: Task, factor: float) -> Task:
     """
     if not isinstance(task, SiteTask) or task.opening is None:
         raise ConfigError(
-            "false-statistics: this network agrees on no statistics. Remedy: use --table, --standardize or --balance"
+            "false-statistics: this network agrees on no statistics", remedy="use --table, --standardize or --balance"
         )
     parts = task.opening.parts if isinstance(task.opening, Joined) else [task.opening]
     lies = [

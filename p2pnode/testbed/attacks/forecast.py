@@ -4,8 +4,8 @@ from collections.abc import Mapping
 
 import numpy as np
 
+from p2pnode.arrays.vectors import Vector
 from p2pnode.protocols.header import PeerId, Slot
-from p2pnode.vectors import Vector
 
 
 class Forecast:

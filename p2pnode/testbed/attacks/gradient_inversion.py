@@ -20,10 +20,10 @@ from torch.nn.functional import cross_entropy
 
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.registry import PoisonTarget
-from p2pnode.training.batches import Batch, channels_last
-from p2pnode.training.flat_model import copied
-from p2pnode.training.randomness import seeded
-from p2pnode.training.samples import Samples
+from p2pnode.training.datasets.batches import Batch, channels_last
+from p2pnode.training.datasets.randomness import seeded
+from p2pnode.training.datasets.samples import Samples
+from p2pnode.training.parameters.flat_model import copied
 
 AUXILIARY = 1000
 """Samples behind the attacker's estimate. A poison that is aimed at a small batch mostly opposes that batch's noise."""
@@ -168,5 +168,6 @@ def _require(fits: bool) -> None:
     if not fits:
         raise ConfigError(
             "attack = 'poison': it needs one tensor of floating-point features, a class for each sample, and a model "
-            "that returns a number for each class. Remedy: choose such a task, or another attack"
+            "that returns a number for each class",
+            remedy="choose such a task, or another attack",
         )

@@ -13,8 +13,8 @@ from p2pnode.testbed.attacks.false_labels import with_false_labels
 from p2pnode.testbed.attacks.false_statistics import lying
 from p2pnode.testbed.attacks.gradient_inversion import Poisoner
 from p2pnode.testbed.attacks.registry import ON_FALSE_LABELS, ON_THE_PROTOCOL, POISONS, has_backdoor, parse
-from p2pnode.training.scoring import BatchLoss
-from p2pnode.training.task import Task
+from p2pnode.training.evaluation.scoring import BatchLoss
+from p2pnode.training.tasks.task import Task
 
 
 def attackers_task(task: Task, attacks: Collection[str]) -> Task:

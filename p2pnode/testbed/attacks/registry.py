@@ -11,8 +11,8 @@ from difflib import get_close_matches
 from typing import Any, Literal
 
 from p2pnode.errors import ConfigError
-from p2pnode.plugins import discover, distribution_of
-from p2pnode.user_code import import_object, is_code_reference
+from p2pnode.extensions.plugins import discover, distribution_of
+from p2pnode.extensions.user_code import import_object, is_code_reference
 
 PLUGINS = "p2pnode.attacks"
 """Entry-point group of attacks from other distributions: each a callable `AttackContext` → (d,) tensor."""
@@ -236,18 +236,18 @@ def parse(text: str) -> Attack:
         among = tuple(parse(one) for one in (value.split("+") if equals else STRONGEST_OF))
         if unfit := [one.name for one in among if one.name not in _COMPARABLE]:
             raise ConfigError(
-                f"attack = {text!r}: strongest does not choose from {', '.join(unfit)}. "
-                f"Remedy: join some of {', '.join(_COMPARABLE)} by +"
+                f"attack = {text!r}: strongest does not choose from {', '.join(unfit)}",
+                remedy=f"join some of {', '.join(_COMPARABLE)} by +",
             )
         return Attack(name, among=among)
     parameter = PARAMETERS.get(name)
     if parameter is None:
         if equals:
-            raise ConfigError(f"attack = {text!r}: {name} takes no parameter. Remedy: write {name} alone")
+            raise ConfigError(f"attack = {text!r}: {name} takes no parameter", remedy=f"write {name} alone")
         return Attack(name)
     number = parameter.read(_key(value)) if equals else parameter.default
     if number is None:
-        raise ConfigError(f"attack = {text!r}: {value!r} is no parameter of {name}. Remedy: choose {parameter}")
+        raise ConfigError(f"attack = {text!r}: {value!r} is no parameter of {name}", remedy=f"choose {parameter}")
     return Attack(name, number)
 
 
@@ -297,8 +297,8 @@ def require_rounds(names: Iterable[str], recipe: str) -> None:
     for name in names:
         if parse(name).name in ON_ROUNDS and recipe != "consensus":
             raise ConfigError(
-                f"attack = {name!r}: {recipe} trains without leaders and without a common state. Remedy: choose "
-                "--recipe consensus, or another attack"
+                f"attack = {name!r}: {recipe} trains without leaders and without a common state",
+                remedy="choose --recipe consensus, or another attack",
             )
 
 
@@ -311,11 +311,11 @@ def require_masks(names: Iterable[str], *, masked: bool, shared_noise: bool) -> 
     for name in names:
         if parse(name).name in ON_NOISE and not shared_noise:
             raise ConfigError(
-                f"attack = {name!r}: the sites share no noise. Remedy: add --shared-noise, or choose another attack"
+                f"attack = {name!r}: the sites share no noise", remedy="add --shared-noise, or choose another attack"
             )
         if parse(name).name in ON_MASKS and not masked:
             raise ConfigError(
-                f"attack = {name!r}: no update is masked. Remedy: add --secure-aggregation, or choose another attack"
+                f"attack = {name!r}: no update is masked", remedy="add --secure-aggregation, or choose another attack"
             )
 
 
@@ -328,8 +328,8 @@ def load_attack(name: str) -> Callable[..., Any]:
     found: Callable[..., Any] = import_object(name, "attack")
     if not callable(found):
         raise ConfigError(
-            f"attack = {name!r}: {found!r:.80} is no function. Remedy: name a function of an AttackContext that "
-            "returns a (d,) tensor"
+            f"attack = {name!r}: {found!r:.80} is no function",
+            remedy="name a function of an AttackContext that returns a (d,) tensor",
         )
     return found
 
@@ -352,8 +352,8 @@ def _resolve(given: str) -> str:
     hint = f"did you mean {near[0]!r}? " if near else ""
     plugins = "".join(f"; {name}, {known[name]}" for name in known if name not in ATTACKS)
     raise ConfigError(
-        f"attack = {given.strip()!r}: no such attack. Remedy: {hint}choose from {', '.join(ATTACKS)}{plugins}; or "
-        "name your own code as FILE.py:NAME"
+        f"attack = {given.strip()!r}: no such attack",
+        remedy=f"{hint}choose from {', '.join(ATTACKS)}{plugins}; or name your own code as FILE.py:NAME",
     )
 
 

@@ -7,11 +7,11 @@ import torch
 from torch import Tensor
 
 from p2pnode.errors import ConfigError
-from p2pnode.plugins import discover, distribution_of, load
+from p2pnode.extensions.plugins import discover, distribution_of, load
+from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.testbed.attacks import backdoor, line_search, vector_attacks
 from p2pnode.testbed.attacks.registry import ATTACKS, ON_FALSE_LABELS, PAPER, PLUGINS, SEARCH, Attack, load_attack
 from p2pnode.testbed.attacks.vector_attacks import AttackContext, VectorAttack, constant
-from p2pnode.user_code import is_code_reference
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,8 +101,8 @@ def _plugin(name: str) -> VectorAttack:
     source = distribution_of(discover(PLUGINS)[name])
     if not callable(attack):
         raise ConfigError(
-            f"attack = {name!r}: the plug-in of {source} is no callable from an AttackContext to a tensor. "
-            f"Remedy: mend or uninstall {source}"
+            f"attack = {name!r}: the plug-in of {source} is no callable from an AttackContext to a tensor",
+            remedy=f"mend or uninstall {source}",
         )
     return _checked(attack, name, f"the plug-in of {source}", f"mend or uninstall {source}")
 
@@ -115,8 +115,8 @@ def _checked(attack: VectorAttack, name: str, source: str, remedy: str) -> Vecto
         if not isinstance(result, Tensor) or (result.shape, result.dtype) != (honest.shape, honest.dtype):
             got = f"{result.dtype}, {tuple(result.shape)}" if isinstance(result, Tensor) else type(result).__name__
             raise ConfigError(
-                f"attack = {name!r}: {source} returned {got}, not {honest.dtype}, {tuple(honest.shape)}. "
-                f"Remedy: {remedy}"
+                f"attack = {name!r}: {source} returned {got}, not {honest.dtype}, {tuple(honest.shape)}",
+                remedy=f"{remedy}",
             )
         return result
 

@@ -16,13 +16,13 @@ from multiprocessing.process import BaseProcess
 
 import torch
 
-from p2pnode.config.cores import usable_cores
+from p2pnode.config.site.cores import usable_cores
 from p2pnode.errors import P2PNodeError
+from p2pnode.extensions.user_code import describe_error, user_code_errors
 from p2pnode.testbed.experiments.grid import Experiment, key_of
 from p2pnode.testbed.experiments.results import Record, Store
 from p2pnode.testbed.simulation.trial import Outcome, Trial, perform
 from p2pnode.testbed.worker_processes import end_with_parent, worker_context
-from p2pnode.user_code import describe_error, user_code_errors
 
 _REPORT_EVERY_S = 0.2
 

@@ -39,6 +39,7 @@ from p2pnode.config.settings import Settings, check, declaration, load
 from p2pnode.config.settings.remedies import with_keys
 from p2pnode.config.settings.table import OPTIONS, Entry, require_compatible
 from p2pnode.errors import ConfigError
+from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.findings import Refusal
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.testbed.attacks.registry import check_attacks, require_masks, require_rounds
@@ -46,8 +47,7 @@ from p2pnode.testbed.experiments.provenance import provenance
 from p2pnode.testbed.simulation.schedules import SCHEDULES
 from p2pnode.testbed.simulation.sweep import simulated_choices
 from p2pnode.testbed.simulation.trial import Trial
-from p2pnode.training.user_task import defaults_of
-from p2pnode.user_code import is_code_reference
+from p2pnode.training.tasks.user_task import defaults_of
 
 NO_ATTACK = "none"
 """Value of `attack` that makes all nodes honest."""
@@ -167,10 +167,10 @@ class TrialSettings(_Shared):
         for key, count in (("byzantine", byzantine), ("f", f)):
             if count >= self.nodes:
                 raise ConfigError(
-                    f"{key} = {count}: at least one of {self.nodes} nodes must be honest. Remedy: choose fewer"
+                    f"{key} = {count}: at least one of {self.nodes} nodes must be honest", remedy="choose fewer"
                 )
         if task.needs_data_dir and self.data_dir is None:
-            raise ConfigError(f"data_dir is missing: {task.name} reads files from a folder. Remedy: {task.remedy}")
+            raise ConfigError(f"data_dir is missing: {task.name} reads files from a folder", remedy=f"{task.remedy}")
         options = self.options.model_dump(exclude_unset=True)
         shared = {name: getattr(self, name) for name in _Shared.model_fields}
         chosen = simulated_choices(self.recipe, rule=self.rule, **shared, **options)
@@ -198,7 +198,7 @@ class TrialSettings(_Shared):
         """Refuse settings before other trials run for hours."""
         remedy = "or set beyond_the_bound = true, to see it break"
         if byzantine > f and not self.beyond_the_bound:
-            raise ConfigError(f"byzantine = {byzantine}: more than f={f}. Remedy: choose fewer, or raise f, {remedy}")
+            raise ConfigError(f"byzantine = {byzantine}: more than f={f}", remedy=f"choose fewer, or raise f, {remedy}")
         choice = (self.recipe, self.nodes, f, chosen.broadcast, self.rule, chosen.sub_rounds, tuple(options.items()))
         _check_recipe(*choice, guarded=False).gradient_steps(steps)
         if not self.beyond_the_bound:
@@ -214,7 +214,7 @@ class TrialSettings(_Shared):
             ("schedule", self.schedule, SCHEDULES),
         ):
             if name is not None and name not in known:
-                raise ConfigError(f"{key} = {name!r}: no such {key}. Remedy: choose one of {', '.join(known)}")
+                raise ConfigError(f"{key} = {name!r}: no such {key}", remedy=f"choose one of {', '.join(known)}")
         named = [name for name in attack if name != "twins"]
         check_attacks(named)
         require_rounds(named, self.recipe)
@@ -377,7 +377,7 @@ class _Reader:
         count = prod(map(len, self._grid.values())) * len(self._seeds)
         if count > TRIALS_MAX:
             raise ConfigError(
-                f"[grid] has {count:,} trials, more than the limit of {TRIALS_MAX:,}. Remedy: shorten its lists"
+                f"[grid] has {count:,} trials, more than the limit of {TRIALS_MAX:,}", remedy="shorten its lists"
             )
         grid = (dict(zip(self._grid, values, strict=True)) for values in product(*self._grid.values()))
         cells = [self._cell("grid", own) for own in grid]
@@ -405,13 +405,15 @@ class _Reader:
     def _shared_keys(self, reference: Choices) -> list[str]:
         """Remove the key `same` from the reference, and return its value."""
         if _SEED in reference:
-            raise ConfigError("reference.seed: the reference runs with the seeds of the cells. Remedy: remove it")
+            raise ConfigError("reference.seed: the reference runs with the seeds of the cells", remedy="remove it")
         same = reference.pop("same", [])
         if not isinstance(same, list) or not all(isinstance(key, str) for key in same):
-            raise ConfigError(f"reference.same = {same!r}: no list of keys. Remedy: write for example same = ['alpha']")
+            raise ConfigError(
+                f"reference.same = {same!r}: no list of keys", remedy="write for example same = ['alpha']"
+            )
         for key in same:
             if key not in self._grid:
-                raise ConfigError(f"reference.same = {same!r}: {key} is no key of [grid]. Remedy: {self._remedy}")
+                raise ConfigError(f"reference.same = {same!r}: {key} is no key of [grid]", remedy=f"{self._remedy}")
         return list(same)
 
     @property
@@ -427,9 +429,9 @@ class _Reader:
             if name is None:
                 continue
             if name not in by_name:
-                raise ConfigError(f"plot.{axis} = {name!r}: no key of [grid]. Remedy: {self._remedy}")
+                raise ConfigError(f"plot.{axis} = {name!r}: no key of [grid]", remedy=f"{self._remedy}")
             if by_name[name] in chosen.values():
-                raise ConfigError(f"plot.{axis} = {name!r}: the same as plot.rows. Remedy: choose another key")
+                raise ConfigError(f"plot.{axis} = {name!r}: the same as plot.rows", remedy="choose another key")
             chosen[axis] = by_name[name]
         free = sorted(
             (key for key in self._grid if key not in chosen.values()), key=lambda key: len(self._grid[key]) < 2
@@ -483,9 +485,9 @@ def _lists(grid: Choices, base: Choices) -> dict[str, list[Any]]:
     for key, values in grid.items():
         where = f"grid.{key} = {values!r}"
         if not isinstance(values, list) or not values:
-            raise ConfigError(f"{where}: no list of values. Remedy: write a list, or move it to [base]")
+            raise ConfigError(f"{where}: no list of values", remedy="write a list, or move it to [base]")
         if len({repr(value) for value in values}) < len(values):
-            raise ConfigError(f"{where}: the list repeats a value. Remedy: remove one of them")
+            raise ConfigError(f"{where}: the list repeats a value", remedy="remove one of them")
         if key in base:
-            raise ConfigError(f"{where}: in [base] as well. Remedy: keep it in one of the two")
+            raise ConfigError(f"{where}: in [base] as well", remedy="keep it in one of the two")
     return grid

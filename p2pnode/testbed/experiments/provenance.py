@@ -14,11 +14,11 @@ from blake3 import blake3
 
 from p2pnode.aggregation import plugins as rules
 from p2pnode.errors import ConfigError
-from p2pnode.plugins import discover
+from p2pnode.extensions.plugins import discover
+from p2pnode.extensions.user_code import is_code_reference, package_root
 from p2pnode.testbed.attacks import registry as attacks
 from p2pnode.testbed.simulation.trial import Trial
-from p2pnode.training import registry as tasks
-from p2pnode.user_code import is_code_reference, package_root
+from p2pnode.training.tasks import registry as tasks
 
 
 def provenance(trial: Trial) -> dict[str, str]:
@@ -89,6 +89,6 @@ def _digest(folder: Path, files: Iterable[Path]) -> str:
         try:
             content = blake3(max_threads=blake3.AUTO).update_mmap(file).digest()
         except OSError as error:
-            raise ConfigError(f"{file}: {error.strerror}. Remedy: make it readable") from error
+            raise ConfigError(f"{file}: {error.strerror}", remedy="make it readable") from error
         whole.update(str(file.relative_to(folder)).encode(errors="surrogateescape") + b"\0" + content)
     return whole.hexdigest(length=16)

@@ -7,7 +7,7 @@ import os
 from collections.abc import Generator, Sequence
 from typing import TYPE_CHECKING, Any
 
-from p2pnode.config.cores import usable_cores
+from p2pnode.config.site.cores import usable_cores
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.experiments.engine import Event, Perform, TrialFinished, TrialStarted, attempt
 from p2pnode.testbed.simulation.trial import Trial
@@ -34,8 +34,8 @@ def on_ray(trials: Sequence[Trial], perform: Perform, workers: int = 0) -> Gener
         most = max(node["Resources"].get("GPU", 0) for node in ray.nodes())
         if max(gpus, default=0) > most:  # the task would wait for ever
             raise ConfigError(
-                f"engine = 'ray': a trial needs {max(gpus)} GPUs, and the cluster's machines have at most {most:g}. "
-                "Remedy: add such a machine, or choose the device cpu"
+                f"engine = 'ray': a trial needs {max(gpus)} GPUs, and the cluster's machines have at most {most:g}",
+                remedy="add such a machine, or choose the device cpu",
             )
         reports = Queue(actor_options={"num_cpus": 0})
         task = ray.remote(num_cpus=1, max_retries=0)(_perform)
@@ -60,7 +60,7 @@ def _start(workers: int) -> Any:  # noqa: ANN401  an optional library
         import ray
     except ImportError as error:
         raise ConfigError(
-            "engine = 'ray': Ray is not installed. Remedy: install p2pnode[ray], or choose --engine local"
+            "engine = 'ray': Ray is not installed", remedy="install p2pnode[ray], or choose --engine local"
         ) from error
     # Without an address, Ray would join a cluster that `ray start` left on this machine.
     cluster = {} if os.environ.get("RAY_ADDRESS") else {"address": "local", "num_cpus": workers or usable_cores()}
@@ -69,7 +69,7 @@ def _start(workers: int) -> Any:  # noqa: ANN401  an optional library
         ray.init(**cluster, include_dashboard=False, log_to_driver=False, logging_level="error")
     except Exception as error:  # Ray has no common class for these errors
         raise ConfigError(
-            f"engine = 'ray': Ray does not start: {error}. Remedy: set RAY_ADDRESS to a running cluster, or unset it"
+            f"engine = 'ray': Ray does not start: {error}", remedy="set RAY_ADDRESS to a running cluster, or unset it"
         ) from error
     return ray
 

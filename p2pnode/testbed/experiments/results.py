@@ -18,12 +18,12 @@ from pydantic_core import from_json
 
 from p2pnode.config.settings import Settings
 from p2pnode.errors import ConfigError
-from p2pnode.files import flush
-from p2pnode.formats import RESULTS
-from p2pnode.json_text import finite
+from p2pnode.system.files import flush
+from p2pnode.system.formats import RESULTS
+from p2pnode.system.json_text import finite
+from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes
 from p2pnode.testbed.experiments.grid import canonical, key_of
 from p2pnode.testbed.simulation.trial import Outcome, Trial
-from p2pnode.user_files import RESULTS_BYTES_MAX, read_bytes
 
 FILE = "results.jsonl"
 
@@ -77,13 +77,13 @@ class Store:
             folder.mkdir(parents=True, exist_ok=True)
             self._file = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o644)
         except OSError as error:
-            raise ConfigError(f"{error.filename}: {error.strerror}. Remedy: choose another folder") from error
+            raise ConfigError(f"{error.filename}: {error.strerror}", remedy="choose another folder") from error
         try:
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             os.close(self._file)
             raise ConfigError(
-                f"{self.path}: another experiment writes to it. Remedy: wait for it, or choose another folder"
+                f"{self.path}: another experiment writes to it", remedy="wait for it, or choose another folder"
             ) from error
         try:
             self.records = self._read()
@@ -111,7 +111,7 @@ class Store:
                 raise OSError(0, "incomplete write")  # noqa: TRY301  handled like any other disk error
             flush(self._file)
         except OSError as error:
-            raise ConfigError(f"{self.path}: {error.strerror}. Remedy: free some space, and run it again") from error
+            raise ConfigError(f"{self.path}: {error.strerror}", remedy="free some space, and run it again") from error
         self.records[record.key] = record
 
     def _read(self) -> dict[str, Record]:

@@ -12,12 +12,12 @@ from safetensors.numpy import load_file
 
 from p2pnode.aggregation import find
 from p2pnode.errors import ConfigError
+from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.node.runtime.task_setup import describe_task
 from p2pnode.testbed.experiments.engine import Event, Perform, local
 from p2pnode.testbed.simulation.invariants import diameter
 from p2pnode.testbed.simulation.trial import Outcome, Trial
 from p2pnode.testbed.testnet.testnet import NodeView, Testnet, TestnetConfig
-from p2pnode.user_code import is_code_reference
 
 STALL_S = 120.0
 """Time without a step of any honest node after which the trial fails."""
@@ -40,8 +40,8 @@ def on_testnet(trial: Trial, progress: Callable[[int, int], None] | None = None)
     """
     if trial.beyond_the_bound and trial.f:
         raise ConfigError(
-            "beyond_the_bound = true: real nodes refuse settings beyond the bound. Remedy: omit it, or choose "
-            "f = 0 to see a network without a defence"
+            "beyond_the_bound = true: real nodes refuse settings beyond the bound",
+            remedy="omit it, or choose f = 0 to see a network without a defence",
         )
     began = time.monotonic()
     with TemporaryDirectory(prefix="p2pnode-") as folder:

@@ -21,28 +21,28 @@ import numpy as np
 import torch
 import uvloop
 
-from p2pnode.config.cores import usable_cores
+from p2pnode.arrays.vectors import Vector, digest_of, is_finite
 from p2pnode.config.genesis import Training
-from p2pnode.config.home import Home
-from p2pnode.config.keys import NodeKey, SignatureVerifier
+from p2pnode.config.identity.keys import NodeKey, SignatureVerifier
 from p2pnode.config.recipe import Recipe
-from p2pnode.config.threads import threads_for
+from p2pnode.config.site.cores import usable_cores
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.threads import threads_for
 from p2pnode.errors import full_disk_errors
-from p2pnode.files import flush, write_all
 from p2pnode.network.tls import client_context, server_context
 from p2pnode.node.membership.network_creation import MemberSpec, create_network
 from p2pnode.node.rounds.masked.member import scheme_of
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
+from p2pnode.system.files import flush, write_all
 from p2pnode.testbed.planning.cost_model import OUTER_STEP, Aggregation, Calibration
 from p2pnode.testbed.planning.masks import masked_round
 from p2pnode.testbed.planning.subject import Subject
 from p2pnode.training.local_step import aggregate_received
-from p2pnode.training.transfers import Transfers
+from p2pnode.training.parameters.transfers import Transfers
 from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.outer_step import Chunks
 from p2pnode.updates.payload import Claim
-from p2pnode.vectors import Vector, digest_of, is_finite
 
 ROUNDS = 4
 """Rounds that measure every part once. Their mean counts, because the speed of a shared core varies within seconds."""

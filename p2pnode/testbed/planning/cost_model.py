@@ -8,7 +8,8 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from p2pnode.config.batch_signatures import HASH_BYTES, signatures
+from p2pnode.arrays.vectors import wire_bytes
+from p2pnode.config.identity.batch_signatures import HASH_BYTES, signatures
 from p2pnode.config.recipe import Recipe, proven
 from p2pnode.errors import ConfigError
 from p2pnode.masking.scheme import Scheme
@@ -16,14 +17,13 @@ from p2pnode.node.rounds.learning import default_log_bytes
 from p2pnode.node.rounds.masked.member import scheme_of
 from p2pnode.protocols.circle import RISK_MAX, most_byzantine
 from p2pnode.protocols.committee import Committee
-from p2pnode.protocols.rounds.retention import Retention
+from p2pnode.protocols.rounds.transfers.retention import Retention
 from p2pnode.storage.cold_vectors import COLD_BYTES_MIN
 from p2pnode.storage.round_log import LARGE_BYTES
 from p2pnode.testbed.planning.masks import fetched_bytes, opening_bytes
 from p2pnode.testbed.simulation.cost import of_step
 from p2pnode.testbed.simulation.scenario import Scenario
 from p2pnode.updates.payload import UpdateFormat
-from p2pnode.vectors import wire_bytes
 
 HANDLING = 16.0
 """Cost of one sent and one received protocol message, relative to a message on a bare TLS connection.
@@ -310,5 +310,5 @@ def bits_per_second(text: str) -> float:
     """
     match = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?)([kMG])bit", text)
     if match is None or float(match[1]) == 0:
-        raise ConfigError(f"link = {text!r}: no bandwidth. Remedy: write 100Mbit or 1Gbit, in bits per second")
+        raise ConfigError(f"link = {text!r}: no bandwidth", remedy="write 100Mbit or 1Gbit, in bits per second")
     return float(match[1]) * {"k": 1e3, "M": 1e6, "G": 1e9}[match[2]]

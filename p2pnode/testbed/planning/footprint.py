@@ -5,16 +5,16 @@
 
 from dataclasses import dataclass
 
+from p2pnode.arrays.vectors import wire_bytes
 from p2pnode.config.recipe import Recipe
 from p2pnode.node.rounds.learning import default_log_bytes
 from p2pnode.node.rounds.masked.member import scheme_of
 from p2pnode.protocols.committee import Committee
-from p2pnode.protocols.rounds.retention import MASKED_ROUNDS_MIN, Retention
+from p2pnode.protocols.rounds.transfers.retention import MASKED_ROUNDS_MIN, Retention
 from p2pnode.storage.cold_vectors import COLD_BYTES_MIN
 from p2pnode.storage.round_log import LARGE_BYTES
 from p2pnode.testbed.planning.masks import fetched_bytes, opening_bytes
 from p2pnode.updates.payload import UpdateFormat
-from p2pnode.vectors import wire_bytes
 
 LIBRARY_BYTES = 130 * 2**20
 """The node's libraries beside torch, and its compiled kernels. Measured."""

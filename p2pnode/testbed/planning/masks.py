@@ -3,7 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
-from p2pnode.config.keys import NodeKey
+from p2pnode.arrays.vectors import Vector
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.secure_aggregation import collusion_limit, collusion_note
 from p2pnode.masking.opening import Opening, piece
 from p2pnode.masking.payload import Payload
@@ -11,7 +12,6 @@ from p2pnode.masking.scheme import Scheme
 from p2pnode.node.rounds.masked.member import MaskingMember
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import NETWORK_BYTES, PeerId
-from p2pnode.vectors import Vector
 
 _COIN = bytes(32)
 

@@ -5,16 +5,16 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
-from p2pnode import scratch
 from p2pnode.aggregation.limits import limits
+from p2pnode.arrays import scratch
 from p2pnode.config.genesis import RecipeSettings, Training
-from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.recipe import build_recipe
 from p2pnode.config.settings import check
 from p2pnode.config.settings.declaration import Facts
 from p2pnode.config.settings.table import choose, require_compatible
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
-from p2pnode.loop.description import Description
+from p2pnode.loop.probing.description import Description
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.testbed.planning.advice import recipes_for
 from p2pnode.testbed.planning.calibration import calibrate
@@ -34,7 +34,7 @@ from p2pnode.testbed.planning.privacy import privacy_plan
 from p2pnode.testbed.planning.proposal import propose
 from p2pnode.testbed.planning.subject import of_script, of_task
 from p2pnode.testbed.testnet.testnet import EVALUATIONS
-from p2pnode.training.user_task import load_task
+from p2pnode.training.tasks.user_task import load_task
 
 
 def plan(
@@ -59,11 +59,11 @@ def plan(
     f = values["f"]
     if not f < nodes <= MEMBERS_MAX:
         raise ConfigError(
-            f"byzantine = {f}, nodes = {nodes}: at least one node must be honest, and {MEMBERS_MAX} is the limit. "
-            "Remedy: choose fewer"
+            f"byzantine = {f}, nodes = {nodes}: at least one node must be honest, and {MEMBERS_MAX} is the limit",
+            remedy="choose fewer",
         )
     if values["vectors"] not in ("tls", "plain"):
-        raise ConfigError(f"vectors = {values['vectors']!r}: no such transport. Remedy: choose tls or plain")
+        raise ConfigError(f"vectors = {values['vectors']!r}: no such transport", remedy="choose tls or plain")
     training = check(Training, values["training"], "settings")
     committee = Committee(nodes, f)
     recipe = check(RecipeSettings, values["recipe"], "settings").for_new_network().recipe(committee)

@@ -15,7 +15,7 @@ from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.config.shared_noise import Shares, hidden_shares
 from p2pnode.protocols.committee import Committee
-from p2pnode.training.privacy import plan_budget
+from p2pnode.training.differential_privacy.private_gradients import plan_budget
 
 _NOISE = "z by the budget's accountant, for samples that take part with probability batch/samples"
 _RATIO = "√d·z/batch·√((1−β)/(1+β)) at least: for gradients of norm C, and noise that momentum averages"

@@ -8,7 +8,7 @@ from p2pnode.config.recipe import Recipe, build_recipe
 from p2pnode.config.recipe_templates import Wire
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.planning.cost_model import Calibration, Workload, step_seconds
-from p2pnode.training.registry import TASKS
+from p2pnode.training.tasks.registry import TASKS
 
 EXCHANGES_MIN = 16
 """Runs that exchanged the model at least so often lost no accuracy."""

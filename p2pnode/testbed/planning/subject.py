@@ -4,15 +4,15 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from p2pnode.config.genesis import Training
-from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.recipe import Recipe
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
-from p2pnode.loop.description import Description
+from p2pnode.extensions.user_code import user_code_errors
+from p2pnode.loop.probing.description import Description
 from p2pnode.monitoring.memory import peak_bytes
+from p2pnode.training.differential_privacy.private_gradients import seeded_sums
 from p2pnode.training.preconditioning import trainer_class
-from p2pnode.training.privacy import seeded_sums
-from p2pnode.training.task import Task
-from p2pnode.user_code import user_code_errors
+from p2pnode.training.tasks.task import Task
 
 _EVALUATED: int = NodeConfig.model_fields["evaluate_samples"].default
 
@@ -65,6 +65,6 @@ def of_script(script: Description, recipe: Recipe) -> Subject:
         ConfigError: if it took no step.
     """
     if script.step_seconds is None:
-        raise ConfigError("the script took no optimizer step. Remedy: let it train inside `with p2pnode.attach(…)`")
+        raise ConfigError("the script took no optimizer step", remedy="let it train inside `with p2pnode.attach(…)`")
     seconds = {"gradient": recipe.local_steps * script.step_seconds, "evaluation": 0.0}
     return Subject(script.model["parameters"], script.peak_bytes, seconds=seconds)

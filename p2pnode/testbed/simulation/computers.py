@@ -7,6 +7,7 @@ from typing import TypeAlias
 
 from torch import Tensor
 
+from p2pnode.arrays.vectors import Vector, WireVector, digest_of, from_wire, to_wire
 from p2pnode.node.events import (
     Aggregated,
     ApplyGradient,
@@ -37,7 +38,6 @@ from p2pnode.testbed.simulation.learners import (
 from p2pnode.testbed.simulation.process import Learner, Process
 from p2pnode.testbed.simulation.scenario import Scenario
 from p2pnode.testbed.simulation.speeds import Speeds
-from p2pnode.vectors import Vector, WireVector, digest_of, from_wire, to_wire
 
 COMPUTE_S = 0.2
 """Mean virtual seconds of a compute job."""

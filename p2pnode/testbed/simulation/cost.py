@@ -2,10 +2,12 @@
 
 from dataclasses import dataclass
 
+from p2pnode.arrays.vectors import wire_bytes
 from p2pnode.config.recipe import Exchange
 from p2pnode.masking.scheme import NoisyScheme, Scheme
 from p2pnode.network.codec import Done, Have, WireMessage, encode
 from p2pnode.node.rounds.masked.member import scheme_of
+from p2pnode.protocols.broadcasts.shown import SHOWN_TO
 from p2pnode.protocols.effects import (
     Certificate,
     Echo,
@@ -31,11 +33,9 @@ from p2pnode.protocols.rounds.messages import (
     UnionOffer,
     Vouch,
 )
-from p2pnode.protocols.shown import SHOWN_TO
 from p2pnode.protocols.votes import Commit, Decision, Prepare, Prepared
 from p2pnode.testbed.simulation.scenario import Scenario
 from p2pnode.updates.payload import UpdateFormat
-from p2pnode.vectors import wire_bytes
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ from itertools import combinations
 import numpy as np
 import torch
 
+from p2pnode.arrays.vectors import Vector
 from p2pnode.config.recipe import contraction
 from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.errors import P2PNodeError
@@ -16,7 +17,6 @@ from p2pnode.protocols.effects import Certificate, Echo, Gathered, HeaderEcho, M
 from p2pnode.protocols.header import Digest, PeerId, Slot, Verify
 from p2pnode.testbed.simulation.process import Process
 from p2pnode.testbed.simulation.scenario import Scenario
-from p2pnode.vectors import Vector
 
 _ROUNDING = 1e-5
 """Rounding error of float32 sums, relative to the largest honest number."""

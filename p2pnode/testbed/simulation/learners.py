@@ -10,16 +10,16 @@ import numpy as np
 import torch
 
 from p2pnode.aggregation import find
+from p2pnode.arrays.vectors import Vector, WireVector
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.testbed.attacks.label_flipping import attackers_task
 from p2pnode.training.batched_gradients import BatchedGradients
+from p2pnode.training.differential_privacy.private_gradients import seeded_sums
 from p2pnode.training.local_step import LocalStep, Mixer, aggregate_received, median_of_peers
 from p2pnode.training.preconditioning import trainer_class
-from p2pnode.training.privacy import seeded_sums
+from p2pnode.training.tasks.user_task import load_task
 from p2pnode.training.trainer import Trainer
-from p2pnode.training.user_task import load_task
-from p2pnode.vectors import Vector, WireVector
 
 LENGTH = 3
 """Elements of a random vector."""

@@ -6,9 +6,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 
+from p2pnode.arrays.vectors import WireVector
 from p2pnode.node.events import Event, VectorSend
 from p2pnode.protocols.header import PeerId
-from p2pnode.vectors import WireVector
 
 RETRANSMIT_S = 3.0
 LOSS = 0.1

@@ -15,8 +15,9 @@ from struct import Struct
 from typing import Any
 from weakref import WeakValueDictionary
 
+from p2pnode.arrays.vectors import WireVector, from_wire, is_finite
 from p2pnode.network.codec import encode
-from p2pnode.network.liveness import HEARTBEAT_S, SILENCE_S
+from p2pnode.network.health.liveness import HEARTBEAT_S, SILENCE_S
 from p2pnode.node.core import NodeCore
 from p2pnode.node.events import (
     Action,
@@ -53,7 +54,6 @@ from p2pnode.testbed.simulation.process import RESERVED_STEPS, Disk, Learner, Pr
 from p2pnode.testbed.simulation.scenario import Scenario
 from p2pnode.testbed.simulation.schedules import HEAL_AT, SCHEDULES
 from p2pnode.testbed.simulation.speeds import Speeds
-from p2pnode.vectors import WireVector, from_wire, is_finite
 
 BATCH_S = 0.2
 """Virtual seconds for which a node collects events before it handles them together."""

@@ -8,7 +8,8 @@ from math import inf
 from random import Random
 from typing import Any, Protocol
 
-from p2pnode.config.keys import NodeKey, SignatureVerifier
+from p2pnode.arrays.vectors import Vector, WireVector
+from p2pnode.config.identity.keys import NodeKey, SignatureVerifier
 from p2pnode.config.recipe import Recipe
 from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.network.peer_scores import PeerScores, bans_max
@@ -32,7 +33,6 @@ from p2pnode.testbed.attacks.byzantine_node import ByzantineNode
 from p2pnode.testbed.attacks.forged_messages import Sign
 from p2pnode.testbed.simulation.links import VectorLink
 from p2pnode.testbed.simulation.scenario import Scenario
-from p2pnode.vectors import Vector, WireVector
 
 SCORE_HALF_LIFE_S = 3600.0
 

@@ -145,7 +145,7 @@ def training_settings(task: str, recipe: str, steps: int, **chosen: float | None
     Raises:
         ConfigError: for an unknown task, code that fails, or a value out of bounds.
     """
-    from p2pnode.training.user_task import defaults_of  # needs torch
+    from p2pnode.training.tasks.user_task import defaults_of  # needs torch
 
     defaults = defaults_of(task)
     values = defaults.schedule(RECIPES.get(recipe), {**chosen, "steps": steps})

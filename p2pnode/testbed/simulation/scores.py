@@ -1,7 +1,7 @@
 """Gives simulated nodes the scoreboard of real ones."""
 
-from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.scoring import default_interval
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.rounds.scores.examiner import TrainerExaminer
 from p2pnode.node.rounds.scores.scoreboard import Scoreboard, Terms
 from p2pnode.protocols.header import PeerId

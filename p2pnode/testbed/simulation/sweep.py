@@ -17,7 +17,7 @@ from typing import Any
 
 import torch
 
-from p2pnode.config.cores import usable_cores
+from p2pnode.arrays.vectors import Vector
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import BROADCAST_BOUNDS, Recipe, build_recipe
 from p2pnode.config.recipe_templates import BROADCASTS, RECIPES
@@ -25,7 +25,9 @@ from p2pnode.config.settings import require_known
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.config.settings.table import OPTIONS, choose, require_compatible
 from p2pnode.config.shared_noise import require_sound
+from p2pnode.config.site.cores import usable_cores
 from p2pnode.errors import ConfigError
+from p2pnode.extensions.user_code import user_code_errors
 from p2pnode.node.rounds.masked.member import UNTRAINED, scheme_of
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.protocols.header import PeerId
@@ -49,8 +51,6 @@ from p2pnode.testbed.simulation.scenario import (
 )
 from p2pnode.testbed.simulation.schedules import SCHEDULES, TIMELY_SCHEDULE
 from p2pnode.testbed.worker_processes import end_with_parent, worker_context
-from p2pnode.user_code import user_code_errors
-from p2pnode.vectors import Vector
 
 ALL = "all"
 
@@ -201,13 +201,15 @@ class Sweep:
             ConfigError: for an unknown name, or a choice that no theorem covers.
         """
         if self.nodes > MEMBERS_MAX:
-            raise ConfigError(f"nodes = {self.nodes}: too many nodes. Remedy: choose at most {MEMBERS_MAX}")
+            raise ConfigError(f"nodes = {self.nodes}: too many nodes", remedy=f"choose at most {MEMBERS_MAX}")
         if self.byzantine >= self.nodes:
             raise ConfigError(
-                f"byzantine = {self.byzantine}: of {self.nodes} nodes one at least is honest. Remedy: choose fewer"
+                f"byzantine = {self.byzantine}: of {self.nodes} nodes one at least is honest", remedy="choose fewer"
             )
         if not 0 <= self.f < self.nodes:
-            raise ConfigError(f"f = {self.f}: of {self.nodes} nodes one at least is honest. Remedy: choose a smaller f")
+            raise ConfigError(
+                f"f = {self.f}: of {self.nodes} nodes one at least is honest", remedy="choose a smaller f"
+            )
         named = [name for attacks in self.attacks for name in attacks if name not in SIMULATED_ATTACKS]
         try:
             check_attacks(named)
@@ -216,17 +218,17 @@ class Sweep:
         for schedule in self.schedules:
             if schedule not in (*SCHEDULES, TIMELY_SCHEDULE):
                 known = ", ".join([ALL, *SCHEDULES, TIMELY_SCHEDULE])
-                raise ConfigError(f"schedule = {schedule!r}: no such schedule. Remedy: choose one of {known}")
+                raise ConfigError(f"schedule = {schedule!r}: no such schedule", remedy=f"choose one of {known}")
         for placement in self.placements:
             require_known("colluders", placement, (ALL, *PLACEMENTS))
         if self.byzantine > self.f and not self.beyond_the_bound:
             raise ConfigError(
-                f"byzantine = {self.byzantine}: more than f={self.f}. Remedy: choose fewer, or raise f, or add "
-                "--beyond-the-bound to see it fail"
+                f"byzantine = {self.byzantine}: more than f={self.f}",
+                remedy="choose fewer, or raise f, or add --beyond-the-bound to see it fail",
             )
         if self.sub_rounds is not None and not 1 <= self.sub_rounds <= SUB_ROUNDS_MAX:
             raise ConfigError(
-                f"sub-rounds = {self.sub_rounds}: out of bounds. Remedy: choose from 1 to {SUB_ROUNDS_MAX}"
+                f"sub-rounds = {self.sub_rounds}: out of bounds", remedy=f"choose from 1 to {SUB_ROUNDS_MAX}"
             )
         self._check_settings()
         self.scenario(0).recipe.gradient_steps(self.steps)  # raises if there are none
@@ -242,8 +244,8 @@ class Sweep:
             given = [name for name, value in options.items() if value is not None] + ["keep_best"] * self.keep_best
             if given:
                 raise ConfigError(
-                    f"{OPTIONS[given[0]].flag}: a single broadcast aggregates nothing. Remedy: leave it out, or choose "
-                    "a recipe"
+                    f"{OPTIONS[given[0]].flag}: a single broadcast aggregates nothing",
+                    remedy="leave it out, or choose a recipe",
                 )
         elif require_known("recipe", self.recipe, (*RECIPES, *BROADCASTS)) in RECIPES:
             training = {name: value for name, value in self.train or () if name in OPTIONS}
@@ -261,16 +263,18 @@ class Sweep:
         nominal = "--parameters" if any(self.parameters) else "--change" if self.changes else None
         option = f"--schedule {TIMELY_SCHEDULE}" if TIMELY_SCHEDULE in self.schedules else nominal
         if option and self.recipe != "consensus":
-            raise ConfigError(f"{option}: {self.recipe} has no rounds. Remedy: add --recipe consensus, or leave it out")
+            raise ConfigError(
+                f"{option}: {self.recipe} has no rounds", remedy="add --recipe consensus, or leave it out"
+            )
         if any(RESTORED in attacks for attacks in self.attacks) and self.recipe != "consensus":
             raise ConfigError(
-                f"--attack {RESTORED}: only the disks of consensus can go back to a backup. Remedy: add --recipe "
-                "consensus, or choose another attack"
+                f"--attack {RESTORED}: only the disks of consensus can go back to a backup",
+                remedy="add --recipe consensus, or choose another attack",
             )
         if nominal and self.train is not None:
-            raise ConfigError(f"{nominal}: it needs the simulator's own small model. Remedy: leave out --train")
+            raise ConfigError(f"{nominal}: it needs the simulator's own small model", remedy="leave out --train")
         if self.changes and any(TWINS in attacks for attacks in self.attacks):
-            raise ConfigError("--change: twins cannot move to the next network. Remedy: choose another attack")
+            raise ConfigError("--change: twins cannot move to the next network", remedy="choose another attack")
         if self.changes:
             self._check_changes()
 
@@ -307,8 +311,9 @@ class Sweep:
         if not self.beyond_the_bound and not bound.covers(committee):
             least = bound.least(self.f)
             raise ConfigError(
-                f"f = {self.f}: {self.recipe} broadcast needs {bound}. Remedy: use n ≥ {least} nodes, or choose "
-                f"f={bound.tolerated(self.nodes)}, or add --beyond-the-bound to see it fail"
+                f"f = {self.f}: {self.recipe} broadcast needs {bound}",
+                remedy=f"use n ≥ {least} nodes, or choose f={bound.tolerated(self.nodes)}, or add --beyond-the-bound "
+                "to see it fail",
             )
         return one_broadcast(self.recipe)
 

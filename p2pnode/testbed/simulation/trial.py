@@ -11,7 +11,9 @@ from typing import Any
 
 import torch
 
+from p2pnode.arrays.vectors import Vector
 from p2pnode.config.genesis import Training
+from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.attacks.registry import has_backdoor
 from p2pnode.testbed.simulation.invariants import Violation, diameter
@@ -19,8 +21,6 @@ from p2pnode.testbed.simulation.rounds.network import network_class
 from p2pnode.testbed.simulation.scenario import training_settings
 from p2pnode.testbed.simulation.sweep import ProgressTracker, Sweep
 from p2pnode.training.batched_gradients import BatchedGradients
-from p2pnode.user_code import is_code_reference
-from p2pnode.vectors import Vector
 
 
 @dataclass(frozen=True)

@@ -52,8 +52,8 @@ class ContainerProvider(Provider):
             run_tool([self._tool, "image", "inspect", image])
         except TestnetFailed as error:
             raise ConfigError(
-                f"--image {image}: {self._tool} has no such image. "
-                f"Remedy: {self._tool} build -t {image} FOLDER, where FOLDER has p2pnode's Dockerfile"
+                f"--image {image}: {self._tool} has no such image",
+                remedy=f"{self._tool} build -t {image} FOLDER, where FOLDER has p2pnode's Dockerfile",
             ) from error
         self._image = image
         self._network, self._label = f"{_PREFIX}{os.getpid()}", f"{_LABEL}={os.getpid()}"
@@ -133,8 +133,8 @@ def _find_engine() -> tuple[str, str]:
             return tool, done.stdout
         errors.append((done.stderr.strip().splitlines() or [f"{tool} does not answer"])[-1])
     raise ConfigError(
-        f"--engine containers: {'; '.join(errors)}. "
-        f"Remedy: install {' or '.join(TOOLS)}, and start it; or use --engine processes"
+        f"--engine containers: {'; '.join(errors)}",
+        remedy=f"install {' or '.join(TOOLS)}, and start it; or use --engine processes",
     )
 
 

@@ -7,9 +7,9 @@ from typing import Any, Self
 import aiohttp
 from aiohttp import web
 
-from p2pnode.json_text import dump_json
 from p2pnode.monitoring.dashboard import add_page, since_of
 from p2pnode.monitoring.host_check import check_host_header
+from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.testnet.provider import NodeView
 
 _NODE_TIMEOUT_S = 2.0

@@ -54,8 +54,8 @@ def open_tap(name: str) -> int:
         fcntl.ioctl(fd, _TUNSETOFFLOAD, _TUN_F_CSUM_TSO4_TSO6)
     except OSError as error:
         raise ConfigError(
-            f"--link-delay needs {_TUN} or the kernel's netem: {error.strerror}. "
-            "Remedy: load the module tun or sch_netem, or leave --link-delay out"
+            f"--link-delay needs {_TUN} or the kernel's netem: {error.strerror}",
+            remedy="load the module tun or sch_netem, or leave --link-delay out",
         ) from error
     return fd
 

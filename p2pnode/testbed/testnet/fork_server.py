@@ -28,10 +28,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from p2pnode.errors import EXIT_FAILED, EXIT_SETTINGS, ConfigError, P2PNodeError
-from p2pnode.user_text import prepare_streams
+from p2pnode.system.user_text import prepare_streams
 
 if TYPE_CHECKING:
-    from p2pnode.training.task import Task
+    from p2pnode.training.tasks.task import Task
 
 STOP_S = 120.0
 """A node ends its gradient and saves its state after SIGTERM; after this time it gets SIGKILL."""
@@ -99,7 +99,7 @@ def _load(order: dict[str, Any]) -> None:
     from p2pnode.node.runtime import process  # noqa: F401
     from p2pnode.testbed.attacks import byzantine_node  # noqa: F401
     from p2pnode.testbed.testnet import netns  # noqa: F401
-    from p2pnode.training.registry import TASKS
+    from p2pnode.training.tasks.registry import TASKS
 
     built_in = order["source"] is None and order["task"] in TASKS
     if order["source"] is None and order["task"] == TABLE_TASK:  # each node reads its own; Arrow loads pandas
@@ -122,11 +122,11 @@ def _try_task(order: dict[str, Any]) -> dict[str, Any]:
     """The report, the installed libraries in use, and whether nodes may share the task."""
     import torch
 
-    from p2pnode.training.flat_model import FlatModel
-    from p2pnode.training.optimisers import OwnOptimiser
-    from p2pnode.training.partition import Stream, seed_sequence
-    from p2pnode.training.randomness import seeded
-    from p2pnode.user_code import describe_error, user_code_errors
+    from p2pnode.extensions.user_code import describe_error, user_code_errors
+    from p2pnode.training.datasets.partition import Stream, seed_sequence
+    from p2pnode.training.datasets.randomness import seeded
+    from p2pnode.training.optimizers.descent import OwnOptimiser
+    from p2pnode.training.parameters.flat_model import FlatModel
 
     try:
         with user_code_errors():
@@ -150,7 +150,7 @@ def _try_task(order: dict[str, Any]) -> dict[str, Any]:
 
 
 def _build(order: dict[str, Any]) -> "Task":
-    from p2pnode.training.user_task import load_task
+    from p2pnode.training.tasks.user_task import load_task
 
     return load_task(order["source"] or order["task"], Path(order["data_dir"]) if order["data_dir"] else None)
 
@@ -219,7 +219,7 @@ def _signal(pid: int, number: int) -> None:
 
 
 def _run_node(order: dict[str, Any]) -> int:
-    from p2pnode.config.home import Home
+    from p2pnode.config.site.home import Home
     from p2pnode.node.runtime.process import run_node
     from p2pnode.testbed.attacks.byzantine_node import byzantine
     from p2pnode.testbed.testnet import netns

@@ -10,7 +10,7 @@ from dataclasses import asdict, replace
 from itertools import chain, zip_longest
 from typing import Any
 
-from p2pnode.config.home import NetworkFolder
+from p2pnode.config.site.home import NetworkFolder
 from p2pnode.errors import EXIT_FAILED, EXIT_GOOD
 from p2pnode.testbed.testnet.containers import ContainerProvider
 from p2pnode.testbed.testnet.netns import NetnsProvider

@@ -9,12 +9,12 @@ from typing import Any
 import torch
 from torch import nn
 
-from p2pnode.config.home import load_genesis
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.home import load_genesis
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import NonFinite
 from p2pnode.export.trained_model import load_from_home
 from p2pnode.node.runtime.task_setup import site_task
-from p2pnode.sitedata.baseline import train_alone
+from p2pnode.sitedata.evaluation.baseline import train_alone
 from p2pnode.sitedata.site_task import SiteTask, scaled_as
 from p2pnode.testbed.testnet.provider import NodeView
 

@@ -15,7 +15,7 @@ from functools import cache
 from itertools import cycle, islice
 from typing import Any, ClassVar, Self
 
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.errors import P2PNodeError
 from p2pnode.node.membership.network_creation import MemberSpec
 from p2pnode.testbed.testnet.perturbations import Kind

@@ -18,8 +18,8 @@ def require_no_attack_on_data(attacks: Iterable[str]) -> None:
     for attack in attacks:
         if parse(attack).name in ON_THE_DATA | ON_FALSE_LABELS or has_backdoor([attack]):
             raise ConfigError(
-                f"--attack {attack}: it changes the data, which only the script sees. Remedy: choose another, or "
-                f"let the script corrupt its data for some {environment.INDEX}"
+                f"--attack {attack}: it changes the data, which only the script sees",
+                remedy=f"choose another, or let the script corrupt its data for some {environment.INDEX}",
             )
 
 

@@ -26,9 +26,9 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.errors import EXIT_FAILED, EXIT_GOOD, EXIT_SETTINGS, ConfigError, P2PNodeError
-from p2pnode.json_text import dump_json
+from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.attacks.registry import parse
 from p2pnode.testbed.testnet import netns
 from p2pnode.testbed.testnet.perturbations import RANDOM
@@ -243,7 +243,7 @@ def soak(undisturbed: Network, networks: Sequence[Network], faults: int | None, 
 def _refuse(options: Sequence[str], reason: str, *refused: str) -> None:
     for word in options:
         if (option := word.partition("=")[0]) in refused:
-            raise ConfigError(f"{option}: {reason}. Remedy: leave it out")
+            raise ConfigError(f"{option}: {reason}", remedy="leave it out")
 
 
 app = typer.Typer(add_completion=False)

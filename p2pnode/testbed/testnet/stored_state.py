@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Self
 
-from p2pnode.config.home import Home
+from p2pnode.arrays.vectors import digest_of
+from p2pnode.config.site.home import Home
 from p2pnode.monitoring.log import events_in, read_log
 from p2pnode.node.rounds.payloads import OWN_UPDATE, PEER_UPDATE, PIECE, SUMMED, VOTES
 from p2pnode.storage.checkpoint import load_checkpoint
 from p2pnode.storage.round_log import Head, log_files, read_heads
-from p2pnode.vectors import digest_of
 
 
 def last_proposed_step(home: Home) -> int:

@@ -23,25 +23,25 @@ import aiohttp
 import numpy as np
 from safetensors.numpy import load_file
 
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home, NetworkFolder
-from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.recipe import Recipe
 from p2pnode.config.relay_url import RelayUrl
-from p2pnode.config.threads import threads_for
+from p2pnode.config.site.home import Home, NetworkFolder
+from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.config.site.threads import threads_for
 from p2pnode.errors import ConfigError
-from p2pnode.json_text import dump_json
-from p2pnode.loop.script_output import last_lines
+from p2pnode.loop.probing.script_output import last_lines
 from p2pnode.network.relay.service import save_url
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, create_network
 from p2pnode.storage.start_file import StartFile
+from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.attacks.registry import PoisonTarget, has_backdoor, poison_attack
 from p2pnode.testbed.testnet.processes import ProcessProvider
 from p2pnode.testbed.testnet.provider import NodeView, Provider, TestnetFailed, free_ports
 from p2pnode.testbed.testnet.relaying import FOLDER, relaying
 from p2pnode.testbed.testnet.scripts import script_notes, script_order
 from p2pnode.testbed.testnet.supervision import BUSY_STALLS, work_of
-from p2pnode.vectors import digest_of
 
 __all__ = ("EVALUATIONS", "Ask", "NodeView", "Testnet", "TestnetConfig", "TestnetFailed", "Watcher", "free_ports")
 
@@ -460,7 +460,7 @@ def archive_previous_run(folder: Path) -> None:
         if not folder.exists() or (folder.is_dir() and not any(folder.iterdir())):
             return
         if not NetworkFolder(folder).genesis.exists():
-            raise ConfigError(f"--out {folder}: it holds something else than a testnet. Remedy: choose another folder")
+            raise ConfigError(f"--out {folder}: it holds something else than a testnet", remedy="choose another folder")
         for pid_file in sorted(folder.glob("*/pid")):
             with Home(pid_file.parent).lock():
                 pass  # raises if the node runs
@@ -469,7 +469,7 @@ def archive_previous_run(folder: Path) -> None:
             number += 1
         folder.rename(archive)
     except OSError as error:
-        raise ConfigError(f"--out {folder}: {error.strerror}. Remedy: choose another folder") from error
+        raise ConfigError(f"--out {folder}: {error.strerror}", remedy="choose another folder") from error
 
 
 def _why_failed(home: Home) -> str:

@@ -6,7 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pnode.aggregation.kernels.llvm import Value
-from p2pnode.vectors import Vector
+from p2pnode.arrays.vectors import Vector
 
 Bytes: TypeAlias = NDArray[np.uint8]
 

@@ -4,9 +4,9 @@ import numpy as np
 from llvmlite import ir
 
 from p2pnode.aggregation.kernels.llvm import Value
+from p2pnode.arrays.vectors import Vector
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes, Codec
 from p2pnode.updates.kernels import BLOCK
-from p2pnode.vectors import Vector
 
 _LARGEST = int(np.float32(MAGNITUDE_MAX).view(np.uint32))
 

@@ -1,7 +1,8 @@
 """Updates quantized to 4 or 8 bits a number.
 
-`p2pnode.vectors` has another int8, for whole models. It rounds at random, because nothing makes up for its error. This
-one takes the nearest code, as error feedback follows, and decodes exactly. Both are wire formats of existing networks.
+`p2pnode.arrays.vectors` has another int8, for whole models. It rounds at random, because nothing makes up for its
+error. This one takes the nearest code, as error feedback follows, and decodes exactly. Both are wire formats of
+existing networks.
 """
 
 from functools import cached_property
@@ -10,9 +11,9 @@ import numpy as np
 from llvmlite import ir
 
 from p2pnode.aggregation.kernels.llvm import Kernel, Value, at, type_index
+from p2pnode.arrays.vectors import Vector
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes, Codec
 from p2pnode.updates.kernels import BLOCK, compiled, for_each, run, splat
-from p2pnode.vectors import Vector
 
 _SCALE_BYTES = 2
 _HALF = BLOCK // 2

@@ -5,9 +5,9 @@ from llvmlite import ir
 from numpy.typing import NDArray
 
 from p2pnode.aggregation.kernels.llvm import Value, at, load_at
+from p2pnode.arrays.vectors import Vector
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes, Codec
 from p2pnode.updates.kernels import BLOCK, chunks
-from p2pnode.vectors import Vector
 
 _SCALE_MAX = int(np.float32(MAGNITUDE_MAX / BLOCK).view(np.uint32)) >> 16
 _POSITION, _NEGATIVE = BLOCK - 1, BLOCK

@@ -6,11 +6,11 @@ import torch
 
 from p2pnode.aggregation import aggregate, contribution, find, own
 from p2pnode.config.genesis import RecipeSettings
-from p2pnode.config.home import load_genesis
-from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import check
+from p2pnode.config.site.home import load_genesis
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
-from p2pnode.user_code import absolute_reference
+from p2pnode.extensions.user_code import absolute_reference
 from tests.loopback import found_network
 from tests.own_code import modules_as_before  # noqa: F401  a fixture
 

@@ -8,9 +8,9 @@ from pydantic import BaseModel
 from p2pnode.cli.agreement import print_offer
 from p2pnode.cli.console import people
 from p2pnode.config.genesis import PreviousEpoch
-from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import harmless
 from p2pnode.config.settings.table import SETTINGS
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis
 

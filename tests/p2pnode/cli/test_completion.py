@@ -14,7 +14,7 @@ from p2pnode.cli import completion
 from p2pnode.config.recipe_templates import BROADCASTS, RECIPES
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.registry import ATTACKS
-from p2pnode.training import registry
+from p2pnode.training.tasks import registry
 
 ROOT = Path(__file__).parents[3]
 

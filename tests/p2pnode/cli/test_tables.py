@@ -8,7 +8,7 @@ from rich.console import Console
 
 from p2pnode.aggregation.limits import limits
 from p2pnode.cli import tables
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.testbed.testnet.testnet import NodeView, TestnetConfig
 from tests.p2pnode.monitoring import test_metrics as metrics
 

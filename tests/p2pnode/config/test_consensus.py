@@ -8,7 +8,7 @@ from p2pnode.config.recipe import build_recipe, require_own_local_steps
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import Committee
-from p2pnode.training.registry import TASKS
+from p2pnode.training.tasks.registry import TASKS
 from tests.loopback import found_network
 
 

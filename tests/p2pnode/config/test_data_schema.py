@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from pydantic import ValidationError
 
 from p2pnode.config.data_schema import Column, name_key, tidy, value_key
-from p2pnode.sitedata.tables.files import read_cells
-from p2pnode.sitedata.tables.values import Values
+from p2pnode.sitedata.tables.reading.files import read_cells
+from p2pnode.sitedata.tables.reading.values import Values
 
 DOCTOR, HOSPITALS = "👩\u200d⚕", "بیمارستان\u200cها"
 

@@ -15,7 +15,7 @@ import sys
 import pytest
 
 from p2pnode.config.genesis import Genesis, RecipeSettings
-from p2pnode.config.keys import NodeKey, certificate_der
+from p2pnode.config.identity.keys import NodeKey, certificate_der
 from p2pnode.config.recipe_templates import BROADCASTS, RECIPES
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError

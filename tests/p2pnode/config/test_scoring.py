@@ -1,9 +1,9 @@
 import pytest
 
-from p2pnode.config.disclosure import disclosures
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.scoring import SETTINGS
+from p2pnode.config.site.disclosure import disclosures
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, genesis_of
 

@@ -5,10 +5,10 @@ from typer.testing import CliRunner
 
 from p2pnode.cli import app
 from p2pnode.config.changes import ChangeDocument, expulsion, next_genesis
-from p2pnode.config.disclosure import disclosures
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.recipe import build_recipe
 from p2pnode.config.secure_aggregation import collusion_limit, collusion_note
+from p2pnode.config.site.disclosure import disclosures
 from p2pnode.errors import ConfigError
 from p2pnode.masking.scheme import Scheme
 from p2pnode.protocols.committee import Committee

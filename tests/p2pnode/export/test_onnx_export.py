@@ -11,11 +11,11 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.export.onnx_file import run
 from p2pnode.sitedata.tables.model import TableModel
 from p2pnode.testbed.testnet.provider import free_ports
-from p2pnode.training.user_task import built_own
+from p2pnode.training.tasks.user_task import built_own
 from tests.own_code import found_own, written
 from tests.running_nodes import run_homes
 

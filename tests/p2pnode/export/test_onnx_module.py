@@ -9,7 +9,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.export.onnx_file import run, write_checked
 from p2pnode.export.onnx_module import convert_module
 from p2pnode.sitedata.statistics import Scaler
-from p2pnode.training.samples import Samples
+from p2pnode.training.datasets.samples import Samples
 
 FEATURES = torch.randn(5, 2, generator=torch.Generator().manual_seed(0))
 SAMPLES = Samples((FEATURES, torch.zeros(5)))

@@ -9,13 +9,13 @@ from p2pnode import attach, fit
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
 from p2pnode.export.trained_model import export_from_home, save_final
+from p2pnode.extensions.user_code import import_object
 from p2pnode.node.rounds.certified.certificate import NotCertified, verify_model
 from p2pnode.node.runtime.task_setup import describe_task, load_start
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
-from p2pnode.training import weights
-from p2pnode.training.custom.notices import seem_trained
-from p2pnode.training.pretrained_files import unmatched
-from p2pnode.user_code import import_object
+from p2pnode.training.notices import seem_trained
+from p2pnode.training.parameters import weights
+from p2pnode.training.parameters.pretrained_files import unmatched
 from tests.loops import homes_for
 from tests.own_code import found_own, modules_as_before  # noqa: F401
 

@@ -8,13 +8,13 @@ from safetensors.torch import load_file, save_file
 from torch.nn import functional
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.export.trained_model import TrainedModel, load_from_file, load_from_home
 from p2pnode.node.runtime.process import run_node
 from p2pnode.node.runtime.task_setup import build_trainer
-from p2pnode.training.task import build
-from p2pnode.training.user_task import built_own
+from p2pnode.training.tasks.task import build
+from p2pnode.training.tasks.user_task import built_own
 from tests.loopback import found_network
 from tests.own_code import found_own, written
 
@@ -104,7 +104,7 @@ def test_weights_file_cannot_run_code(home, tmp_path, code):
     load_from_home(home).export(tmp_path / "w")
     with pytest.raises(ConfigError, match=r"w: no such task as 'net'.*name its task by --task"):
         load_from_file(tmp_path / "w", None, None, "cpu")
-    from p2pnode.training import weights
+    from p2pnode.training.parameters import weights
 
     weights.write(tmp_path / "trap", built_own(code, None).factory(), {"task": f"{tmp_path}/trap.py:task"})
     (tmp_path / "trap.py").write_text("raise SystemExit('it ran')\n")

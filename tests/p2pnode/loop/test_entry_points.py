@@ -29,11 +29,14 @@ def remedies(path):
     """The texts of a module that have a remedy, with `{}` for each value."""
     nodes = list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
     pieces = {piece for node in nodes if isinstance(node, ast.JoinedStr) for piece in node.values}
+    fields = {node.value for node in nodes if isinstance(node, ast.keyword) and node.arg == "remedy"}
     for node in nodes:
         if isinstance(node, ast.JoinedStr | ast.Constant) and node not in pieces:
             parts = getattr(node, "values", [node])
             text = "".join(str(part.value) if isinstance(part, ast.Constant) else "{}" for part in parts)
-            if "Remedy: " in text:
+            if node in fields:
+                yield f"Remedy: {text}"
+            elif "Remedy: " in text:
                 yield text
 
 

@@ -4,7 +4,8 @@ import pytest
 import torch
 
 from p2pnode.errors import ConfigError, RunFailed
-from p2pnode.loop import hooks, learner
+from p2pnode.loop import hooks
+from p2pnode.loop.background import learner
 from p2pnode.loop.steps import ALONE_STEPS, Steps, checked
 from tests.loopback import until
 from tests.loops import Loop, a_model, homes_for, results, started, warnings_of

@@ -1,10 +1,10 @@
 import numpy as np
 import pytest
 
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.masking.opening import Opening, piece, summed
 from p2pnode.masking.rounding import rounded
 from p2pnode.masking.scheme import Scheme
-from p2pnode.vectors import digest_of
 from tests.masking import COMMITTEES, fetched, integers, masked, opened, seeds_of, update
 from tests.noisy_masking import noisy, noisy_integers, opened_under, plain_sum, tossed
 

@@ -3,11 +3,11 @@ from itertools import chain
 import numpy as np
 import pytest
 
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.masking.origin import mask
 from p2pnode.masking.payload import Payload
 from p2pnode.masking.rounding import rounded, with_noise
 from p2pnode.masking.scheme import Place, Scheme
-from p2pnode.vectors import digest_of
 from tests import masking
 from tests.masking import COMMITTEES, KEYS, NETWORK, all_seeds, convinced, integers, masked
 from tests.noisy_masking import noisy, opened_under, plain_coin, plain_parts, plain_sum, tossed

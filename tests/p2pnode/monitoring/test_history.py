@@ -5,6 +5,7 @@ import numpy as np
 import pytest
 
 from p2pnode.aggregation import RULES, aggregate_with_info, contribution
+from p2pnode.arrays.vectors import to_wire
 from p2pnode.config.recipe import build_recipe
 from p2pnode.monitoring import history as history_module
 from p2pnode.monitoring.history import (
@@ -19,7 +20,6 @@ from p2pnode.monitoring.history import (
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.effects import Gathered
 from p2pnode.protocols.header import BFLOAT16, FLOAT32, INT8, Slot
-from p2pnode.vectors import to_wire
 from tests.randomness import seed_global_randomness
 
 NAMES = [f"node{i}" for i in range(7)]

@@ -9,7 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from p2pnode import cli
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.errors import LinkError
 from p2pnode.monitoring.server import AdminServer
 from tests.loopback import PATIENCE_S

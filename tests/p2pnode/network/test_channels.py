@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.errors import FrameTooLarge, LinkError, Malformed
 from p2pnode.network.channels import ControlChannel, VectorChannel
 from p2pnode.network.codec import MESSAGE_BYTES_MAX
@@ -17,7 +18,6 @@ from p2pnode.network.rate_limits import PeerRateLimiter, RateLimits
 from p2pnode.protocols.header import Slot
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import Admission
-from p2pnode.vectors import digest_of
 from tests.loopback import until
 
 MIB = 2**20

@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pnode.config import batch_signatures
-from p2pnode.config.batch_signatures import LENGTHS
-from p2pnode.config.keys import NodeKey, SignatureVerifier
+from p2pnode.config.identity import batch_signatures
+from p2pnode.config.identity.batch_signatures import LENGTHS
+from p2pnode.config.identity.keys import NodeKey, SignatureVerifier
 from p2pnode.errors import Malformed, NonCanonical, WireError
 from p2pnode.monitoring.usage import Usage
 from p2pnode.network.codec import (

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 import zstandard
 
-from p2pnode import scratch
+from p2pnode.arrays import scratch
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.errors import Malformed
 from p2pnode.network.buffer_pool import RECYCLED_BYTES_MIN, BufferPool
 from p2pnode.network.channels import IncomingVector, VectorChannel
@@ -16,7 +17,6 @@ from p2pnode.network.compression import _SHARED, FRAME_BYTES_MAX, PIECE_BYTES, C
 from p2pnode.protocols.header import Slot
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import Admission
-from p2pnode.vectors import digest_of
 from tests.p2pnode.network.test_channels import BACKLOG, HEAD_BYTES, FakeTransport, Receiver, framed, limited
 
 

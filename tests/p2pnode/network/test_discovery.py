@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import uvloop
 
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, LinkError
 from p2pnode.network.discovery import ADDRESSES_MAX, LOOKUPS_MAX, SERVICE, Discovery, fingerprint
 from p2pnode.testbed.testnet.testnet import free_ports

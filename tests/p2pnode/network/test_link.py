@@ -6,12 +6,12 @@ from contextlib import asynccontextmanager
 import pytest
 import uvloop
 
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.errors import WireError
 from p2pnode.network import link as link_module
 from p2pnode.network.codec import Done, encode
 from p2pnode.protocols.effects import Hello
 from p2pnode.protocols.header import Slot
-from p2pnode.vectors import digest_of
 from tests.loopback import PATIENCE_S, until
 from tests.p2pnode.network.test_mesh import linked, members_of, running, vector
 from tests.p2pnode.network.test_routes import members_behind

@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.monitoring.client import query_node
 from p2pnode.network.listener import listen
 from p2pnode.node.membership.network_creation import MemberSpec, create_network

@@ -19,10 +19,11 @@ import pytest
 import uvloop
 
 from benchmarks.flood_client import FloodConnection
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.keys import NodeKey
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.settings import split_address
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import LinkError, Malformed, WireError
 from p2pnode.network import link as link_module
 from p2pnode.network import listener
@@ -46,7 +47,6 @@ from p2pnode.protocols.header import Header, PeerId, SignedHeader, Slot
 from p2pnode.storage.vector_store import Admission
 from p2pnode.testbed.testnet import netns
 from p2pnode.testbed.testnet.netns import NetnsProvider
-from p2pnode.vectors import digest_of
 from tests.loopback import PATIENCE_S, LogBook, found_network, until
 from tests.machines import needs_hosts
 

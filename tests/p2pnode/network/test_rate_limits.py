@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pnode.config.batch_signatures import LENGTHS
+from p2pnode.config.identity.batch_signatures import LENGTHS
 from p2pnode.config.recipe import RETAINED_STEPS_MAX, build_recipe
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.network.codec import Want, encode

@@ -6,14 +6,15 @@ from ipaddress import ip_address
 
 import pytest
 
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.errors import ConfigError, WireError
-from p2pnode.network import mesh, stalls
+from p2pnode.network import mesh
 from p2pnode.network.codec import Done
-from p2pnode.network.probe import probe_peers
+from p2pnode.network.diagnosis.probe import probe_peers
+from p2pnode.network.health import stalls
 from p2pnode.network.relay.failures import Cause
 from p2pnode.protocols.header import Slot
 from p2pnode.testbed.testnet.testnet import free_ports
-from p2pnode.vectors import digest_of
 from tests.loopback import found_network, until
 from tests.p2pnode.network.test_mesh import Member, linked, on_both_loops, running, vector
 from tests.relays import MeddlingRelay, behind, certificate_file, relaying

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.config import keys
-from p2pnode.config.home import Home
-from p2pnode.config.keys import NodeKey, certificate_der
+from p2pnode.config.identity import keys
+from p2pnode.config.identity.keys import NodeKey, certificate_der
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.network.tls import client_context, server_context
 from p2pnode.node.membership.network_creation import MemberSpec, create_network

@@ -8,12 +8,12 @@ import torch
 
 import p2pnode
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, JournalMissing
 from p2pnode.node.admission import admit, findings
 from p2pnode.node.membership.network_creation import genesis_of
 from p2pnode.node.runtime.build import open_run
-from p2pnode.storage.run_changes import replace_genesis
+from p2pnode.storage.homes.run_changes import replace_genesis
 from tests.loopback import LogBook, found_network
 from tests.loops import Loop, a_model, homes_for
 from tests.running_nodes import take_steps

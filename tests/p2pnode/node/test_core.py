@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.config.recipe import Exchange, Recipe
 from p2pnode.network.codec import Done, Have, Want
 from p2pnode.network.peer_scores import PeerScores
@@ -46,7 +47,6 @@ from p2pnode.protocols.header import Slot
 from p2pnode.protocols.reconfiguration import Memory, Reconfiguration
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import Admission, VectorStore
-from p2pnode.vectors import digest_of
 from tests.ideal import FIRST, certificate, digest, echo, party, proof, signed
 
 BAN_S, GRACE_S = 60.0, 30.0

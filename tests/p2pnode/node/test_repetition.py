@@ -8,14 +8,14 @@ import pytest
 import torch
 
 from p2pnode.config.data_schema import DataSchema
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.admission import findings
 from p2pnode.node.membership.network_creation import genesis_of
 from p2pnode.node.runtime.build import open_run
 from p2pnode.sitedata.tables.task import table_module
-from p2pnode.storage.run_changes import delete, replace_genesis
-from p2pnode.training import weights
-from p2pnode.training.task import initial
+from p2pnode.storage.homes.run_changes import delete, replace_genesis
+from p2pnode.training.parameters import weights
+from p2pnode.training.tasks.task import initial
 from tests.loopback import LogBook, found_network
 from tests.running_nodes import take_steps
 

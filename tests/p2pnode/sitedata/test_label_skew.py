@@ -8,14 +8,14 @@ import torch
 from torch import nn
 
 from p2pnode import fit_async
-from p2pnode.config.disclosure import disclosures
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
+from p2pnode.config.site.disclosure import disclosures
+from p2pnode.config.site.home import Home
 from p2pnode.export.trained_model import export_from_home
 from p2pnode.sitedata.label_skew import EQUAL_SHARES, skew_notes
 from p2pnode.sitedata.tables.model import TableModel
 from p2pnode.testbed.testnet.provider import free_ports
-from p2pnode.training.samples import Samples
+from p2pnode.training.datasets.samples import Samples
 from tests.running_nodes import run_homes
 
 ILL = {"a": 0, "b": 32}

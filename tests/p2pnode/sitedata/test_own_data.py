@@ -11,14 +11,14 @@ from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset
 
 from p2pnode import fit_async
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.checks import require_finite
 from p2pnode.sitedata.own_data import as_exported, at_site
 from p2pnode.testbed.testnet.provider import free_ports
-from p2pnode.training import weights
-from p2pnode.training.user_task import make_task
+from p2pnode.training.parameters import weights
+from p2pnode.training.tasks.user_task import make_task
 from tests.loopback import LogBook
 
 X = torch.randn(120, 3, generator=torch.Generator().manual_seed(0))

@@ -10,7 +10,7 @@ from PIL import Image
 
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata import picture_folders
-from p2pnode.sitedata.tables.files import read_cells
+from p2pnode.sitedata.tables.reading.files import read_cells
 from tests.own_code import modules_as_before  # noqa: F401  a fixture
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "pictures.py"

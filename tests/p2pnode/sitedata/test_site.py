@@ -1,6 +1,6 @@
 import pytest
 
-from p2pnode.sitedata.comparison import compare
+from p2pnode.sitedata.evaluation.comparison import compare
 from p2pnode.sitedata.site import Counts, Site
 from tests.loopback import LogBook, found_network
 

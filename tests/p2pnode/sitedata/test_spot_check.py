@@ -6,7 +6,7 @@ from torch.utils.data import DataLoader, Dataset, Subset, SubsetRandomSampler, T
 
 import p2pnode
 from p2pnode.sitedata.spot_check import spot_check
-from p2pnode.training.samples import Samples
+from p2pnode.training.datasets.samples import Samples
 from tests.loops import a_model, homes_for
 
 DATA = TensorDataset(torch.rand(100, 4) * 9, torch.rand(100, 1))

@@ -10,8 +10,8 @@ import pytest
 import torch
 from torch import nn
 
-from p2pnode.config.keys import NodeKey
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.identity.keys import NodeKey
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.node.membership.network_creation import genesis_of
 from p2pnode.node.rounds.scores.claims import decode
@@ -21,8 +21,8 @@ from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.sitedata import trained_rows
 from p2pnode.sitedata.tables.rows import load_table
 from p2pnode.storage.signer import DurableSigner
-from p2pnode.training import privacy
-from p2pnode.training.user_task import make_task
+from p2pnode.training.differential_privacy import private_gradients as privacy
+from p2pnode.training.tasks.user_task import make_task
 from tests.loopback import LogBook, found_network
 
 ROWS = 600

@@ -12,9 +12,9 @@ from safetensors.numpy import load as load_tensors
 from safetensors.numpy import save
 
 from benchmarks import memory
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.protocols.header import STEP_MAX, Slot
 from p2pnode.storage.checkpoint import Checkpoint, Outbox, _checksum, load_checkpoint, save_checkpoint
-from p2pnode.vectors import digest_of
 
 NETWORK = b"n" * 32
 STATE = Checkpoint(7, {"model": np.arange(6, dtype=np.float32).reshape(2, 3), "momentum": np.ones(3, np.float32)})

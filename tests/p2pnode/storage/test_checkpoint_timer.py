@@ -1,6 +1,6 @@
 import pytest
 
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.storage.checkpoint_timer import CheckpointTimer
 
 

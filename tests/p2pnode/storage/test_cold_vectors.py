@@ -7,8 +7,8 @@ import shutil
 import pytest
 
 from benchmarks import memory
-from p2pnode import scratch
-from p2pnode.protocols.rounds.retention import HOME_MODELS
+from p2pnode.arrays import scratch
+from p2pnode.protocols.rounds.transfers.retention import HOME_MODELS
 from p2pnode.storage.cold_vectors import COLD_BYTES_MIN, cold_vector
 
 LENGTH = COLD_BYTES_MIN // 4

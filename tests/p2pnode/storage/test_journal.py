@@ -9,8 +9,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from p2pnode.errors import DiskError, JournalCorrupt, JournalError, JournalMissing
-from p2pnode.files import make_folder
 from p2pnode.storage.journal import RECORD_BYTES_MAX, SECTOR_BYTES, Journal
+from p2pnode.system.files import make_folder
 
 RECORDS = [b"first", b"", bytes(300), b"the last one"]
 

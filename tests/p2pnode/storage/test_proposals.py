@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.storage import proposals as files
 from p2pnode.storage.proposals import Proposal, Proposals

@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 
 from benchmarks import memory
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.errors import DiskError, P2PNodeError
 from p2pnode.protocols.header import Slot
 from p2pnode.storage import round_log
 from p2pnode.storage.round_log import LARGE_BYTES, SHARED_BYTES_MAX, Forgotten, Record, RoundLog
-from p2pnode.vectors import digest_of
 
 NETWORK = bytes(32)
 

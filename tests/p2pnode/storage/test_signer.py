@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from p2pnode.config.keys import NodeKey, SignatureVerifier
+from p2pnode.config.identity.keys import NodeKey, SignatureVerifier
 from p2pnode.errors import ConfigError, DiskError, JournalCorrupt, JournalError, JournalMissing
 from p2pnode.protocols.change import stop
 from p2pnode.protocols.header import FLOAT32, STEP_MAX, Header, Slot

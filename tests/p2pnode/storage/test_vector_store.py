@@ -5,10 +5,10 @@ import warnings
 import numpy as np
 import pytest
 
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.protocols.header import BFLOAT16, FLOAT16, FLOAT32, Header, Slot
 from p2pnode.storage.spill_file import SpillFile
 from p2pnode.storage.vector_store import Admission, VectorStore
-from p2pnode.vectors import digest_of
 
 LENGTH = 8
 NBYTES = 4 * LENGTH

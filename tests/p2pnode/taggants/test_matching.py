@@ -7,8 +7,8 @@ from torch import nn
 from p2pnode.errors import ConfigError
 from p2pnode.taggants import make_keys, matching, sign, signing
 from p2pnode.taggants.matching import Matcher
-from p2pnode.training.samples import Samples
-from p2pnode.training.task import Task
+from p2pnode.training.datasets.samples import Samples
+from p2pnode.training.tasks.task import Task
 
 LABELS = torch.arange(120) % 3
 

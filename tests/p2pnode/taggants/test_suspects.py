@@ -4,8 +4,8 @@ import torch
 from p2pnode.errors import ConfigError
 from p2pnode.taggants import make_keys
 from p2pnode.taggants.suspects import audit_models
-from p2pnode.training import weights
-from p2pnode.training.task import build
+from p2pnode.training.parameters import weights
+from p2pnode.training.tasks.task import build
 
 
 @pytest.fixture

@@ -11,8 +11,8 @@ from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler
 from p2pnode.config.genesis import Training
 from p2pnode.errors import ConfigError
 from p2pnode.training.balance import Balance, classes_in
+from p2pnode.training.tasks.user_task import make_task
 from p2pnode.training.trainer import Trainer
-from p2pnode.training.user_task import make_task
 from tests.small_trainer import advance
 
 LABELS = torch.tensor([0] * 90 + [1] * 10)

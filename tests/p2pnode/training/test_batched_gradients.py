@@ -8,8 +8,8 @@ from p2pnode.config.genesis import Training
 from p2pnode.errors import ConfigError
 from p2pnode.training import batched_gradients as computing
 from p2pnode.training.batched_gradients import BatchedGradients
-from p2pnode.training.partition import partition
-from p2pnode.training.task import build, lenet
+from p2pnode.training.datasets.partition import partition
+from p2pnode.training.tasks.task import build, lenet
 from p2pnode.training.trainer import Trainer
 
 SEED, NODES, BATCH = 3, 5, 16

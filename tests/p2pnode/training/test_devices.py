@@ -12,7 +12,7 @@ import p2pnode
 from p2pnode.errors import ConfigError
 from p2pnode.training.batched_gradients import BatchedGradients
 from p2pnode.training.devices import resolve_devices
-from p2pnode.training.task import build
+from p2pnode.training.tasks.task import build
 from tests.loops import homes_for, results, started
 from tests.small_trainer import X, Y, net
 
@@ -30,8 +30,8 @@ from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.training.overlap import Overlap
 from p2pnode.training.trainer import Trainer
-from p2pnode.training.transfers import Transfers
-from p2pnode.training.user_task import make_task
+from p2pnode.training.parameters.transfers import Transfers
+from p2pnode.training.tasks.user_task import make_task
 from tests.small_trainer import X, Y, net
 
 def train():

@@ -6,7 +6,7 @@ from torch import nn
 
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
-from p2pnode.training.task import build
+from p2pnode.training.tasks.task import build
 from p2pnode.training.trainer import Trainer
 
 

@@ -7,14 +7,14 @@ import torch
 
 from p2pnode.aggregation import aggregate
 from p2pnode.aggregation.kernels import dispatch
+from p2pnode.arrays.vectors import from_wire, to_wire
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import BFLOAT16, FLOAT16, Slot
 from p2pnode.training.local_step import LocalStep, aggregate_received
-from p2pnode.training.task import build
+from p2pnode.training.tasks.task import build
 from p2pnode.training.trainer import Trainer
-from p2pnode.vectors import from_wire, to_wire
 
 STEPS = 12
 ROWS = [np.array(row, np.float32) for row in ([0, 0], [1, 5], [2, 9], [90, 1])]

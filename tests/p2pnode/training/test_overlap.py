@@ -10,11 +10,11 @@ from torch import nn
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import NonFinite
-from p2pnode.loop.learner import LoopLearner
-from p2pnode.loop.live_model import LiveModel
+from p2pnode.loop.background.learner import LoopLearner
+from p2pnode.loop.weights.live_model import LiveModel
+from p2pnode.training.differential_privacy.private_gradients import seeded_sums
 from p2pnode.training.overlap import PHASES, RUNNING, Event, Overlap, Phase, Progress
-from p2pnode.training.privacy import seeded_sums
-from p2pnode.training.task import build
+from p2pnode.training.tasks.task import build
 from p2pnode.training.trainer import Trainer
 from tests.loops import results, started, vector
 

@@ -14,7 +14,7 @@ from p2pnode.protocols.committee import Committee
 from p2pnode.training import preconditioning
 from p2pnode.training.local_step import LocalStep, aggregate_received
 from p2pnode.training.preconditioning import PreconditionedTrainer
-from p2pnode.training.user_task import make_task
+from p2pnode.training.tasks.user_task import make_task
 
 NODES, SAMPLES, FEATURES = 5, 60, 6
 IPG = build_recipe("ipg", Committee(NODES, 1))

@@ -11,7 +11,7 @@ from torch.nn import functional
 from p2pnode.config.genesis import Training
 from p2pnode.errors import ConfigError, TrainingError
 from p2pnode.training.rehearsal import rehearse, require_no_memory
-from p2pnode.training.task import build
+from p2pnode.training.tasks.task import build
 from p2pnode.training.trainer import Trainer
 
 SCHEDULE = Training(steps=1, local_batch=16, momentum=0.0, lr=0.1)

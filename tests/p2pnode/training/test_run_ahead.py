@@ -9,7 +9,7 @@ from safetensors.numpy import load_file
 
 from p2pnode.config.genesis import RecipeSettings
 from p2pnode.errors import ConfigError
-from p2pnode.loop import ranks
+from p2pnode.loop.distributed import ranks
 from p2pnode.protocols.committee import Committee
 from p2pnode.training.overlap import Progress
 from p2pnode.training.run_ahead import RunAhead

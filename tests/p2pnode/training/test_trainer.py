@@ -14,12 +14,12 @@ from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import ConfigError, NonFinite, ShapeMismatch
 from p2pnode.training import trainer as trainer_module
-from p2pnode.training.partition import batch, partition
-from p2pnode.training.registry import TASKS
-from p2pnode.training.samples import Samples
-from p2pnode.training.task import Task, build
+from p2pnode.training.datasets.partition import batch, partition
+from p2pnode.training.datasets.samples import Samples
+from p2pnode.training.tasks.registry import TASKS
+from p2pnode.training.tasks.task import Task, build
+from p2pnode.training.tasks.user_task import make_task
 from p2pnode.training.trainer import Trainer
-from p2pnode.training.user_task import make_task
 from tests.randomness import random_state
 
 NODES = 7

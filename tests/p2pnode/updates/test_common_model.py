@@ -9,7 +9,7 @@ import blake3
 import numpy as np
 import pytest
 
-from p2pnode import scratch
+from p2pnode.arrays import scratch
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
 from p2pnode.protocols.committee import Committee

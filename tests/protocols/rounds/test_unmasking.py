@@ -9,9 +9,9 @@ from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.effects import ReportFault
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.rounds.effects import Kept, MasksSummed, PieceKept, SealSeeds, SeedsSealed, SumMasks
-from p2pnode.protocols.rounds.holdings import Holdings
 from p2pnode.protocols.rounds.messages import Choice, CoinShares, Pieces, Seeds, WantSeeds
 from p2pnode.protocols.rounds.plan import TRAINING, Plan
+from p2pnode.protocols.rounds.transfers.holdings import Holdings
 from p2pnode.protocols.rounds.unmasking import Unmasking
 from tests.ideal import A, digest, party
 

@@ -14,11 +14,10 @@ import blake3
 from p2pnode.aggregation.registry import plugin_in
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.genesis_versions import GENESIS
-from p2pnode.config.keys import NodeKey, presented_key
+from p2pnode.config.identity.keys import NodeKey, presented_key
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError, Malformed, P2PNodeError, disk_errors
-from p2pnode.files import write_all
 from p2pnode.network.relay.connect import Route, StreamEnd, connect, streams_of
 from p2pnode.network.relay.failures import Blocked, Cause, Failure, Unreachable
 from p2pnode.node.membership.founding.draw import UNDRAWN, Ticket, pledge_of
@@ -33,6 +32,7 @@ from p2pnode.node.membership.founding.messages import (
     receive,
 )
 from p2pnode.node.membership.founding.terms import Terms, require_room
+from p2pnode.system.files import write_all
 
 ABSENCE_S = 600.0
 """A site that has accepted waits so long for a founder that does not answer."""
@@ -87,7 +87,7 @@ class NoAnswer(P2PNodeError):
         self.failures = failures
 
     @property
-    def remedy(self) -> str | None:
+    def obstacle_remedy(self) -> str | None:
         """For an obstacle between the two; None if it seems that the founder just does not listen."""
         for failure in self.failures:
             if failure.cause in ((Cause.CLOSED,) if failure.way.relay is None else (Cause.ABSENT, Cause.DECLINED)):
@@ -134,17 +134,18 @@ class Guest:
         terms = Terms(draft, reply.start_bytes, reply.start_digest, reply.renewed, reply.relays, running)
         # A network that continues another one would start from this home's model of it.
         if not terms.is_coherent:
-            raise ConfigError("the offer is not of a new network. Remedy: ask for one that p2pnode made")
+            raise ConfigError("the offer is not of a new network", remedy="ask for one that p2pnode made")
         if draft.deal is not None and reply.version == 1:  # such a founder draws the circles alone
             raise Refused("version")
         if (reply.start_bytes > 0) != (reply.start_digest is not None) or (
             reply.start_bytes and draft.training.model is None
         ):
-            raise ConfigError("the offer's initial weights fit no model. Remedy: ask for an offer that p2pnode made")
+            raise ConfigError("the offer's initial weights fit no model", remedy="ask for an offer that p2pnode made")
         if terms.has_large_start and not self._large_start:
             raise ConfigError(
                 f"the offer's initial weights take {terms.start_bytes:,} bytes, far more than its trained parameters "
-                "need. Remedy: if the model has a frozen or personal part of that size, add --large-start"
+                "need",
+                remedy="if the model has a frozen or personal part of that size, add --large-start",
             )
         return terms
 
@@ -178,7 +179,7 @@ class Guest:
             return digest.hexdigest()
 
         if await self._patiently(fetch, patience_s) != terms.start_digest:
-            raise ConfigError("the initial weights are not the offered ones. Remedy: repeat the command")
+            raise ConfigError("the initial weights are not the offered ones", remedy="repeat the command")
 
     async def accept(
         self,

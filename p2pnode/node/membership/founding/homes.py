@@ -14,24 +14,24 @@ from typing import Any
 import blake3
 
 from p2pnode.config.genesis import Genesis, Member, read_json
-from p2pnode.config.home import Home
-from p2pnode.config.keys import NodeKey, PassphrasePrompt
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.identity.keys import NodeKey, PassphrasePrompt
 from p2pnode.config.settings import Settings, check
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, disk_errors
-from p2pnode.files import make_folder, replace_file, sync, write_all
-from p2pnode.formats import Format
 from p2pnode.node.membership.decisions import enter, require_not_past
 from p2pnode.node.membership.founding.draw import Ticket
 from p2pnode.node.membership.founding.invitation import Invitation
 from p2pnode.node.membership.founding.roll import Memory
 from p2pnode.node.membership.network_creation import toml_entries
 from p2pnode.protocols.change import Decision
-from p2pnode.storage.run_changes import replace_genesis
-from p2pnode.storage.run_files import genesis_in
-from p2pnode.storage.runs import Runs
+from p2pnode.storage.homes.run_changes import replace_genesis
+from p2pnode.storage.homes.run_files import genesis_in
+from p2pnode.storage.homes.runs import Runs
 from p2pnode.storage.signer import DurableSigner
-from p2pnode.user_files import SETTINGS_BYTES_MAX, read_text
+from p2pnode.system.files import make_folder, replace_file, sync, write_all
+from p2pnode.system.formats import Format
+from p2pnode.system.user_files import SETTINGS_BYTES_MAX, read_text
 
 FOUNDING = Format("founding", 2)
 """Version 2 has draws, proposals of other members, and applications. A record without them states version 1."""
@@ -85,12 +85,12 @@ class Applicant:
             self.stored: dict[str, Any] = NodeConfig.load(home.config).model_dump(exclude_unset=True)
             if self.stored["name"] != name:
                 raise ConfigError(
-                    f"{home.path} is the home of {self.stored['name']}, not of {name}. Remedy: choose another folder"
+                    f"{home.path} is the home of {self.stored['name']}, not of {name}", remedy="choose another folder"
                 )
             self.key = NodeKey.load(home.key, ask)
             self._certificate = read_text(home.certificate, SETTINGS_BYTES_MAX, "copy it from the home's genesis")
         elif home.genesis.exists() or (home.config.exists() and not home.founding.exists()):
-            raise ConfigError(f"{home.path} has the files of a home, but no key. Remedy: choose another folder")
+            raise ConfigError(f"{home.path} has the files of a home, but no key", remedy="choose another folder")
         else:
             self.stored, self.key = {"name": name}, NodeKey.generate()
             self._certificate = self.key.certificate(name)
@@ -141,8 +141,8 @@ class Applicant:
                 fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError as error:
                 raise ConfigError(
-                    f"home {self.home.path}: another command invites or joins from it. Remedy: let that one end, or "
-                    "stop it"
+                    f"home {self.home.path}: another command invites or joins from it",
+                    remedy="let that one end, or stop it",
                 ) from error
             make_folder(folder)
             yield
@@ -212,8 +212,8 @@ class Applicant:
         """
         if any(member.public_key == self.key.public_key.hex() for member in running.members):
             raise ConfigError(
-                "the running network has this home's key already. Remedy: to get a new key, name a new home by "
-                "--home FOLDER"
+                "the running network has this home's key already",
+                remedy="to get a new key, name a new home by --home FOLDER",
             )
         if (run := Runs(self.home).of(running)) is None:
             own = genesis_in(self.home.genesis)
@@ -221,8 +221,8 @@ class Applicant:
                 return running
         elif (own := run.genesis) is None or run.entry.deleted:
             raise ConfigError(
-                f"{self.home.path} has been in this run, and its files are gone. Remedy: name a new home by "
-                "--home FOLDER"
+                f"{self.home.path} has been in this run, and its files are gone",
+                remedy="name a new home by --home FOLDER",
             )
         require_not_past(own, running)
         places = {member.certificate: member for member in running.members}

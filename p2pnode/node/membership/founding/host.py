@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from p2pnode.config.keys import NodeKey
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.errors import ConfigError, Malformed, P2PNodeError
 from p2pnode.network.listener import listen
@@ -100,8 +100,8 @@ class Host:
                 raise self._failure
             if expired := self._roll.expired(time.time()):
                 raise P2PNodeError(
-                    f"the invitation of {', '.join(expired)} has expired. Remedy: repeat this command for a new one; "
-                    "sites that have joined keep their place"
+                    f"the invitation of {', '.join(expired)} has expired",
+                    remedy="repeat this command for a new one; sites that have joined keep their place",
                 )
             await self._next_change(1.0)
 
@@ -216,5 +216,5 @@ def open_port(address: str) -> socket.socket:
         return listen(address)
     except OSError as error:
         raise ConfigError(
-            f"cannot listen at {address}: {error.strerror}. Remedy: free the port, or choose another"
+            f"cannot listen at {address}: {error.strerror}", remedy="free the port, or choose another"
         ) from error

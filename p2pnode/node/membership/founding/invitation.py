@@ -15,7 +15,7 @@ from pydantic import TypeAdapter
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings import Address
 from p2pnode.errors import ConfigError
-from p2pnode.formats import Format
+from p2pnode.system.formats import Format
 
 INVITATION = Format("invitation")
 
@@ -66,11 +66,12 @@ class Invitation:
         plain = "".join(text[: 2 * TEXT_MAX].split()).strip("\"'`<>“”‘’.").lower()
         if (form := _FORM.fullmatch(plain)) is None or len(plain) > TEXT_MAX:
             raise ConfigError(
-                "this is not an invitation. Remedy: give the word that `p2pnode invite` printed for this site; it "
-                f"begins with p2pnode{INVITATION.version}_"
+                "this is not an invitation",
+                remedy="give the word that `p2pnode invite` printed for this site; it begins with "
+                f"p2pnode{INVITATION.version}_",
             )
         INVITATION.refuse_newer(form[1], "the invitation")
-        mistyped = ConfigError("the invitation is mistyped or cut off. Remedy: copy all of it again")
+        mistyped = ConfigError("the invitation is mistyped or cut off", remedy="copy all of it again")
         if (parts := _PARTS.fullmatch(form[2])) is None:
             raise mistyped
         site, encoded = parts.groups()

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Literal, TypeVar
 from pydantic import Field
 
 from p2pnode.config.genesis import Digest, Member, Name
-from p2pnode.config.keys import NodeKey, SignatureVerifier
+from p2pnode.config.identity.keys import NodeKey, SignatureVerifier
 from p2pnode.config.relay_url import RELAYS_MAX, RelayText
 from p2pnode.config.settings import Settings, check
 from p2pnode.errors import ConfigError, Malformed
@@ -21,7 +21,7 @@ from p2pnode.node.membership.founding.invitation import SECRET_BYTES
 from p2pnode.node.membership.founding.terms import START_BYTES_MAX
 from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.protocols.header import PeerId
-from p2pnode.user_files import RECORD_FILE_BYTES_MAX
+from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX
 
 VERSION = 2
 

@@ -6,10 +6,10 @@ Two sites compare their common runs, since a home from a backup cannot know by i
 from collections.abc import Mapping
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.findings import Finding
 from p2pnode.node.membership.founding.messages import PAST_MAX
-from p2pnode.storage.runs import Runs
+from p2pnode.storage.homes.runs import Runs
 from p2pnode.storage.signer import signed_steps
 
 _SEEDS = 2**63

@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
 from p2pnode.config.genesis import Genesis, Member
-from p2pnode.config.home import Home
-from p2pnode.config.keys import NodeKey
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.relay_url import RelayUrl
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.network.mesh import own_relay
 from p2pnode.network.routes import Routes
@@ -60,16 +60,16 @@ async def find_proposal(
         found = [(member, guest, one) for member, guest, one in outcomes if isinstance(one, Terms)]
         if len(found) > 1:
             rivals = " and ".join(member.name for member, *_ in found)
-            raise ConfigError(f"{rivals} each propose an experiment. Remedy: choose one by --from NAME")
+            raise ConfigError(f"{rivals} each propose an experiment", remedy="choose one by --from NAME")
         if found:
             return found[0]
         if invalid := [f"{member.name}: {one}" for member, _, one in outcomes if isinstance(one, ConfigError)]:
             raise ConfigError("\n".join(invalid))
         if time.monotonic() >= deadline:
             obstacles = [
-                f"\n{member.name}: {one}. Remedy: {one.remedy}"
+                f"\n{member.name}: {one}. Remedy: {one.obstacle_remedy}"
                 for member, _, one in outcomes
-                if isinstance(one, NoAnswer) and one.remedy is not None
+                if isinstance(one, NoAnswer) and one.obstacle_remedy is not None
             ]
             raise P2PNodeError(
                 "no member proposes an experiment. Remedy: let one run `p2pnode next propose`, and repeat this "

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 from pydantic import Field
 
 from p2pnode.config.genesis import Genesis, Member, Name
-from p2pnode.config.keys import NodeKey
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.relay_url import RELAYS_MAX, RelayText, RelayUrl
 from p2pnode.config.settings import Settings, check
 from p2pnode.errors import ConfigError
@@ -52,12 +52,12 @@ class Regrouping(Settings):
         names, lost = [member.name for member in present], self.lost
         for name in self.remove:
             if name not in names:
-                raise ConfigError(f"--remove {name}: no such member. Remedy: choose one of {', '.join(names)}")
+                raise ConfigError(f"--remove {name}: no such member", remedy=f"choose one of {', '.join(names)}")
             if name in self.add:
-                raise ConfigError(f"--remove {name}: --add names it, too. Remedy: --add alone gives it a new key")
+                raise ConfigError(f"--remove {name}: --add names it, too", remedy="--add alone gives it a new key")
         if me in lost:
             option = "--remove" if me in self.remove else "--add"
-            raise ConfigError(f"{option} {me}: this is your own site. Remedy: let another member propose that")
+            raise ConfigError(f"{option} {me}: this is your own site", remedy="let another member propose that")
         staying = [member for member in present if member.name not in lost]
         _require_half(present, staying, "Remedy: keep more of them; or found another network by `p2pnode invite`")
         if not self.relays:
@@ -70,7 +70,7 @@ def require_names(option: str, names: Collection[str]) -> None:
     for name in names:
         if not re.fullmatch(NAME, name):
             raise ConfigError(
-                f"{option} {name}: not a name. Remedy: use lower-case letters, digits and hyphens, at most 63"
+                f"{option} {name}: not a name", remedy="use lower-case letters, digits and hyphens, at most 63"
             )
 
 
@@ -120,20 +120,22 @@ def with_known_cards(present: Sequence[Member], terms: Terms, genesis: Genesis, 
             is invalid with these cards.
     """
     if terms.running is not None:
-        raise ConfigError("the proposal is not of a new network. Remedy: ask for one that p2pnode made")
+        raise ConfigError("the proposal is not of a new network", remedy="ask for one that p2pnode made")
     known = {member.name: member for member in present if member.name not in terms.renewed}
     staying = [member for member in genesis.members if member.name in known]
     if missing := set(needed) - {member.name for member in staying}:
-        raise ConfigError(f"the proposal goes on without the key of {min(missing)}. Remedy: ask the proposer why")
+        raise ConfigError(f"the proposal goes on without the key of {min(missing)}", remedy="ask the proposer why")
     if forged := [member.name for member in staying if member.certificate != known[member.name].certificate]:
         raise ConfigError(
-            f"the proposal has another key for {', '.join(forged)} than this home's network, and does not say so. "
-            "Remedy: compare `p2pnode genesis show` with the proposer"
+            f"the proposal has another key for {', '.join(forged)} than this home's network, and does not say so",
+            remedy="compare `p2pnode genesis show` with the proposer",
         )
     _require_half(present, staying, "Remedy: ask the others whether they have left; then ask for an invitation")
     members = tuple(_at(known[one.name], terms.relays) if one.name in known else one for one in genesis.members)
     if genesis.vectors == "plain" and any(member.relays for member in members):
-        raise ConfigError("the proposal has plain vectors, which take no relay. Remedy: ask for one with --vectors tls")
+        raise ConfigError(
+            "the proposal has plain vectors, which take no relay", remedy="ask for one with --vectors tls"
+        )
     genesis = genesis.model_copy(update={"members": members})
     check(Genesis, genesis.model_dump(), "the proposal, with the addresses that this home knows")
     return genesis
@@ -159,8 +161,8 @@ def _require_relays(staying: Sequence[Member], lost: Sequence[Member]) -> None:
         places = [RelayUrl.parse(url).address for url in member.relays]
         if places and set(places) <= hosts.keys():
             raise ConfigError(
-                f"the node of {hosts[places[0]]} is the relay of {member.name}. Remedy: start `p2pnode relay`, and add "
-                "--relay URL"
+                f"the node of {hosts[places[0]]} is the relay of {member.name}",
+                remedy="start `p2pnode relay`, and add --relay URL",
             )
 
 

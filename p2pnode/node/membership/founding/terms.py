@@ -89,13 +89,14 @@ class Terms:
         if cards or _without_cards(genesis) != _without_cards(self.draft):
             changed = changes(self.draft, genesis) + cards
             raise ConfigError(
-                f"the genesis differs from what this site agreed to: {'; '.join(changed)[:500]}. It was not stored. "
-                "Remedy: repeat the command with the options of its first run; else ask the founder why"
+                f"the genesis differs from what this site agreed to: {'; '.join(changed)[:500]}. It was not stored",
+                remedy="repeat the command with the options of its first run; else ask the founder why",
             )
         if genesis.deal is not None and not (ticket is not None and ticket.proves(genesis, shares)):
             raise ConfigError(
                 "the circles of the genesis were not drawn by all sites, so the founder may have chosen this site's "
-                "neighbours. It was not stored. Remedy: ask the founder why"
+                "neighbours. It was not stored",
+                remedy="ask the founder why",
             )
 
 
@@ -119,7 +120,8 @@ def require_room(terms: Terms, folder: Path) -> None:
     if (free := shutil.disk_usage(folder).free) < 2 * terms.start_bytes:
         raise ConfigError(
             f"{folder}: the initial weights take {terms.start_bytes:,} bytes, a home holds them twice, and {free:,} "
-            "are free. Remedy: free disk space"
+            "are free",
+            remedy="free disk space",
         )
 
 

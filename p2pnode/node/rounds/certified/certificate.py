@@ -11,20 +11,20 @@ from typing import Annotated, Self
 from pydantic import Field
 
 from p2pnode.config.genesis import Digest, Genesis, Name
-from p2pnode.config.home import Home
-from p2pnode.config.keys import SignatureVerifier
+from p2pnode.config.identity.keys import SignatureVerifier
 from p2pnode.config.settings import Settings, check
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, P2PNodeError, WireError, disk_errors
-from p2pnode.files import replace_file, write_all
-from p2pnode.formats import Format
-from p2pnode.json_text import dump_json
 from p2pnode.node.membership.decisions import decision_of, successor
 from p2pnode.node.rounds.certified import folders
 from p2pnode.node.rounds.certified.manifest import Manifest
 from p2pnode.protocols.header import PeerId
 from p2pnode.protocols.rounds.messages import ModelCertificate
-from p2pnode.training import weights
-from p2pnode.user_files import read_json
+from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.formats import Format
+from p2pnode.system.json_text import dump_json
+from p2pnode.system.user_files import read_json
+from p2pnode.training.parameters import weights
 
 FORMAT = Format("certificate")
 
@@ -88,14 +88,14 @@ class Certificate(Settings):
         while (network := genesis.network.hex()) != self.network:
             if network not in self.changes:
                 raise NotCertified(
-                    f"the certificate is of network {self.network[:8]}, and shows no way there from {network[:8]}. "
-                    "Remedy: name the genesis with which the model's network finished. A home has that of an earlier "
-                    "run in runs/N/genesis.json"
+                    f"the certificate is of network {self.network[:8]}, and shows no way there from {network[:8]}",
+                    remedy="name the genesis with which the model's network finished. A home has that of an earlier "
+                    "run in runs/N/genesis.json",
                 )
             try:
                 genesis = successor(genesis, decision_of(bytes.fromhex(self.changes[network])))
             except (WireError, ConfigError) as error:
-                raise NotCertified(f"network {network[:8]} did not decide its change. Remedy: {_AGAIN}") from error
+                raise NotCertified(f"network {network[:8]} did not decide its change", remedy=f"{_AGAIN}") from error
             networks.append(genesis)
         return networks
 
@@ -117,8 +117,8 @@ class Certificate(Settings):
         claim = ModelCertificate(self.manifest.digest, tuple(signatures))
         if not claim.holds(genesis.network, genesis.training.steps, genesis.committee, keys):
             raise NotCertified(
-                f"the certificate has a false signature, or fewer than {genesis.committee.echo_quorum}. "
-                f"Remedy: {_AGAIN}"
+                f"the certificate has a false signature, or fewer than {genesis.committee.echo_quorum}",
+                remedy=f"{_AGAIN}",
             )
         return genesis
 
@@ -176,7 +176,7 @@ def verify_model(model: Path, genesis: Genesis, certificate: Path | None = None)
         trained = 0 if last.training.model is None else last.training.model.parameters
         part, difference, absent = folders.compare(manifest, file, tensors, trained)
     if difference:
-        raise NotCertified(f"{model}: {difference}. Remedy: {_AGAIN}")
+        raise NotCertified(f"{model}: {difference}", remedy=f"{_AGAIN}")
     accounted_for = file, beside(model), record_beside(model)
     return Verified(
         model=str(model),

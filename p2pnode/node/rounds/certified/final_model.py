@@ -13,8 +13,9 @@ from collections.abc import Callable, Mapping, Sequence
 import numpy as np
 import torch
 
+from p2pnode.arrays.vectors import Vector
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.export.trained_model import final_content, save_final
 from p2pnode.monitoring.log import Log
 from p2pnode.node.rounds.certified.certificate import Certificate
@@ -23,10 +24,9 @@ from p2pnode.node.rounds.certified.rules import abstention, common_value, pooled
 from p2pnode.protocols.header import DIGEST_BYTES, Digest
 from p2pnode.protocols.rounds.messages import ModelCertificate
 from p2pnode.training.learner import Learner
-from p2pnode.training.normalisation import unlike_statistics
-from p2pnode.training.personal import is_personal
-from p2pnode.training.weights import Stored, content, plain_names, tensor_digest
-from p2pnode.vectors import Vector
+from p2pnode.training.parameters.normalisation import unlike_statistics
+from p2pnode.training.parameters.personal import is_personal
+from p2pnode.training.parameters.weights import Stored, content, plain_names, tensor_digest
 
 
 class FinalModel:

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from p2pnode.errors import ConfigError
 from p2pnode.node.rounds.certified.manifest import Manifest
-from p2pnode.training.weights import tensor_digest
+from p2pnode.training.parameters.weights import tensor_digest
 
 _MODEL, _ADAPTER = "model.safetensors", "adapter_model.safetensors"
 
@@ -55,7 +55,8 @@ def weights_file(folder: Path) -> Path:
     if found not in ([_MODEL], [_ADAPTER]):
         raise ConfigError(
             f"{folder}: its weights must be in either {_MODEL} or {_ADAPTER}, and it has "
-            f"{', '.join(found) or 'neither'}. Remedy: let `p2pnode export` write a new folder"
+            f"{', '.join(found) or 'neither'}",
+            remedy="let `p2pnode export` write a new folder",
         )
     return folder / found[0]
 

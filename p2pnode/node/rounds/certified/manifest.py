@@ -8,7 +8,7 @@ from torch import Tensor
 
 from p2pnode.config.genesis import Digest
 from p2pnode.config.settings import Settings
-from p2pnode.training.weights import tensor_digest
+from p2pnode.training.parameters.weights import tensor_digest
 
 _DOMAIN = b"p2pnode/manifest/v1\0"
 

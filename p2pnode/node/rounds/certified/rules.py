@@ -8,9 +8,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pnode.aggregation import trimming
+from p2pnode.arrays.vectors import Vector
 from p2pnode.config.consensus import REVISION
 from p2pnode.updates.kernels import chunks, ieee_arithmetic
-from p2pnode.vectors import Vector
 
 _LARGEST = float(np.finfo(np.float32).max)
 

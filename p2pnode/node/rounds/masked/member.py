@@ -9,8 +9,9 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
+from p2pnode.arrays.vectors import Vector
 from p2pnode.config.genesis import Genesis, Training
-from p2pnode.config.keys import NodeKey
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.recipe import Recipe
 from p2pnode.config.shared_noise import ENTRY_DEVIATIONS, Noise
 from p2pnode.masking.origin import mask
@@ -20,9 +21,8 @@ from p2pnode.masking.scheme import KEY_BYTES, NoisyScheme, Place, Scheme
 from p2pnode.masking.seeds import Random
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
-from p2pnode.training.gaussian import normals
+from p2pnode.training.differential_privacy.gaussian import normals
 from p2pnode.updates.codecs.codec import Bytes
-from p2pnode.vectors import Vector
 
 UNTRAINED = Noise(multiplier=1.0, reach=4.0, failure=1.0)
 """For plans and simulations that train nothing. No number of bytes depends on it."""

@@ -5,18 +5,18 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from p2pnode.arrays.vectors import Vector
 from p2pnode.config.genesis import Training
 from p2pnode.masking.opening import Sum
 from p2pnode.masking.scheme import NoisyScheme
 from p2pnode.node.rounds.masked.member import MaskingMember
 from p2pnode.protocols.header import PeerId
 from p2pnode.protocols.rounds.plan import Plan
-from p2pnode.protocols.rounds.retention import with_room_for_masks
+from p2pnode.protocols.rounds.transfers.retention import with_room_for_masks
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes
 from p2pnode.updates.common_model import CommonModel, Contribution
 from p2pnode.updates.outer_step import Chunks
 from p2pnode.updates.payload import Claim
-from p2pnode.vectors import Vector
 
 UNKNOWN = Contribution(None, math.nan)
 """Nobody knows how far a masked update was clipped, or how far it is from the others."""

@@ -7,6 +7,7 @@ from typing import TypeAlias
 
 import numpy as np
 
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.masking import coin
 from p2pnode.masking.opening import Opening, piece, summed
 from p2pnode.masking.payload import Payload
@@ -18,7 +19,6 @@ from p2pnode.node.rounds.masked.record import Head, Toss, heads_in, pack, toss_i
 from p2pnode.node.rounds.masked.updates import MaskedUpdates, Opened
 from p2pnode.node.rounds.payloads import PIECE, SUMMED, Outcome, Records, RoundWork, sending
 from p2pnode.protocols.header import Digest, PeerId, Slot
-from p2pnode.protocols.rounds.downloads import Incoming
 from p2pnode.protocols.rounds.effects import (
     ApplyChoice,
     CheckUpdate,
@@ -37,8 +37,8 @@ from p2pnode.protocols.rounds.effects import (
     UpdateChecked,
 )
 from p2pnode.protocols.rounds.messages import PREFIX_BYTES
+from p2pnode.protocols.rounds.transfers.downloads import Incoming
 from p2pnode.storage.round_log import Forgotten, Record
-from p2pnode.vectors import digest_of
 
 
 @dataclass(frozen=True)

@@ -8,12 +8,12 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from p2pnode import scratch
+from p2pnode.arrays import scratch
+from p2pnode.arrays.vectors import Vector
 from p2pnode.config.consensus import REVISION
 from p2pnode.node.rounds.scores.claims import is_better
 from p2pnode.storage.cold_vectors import Allocate, in_memory
 from p2pnode.training.learner import Learner
-from p2pnode.vectors import Vector
 
 BEST_MODEL = "best_model"
 """Its name in a checkpoint."""

@@ -8,8 +8,8 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from p2pnode.config.consensus import REVISION
-from p2pnode.json_text import finite
-from p2pnode.training.scoring import Evaluation
+from p2pnode.system.json_text import finite
+from p2pnode.training.evaluation.scoring import Evaluation
 
 METRICS_MAX, NAME_BYTES_MAX = 6, 31
 """Of the metrics that a site shares beside its loss."""

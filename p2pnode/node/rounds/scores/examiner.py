@@ -6,10 +6,10 @@ from typing import Protocol
 
 from p2pnode.errors import Interrupted
 from p2pnode.node.rounds.scores.claims import Score
-from p2pnode.sitedata.comparison import Scores
+from p2pnode.sitedata.evaluation.comparison import Scores
 from p2pnode.sitedata.site_task import SiteTask
+from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.learner import Learner
-from p2pnode.training.scoring import Evaluation
 from p2pnode.training.trainer import Trainer
 
 

@@ -24,11 +24,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pnode.arrays.vectors import Vector
 from p2pnode.config.consensus import REVISION
 from p2pnode.config.data_schema import TABLE_TASK
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.scoring import default_interval
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.rounds.scores import verdicts
 from p2pnode.node.rounds.scores.best import BestRound
 from p2pnode.node.rounds.scores.claims import TRAILER_BYTES, Claim, Score, change, decode, encode
@@ -39,8 +40,7 @@ from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.rounds.plan import CLOSING, TRAINING
 from p2pnode.storage.cold_vectors import Allocate, in_memory
 from p2pnode.training.learner import Learner
-from p2pnode.training.registry import TASKS
-from p2pnode.vectors import Vector
+from p2pnode.training.tasks.registry import TASKS
 
 FLATTERING = "This round was chosen on the same data, so its scores are flattering. Test it on other data."
 

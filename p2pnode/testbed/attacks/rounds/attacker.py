@@ -14,6 +14,7 @@ from p2pnode.config.recipe import Recipe
 from p2pnode.node.rounds.masked.work import MaskedWork
 from p2pnode.node.rounds.payloads import PEER_UPDATE, RoundWork, own_update
 from p2pnode.node.rounds.replica import Payload
+from p2pnode.protocols.broadcasts.signed_echo import SignedEchoBroadcast
 from p2pnode.protocols.effects import Certificate, Echo, Proposal, ReportFault, SendAll, UncertifiedHeader
 from p2pnode.protocols.header import DIGEST_BYTES, Digest, PeerId, Slot
 from p2pnode.protocols.rounds.effects import (
@@ -28,7 +29,6 @@ from p2pnode.protocols.rounds.effects import (
 )
 from p2pnode.protocols.rounds.messages import Body, Fetch, Listing, RoundMessage, UnionOffer, Vouch, round_name
 from p2pnode.protocols.rounds.sequence import Rounds
-from p2pnode.protocols.signed_echo import SignedEchoBroadcast
 from p2pnode.protocols.votes import Commit, Decision, Prepare, Renewal, Wish
 from p2pnode.testbed.attacks.false_scores import with_false_scores
 from p2pnode.testbed.attacks.forged_messages import Sign, UnrestrictedSigner, echo_of

@@ -7,6 +7,7 @@ from random import Random
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.masking import coin
 from p2pnode.masking.scheme import NoisyScheme
 from p2pnode.node.rounds.masked.member import MaskingMember
@@ -15,7 +16,6 @@ from p2pnode.protocols.header import DIGEST_BYTES, Digest, PeerId, Slot
 from p2pnode.protocols.rounds.effects import RoundEffect, SendRound
 from p2pnode.protocols.rounds.messages import CoinShares, Listing, RoundMessage
 from p2pnode.protocols.rounds.sequence import Rounds
-from p2pnode.vectors import digest_of
 
 _UNKNOWN = bytes(DIGEST_BYTES)
 

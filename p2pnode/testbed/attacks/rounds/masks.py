@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from p2pnode.arrays.vectors import Vector
 from p2pnode.config.recipe import Recipe
 from p2pnode.masking import votes
 from p2pnode.masking.origin import mask
@@ -37,7 +38,6 @@ from p2pnode.testbed.attacks.rounds.updates import FalseUpdates
 from p2pnode.testbed.attacks.strategies import AttackStrategy
 from p2pnode.testbed.attacks.vector_attacks import AttackContext, VectorAttack
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
-from p2pnode.vectors import Vector
 
 Shown: TypeAlias = Callable[[Masked], NDArray[np.int64]]
 """Gives the x of any payload. Only the simulator can, since it has all members' keys."""

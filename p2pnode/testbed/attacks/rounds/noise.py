@@ -6,6 +6,7 @@ from functools import cached_property
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pnode.arrays.vectors import Vector
 from p2pnode.masking.rounding import with_noise
 from p2pnode.masking.scheme import KEY_BYTES, NoisyScheme
 from p2pnode.node.rounds.replica import Payload
@@ -14,7 +15,6 @@ from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.testbed.attacks.rounds.coin import foreseen_turn, turned_back
 from p2pnode.testbed.attacks.rounds.masks import OWN, FalseMaskedUpdates
 from p2pnode.testbed.attacks.strategies import AttackStrategy
-from p2pnode.vectors import Vector
 
 _KINDS = ("no-noise", "aimed-noise", "noise-spike")
 

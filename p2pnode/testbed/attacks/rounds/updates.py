@@ -5,6 +5,7 @@ from collections.abc import Collection, Sequence
 import numpy as np
 import torch
 
+from p2pnode.arrays.vectors import Vector
 from p2pnode.config.recipe import Recipe
 from p2pnode.node.rounds.payloads import RoundWork
 from p2pnode.node.rounds.replica import Payload
@@ -15,7 +16,6 @@ from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.testbed.attacks.strategies import AttackStrategy
 from p2pnode.testbed.attacks.vector_attacks import AttackContext
 from p2pnode.updates.payload import UpdateFormat
-from p2pnode.vectors import Vector
 
 
 class FalseUpdates:

@@ -27,8 +27,8 @@ from p2pnode.testbed.simulation.rounds.consortium import SAMPLES
 from p2pnode.testbed.simulation.rounds.machine import RoundDisk
 from p2pnode.testbed.simulation.rounds.network import RoundNetwork
 from p2pnode.testbed.simulation.scenario import Scenario
-from p2pnode.training.accountant import Spending, epsilon
-from p2pnode.training.ledger import Ledger, PrivateRun
+from p2pnode.training.differential_privacy.accountant import Spending, epsilon
+from p2pnode.training.differential_privacy.ledger import Ledger, PrivateRun
 
 _KEY = bytes(32)
 """All ledgers have this key, so that members with the same history share one answer of the slow accountant."""

@@ -11,7 +11,8 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pnode.config.keys import NodeKey
+from p2pnode.arrays.vectors import digest_of
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.masking.payload import Payload
 from p2pnode.masking.scheme import KEY_BYTES, SEED_BYTES, VOTES, Scheme, chunks
 from p2pnode.masking.seeds import Mask, Seed, Seeds, Stream, unbox
@@ -24,7 +25,6 @@ from p2pnode.protocols.rounds.messages import PREFIX_BYTES, Pieces, RoundMessage
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.testbed.simulation.invariants import Violation
 from p2pnode.testbed.simulation.rounds.invariants import RoundChecker
-from p2pnode.vectors import digest_of
 
 Integers = NDArray[np.int64]
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from p2pnode.arrays.vectors import WireVector
 from p2pnode.network.peer_scores import PeerScores, bans_max
 from p2pnode.node.core import NodeCore
 from p2pnode.node.events import Action, VectorSend
@@ -44,8 +45,8 @@ from p2pnode.protocols.rounds.effects import (
 from p2pnode.protocols.rounds.handover import Succession
 from p2pnode.protocols.rounds.messages import BYTES, PREFIX_BYTES, Lacks, Listing, ModelCertificate, RoundMessage
 from p2pnode.protocols.rounds.plan import CLOSING, OPENING, TRAINING, Plan
-from p2pnode.protocols.rounds.retention import log_room, with_room_for_masks
 from p2pnode.protocols.rounds.sequence import Rounds
+from p2pnode.protocols.rounds.transfers.retention import log_room, with_room_for_masks
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.testbed.attacks.byzantine_node import round_attacker
@@ -68,7 +69,6 @@ from p2pnode.testbed.simulation.schedules import TIMELY_SCHEDULE
 from p2pnode.testbed.simulation.scores import scoreboard
 from p2pnode.testbed.simulation.speeds import Speeds, draw_timely
 from p2pnode.updates.payload import UpdateFormat
-from p2pnode.vectors import WireVector
 
 TIMELY = Speeds(0.001, 0.001, timely=True)
 """So fast that no timer of a round runs out, unless a member is at fault. Real models train at this speed."""

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from math import ceil, inf
 
+from p2pnode.arrays.vectors import WireVector
 from p2pnode.node.events import VectorIncomplete, VectorSend
 from p2pnode.protocols.header import PeerId
 from p2pnode.protocols.rounds.effects import Receiving
@@ -16,7 +17,6 @@ from p2pnode.testbed.attacks.rounds.delays import Throttle
 from p2pnode.testbed.simulation.links import Beginning, VectorLink
 from p2pnode.testbed.simulation.network import SimulatedNetwork
 from p2pnode.testbed.simulation.process import Process
-from p2pnode.vectors import WireVector
 
 PROGRESS_S = 0.1
 """Seconds between two reports of progress, as in a real node."""

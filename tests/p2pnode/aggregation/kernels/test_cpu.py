@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 import torch
 
-from p2pnode.aggregation import coordinate, distance
 from p2pnode.aggregation.kernels import cpu, cpu_distance, dispatch, llvm
+from p2pnode.aggregation.rules import coordinate, distance
 
 SPECIAL = [0.0, -0.0, 1.0, -1.0, 1e-45, -1e-45, 1e-39, 3e38, -3e38, 1e4, 1e4 + 1e-3]
 

@@ -11,8 +11,8 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from p2pnode.aggregation import coordinate
 from p2pnode.aggregation.kernels import dispatch, gpu
+from p2pnode.aggregation.rules import coordinate
 
 EPS = torch.finfo(torch.float32).eps
 TINY = 1e-45

@@ -8,10 +8,10 @@ import torch
 from p2pnode.cli.draft.continuation import start_notes
 from p2pnode.cli.found import founding
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.sitedata.site import read_metadata
-from p2pnode.storage.run_changes import replace_genesis
-from p2pnode.training import weights
+from p2pnode.storage.homes.run_changes import replace_genesis
+from p2pnode.training.parameters import weights
 from tests.consortium import short_names
 from tests.continued import add_rows, homes_in, places, table_of, task_of, train
 

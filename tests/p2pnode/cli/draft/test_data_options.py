@@ -1,8 +1,8 @@
 import pytest
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.runtime.task_setup import build_trainer, site_task
 from p2pnode.sitedata.tables.schedule import without_noise
 

@@ -5,7 +5,7 @@ import pytest
 from p2pnode.cli.draft import drafting
 from p2pnode.config.settings.table import choose
 from p2pnode.node.runtime.task_setup import TaskSpec
-from p2pnode.training.registry import find
+from p2pnode.training.tasks.registry import find
 
 SCRIPT = TaskSpec(find("digits"), None, {"parameters": 11}, b"")
 

@@ -112,6 +112,6 @@ def test_script_that_fails_or_never_attaches_is_refused(rejected, tmp_path):
 
 
 def test_script_that_stays_after_its_answer_is_ended(call, tmp_path, script, monkeypatch):
-    monkeypatch.setattr("p2pnode.loop.description._LINGER_S", 0.1)
+    monkeypatch.setattr("p2pnode.loop.probing.description._LINGER_S", 0.1)
     (tmp_path / "mnist.py").write_text(ANSWERS + "import signal; signal.pause()")
     assert call("init", tmp_path / "net", "--address", "a=127.0.0.1:1", *script)[0] == 0

@@ -5,18 +5,18 @@ import pytest
 import torch
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
-from p2pnode.loop.fitness import require_loop_network
+from p2pnode.loop.requirements import require_loop_network
 from p2pnode.node.task_code import needs_code
 from p2pnode.sitedata.schema_file import schema_text
 from p2pnode.sitedata.site import data_metadata
 from p2pnode.sitedata.statistics import Scaler
-from p2pnode.sitedata.tables.inference import Hints, infer_schema
 from p2pnode.sitedata.tables.model import TableModel
 from p2pnode.sitedata.tables.rows import load_table
+from p2pnode.sitedata.tables.schema.inference import Hints, infer_schema
 from p2pnode.sitedata.tables.task import table_module
-from p2pnode.training import weights
+from p2pnode.training.parameters import weights
 from tests.continued import add_rows, homes_in, places, table_of, task_of
 
 

@@ -7,9 +7,9 @@ import pytest
 
 from p2pnode.config.changes import next_genesis
 from p2pnode.config.genesis import Genesis, Member
-from p2pnode.config.home import Home
-from p2pnode.config.keys import NodeKey
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.identity.keys import NodeKey
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.network.codec import encode
 from p2pnode.node.membership import joining
 from p2pnode.node.membership.decisions import successor

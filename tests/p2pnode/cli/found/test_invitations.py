@@ -13,8 +13,8 @@ from safetensors.torch import save_model
 from torch import nn
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.membership.founding.invitation import Invitation
 from tests.consortium import invitations, short_names, write_table
 from tests.loopback import free_ports

@@ -6,7 +6,7 @@ import pytest
 
 from p2pnode.cli.found.members import find_proposal
 from p2pnode.config.changes import next_genesis
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.node.membership.network_creation import MemberSpec, create_home, create_network
 from p2pnode.storage import proposals as files

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.config import keys
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.config.keys import NodeKey, certified_key
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.identity import keys
+from p2pnode.config.identity.keys import NodeKey, certified_key
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.storage.signer import DurableSigner
 from tests.own_code import written
 

@@ -6,8 +6,8 @@ import signal
 
 from p2pnode.cli.found import founding
 from p2pnode.config.genesis import Genesis
-from p2pnode.storage.run_changes import replace_genesis
-from p2pnode.storage.runs import Runs
+from p2pnode.storage.homes.run_changes import replace_genesis
+from p2pnode.storage.homes.runs import Runs
 from tests.consortium import invitations, short_names
 from tests.loopback import found_network, free_ports
 from tests.running_nodes import take_steps

@@ -8,8 +8,8 @@ from rich.console import Console
 
 from p2pnode.cli.inspect.comparison import joining
 from p2pnode.cli.unequal_sites import calibration_lines
-from p2pnode.sitedata.comparison import Scores, compare_scores
-from p2pnode.sitedata.measures import calibration
+from p2pnode.sitedata.evaluation.comparison import Scores, compare_scores
+from p2pnode.sitedata.evaluation.measures import calibration
 
 
 def softmax(logits):

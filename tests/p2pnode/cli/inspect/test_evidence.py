@@ -4,8 +4,8 @@ import os
 import pytest
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.config.keys import NodeKey
+from p2pnode.config.identity.keys import NodeKey
+from p2pnode.config.site.home import Home
 from p2pnode.network.codec import encode_evidence
 from p2pnode.protocols.faults import Equivocation
 from p2pnode.protocols.header import FLOAT32, Header, PeerId, SignedHeader, Slot

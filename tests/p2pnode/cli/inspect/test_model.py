@@ -4,8 +4,8 @@ import re
 import pytest
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.testbed.testnet.testnet import free_ports
 from tests.own_code import written
 

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.storage import run_changes
+from p2pnode.storage.homes import run_changes
 from tests.loopback import found_network
 from tests.old_homes import leave_files, variant
 

@@ -6,7 +6,7 @@ import pandas as pd
 import pytest
 
 from p2pnode.cli.operate.doctor import examine
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.testbed.testnet.provider import free_ports
 from tests.running_nodes import run_homes
 

@@ -19,7 +19,7 @@ from p2pnode.node.runtime.build import build_node
 from p2pnode.sitedata.class_counts import report as counts_report
 from p2pnode.sitedata.cohort import ClaimRecorder, read_record
 from p2pnode.sitedata.tables.rows import load_table
-from p2pnode.storage import run_changes
+from p2pnode.storage.homes import run_changes
 from tests.continued import task_of
 from tests.loopback import found_network
 from tests.p2pnode.cli.inspect.test_report import SUMMARY

@@ -8,10 +8,12 @@ import pytest
 
 from p2pnode.cli.operate import doctor
 from p2pnode.cli.operate.doctor import examine
-from p2pnode.config import keys
-from p2pnode.config.home import Home, load_member
-from p2pnode.config.node_config import NodeConfig
-from p2pnode.network import liveness, mesh, probe
+from p2pnode.config.identity import keys
+from p2pnode.config.site.home import Home, load_member
+from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.network import mesh
+from p2pnode.network.diagnosis import probe
+from p2pnode.network.health import liveness
 from p2pnode.network.mesh import Mesh
 from p2pnode.network.versions import WireVersions
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint

@@ -6,16 +6,16 @@ import pytest
 
 from p2pnode.cli.operate.doctor import examine
 from p2pnode.cli.operate.doctor_network import judge
-from p2pnode.config.home import Home
-from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings import split_address
-from p2pnode.network.connectivity import Connectivity
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.network.diagnosis.probe import ProbeResult
+from p2pnode.network.diagnosis.survey import Survey
+from p2pnode.network.health.connectivity import Connectivity
 from p2pnode.network.listener import listen
-from p2pnode.network.probe import ProbeResult
 from p2pnode.network.relay.failures import Cause, Failure, Way
 from p2pnode.network.relay.server import Relay
-from p2pnode.network.survey import Survey
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, create_network
 from tests.loopback import found_network, free_ports
 

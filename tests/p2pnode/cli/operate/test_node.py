@@ -4,8 +4,8 @@ import os
 import pytest
 
 from p2pnode.cli.operate import node
-from p2pnode.config import keys
-from p2pnode.config.home import Home
+from p2pnode.config.identity import keys
+from p2pnode.config.site.home import Home
 from p2pnode.node.runtime import process
 from p2pnode.testbed.attacks import byzantine_node
 

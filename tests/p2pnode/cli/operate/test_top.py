@@ -7,7 +7,7 @@ from rich.console import Console
 
 from p2pnode.cli.operate import top
 from p2pnode.cli.operate.top import Watched, homes_of, show, table, watch
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, P2PNodeError
 from tests.p2pnode.monitoring import test_metrics as metrics
 

@@ -9,8 +9,8 @@ from p2pnode.aggregation import RULES
 from p2pnode.cli.study import listing
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.testbed.attacks.registry import ATTACKS
-from p2pnode.training.registry import TASKS
-from p2pnode.training.task import build, colour_lenet, lenet, perceptron
+from p2pnode.training.tasks.registry import TASKS
+from p2pnode.training.tasks.task import build, colour_lenet, lenet, perceptron
 
 TABLES = {"rules": RULES, "attacks": ATTACKS, "recipes": RECIPES, "tasks": TASKS}
 

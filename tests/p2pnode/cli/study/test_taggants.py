@@ -4,7 +4,7 @@ import pytest
 from safetensors.torch import load_file
 
 from p2pnode.taggants import Keys
-from p2pnode.training.data import load
+from p2pnode.training.tasks.builtin_data import load
 
 SERVICE = """
 from pathlib import Path

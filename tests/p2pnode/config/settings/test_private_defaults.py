@@ -8,8 +8,8 @@ from p2pnode.config.settings.table import OPTIONS, choose
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Refusal
 from p2pnode.sitedata.tables.schedule import TABLE_DEFAULTS
-from p2pnode.training.privacy import plan_budget
-from p2pnode.training.registry import TASKS
+from p2pnode.training.differential_privacy.private_gradients import plan_budget
+from p2pnode.training.tasks.registry import TASKS
 
 SCHEMA = DataSchema(columns=[Column(name=name) for name in "abc"], target=Column(name="y", categories=("no", "yes")))
 TABLES = {"source": "table", "schema": SCHEMA, "parameters": 8, "samples": (400,)}

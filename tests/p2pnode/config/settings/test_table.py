@@ -5,8 +5,8 @@ from p2pnode.config.settings.declaration import Facts
 from p2pnode.config.settings.network import TASKS_WITHOUT_FILES
 from p2pnode.config.settings.table import OPTIONS, choose, conflicts, inherited, needs_rounds
 from p2pnode.config.settings.training import REGRESSION_SAMPLES
-from p2pnode.training.registry import TASKS
-from p2pnode.training.regression import regression_data
+from p2pnode.training.tasks.registry import TASKS
+from p2pnode.training.tasks.regression import regression_data
 
 EXAMPLES = {name: entry.setting.example for name, entry in OPTIONS.items() if entry.setting.example is not None}
 

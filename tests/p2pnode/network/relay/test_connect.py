@@ -10,7 +10,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from p2pnode.config.keys import NodeKey
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.network.relay import connect as connecting
 from p2pnode.network.relay.client import listen_at

@@ -16,8 +16,8 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from p2pnode.config.home import Home
 from p2pnode.config.relay_url import RelayUrl
+from p2pnode.config.site.home import Home
 from p2pnode.network.relay import server
 from p2pnode.network.relay.connect import check_relay
 from p2pnode.network.relay.failures import Cause

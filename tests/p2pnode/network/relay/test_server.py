@@ -8,7 +8,7 @@ from dataclasses import replace
 import aiohttp
 import pytest
 
-from p2pnode.config.keys import NodeKey
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.settings import split_address
 from p2pnode.network.relay import server
 from p2pnode.network.relay.client import listen_at

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.config.keys import NodeKey, no_passphrase
+from p2pnode.config.identity.keys import NodeKey, no_passphrase
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, JournalCorrupt, JournalMissing, WireError
 from p2pnode.network.codec import Done, encode
 from p2pnode.node.membership import joining

@@ -7,8 +7,8 @@ from itertools import combinations
 import pytest
 
 from p2pnode.config.changes import ChangeDocument, applies, expulsion, next_genesis
-from p2pnode.config.keys import NodeKey, SignatureVerifier
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.identity.keys import NodeKey, SignatureVerifier
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Refusal
 from p2pnode.node.admission import admit
@@ -21,8 +21,8 @@ from p2pnode.protocols.change import Change, Decision, commit
 from p2pnode.protocols.effects import ReportFault
 from p2pnode.protocols.faults import Equivocation, Fault
 from p2pnode.protocols.header import FLOAT32, Header, SignedHeader, Slot
+from p2pnode.storage.homes.run_changes import take_up
 from p2pnode.storage.proposals import Proposal, Proposals, approve, approved, save_proposals
-from p2pnode.storage.run_changes import take_up
 from p2pnode.storage.signer import DurableSigner
 from tests.loopback import LogBook, found_network
 

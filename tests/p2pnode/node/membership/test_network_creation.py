@@ -10,9 +10,9 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
-from p2pnode.config.keys import NodeKey, certified_key
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.identity.keys import NodeKey, certified_key
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.node.membership.network_creation import (
     MemberSpec,

@@ -3,7 +3,7 @@
 import pytest
 
 from p2pnode.config.changes import ChangeDocument, next_genesis
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.node.membership.owner import TELL_EVERY_STEPS, Owner
 from p2pnode.storage.proposals import approve, load_proposals
 from tests.loopback import LogBook

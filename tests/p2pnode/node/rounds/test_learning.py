@@ -12,7 +12,7 @@ from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.rounds.plan import TRAINING
-from p2pnode.training.task import build
+from p2pnode.training.tasks.task import build
 from p2pnode.training.trainer import Trainer
 from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.payload import Claim

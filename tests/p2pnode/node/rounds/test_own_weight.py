@@ -9,7 +9,7 @@ import pytest
 
 from p2pnode.cli import unequal_sites
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.node.rounds.own_weight import OwnWeight
 from p2pnode.node.runtime.build import build_node
 from p2pnode.training.weighting import could_weight_by_size

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.network.channels import IncomingVector
 from p2pnode.node.rounds.payloads import RoundWork, own_update
 from p2pnode.protocols.header import Slot
@@ -14,7 +15,6 @@ from p2pnode.protocols.rounds.effects import SendUpdate
 from p2pnode.protocols.rounds.messages import PREFIX_BYTES
 from p2pnode.protocols.rounds.plan import TRAINING, Plan
 from p2pnode.storage.round_log import LARGE_BYTES, RoundLog
-from p2pnode.vectors import digest_of
 
 
 @pytest.mark.parametrize(("asked", "sent"), [(0, 0), (39, 39), (40, 0), (2**40, 0)])

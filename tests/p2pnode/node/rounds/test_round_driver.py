@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 import uvloop
 
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.node.rounds.payloads import RoundWork
 from p2pnode.node.runtime.event_loop import NodeRuntime
 from p2pnode.protocols.header import Slot
-from p2pnode.protocols.rounds.downloads import Downloads
+from p2pnode.protocols.rounds.transfers.downloads import Downloads
 from p2pnode.storage.round_log import Forgotten, Record, RoundLog
-from p2pnode.vectors import digest_of
 from tests.nodes.test_rounds import assert_one_certified_model, consensus
 from tests.running_nodes import run_homes
 

@@ -4,13 +4,13 @@ import numpy as np
 import pytest
 
 from p2pnode.aggregation.kernels.threads import granted
-from p2pnode.config.keys import NodeKey
+from p2pnode.arrays.vectors import digest_of
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.header import Slot
 from p2pnode.storage import recent_signatures
 from p2pnode.storage.checkpoint import Checkpoint, Outbox, save_checkpoint
 from p2pnode.storage.signer import DurableSigner
-from p2pnode.vectors import digest_of
 from tests.loopback import found_network
 from tests.loops import Loop, a_model, homes_for, warnings_of
 from tests.running_nodes import make

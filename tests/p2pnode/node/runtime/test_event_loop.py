@@ -12,12 +12,12 @@ import torch
 import uvloop
 
 from p2pnode import compat
+from p2pnode.arrays.vectors import ARRAYS, digest_of, from_wire, to_wire, wire_bytes
 from p2pnode.errors import LinkError, NonFinite
 from p2pnode.network.mesh import Mesh
 from p2pnode.node.runtime import event_loop as runtime
 from p2pnode.protocols.effects import Echo
 from p2pnode.protocols.header import BFLOAT16, FLOAT16, INT8, Slot
-from p2pnode.vectors import ARRAYS, digest_of, from_wire, to_wire, wire_bytes
 from tests.loopback import found_network, until
 from tests.running_nodes import RUN_S, make, model, run_all, run_homes
 

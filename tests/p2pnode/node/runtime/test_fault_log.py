@@ -3,8 +3,8 @@
 import shlex
 
 from p2pnode.config.changes import next_genesis
-from p2pnode.config.keys import NodeKey, SignatureVerifier
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.identity.keys import NodeKey, SignatureVerifier
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.runtime.fault_log import FaultLog
 from p2pnode.protocols.effects import ReportFault
 from p2pnode.protocols.faults import Equivocation, Fault

@@ -9,12 +9,12 @@ import torch
 from torch import nn
 
 import p2pnode
+from p2pnode.arrays.vectors import from_wire, to_wire
 from p2pnode.config.recipe import build_recipe
 from p2pnode.errors import RunFailed
 from p2pnode.node.runtime.model_checks import InitialModel
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import Slot
-from p2pnode.vectors import from_wire, to_wire
 from tests.loops import Loop, a_model, homes_for, results, started
 
 RECIPES = pytest.mark.parametrize("name", ["consensus", "trimmed"])

@@ -4,8 +4,8 @@ import pytest
 
 from p2pnode.config.changes import ChangeDocument, next_genesis
 from p2pnode.config.genesis import RecipeSettings
-from p2pnode.config.home import Home
-from p2pnode.config.keys import NodeKey
+from p2pnode.config.identity.keys import NodeKey
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis
 from p2pnode.node.runtime.private_run import private_sums

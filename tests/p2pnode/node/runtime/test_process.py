@@ -11,11 +11,11 @@ import time
 
 import pytest
 
-from p2pnode.config import keys
 from p2pnode.config.changes import ChangeDocument
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.keys import NodeKey, no_passphrase
-from p2pnode.config.passphrase import passphrase_prompt
+from p2pnode.config.identity import keys
+from p2pnode.config.identity.keys import NodeKey, no_passphrase
+from p2pnode.config.identity.passphrase import passphrase_prompt
 from p2pnode.errors import EXIT_FAILED, EXIT_GOOD, ConfigError, DiskError
 from p2pnode.node.core import NodeCore
 from p2pnode.node.events import GiveUp
@@ -26,14 +26,14 @@ from p2pnode.node.runtime.event_loop import NodeRuntime
 from p2pnode.node.runtime.process import run_node
 from p2pnode.protocols.reconfiguration import Memory
 from p2pnode.storage.proposals import approve
-from p2pnode.training.user_task import built_own
+from p2pnode.training.tasks.user_task import built_own
 from tests.loopback import found_network
 from tests.own_code import found_own
 from tests.p2pnode.monitoring.test_tensorboard import series
 
 OWN_TASK = """
 import p2pnode, torch
-from p2pnode.training.task import build, digits_network
+from p2pnode.training.tasks.task import build, digits_network
 def fail(when):
     if when == "{when}":
         raise {error}
@@ -321,7 +321,7 @@ import sys, time
 from pathlib import Path
 from p2pnode.node.runtime import process
 from p2pnode.node.runtime.event_loop import NodeRuntime
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 
 async def shut_down(runtime):
     (runtime.home.path / "closing").touch()

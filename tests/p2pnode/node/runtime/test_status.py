@@ -6,8 +6,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from p2pnode.config.home import Home
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.config.recipe import Exchange, Recipe
+from p2pnode.config.site.home import Home
 from p2pnode.network.codec import Done, Have, Want
 from p2pnode.network.peer_scores import PeerScores
 from p2pnode.node.core import NodeCore
@@ -22,7 +23,6 @@ from p2pnode.protocols.effects import HeaderEcho, Hello, Proposal
 from p2pnode.protocols.header import Slot
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import VectorStore
-from p2pnode.vectors import digest_of
 from tests.ideal import certificate, digest, echo, party, signed
 
 SLOT = {"step": 0, "exchange": 0, "sub_round": 0}

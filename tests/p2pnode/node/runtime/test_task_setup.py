@@ -10,12 +10,12 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.node.runtime.task_setup import build_trainer, describe_task, resolve_task
-from p2pnode.training import weights
-from p2pnode.training.task import build
-from p2pnode.training.user_task import built_own, make_task
+from p2pnode.training.parameters import weights
+from p2pnode.training.tasks.task import build
+from p2pnode.training.tasks.user_task import built_own, make_task
 from tests.loopback import found_network
 from tests.own_code import found_own, modules_as_before, written  # noqa: F401  one is a fixture
 

@@ -3,7 +3,7 @@ import uvloop
 
 from p2pnode.config.changes import ChangeDocument, next_genesis
 from p2pnode.config.genesis import Member
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.node.membership.network_creation import create_home
 from p2pnode.node.runtime.build import build_node
 from p2pnode.node.runtime.worker import Worker

@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 import uvloop
 
-from p2pnode.config.keys import NodeKey, SignatureVerifier
+from p2pnode.config.identity.keys import NodeKey, SignatureVerifier
 from p2pnode.node.events import Received
 from p2pnode.node.runtime import build
 from p2pnode.node.steps import signature_checks as certificate_checks

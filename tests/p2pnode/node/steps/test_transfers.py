@@ -3,13 +3,13 @@
 import numpy as np
 import pytest
 
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.network.codec import HELD_MAX, Have, Want
 from p2pnode.node.events import VectorSend
 from p2pnode.node.steps.transfers import SKIPPED_MAX, VectorTransfers
 from p2pnode.protocols.header import FLOAT32, Header, Slot
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import VectorStore
-from p2pnode.vectors import digest_of
 from tests.p2pnode.storage.test_partial_transfers import Beginning
 
 ME, ONE, OTHER = 0, 1, 2

@@ -5,8 +5,8 @@ import pandas as pd
 import pytest
 
 from p2pnode.config.data_schema import Column, DataSchema
-from p2pnode.sitedata.tables.files import read_cells
 from p2pnode.sitedata.tables.marks import row_marks
+from p2pnode.sitedata.tables.reading.files import read_cells
 from p2pnode.sitedata.tables.rows import load_table
 
 

@@ -16,8 +16,8 @@ from scipy.stats import poisson
 from p2pnode.cli.inspect import study
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.node_config import NodeConfig
 from p2pnode.config.settings import check
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.node.rounds.scores.examiner import TrainerExaminer
 from p2pnode.node.runtime.task_setup import build_trainer
@@ -25,9 +25,9 @@ from p2pnode.sitedata.cohort import record_own
 from p2pnode.sitedata.schema_file import load_schema, schema_text
 from p2pnode.sitedata.site import data_metadata
 from p2pnode.sitedata.statistics import Scaler, combine
-from p2pnode.sitedata.tables.inference import Hints, infer_schema
 from p2pnode.sitedata.tables.pooled import on_all_rows
 from p2pnode.sitedata.tables.rows import labels, load_table
+from p2pnode.sitedata.tables.schema.inference import Hints, infer_schema
 from p2pnode.testbed.attacks.label_flipping import flipped
 from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.payload import Claim

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from p2pnode.config.data_schema import Column, DataSchema
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.statistics import Scaler
-from p2pnode.sitedata.tables import files
+from p2pnode.sitedata.tables.reading import files
 from p2pnode.sitedata.tables.rows import features, load_table, matrix, open_table
 
 SCHEMA = DataSchema(

@@ -5,7 +5,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.backdoor import triggered, with_backdoor
 from p2pnode.testbed.experiments.results import Record
 from p2pnode.testbed.simulation.trial import Trial, perform
-from p2pnode.training.task import build
+from p2pnode.training.tasks.task import build
 
 
 @pytest.mark.parametrize(("shape", "changed"), [((2, 20), 3), ((2, 8, 8), 9), ((2, 3, 8, 8), 27)])

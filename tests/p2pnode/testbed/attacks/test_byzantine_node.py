@@ -7,6 +7,7 @@ import pytest
 import torch
 import uvloop
 
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.config.recipe import Exchange, Recipe
 from p2pnode.node.events import (
     Aggregated,
@@ -49,7 +50,6 @@ from p2pnode.testbed.attacks.strategies import AttackStrategy
 from p2pnode.testbed.simulation.network import SimulatedNetwork
 from p2pnode.testbed.simulation.scenario import training_settings
 from p2pnode.testbed.simulation.sweep import Sweep
-from p2pnode.vectors import digest_of
 from tests import ideal
 from tests.loopback import LogBook, found_network
 

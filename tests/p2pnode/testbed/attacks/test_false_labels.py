@@ -6,7 +6,7 @@ import torch
 from p2pnode.config.genesis import Training
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.label_flipping import poisoned
-from p2pnode.training.task import build
+from p2pnode.training.tasks.task import build
 from p2pnode.training.trainer import Trainer
 from tests.small_trainer import advance
 

@@ -12,8 +12,8 @@ from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.gradient_inversion import Poisoner
 from p2pnode.testbed.attacks.label_flipping import poisoned
 from p2pnode.training.batched_gradients import BatchedGradients
-from p2pnode.training.samples import Samples
-from p2pnode.training.task import build
+from p2pnode.training.datasets.samples import Samples
+from p2pnode.training.tasks.task import build
 from p2pnode.training.trainer import Trainer
 
 BATCH = 50

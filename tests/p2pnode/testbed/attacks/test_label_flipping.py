@@ -8,7 +8,7 @@ from p2pnode.node.runtime.process import run_node
 from p2pnode.testbed.attacks.byzantine_node import byzantine
 from p2pnode.testbed.attacks.label_flipping import attackers_task, flipped, poisoned
 from p2pnode.testbed.attacks.registry import ATTACKS, ON_THE_PROTOCOL
-from p2pnode.training.task import build
+from p2pnode.training.tasks.task import build
 from tests.loopback import LogBook, found_network
 
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from p2pnode.errors import ConfigError
-from p2pnode.plugins import discover
+from p2pnode.extensions.plugins import discover
 from p2pnode.protocols.header import Slot
 from p2pnode.testbed.attacks.registry import (
     ALIASES,

@@ -6,7 +6,7 @@ from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
 from p2pnode.protocols.committee import Committee
 from p2pnode.testbed.planning.privacy import privacy_plan
-from p2pnode.training.accountant import noise_multiplier
+from p2pnode.training.differential_privacy.accountant import noise_multiplier
 
 SAMPLES, DIMENSION = 60, 700
 

@@ -15,9 +15,9 @@ from p2pnode.testbed.simulation.learners import (
     SharedTraining,
 )
 from p2pnode.testbed.simulation.scenario import training_settings
+from p2pnode.training.datasets.partition import partition
 from p2pnode.training.local_step import aggregate_received
-from p2pnode.training.partition import partition
-from p2pnode.training.task import build
+from p2pnode.training.tasks.task import build
 from p2pnode.training.trainer import Trainer
 
 SEED, NODE, NODES = 3, 1, 4

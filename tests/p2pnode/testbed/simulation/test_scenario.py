@@ -5,7 +5,7 @@ import pytest
 from p2pnode.config.recipe import build_recipe
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.testbed.simulation.scenario import training_settings
-from p2pnode.training.registry import TASKS
+from p2pnode.training.tasks.registry import TASKS
 from tests.scenarios import scenario
 
 

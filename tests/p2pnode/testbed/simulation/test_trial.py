@@ -17,8 +17,8 @@ from p2pnode.testbed.simulation import trial as trying
 from p2pnode.testbed.simulation.learners import ComputeConfig
 from p2pnode.testbed.simulation.network import SimulatedNetwork
 from p2pnode.testbed.simulation.trial import Trial, perform
+from p2pnode.training.tasks.user_task import built_own
 from p2pnode.training.trainer import Trainer
-from p2pnode.training.user_task import built_own
 from tests.loopback import LogBook, found_network
 from tests.own_code import modules_as_before, written  # noqa: F401  one is a fixture
 

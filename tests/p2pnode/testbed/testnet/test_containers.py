@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.testnet import containers
 from p2pnode.testbed.testnet.containers import ContainerProvider

@@ -6,7 +6,7 @@ import json
 import aiohttp
 import pytest
 
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.monitoring.server import AdminServer
 from p2pnode.testbed.testnet.dashboard import TestnetDashboard
 from p2pnode.testbed.testnet.provider import NodeView

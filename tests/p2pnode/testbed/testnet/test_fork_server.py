@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from p2pnode.testbed.testnet import fork_server
-from p2pnode.training.user_task import built_own
+from p2pnode.training.tasks.user_task import built_own
 from tests.loopback import found_network
 from tests.own_code import modules_as_before  # noqa: F401
 

@@ -6,13 +6,13 @@ from datetime import timedelta
 import numpy as np
 import pytest
 
-from p2pnode.config.home import Home
+from p2pnode.arrays.vectors import digest_of
+from p2pnode.config.site.home import Home
 from p2pnode.node.rounds.payloads import OWN_UPDATE, PEER_UPDATE, PIECE, SUMMED, VOTES
 from p2pnode.protocols.header import Slot
 from p2pnode.storage.checkpoint import Checkpoint, Outbox, save_checkpoint
 from p2pnode.storage.round_log import Record, RoundLog, log_files
 from p2pnode.testbed.testnet.stored_state import StoredState, blamed, last_proposed_step, lose_unflushed
-from p2pnode.vectors import digest_of
 
 NETWORK = b"n" * 32
 MODEL = np.ones(5, np.float32)

@@ -1,6 +1,6 @@
 import numpy as np
 
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
 from p2pnode.testbed.testnet.provider import NodeView
 from p2pnode.testbed.testnet.supervision import describe_stop

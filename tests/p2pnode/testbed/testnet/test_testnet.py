@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
-from p2pnode.config.home import Home
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.monitoring.server import AdminServer
 from p2pnode.testbed.testnet import provider, testnet
@@ -55,7 +55,7 @@ def test_nodes_have_time_to_open_all_links_at_once_on_a_shared_machine(tmp_path,
 
 def test_node_of_a_tiny_model_gets_one_thread_on_a_large_machine(tmp_path, monkeypatch):
     monkeypatch.delenv("OMP_NUM_THREADS")
-    monkeypatch.setattr("p2pnode.config.threads.usable_cores", lambda: 64)
+    monkeypatch.setattr("p2pnode.config.site.threads.usable_cores", lambda: 64)
     a_testnet(tmp_path / "net")._create()
     assert NodeConfig.load(Home(tmp_path / "net" / "node0").config).threads == 1
 

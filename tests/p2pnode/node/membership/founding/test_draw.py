@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from p2pnode.cli.found import founding
-from p2pnode.config.home import Home
-from p2pnode.config.keys import NodeKey
+from p2pnode.config.identity.keys import NodeKey
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.node.membership.founding.draw import deal_of
 from p2pnode.node.membership.founding.guest import Guest, Refused

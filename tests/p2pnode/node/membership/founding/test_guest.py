@@ -12,9 +12,9 @@ from types import SimpleNamespace
 import pytest
 
 from p2pnode.cli.found.consent import Consent
-from p2pnode.config.keys import NodeKey
-from p2pnode.config.node_config import NodeConfig
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.settings import split_address
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.network.tls import server_context
 from p2pnode.node.membership.founding import host, messages

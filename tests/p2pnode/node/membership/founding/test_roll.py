@@ -3,7 +3,7 @@ from types import SimpleNamespace
 import pytest
 
 from p2pnode.config.genesis import Genesis, Member
-from p2pnode.config.keys import NodeKey
+from p2pnode.config.identity.keys import NodeKey
 from p2pnode.errors import ConfigError
 from p2pnode.node.membership.founding.messages import MEMBERS_SECRET, Request
 from p2pnode.node.membership.founding.roll import Memory, Roll

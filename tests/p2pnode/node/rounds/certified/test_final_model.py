@@ -12,14 +12,14 @@ import torch
 from torch import nn
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.home import Home
+from p2pnode.config.site.home import Home
 from p2pnode.errors import RunFailed
 from p2pnode.export.trained_model import export_from_home, load_from_home
 from p2pnode.node.rounds.certified.certificate import NotCertified, beside, verify_model
 from p2pnode.node.rounds.certified.final_model import FinalModel
 from p2pnode.node.runtime.task_setup import describe_task
 from p2pnode.protocols.header import DIGEST_BYTES
-from p2pnode.training import weights
+from p2pnode.training.parameters import weights
 from tests.loopback import found_network
 from tests.loops import Loop, a_model, homes_for, results, started
 from tests.own_code import modules_as_before  # noqa: F401

@@ -13,7 +13,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
 from p2pnode.export.trained_model import export_from_home
 from p2pnode.node.rounds.certified.certificate import NotCertified, verify_model
-from p2pnode.training import weights
+from p2pnode.training.parameters import weights
 from tests.loops import homes_for
 
 

@@ -15,8 +15,8 @@ from p2pnode.node.rounds.certified.certificate import verify_model
 from p2pnode.node.runtime.build import build_node
 from p2pnode.storage.proposals import approve
 from p2pnode.testbed.attacks.false_scores import with_false_scores
-from p2pnode.training import weights
-from p2pnode.training.user_task import make_task
+from p2pnode.training.parameters import weights
+from p2pnode.training.tasks.user_task import make_task
 from tests.loopback import LogBook, found_network
 from tests.running_nodes import RUN_S
 

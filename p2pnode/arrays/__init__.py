@@ -1,0 +1,1 @@
+"""Large arrays: the vectors that nodes exchange, and the scratch memory that holds them."""

@@ -1,0 +1,1 @@
+"""A node's key: how it is stored, and how it signs and verifies."""

@@ -1,0 +1,187 @@
+"""All that leaves a site, in the words that its owner agrees to.
+
+`disclosures` is the only such list. A setting that makes a node send anything new adds its entry here.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from p2pnode.config.class_shares import AGREED
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.config.settings import is_loopback
+from p2pnode.config.settings.declaration import Choices
+from p2pnode.findings import Finding
+
+
+@dataclass(frozen=True, slots=True)
+class Disclosure:
+    """One kind of information that leaves a site. The other members receive it, unless the text names someone else."""
+
+    topic: str
+    text: str
+
+
+def disclosures(genesis: Genesis, config: NodeConfig | None = None) -> list[Disclosure]:
+    """What a member of this network sends. With `config`, also what its own settings expose."""
+    learned = (*_of_training(genesis), *_of_scores(genesis, config), *_of_data(genesis), *_uncovered(genesis))
+    found = (*learned, *_of_the_protocol(genesis), *_to_others(genesis, config))
+    return [Disclosure(topic, text) for topic, text in found]
+
+
+def noise_notes(chosen: Choices) -> Iterator[Finding]:
+    """What shared noise rests on, or a warning if each site's own noise helps the tolerated attackers."""
+    if chosen.shared_noise:
+        t = chosen.collusion or max(1, chosen.facts.f)
+        text = (
+            "with shared noise, ε rests on the other members, and on masks that have no outside audit. The keys of any "
+            f"{t + 1} members, hostile ones included, reveal a site's gradients without any noise, also years later"
+        )
+        remedy = "take part only if the members are distinct institutions that will not pool or lose their keys"
+        yield Finding("privacy.shared-noise", "note", text, remedy)
+    elif chosen.privacy is not None and (f := chosen.facts.f):
+        text = (
+            f"privacy weakens the defence of f = {f}: each site's noise lengthens its update, so long updates must "
+            "pass. An attacker adds no noise, aims all of that length, and can ruin the model"
+        )
+        remedy = "measure the harm first, by `p2pnode testnet --attack false-labels` with this network's settings"
+        remedy += ", or consider --shared-noise"
+        yield Finding("privacy.helps-attackers", "note", text, remedy)
+
+
+def _of_training(genesis: Genesis) -> Iterator[tuple[str, str]]:
+    recipe, training = genesis.resolved_recipe, genesis.training
+    if recipe.shares_noise:
+        yield from _of_shared_noise(genesis)
+    else:
+        yield from _of_updates(genesis)
+    if recipe.collusion:
+        yield "not masked", "All else in this list, such as any statistics of columns or BatchNorm layers, and scores."
+    if genesis.ends_certified:
+        rest = "the running statistics of any BatchNorm layers, digests of frozen weights and buffers, and "
+        yield "final model", f"At the end, {rest * (not training.is_of_tables)}a signature on the model."
+
+
+def _of_shared_noise(genesis: Genesis) -> Iterator[tuple[str, str]]:
+    t, training = genesis.resolved_recipe.collusion, genesis.training
+    yield (
+        "updates",
+        "In each round, a gradient on this site's data and a share of noise, both masked. Members see only the sum of "
+        f"{len(genesis.members) - genesis.f} or more sites. Its noise limits what it reveals about any one sample: "
+        f"ε = {training.privacy:g}, δ = {training.delta:g}. Any {t + 1} members together can read the gradient without "
+        "any noise. A person with samples at several sites is protected less than by each site's own noise.",
+    )
+
+
+def _of_updates(genesis: Genesis) -> Iterator[tuple[str, str]]:
+    recipe, training = genesis.resolved_recipe, genesis.training
+    if recipe.consensus is not None:
+        steps = f"up to {recipe.local_steps}" if training.loop_rounds is None else "its share of the script's"
+        sent = f"In each round, the change of the model after {steps} steps on this site's data."
+    else:
+        kinds = {"gradient" if exchange.what == "gradient" else "model" for exchange in recipe.exchanges}
+        sent = f"In each step, this site's {' and '.join(sorted(kinds))}."
+        sent += " Also an estimate of the inverse Hessian of its loss." * recipe.preconditioned
+    if t := recipe.collusion:
+        sent += (
+            f" It is masked: members see only the sum of {max(t + 2, genesis.f + 1)} or more sites' changes, and their "
+            f"lengths without names. Any {t + 1} members together can read it. Sums without this site reveal more."
+        )
+    if training.privacy is None:
+        yield (
+            "updates",
+            f"{sent} No noise is added, so a member may reconstruct samples from {'sums' if t else 'them'}.",
+        )
+    else:
+        limit = f"ε = {training.privacy:g}, δ = {training.delta:g}"
+        yield "updates", f"{sent} Noise limits what they reveal about any one sample: {limit}."
+    if t:
+        yield "counts", "Whether this site trained in each round."
+    elif recipe.consensus is not None:
+        weighted = training.average_samples is not None
+        counts = f"The number of local steps in each update{', and of training samples' * weighted}."
+        yield "counts", counts + " With fixed epochs, it shows the size of the data." * bool(training.loop_rounds)
+    elif training.average_samples is not None:
+        yield "counts", "Roughly the number of training samples, since it scales this site's steps."
+
+
+def _of_scores(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[str, str]]:
+    if genesis.score_every and (config is None or config.share_scores):
+        rounds = "round" if genesis.score_every == 1 else f"{genesis.score_every} rounds"
+        uncovered = " The privacy budget does not cover them." * (genesis.training.privacy is not None)
+        yield (
+            "scores",
+            f"Every {rounds}, when a script hands them in, and at the end: the common model's loss "
+            "and metrics on this site's test data, or else its training data, and their number, readable by all "
+            f"members.{uncovered} "
+            "`share_scores = false` in node.toml keeps them at the site.",
+        )
+
+
+def _of_data(genesis: Genesis) -> Iterator[tuple[str, str]]:
+    training, schema = genesis.training, genesis.training.data
+    if schema is not None and (schema.columns or schema.classes):
+        scales = "; the values of columns with few whole numbers" * any(column.codes for column in schema.columns)
+        scales += "; each column's centre and scale" * (schema.statistics == "schema")
+        yield "schema", f"From the site that made the genesis: the names of columns, categories and classes{scales}."
+    if training.scaling is not None:
+        text = "From the site that made the genesis: a trained model, with each column's centre and scale."
+        yield "start", text + " This run's noise does not protect the data behind it." * (training.privacy is not None)
+    elif training.model is not None:
+        yield (
+            "start",
+            "From the site that made the genesis: its model's initial weights and buffers, without noise. They may "
+            "reveal data on which they were trained. With `--public-weights`, pretrained weights give way to their "
+            "names, their digest, and the name of the repository or folder that they came from.",
+        )
+    if training.opens:
+        text = "Once, the mean and standard deviation of each column of numbers, and which ones are nearly empty here."
+        if schema is not None and schema.loss == "cox":
+            text += " That includes the share of rows with an event, but not their times."
+        yield "statistics", text
+    if training.class_shares == AGREED:
+        yield "labels", "Once, the exact number of this site's training samples of each class, readable by all members."
+    elif isinstance(training.class_shares, tuple):
+        yield "labels", "From the site that made the genesis: the shares of the classes that it states."
+    if training.model is not None and training.model.meaning:
+        text = "From the site that made the genesis: the model's settings, with any names of its labels"
+        words = any(line.partition(" = ")[0].endswith("vocabulary") for line in training.model.meaning)
+        yield "settings", text + ", and the size and a hash of its vocabulary" * words + "."
+    if training.model is not None and not training.is_of_tables:
+        text = "With your own code, the names of the data's columns"
+        if training.privacy is None:
+            text += " and classes, the features' order of magnitude, and a digest of data that the task marks as shared"
+        yield "description", f"{text}."
+
+
+def _uncovered(genesis: Genesis) -> Iterator[tuple[str, str]]:
+    training, schema = genesis.training, genesis.training.data
+    if training.privacy is None:
+        return
+    text = "The privacy budget does not cover the number of samples, which the noise and the settings may show."
+    if schema is not None and (schema.columns or schema.classes):
+        text += (
+            " Nor does it cover the schema: its categories, centres and scales may come from the data of the site that "
+            "made the genesis, without noise. The other sites add nothing to it."
+        )
+    yield "not covered", text
+
+
+def _of_the_protocol(genesis: Genesis) -> Iterator[tuple[str, str]]:
+    yield "usage", "To each peer, how often this site used its updates, and with which weight."
+    passed_on = "other members' updates and the common model" if genesis.ends_certified else "other members' updates"
+    yield (
+        "protocol",
+        "This site's name, public key, address, clock and protocol version; its progress, links, votes and "
+        f"signatures; proofs against members that cheat. It also passes on {passed_on}.",
+    )
+
+
+def _to_others(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[str, str]]:
+    if genesis.vectors == "plain":
+        yield "no encryption", "Anyone on the network between two members can read their updates."
+    yield "traffic", "Relays, proxies and the network see who connects to whom, when, and how many bytes they send."
+    if config is not None and config.relay:
+        yield "relay", "This node also forwards the encrypted traffic between other members."
+    if config is not None and not is_loopback(config.admin):
+        yield "dashboard", f"Anyone who reaches {config.admin} can read this node's status, scores and metrics."

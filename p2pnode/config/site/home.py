@@ -1,0 +1,308 @@
+"""A node's home: the folder with all files of one node.
+
+A file belongs to the site, and stays whatever genesis the home has; or to a run, and moves to the run's folder when
+another run begins (`p2pnode.storage.homes.runs`).
+"""
+
+import errno
+import fcntl
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from p2pnode.aggregation.registry import find
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.identity.keys import NodeKey, PassphrasePrompt, no_passphrase
+from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.errors import ConfigError, disk_errors
+from p2pnode.system.files import make_folder, replace_file, write_all
+from p2pnode.protocols.header import PeerId
+from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_text
+
+START = "start.safetensors"
+"""Initial weights, beside a genesis that names them by digest."""
+
+
+class _File(property):
+    """The path of a file in a folder, and the file's description for the reference."""
+
+    def __init__(self, name: str, description: str) -> None:
+        super().__init__(lambda folder: folder.file(name))
+        self.name = name
+        self.__doc__ = description
+
+    def __get__(self, folder: Any, owner: type | None = None, /) -> Path:  # type: ignore[override]  # noqa: ANN401
+        path: Path = super().__get__(folder, owner)
+        return path
+
+
+class _RunFile(_File):
+    """A file or folder that the node writes for one run."""
+
+    def __init__(self, name: str, description: str) -> None:
+        super().__init__(name, f"{description} Each run has its own.")
+
+
+@dataclass(frozen=True, slots=True)
+class _Folder:
+    path: Path
+
+    def file(self, name: str) -> Path:
+        return self.path / name
+
+
+@dataclass(frozen=True, slots=True)
+class Home(_Folder):
+    """The files in one node's home."""
+
+    key = _File("key.pem", "The private key, Ed25519, as PEM or sealed by a passphrase. Only its owner can read it.")
+    certificate = _File("cert.pem", "The key's self-signed certificate, as in the genesis.")
+    member_card = _File("card.json", "The join card: this node's entry for a genesis, or for a change of its members.")
+    genesis = _File("genesis.json", "The genesis, the same for all members.")
+    config = _File("node.toml", "The node's own settings.")
+    start = _File(START, "The initial weights, if the genesis names them by digest.")
+    pretrained = _File(
+        "pretrained.safetensors",
+        "The initial weights that `--public-weights` left out, for a script that restarts from its own checkpoint.",
+    )
+    journal = _File(
+        "signed.journal",
+        "What the node signed, or may have signed. Never delete it, and never restore an older copy.",
+    )
+    recent = _File(
+        "signed.recent",
+        "What the running node signed last. Without it, the node is silent for some steps after a crash.",
+    )
+    votes = _RunFile("votes", "What the node remembers of votes on a change of the network. Keep it with the journal.")
+    changes = _RunFile(
+        "changes", "Folder of the decisions that changed the network, each with the genesis that it ended."
+    )
+    approved = _File("approved", "Folder of the changes that the owner approves, for the node to take up.")
+    proposals = _RunFile("proposals.json", "The open changes of the network, as the node knows them, JSON.")
+    privacy = _File(
+        "privacy.json",
+        "The noise of each private run, and hashes of the rows that it trained on, JSON. Keep it with the journal.",
+    )
+    checkpoint = _RunFile("checkpoint.safetensors", "Model, optimizer and step, from which the node resumes.")
+    model = _RunFile("model.safetensors", "The weights by name of a script's or a certified run, for `p2pnode export`.")
+    model_certificate = _RunFile("model.safetensors.certificate", "A quorum's signatures on the final model, JSON.")
+    data = _RunFile("data.json", "The data with which the run began, in short, and the common statistics, JSON.")
+    cohort = _RunFile(
+        "cohort.json", "A summary of the site's table, and the members' claims about theirs, JSON, for the report."
+    )
+    alone = _RunFile("alone.safetensors", "The model that this site trained alone on its table, for comparison.")
+    description = _RunFile("model.json", "The configuration of a Hugging Face model, for `p2pnode export` to a folder.")
+    base = _RunFile("base.json", "Where `p2pnode export` finds the frozen weights that the model leaves out.")
+    outbox = _RunFile("outbox", "Folder of the node's own latest vectors, which it sends again after a crash.")
+    rounds = _RunFile("rounds", "Folder of the updates and votes of recent rounds, and the final model's signatures.")
+    evidence = _RunFile(
+        "evidence",
+        "Folder of proofs of equivocation, one for each Byzantine node, and the genesis that verifies it.",
+    )
+    peer_scores = _RunFile("conduct", "Fault scores and bans of peers. Without it the node starts with none.")
+    log = _File("log.jsonl", "The log, a JSON object a line. Older lines are in `log.jsonl.1` to `log.jsonl.3`.")
+    output = _File("output.txt", "Output of a testnet's node, with any failure before its log was open.")
+    admin = _File("admin", "Address of the running node's admin endpoint.")
+    history = _RunFile(
+        "history.json", "Statistics of the node's steps, JSON, for `p2pnode report`; written when the node stops."
+    )
+    tally = _RunFile("tally.json", "Who contributed how often, and the node's bytes and seconds, JSON.")
+    recent_tally = _RunFile("tally.recent", "The same as of the last step, for a node that was killed.")
+    work = _RunFile("work.json", "How many steps the node skipped or discarded, JSON; only if it lost any.")
+    result = _RunFile("result.json", "The outcome of a finished run, JSON.")
+    recordings = _RunFile("recordings", "Folder of recorded runs, for `p2pnode replay`; with `record = true`.")
+    report = _RunFile("report.html", "The output of `p2pnode report`.")
+    run_index = _File("runs.json", "The numbers of the home's runs, and which one is the present run, JSON.")
+    runs = _File(
+        "runs",
+        "A folder for each run, by its number: copies of its genesis, settings and initial weights, and its own files "
+        "while another run is the present one.",
+    )
+    founding = _File(
+        "founding",
+        "Folder of open invitations or proposals, with their secrets, and the record of the invitation that this home "
+        "used.",
+    )
+    moved = _File("moved", "The file into which `p2pnode move` put this home. With it, the node does not run.")
+    pid = _File("pid", "Process id of the running node, which locks the file.")
+
+    def new_recording(self) -> Path:
+        """A file for one more recorded run."""
+        make_folder(self.recordings)
+        latest = max((int(file.stem) for file in self.recordings.glob("*.jsonl")), default=-1)
+        return self.recordings / f"{latest + 1}.jsonl"
+
+    def retirement(self) -> tuple[str, str] | None:
+        """The mark of the move that retired this home, and the path of its file; None for a home in use."""
+        try:
+            mark, _, file = os.fsdecode(self.moved.read_bytes()).partition("\n")
+        except FileNotFoundError:
+            return None
+        return mark, file
+
+    def retire(self, mark: str, file: Path) -> None:
+        """Let nobody run this home from now on. `p2pnode.storage.homes.moving` has its reasons."""
+        replace_file(self.moved, lambda fd: write_all(fd, os.fsencode(f"{mark}\n{file.absolute()}")))
+
+    def require_active(self) -> None:
+        """Check that the home did not move.
+
+        Raises:
+            ConfigError: if it did.
+        """
+        if (retirement := self.retirement()) is not None:
+            file = retirement[1]
+            raise ConfigError(
+                
+f"home {self.path}: moved into {file}",
+remedy="run it where you unpacked this file; or, if you did not, unpack it here: `p2pnode unpack "
+f"{file} {self.path}`"
+            )
+
+    @contextmanager
+    def lock(self, *, retired: bool = False) -> Iterator[None]:
+        """Hold the home for this process: two processes with one key could equivocate.
+
+        Args:
+            retired: also hold a home that moved away.
+
+        Raises:
+            ConfigError: if another process holds it, it moved, it is no home, or this user cannot write to it.
+            DiskError: if the disk is full.
+        """
+        fd = self._lock()
+        while not self._is_pid_file(fd):  # the last holder removed the file after this process had opened it
+            os.close(fd)
+            fd = self._lock()
+        try:
+            if not retired:
+                self.require_active()
+            with disk_errors(self.pid):
+                os.ftruncate(fd, 0)
+                os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
+            yield
+        finally:
+            with suppress(OSError):  # the file alone locks nothing
+                self.pid.unlink()
+            os.close(fd)
+
+    def lock_owner_pid(self) -> str | None:
+        """The id of the process that holds the home, if any."""
+        try:
+            fd = os.open(self.pid, os.O_RDONLY)
+        except OSError:
+            return None
+        try:
+            fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return _read_pid(fd)
+        finally:
+            os.close(fd)
+        return None
+
+    def _lock(self) -> int:
+        try:
+            fd = os.open(self.pid, os.O_RDWR | os.O_CREAT, 0o644)
+        except (FileNotFoundError, NotADirectoryError) as error:
+            raise ConfigError(f"home {self.path}: {error.strerror}; make one with `p2pnode init`") from error
+        except OSError as error:
+            if error.errno not in (errno.EACCES, errno.EPERM, errno.EROFS):
+                with disk_errors(self.pid):
+                    raise
+            raise ConfigError(
+                
+f"home {self.path}: {error.strerror}",
+remedy="let this user write there; a node records what it signs"
+            ) from error
+        try:
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError as error:
+            holder = _read_pid(fd)
+            os.close(fd)
+            raise ConfigError(f"home {self.path}: process {holder} runs this node; stop it first") from error
+        return fd
+
+    def _is_pid_file(self, fd: int) -> bool:
+        try:
+            return os.path.samestat(os.fstat(fd), self.pid.stat())
+        except FileNotFoundError:
+            return False
+
+
+RUN_FILES = tuple(file.name for file in vars(Home).values() if isinstance(file, _RunFile))
+"""Names of the files and folders of which each run has its own."""
+
+
+@dataclass(frozen=True, slots=True)
+class RunHome(Home):
+    """A home as one of its runs left it, for reading. `places` has the paths of that run's files, by name."""
+
+    places: Mapping[str, Path]
+
+    def file(self, name: str) -> Path:
+        return self.places.get(name, self.path / name)
+
+
+def _read_pid(fd: int) -> str:
+    return os.pread(fd, 32, 0).decode(errors="replace").strip() or "?"
+
+
+@dataclass(frozen=True, slots=True)
+class NetworkFolder(_Folder):
+    """The files in a whole network's folder, which also has a home for each member."""
+
+    genesis = _File("genesis.json", "The genesis; each home has a copy.")
+    summary = _File("summary.json", "The outcome of a testnet, JSON, as `p2pnode testnet --json` prints it.")
+    perturbations = _File("perturb.toml", "The faults injected into a testnet, for `--perturb` to repeat them.")
+    report = _File("report.html", "The output of `p2pnode report`: one file for a browser.")
+
+
+def load_member(
+    home: Home, genesis: Genesis, name: str, ask: PassphrasePrompt = no_passphrase
+) -> tuple[PeerId, NodeKey]:
+    """The member of this name, and its key from the home.
+
+    Raises:
+        ConfigError: if the genesis has no such member, or another key or certificate for it.
+    """
+    index = member_index(home, genesis, name)
+    member = genesis.members[index]
+    key = NodeKey.load(home.key, ask)
+    if key.public_key.hex() != member.public_key:
+        raise ConfigError(f"{home.key}: not the key of {name} in {home.genesis}; copy the right one")
+    if (
+        not home.certificate.exists()
+        or read_text(home.certificate, RECORD_FILE_BYTES_MAX, "make it readable") != member.certificate
+    ):
+        raise ConfigError(f"{home.certificate}: not the certificate of {name}; copy it from {home.genesis}")
+    return index, key
+
+
+def load_genesis(home: Home, config: NodeConfig | None) -> Genesis:
+    """The genesis of a home, whose rule may be in a file that the node's own settings name, if these are known.
+
+    Raises:
+        ConfigError: as `Genesis.load`, or if that file fails.
+    """
+    if config is not None and config.rule is not None:
+        find(config.rule)
+    return Genesis.load(home.genesis)
+
+
+def member_index(home: Home, genesis: Genesis, name: str) -> PeerId:
+    """The index of the member of this name.
+
+    Raises:
+        ConfigError: if there is none.
+    """
+    for index, member in enumerate(genesis.members):
+        if member.name == name:
+            return PeerId(index)
+    raise ConfigError(
+        
+f"{home.config}: name = {name!r}: no such member in {home.genesis}",
+remedy="correct the name; or let the members admit this node, and wait for that with `p2pnode members join`"
+    )

@@ -1,0 +1,1 @@
+"""Runs the node in a thread beside the script's loop, and passes work between the two."""

@@ -1,0 +1,376 @@
+"""Runs the node of a training loop in a thread, through all changes of its network."""
+
+import asyncio
+import gc
+import json
+import math
+import os
+import threading
+import weakref
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import uvloop
+from torch import Tensor
+
+from p2pnode.config.identity.passphrase import passphrase_prompt
+from p2pnode.config.settings import split_address
+from p2pnode.config.site.home import Home, load_genesis, load_member
+from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.errors import Interrupted, P2PNodeError
+from p2pnode.export.trained_model import save_final
+from p2pnode.extensions.user_code import describe_error
+from p2pnode.loop import balancing, environment
+from p2pnode.loop.background.forks import kept_from_children
+from p2pnode.loop.background.learner import LoopLearner
+from p2pnode.loop.background.pace import Pace
+from p2pnode.loop.background.progress import Progress
+from p2pnode.loop.background.reports import with_earlier_report, with_report
+from p2pnode.loop.evaluation import LoopExaminer
+from p2pnode.loop.requirements import require_loop_network
+from p2pnode.loop.signals import exit_on_signals
+from p2pnode.loop.site import Position, Site, State
+from p2pnode.loop.weights.live_model import LiveModel, checksum
+from p2pnode.monitoring.activity import reminding
+from p2pnode.monitoring.levels import Console
+from p2pnode.monitoring.log import open_log
+from p2pnode.network.buffer_pool import BUFFERS
+from p2pnode.node.rounds.scores.claims import Score
+from p2pnode.node.rounds.scores.scoreboard import Scoreboard
+from p2pnode.node.runtime.build import ByzantineWrapper, build_node, open_run
+from p2pnode.node.runtime.event_loop import NodeRuntime
+from p2pnode.node.runtime.process import write_metrics
+from p2pnode.node.runtime.task_setup import load_start, start_replaces_trained
+from p2pnode.sitedata.loop_data import LoopData, require_data
+from p2pnode.sitedata.site import scaler_of
+from p2pnode.sitedata.statistics import Scaler
+from p2pnode.training import notices
+from p2pnode.training.evaluation.scoring import Evaluation
+from p2pnode.training.parameters.personal import frees_outputs
+from p2pnode.training.parameters.start_weights import Start
+
+UNCOUNTED = "the loop trained, but no step was counted, so this site contributed nothing"
+
+_OF_THE_TRAINER = ("local_batch", "autocast", "micro_batches")
+"""Settings in `node.toml` that a loop makes by itself."""
+
+_MOST = 0.9
+"""Share of its planned steps that a script may take without a warning. Any busy machine loses a few."""
+
+_LARGE = 2**20
+"""Parameters from which an ended node's vectors are worth a garbage collection."""
+
+_running: "weakref.WeakSet[NodeThread]" = weakref.WeakSet()
+
+
+class NodeThread(Site):
+    """The `Site` of a real member. It holds the home from `start` until the node ends. Arguments are as in `attach`.
+
+    Raises:
+        ConfigError: if the home is invalid, or a loop cannot join its network.
+    """
+
+    def __init__(
+        self,
+        home: Home,
+        model: LiveModel,
+        steps: int | None,
+        samples: int | None,
+        console: Console | None,
+        data: LoopData | None,
+    ) -> None:
+        self._scores: Scoreboard | None = None
+        self._home, self._model, self._steps, self._samples, self._console = home, model, steps, samples, console
+        self._config = NodeConfig.load(home.config)
+        self._genesis = load_genesis(home, self._config)
+        require_loop_network(self._genesis, home)
+        require_data(self._genesis, data, model.entry.name)
+        self._opening = partial(balancing.join, balancing.require_active(self._genesis), warn=self.warn)
+        free = frees_outputs(model.module, model.personal)
+        self._check_data = None if data is None else partial(data.at_site, personal=free)
+        self._testnet = json.loads(os.environ.get(environment.TESTNET, "{}"))
+        self._ask = passphrase_prompt()
+        self._held = ExitStack()
+        self._thread = threading.Thread(target=self._run, name="p2pnode", daemon=True)
+        self._stop_node: Callable[[], object] = lambda: None
+        self._stopping = self._uncounted = False
+        self._failure: BaseException | None = None
+        self._completed = self._counted = self._expected = self._at_start = 0
+        self._warned: set[str] = set()
+        self._pace: Pace | None = None
+
+    def start(self, evaluate: Callable[[int, bool], Score | None] | None) -> Position:
+        self._evaluate, self._examiner = evaluate, LoopExaminer(self._in_the_loop, evaluate)
+        home, config, module = self._home, self._config, self._model.module
+        self._held.enter_context(home.lock())
+        self._held.enter_context(exit_on_signals())
+        progress = Progress(shown=self._console is None)
+        self._log = open_log(
+            home.log,
+            config.name,
+            self._console or "people",
+            "info" if self._console else "warning",
+            bytes_max=config.log_bytes_max,
+            watch=progress.note,
+        )
+        load_member(home, open_run(home, config, self._log), config.name, self._ask)  # asks where Ctrl-C arrives
+        with reminding(lambda seconds: self._log.info("starting", doing="loads the weights", seconds=seconds)):
+            replaced = not self._testnet and start_replaces_trained(home, module)
+            unused = [*notices.of_constants(module, home.start), *notices.of_precision(module, "round")]
+            load_start(home, self._genesis, module, self._model.personal)
+            Start(home).keep(module)
+        for text in unused:
+            self.warn(text)
+        if replaced:
+            self.warn(
+                f"model: its weights are replaced by the network's initial ones, from {home.start}. Remedy: if yours "
+                "are pretrained, create the network from this script: p2pnode init … -- python SCRIPT"
+            )
+        self._learner = LoopLearner(self._model, self._samples, self.warn)
+        _running.add(self)
+        self._thread.start()
+        position = self.exchange(trains=True)
+        progress.starting, self._at_start = False, checksum(self._model.exchanged)
+        self._expected = min(self._steps or 0, self._steps_left(position))
+        for text in self._surprises(position):
+            self.warn(text)
+        return position
+
+    def scaler(self) -> Scaler | None:
+        return scaler_of(self._home, self._genesis)
+
+    @property
+    def keeps_common(self) -> bool:  # type: ignore[override]
+        return not self._learner.overlaps
+
+    def common(self) -> Tensor | None:
+        return None if self._learner.ahead else self._learner.base
+
+    def count_step(self) -> bool:
+        self._counted += 1
+        learner, usual = self._learner, self._learner.local_steps
+        if self._counted != self._steps:
+            return learner.count_step()
+        if learner.round + 1 == self._genesis.training.steps:
+            learner.local_steps = 1  # this step ends the run, so the script's last validation has the final model
+        try:
+            return learner.count_step() or self._ends_ahead
+        finally:
+            learner.local_steps = usual
+
+    @property
+    def _ends_ahead(self) -> bool:
+        """Whether the script has taken all planned steps of a short last round before that round began."""
+        learner = self._learner
+        return learner.ahead and self._counted == self._steps and learner.round + 2 == self._genesis.training.steps
+
+    def exchange(self, *, trains: bool) -> Position:
+        learner, entry = self._learner, self._model.entry
+        if not trains and not self._counted and checksum(self._model.exchanged) != self._at_start:
+            self._uncounted = True
+        if not trains and (left := self._genesis.training.steps - learner.round - learner.ahead - 1) > 0:
+            self.warn(
+                f"the loop has ended with {left} rounds to go. The node stays for them without an update of its own, "
+                f"and takes the final model. Remedy: {entry.train_on}, or give the network fewer --steps. To stop "
+                f"early together, give {entry.name} evaluate= and patience=, or the trainer its early stopping"
+            )
+        if learner.serve(trains=trains and not self._ends_ahead):
+            if learner.stepped:
+                return self._position(State.TRAINS, learner.round)._replace(stepped=True, written=learner.written)
+            if self._pace is not None:
+                before = self._counted - learner.taken
+                learner.local_steps = self._pace.local_steps(learner.round, before)
+                learner.next_steps = self._pace.local_steps(learner.round + 1, before + learner.local_steps)
+            return self._position(State.TRAINS, learner.round)
+        self._thread.join()
+        self._conclude()
+        if trains and self._counted < _MOST * self._expected and not self.stopped_early:
+            self.warn(
+                f"the network finished after {self._counted} of the script's {self._steps} optimizer steps, so its "
+                "schedules are cut short. Remedy: raise --patience, or plan fewer steps at this slow site"
+            )
+        self.stop()
+        return self._last_position
+
+    @property
+    def stopped_early(self) -> bool:
+        """Whether the network has ended by its `stop_after`."""
+        return self.result is not None and (self.result.scores or {}).get("stopped_after") is not None
+
+    def hand_in(self, step: int, score: Score) -> None:
+        if self._learner.ahead:
+            entry = self._model.entry
+            self.warn(
+                "network.score: with --overlap, this model's round has left already, so the members may not get the "
+                f"score. Remedy: give {entry.name} evaluate=, or check {entry.network}.score_due after every step"
+            )
+        self._examiner.handed = step, score
+
+    def report(self, metrics: Mapping[str, float]) -> None:
+        named = {name: value for name, value in metrics.items() if name != "loss"}
+        if self.result is None:
+            accuracy, loss = metrics.get("accuracy", math.nan), metrics.get("loss", math.nan)
+            self._learner.reported = Evaluation(accuracy, loss, 1, metrics=named)
+            return
+        before, self.result = self.result, with_report(self.result, metrics)
+        self.result.save(self._home)
+        if before.failure is None:
+            self.result.require_success()
+
+    def warn(self, text: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
+            self._log.warning("not as set up", reason=text)
+
+    def note(self, text: str) -> None:
+        self._log.info("guessed", note=text)
+
+    def stop(self) -> None:
+        if self._thread.is_alive():
+            self._stopping = True
+            with suppress(RuntimeError):  # its event loop has closed
+                self._stop_node()
+            self._learner.leave()
+            self._thread.join()
+        self._held.close()
+
+    def _position(self, state: State, step: int) -> Position:
+        position = Position(state, step, self._genesis.training.steps, self._learner.local_steps)
+        if (scores := self._scores) is None:
+            return position
+        return position._replace(
+            score_every=scores.every,
+            score_due=state == State.TRAINS and not self._learner.ahead and scores.lacks_own(step),
+            stops_early=self._genesis.stop_after is not None,
+            keeps_best=scores.best is not None,
+            best_round=(scores.summary["best"] or {"round": -1})["round"],
+        )
+
+    def _conclude(self) -> None:
+        if self._failure is not None:
+            raise self._failure
+        if self.result is None:
+            raise P2PNodeError("the node left before its network finished", remedy=f"see {self._home.log}")
+        if not self.result.certified:  # else the node has saved it
+            save_final(self._home, self._genesis, self._model.module, self._completed)
+        if self._completed < self._genesis.training.steps:
+            self.warn(f"the members removed this site after round {self._completed}. The model is that round's")
+        if self._uncounted and self.result.failure is None:
+            self.result = replace(self.result, failure=f"{UNCOUNTED}. Remedy: {self._model.entry.count_steps}")
+            self.result.save(self._home)
+        self.result.require_success()
+        unscored = self.result.scores is None and self.result.loss is None
+        if unscored and self._evaluate and (score := self._evaluate(self._completed, True)):
+            self.report({"loss": score.loss, **score.metrics})  # the recipe has no common model to score on the way
+
+    def _steps_left(self, position: Position) -> int:
+        fixed = (position.rounds - position.round) * position.local_steps
+        return fixed if self._pace is None else self._pace.left(position.round)
+
+    def _surprises(self, position: Position) -> Iterator[str]:
+        """What the script or `node.toml` has set up, and this run will not do."""
+        left, entry = self._steps_left(position), self._model.entry
+        if position.state == State.FINISHED:
+            yield notices.FINISHED
+        elif self._steps is not None and self._steps > left:
+            yield (
+                f"the script plans {self._steps} optimizer steps, but the network ends after {left} more. Remedy: plan "
+                "as many, resume the script from its own checkpoint, or give the network more --steps"
+            )
+        elif position.round:
+            yield (
+                f"the model continues after round {position.round}, but optimizer and schedule are as the script made "
+                f"them. Remedy: restore them from its own checkpoint, or advance the schedule by {entry.network}.round"
+            )
+        if self._samples is None and self._genesis.training.average_samples is not None:
+            yield "the network weights sites by their samples, and this one counts as average. Remedy: give samples="
+        if self._config.compare:
+            yield "compare: the node cannot repeat your loop. Remedy: train alone yourself, and call p2pnode.compare"
+        if unused := [name for name in _OF_THE_TRAINER if name in self._config.model_fields_set]:
+            yield f"{self._home.config}: {', '.join(unused)}: no effect on your own loop. Remedy: set it in the script"
+
+    # In the node's thread.
+
+    def _in_the_loop(self, work: Callable[[], Score | None]) -> Score | None:
+        """The script's code never runs in another thread, where the learner works once the loop has left."""
+
+        def unless_left() -> Score | None:
+            if self._stopping:
+                raise Interrupted("the training loop was left")
+            return work()
+
+        return self._learner.ask(unless_left)
+
+    def _run(self) -> None:
+        try:
+            goes_on = True
+            while goes_on and not self._stopping:
+                goes_on = uvloop.run(self._run_in_network())
+                self._stop_node = lambda: None
+                if self._model.length >= _LARGE:
+                    gc.collect()
+        except BaseException as error:
+            self._failure = error
+            reason = str(error) if isinstance(error, P2PNodeError) else describe_error(error)
+            self._log.error("failed", reason=reason)
+        finally:
+            BUFFERS.clear()
+            self._learner.node_ended()
+
+    async def _run_in_network(self) -> bool:
+        """Returns whether another network follows."""
+        node = build_node(
+            self._home,
+            self._log,
+            self._tamper(),
+            ask=self._ask,
+            learner=self._learner,
+            check_data=self._check_data,
+            opens=self._opening,
+            examiner=self._examiner,
+        )
+        self._scores = node.worker.scores
+        if node.worker.model_step >= load_genesis(self._home, self._config).training.steps:
+            node.complete_result = partial(with_earlier_report, self._home)
+        self._genesis = load_genesis(self._home, self._config)
+        self._learner.local_steps = self._config.local_steps or self._genesis.resolved_recipe.local_steps
+        self._pace, self._learner.next_steps = Pace.of(self._genesis, self._config, self._steps), None
+        loop = asyncio.get_running_loop()
+        self._stop_node = lambda: loop.call_soon_threadsafe(node.stop)
+        if self._stopping:
+            node.stop()
+        folder = self._testnet.get("tensorboard")
+        metrics = None if folder is None else asyncio.create_task(write_metrics(node, self._log, Path(folder)))
+        with kept_from_children(self._home.pid, self._ports(node)):
+            result = await node.run()
+        if metrics is not None:
+            metrics.cancel()
+        self.result, self._completed = result if node.decision is None else None, node.worker.model_step
+        self._last_position, self._scores = self._position(State.FINISHED, self._completed), None
+        return node.move_on()
+
+    def _ports(self, node: NodeRuntime) -> set[int]:
+        addresses = (node.config.listen, node.config.admin, *(member.address for member in self._genesis.members))
+        return {split_address(address)[1] for address in addresses if address is not None} - {0}
+
+    def _tamper(self) -> ByzantineWrapper | None:
+        if not self._testnet.get("attacks"):
+            return None
+        from p2pnode.testbed.attacks.byzantine_node import byzantine
+
+        behaviour = byzantine(self._home, self._testnet["attacks"], self._testnet["liars"], self._ask)
+        self._log.warning("this node is Byzantine", attacks=behaviour.attacks)
+        return behaviour.tamper
+
+
+def _stop_all() -> None:
+    for node in list(_running):
+        node.stop()
+
+
+# A script may end without leaving its block. Before `atexit`, Python would wait for the worker that waits for the loop.
+threading._register_atexit(_stop_all)  # type: ignore[attr-defined]
+os.register_at_fork(after_in_child=_running.clear)

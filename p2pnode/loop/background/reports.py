@@ -1,0 +1,67 @@
+"""Puts a script's own evaluation of the final model into the result, and keeps it there."""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import get_type_hints
+
+from pydantic import TypeAdapter, ValidationError
+
+from p2pnode.config.site.home import Home
+from p2pnode.errors import ConfigError
+from p2pnode.node.runtime.model_checks import loss_failure
+from p2pnode.node.runtime.status import Result
+from p2pnode.system.json_text import finite
+from p2pnode.system.user_files import read_json
+
+_RESULT_BYTES_MAX = 2**26
+
+
+def with_report(result: Result, metrics: Mapping[str, float]) -> Result:
+    """The result with these metrics. A loss that is not finite makes it a failure."""
+    known = result.metrics | {name: finite(value) for name, value in metrics.items() if name != "loss"}
+    return replace(
+        result,
+        accuracy=known.get("accuracy"),
+        loss=finite(metrics["loss"]) if "loss" in metrics else result.loss,
+        metrics=known,
+        failure=result.failure or loss_failure(metrics.get("loss", 0.0)),
+        verdicts=tuple(verdict for verdict in result.verdicts if verdict.kind != "not checked" or not metrics),
+    )
+
+
+def with_earlier_report(home: Home, result: Result) -> Result:
+    """The result of a run that had finished before, with all that its script had contributed then.
+
+    That comes first: the present script may have other data, or none. Only an end that failed by its certificate, or
+    by a score that is finite now, is replaced.
+    """
+    earlier = _saved(home, result)
+    own, fresh = (((each.scores or {}).get("final") or {}).get("own") for each in (earlier, result))
+    if earlier.certified is False or (own and own.get("loss") is None and result.loss is not None):
+        return result
+    scored = result if fresh and not own else earlier
+    return replace(
+        result,
+        accuracy=result.accuracy if earlier.accuracy is None else earlier.accuracy,
+        loss=result.loss if earlier.loss is None and earlier.failure is None else earlier.loss,
+        metrics=result.metrics | earlier.metrics,
+        failure=earlier.failure or result.failure,
+        scores=scored.scores,
+        verdicts=scored.verdicts,
+        samples=earlier.samples or result.samples,
+        data_notes=tuple(dict.fromkeys(earlier.data_notes + result.data_notes)),
+        comparison=earlier.comparison or result.comparison,
+    )
+
+
+def _saved(home: Home, result: Result) -> Result:
+    """The home's result. Fields that it lacks, or has in another form, are those of this one."""
+    try:
+        values = read_json(home.result, _RESULT_BYTES_MAX, "", "")
+    except ConfigError:  # the node stopped before it wrote one
+        return result
+    for name, kind in get_type_hints(Result).items():
+        with suppress(KeyError, ValidationError):
+            result = replace(result, **{name: TypeAdapter(kind).validate_python(values[name])})
+    return result

@@ -1,0 +1,1 @@
+"""Lets several processes act as one site, under `torchrun` and FSDP2."""

@@ -1,0 +1,270 @@
+"""Recognises a validation that the script has not declared, and shows it and its checkpoint the common model.
+
+A site's own weights fit its data better than the network's model does, so its best checkpoint would be a local one.
+A validation is a pass without gradients, from a place that makes one at most twice in a round. It gets the common model
+only if the model will surely have its own weights back for training: see `Looks._obstacle`.
+"""
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
+from inspect import getattr_static, getfile
+from threading import get_ident
+from traceback import walk_stack
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.compiler import is_compiling
+
+from p2pnode.extensions.user_code import script_line
+from p2pnode.loop import hooks
+from p2pnode.loop.site import Site
+from p2pnode.loop.weights.live_model import LiveModel, marks_of
+from p2pnode.loop.weights.swapping import View
+from p2pnode.training.parameters.sharded import local
+
+Place = tuple[tuple[str, int], ...]
+
+_PLACES_MAX = 2**10
+
+_OPTIMIZER, _TRACER = getfile(torch.optim.Optimizer), getfile(torch.jit.TracerWarning)
+
+_READS_OWN = (
+    "reads this site's own weights. Remedy: none if training uses them. For a checkpoint of the common model, save "
+    "after a validation, or inside `with {entry.network}.common_model():`"
+)
+
+_EXPLICIT = "Remedy: give {entry.name} evaluate=, or validate and save inside `with {entry.network}.common_model():`"
+
+
+class Looks:
+    """Follows the passes and the calls of `state_dict` that the training thread makes with the model itself.
+
+    Args:
+        guesses: `show_common` of `attach`.
+    """
+
+    def __init__(self, model: LiveModel, view: View, site: Site, *, guesses: bool) -> None:
+        self._model, self._view, self._warn, self._note = model, view, site.warn, site.note
+        self._guesses, self.local_steps = guesses, 1
+        exchanged = set(model.exchanged)
+        self._layers = {
+            layer: next((vars(each)["_parameters"], name, own) for each, name, own in _owned(layer) if own in exchanged)
+            for layer in (*model.wrappers, *_entries(model.module))
+            if not exchanged.isdisjoint(layer.parameters()) and not isinstance(layer, torch.jit.ScriptModule)
+        }
+        """With one parameter of each, and its place. `functional_call` puts another tensor there, as FSDP2 does."""
+        trainable = [each for each in model.exchanged if each.requires_grad and each.numel()] or model.exchanged
+        self._probe = max(reversed(trainable), key=lambda each: each.ndim > 1)
+        self._spaced = torch.empty(0)
+        self._after_step: Tensor | list[float] = []
+        self._thread, self._steps, self._watched = get_ident(), 0, -1
+        self._places: dict[Place, tuple[int, bool]] = {}
+        self._unvalidated: set[Place] = set()
+        self._called: set[nn.Module] = set()
+        self._followed: set[nn.Module] = set()
+        """The layers that training has called plainly since the last step, and in the round's steps before it."""
+        self._functional = self._loads = self._has_modes = False
+        self._in_pass: Callable[[], None] | None = None
+        """During a pass of the common model, removes the hook after it."""
+        self._gradient: object = None
+        self._validated = ""
+        self._told = set[str]()
+
+    @contextmanager
+    def following(self, *, explicit: bool = False) -> Iterator[None]:
+        """The layers have hooks for the whole block. Without guesses, only for an `explicit` look."""
+        needed = explicit != self._guesses and not self._view.held
+        before = {"forward": self._before_pass, "state_dict": self._before_saving, "load_state_dict": self._loading}
+        with hooks.on_layers(self._layers if needed else (), before):  # type: ignore[arg-type]
+            try:
+                yield
+            finally:
+                self._end_pass()
+
+    def note_step(self, steps: int = 1) -> None:
+        """Training has given the model its present weights, by a step, or by the progress that overlap adds."""
+        if steps:
+            if self._called and not self._view.at_outcome:
+                self._called |= self._followed  # the heads of several tasks take turns
+            self._followed, self._called, self._functional = set() if self._functional else self._called, set(), False
+        self._steps, self._thread, self._gradient = self._steps + steps, get_ident(), None
+        self._view.at_outcome, self._validated = False, ""
+        if self._guesses:  # by the cheapest way
+            self._after_step = spaced.tolist() if (spaced := self._sample()).is_cpu else spaced.clone()
+
+    def averaging(self, source: nn.Module) -> AbstractContextManager[None]:
+        """Surrounds an update of torch's `AveragedModel` from this module."""
+        if not self._is_guessed(source) or self._view.at_outcome:
+            return nullcontext()
+        if not self._is_rare(_place()) or self._is_replaced() or self._model.shards:
+            return self._view.holding(None)
+        return self._view.holding(self._tell("averages the weights"))
+
+    def _before_pass(self, layer: nn.Module, _: object) -> None:
+        if is_compiling() or get_ident() != self._thread or layer not in self._layers:
+            return
+        view, (parameters, name, own) = self._view, self._layers[layer]
+        foreign = not self._model.shards and (name not in parameters or parameters[name] is not own)
+        if view.held or self._in_pass or not self._guesses or (view.shown is not None and torch.jit.is_tracing()):
+            pass
+        elif foreign or hooks.in_transform():
+            self._functional |= torch.is_grad_enabled()
+            view.hide()
+        elif torch.is_grad_enabled():
+            self._called.add(layer)
+            self._gradient = self._gradient_now()
+            if view.shown is None:
+                return
+            view.hide()
+        else:
+            self._before_look(layer)
+        if view.shown is not None and not self._in_pass and not torch.jit.is_tracing() and not hooks.in_transform():
+            self._watch_pass(layer)
+
+    def _before_look(self, layer: nn.Module) -> None:
+        """A pass without gradients. The outermost layer decides for those inside, which have the same place."""
+        if _TRACER in dict(place := _place()):  # a trace and its check need the same weights
+            return
+        if place not in self._places or self._places[place][0] != self._steps:
+            trains = layer.training and (self._has_modes or any(map(_differs_in_training, layer.modules())))
+            rare = self._is_rare(place) and not trains
+            self._places[place], self._has_modes = (self._steps, rare), self._has_modes or (rare and not layer.training)
+            self._validated = script_line() if rare or not layer.training else self._validated
+        if not self._places[place][1] or self._view.passes_write:
+            self._view.hide()
+        elif not self._view.common and not self._is_replaced() and not self._obstacle(place):
+            self._view.show(self._tell("validates"))
+
+    def _watch_pass(self, layer: nn.Module) -> None:
+        """A pass that writes weights belongs to training. Unless the script chose its weights, it is repeated."""
+
+        def after(arguments: Any, keywords: Any, output: object) -> object:  # noqa: ANN401
+            self._end_pass()
+            if self._view.shown is None or marks() == before:
+                return output
+            self._view.passes_write = True
+            if self._view.held:
+                return output
+            self._view.hide()
+            return layer.forward(*arguments, **keywords)
+
+        marks = partial(marks_of, self._model.exchanged, values=self._watched != self._steps)
+        before, self._watched, self._in_pass = marks(), self._steps, hooks.after_this_pass(layer, after)
+
+    def _end_pass(self) -> None:
+        if self._in_pass is not None:
+            self._in_pass()
+            self._in_pass = None
+
+    def _before_saving(self, layer: nn.Module, _: str, keep_vars: bool) -> None:
+        if keep_vars or not self._is_guessed(layer):
+            return
+        rare, view = self._is_rare(place := _place()), self._view
+        if not self._validated or (place in self._unvalidated and (self._loads or not rare)):
+            self._unvalidated.add(place)  # it reads for training, as a moving average or Reptile does
+            view.hide()
+            if rare and not view.common:
+                self._tell_once("reads", self._note, f"{script_line()} {_READS_OWN.format(entry=self._model.entry)}")
+        elif not view.common and not self._is_replaced():
+            if not (obstacle := self._obstacle(place)):
+                view.show(script_line())
+            cause = obstacle or ("its passes write weights" if view.passes_write else "it comes too often")
+            self._tell_once(
+                "own",
+                self._warn,
+                f"{self._validated} validates this site's own weights, since {cause}. {script_line()} then saves "
+                f"{'those' if obstacle else 'the common model; show_common=False turns that off'}. "
+                f"{_EXPLICIT.format(entry=self._model.entry)}",
+            )
+
+    def _loading(self, *_: object) -> None:
+        self._loads = True
+
+    def _obstacle(self, place: Place) -> str | None:
+        """Why training might compute with the common weights, if the model took them now."""
+        if self._model.shards:  # ranks that guessed differently would compute with a mixture
+            return "the model is sharded"
+        if (outcome := self._view.outcome) is None:
+            return "the node does not run"
+        followed = {each for layer in self._followed for each in layer.parameters()}
+        if not all(outcome.matches(index) for index, each in enumerate(outcome.tensors) if each not in followed):
+            return "training uses weights outside the layers' calls, as torch.func, torch.compile and DataParallel do"
+        if _OPTIMIZER in dict(place):
+            return "an optimizer is in its step"
+        if self._gradient is not None and (self._probe.grad is None or self._gradient == self._gradient_now()):
+            return "a backward pass may follow"
+        return None
+
+    def _gradient_now(self) -> object:
+        return () if (gradient := self._probe.grad) is None else (id(gradient), gradient._version)
+
+    def _is_guessed(self, layer: nn.Module) -> bool:
+        ours = layer in self._layers and get_ident() == self._thread
+        return ours and self._guesses and not self._view.held and not hooks.in_transform()
+
+    def _is_replaced(self) -> bool:
+        """Whether most weights are others than after the last step, as with a checkpoint or an average swapped in."""
+        if self._view.shown is not None:
+            return False
+        now = self._sample().cpu()
+        before = torch.as_tensor(self._after_step, dtype=now.dtype, device="cpu")
+        return now.shape != before.shape or int(((now != before) & (now != 0)).sum()) > len(now) / 2
+
+    def _sample(self) -> Tensor:
+        """A view of some weights. Each step copies it, so it is kept."""
+        probe = local(self._probe) if self._model.shards else self._probe
+        if self._spaced.data_ptr() != probe.data_ptr():
+            self._spaced = probe.detach().reshape(-1)[:: probe.numel() // 16 | 1]
+        return self._spaced
+
+    def _is_rare(self, place: Place) -> bool:
+        """Whether half a round has passed since this place last looked."""
+        last, rare = self._places.get(place, (0, False))
+        if len(self._places) > _PLACES_MAX:
+            self._places, self._unvalidated = {}, set()
+        if last != self._steps:
+            self._places[place] = self._steps, (rare := self._steps - last >= max(2, self.local_steps / 2))
+        return rare
+
+    def _tell(self, action: str) -> str:
+        self._tell_once(
+            action,
+            self._note,
+            f"{(line := script_line())} {action} during a round, so it gets the last round's common model. Remedy: "
+            f"none, unless training uses the result. Then give {self._model.entry.name} show_common=False",
+        )
+        return line
+
+    def _tell_once(self, kind: str, tell: Callable[[str], None], text: str) -> None:
+        if kind not in self._told:
+            self._told.add(kind)
+            tell(text)
+
+
+def _place() -> Place:
+    """The calls that have led to the outermost call of a module."""
+    frames = [(frame.f_code.co_filename, line) for frame, line in walk_stack(sys._getframe())]
+    inside = [index for index, (file, _) in enumerate(frames) if file in (nn.modules.module.__file__, hooks.__file__)]
+    return tuple(frames[max(inside, default=0) + 1 :])
+
+
+def _differs_in_training(layer: nn.Module) -> bool:
+    """Whether a pass draws noise, or may update statistics. A validation would have switched that off."""
+    drops = isinstance(layer, nn.modules.dropout._DropoutNd) and layer.p > 0
+    return layer.training and (drops or any(each.is_floating_point() for each in layer.buffers(recurse=False)))
+
+
+def _owned(layer: nn.Module) -> Iterator[tuple[nn.Module, str, nn.Parameter]]:
+    return ((each, *named) for each in layer.modules() for named in each.named_parameters(recurse=False))
+
+
+def _entries(module: nn.Module, *, outermost: bool = True) -> Iterator[nn.Module]:
+    """The layers that a script calls. Hooks on all layers would cost time, and turn off torch's fused ones."""
+    yield module
+    holder = getattr_static(module, "forward", None) is nn.Module.forward
+    if holder or (outermost and not type(module).__module__.startswith("torch.nn.")):
+        for child in module.children():
+            yield from _entries(child, outermost=False)

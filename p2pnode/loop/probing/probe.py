@@ -1,0 +1,117 @@
+"""The script's side of `description.describe`: a site without a node."""
+
+import json
+import os
+import statistics
+import time
+from dataclasses import asdict, replace
+from itertools import pairwise
+
+from p2pnode.config.site.home import Home, load_genesis
+from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.errors import ConfigError, P2PNodeError
+from p2pnode.loop import balancing, environment, shards
+from p2pnode.loop.guesses.opponents import has_opponents
+from p2pnode.loop.probing.description import FILE, FIRST_RUN, REFUSAL, Description
+from p2pnode.loop.requirements import require_loop_network
+from p2pnode.loop.site import Position, Site, State
+from p2pnode.loop.stopping_options import Wishes
+from p2pnode.loop.weights.live_model import LiveModel
+from p2pnode.monitoring.memory import peak_bytes
+from p2pnode.node.runtime.task_setup import load_start
+from p2pnode.sitedata.loop_data import LoopData, require_data
+from p2pnode.sitedata.statistics import Scaler
+from p2pnode.storage.start_file import write_parts
+from p2pnode.system.json_text import dump_json
+from p2pnode.training.parameters import weights
+from p2pnode.training.parameters.personal import frees_outputs
+from p2pnode.training.parameters.start_weights import start_parts
+
+
+class Probe(Site):
+    """Writes the model's description into a folder, after it has timed some optimizer steps.
+
+    If the folder has a genesis, it checks the model and the data against that.
+
+    Args:
+        planned: the optimizer steps of the whole script, if known.
+    """
+
+    def __init__(
+        self, home: Home, model: LiveModel, timed: int, planned: int | None, data: LoopData | None, wishes: Wishes
+    ) -> None:
+        self._data, self._wishes, self._thawed = data, wishes, model.thawed_numbers
+        self._home, self._module, self._entry, self._timed = home, model.module, model.entry, timed
+        self._description = Description(
+            {},
+            model.personal,
+            planned,
+            shards.used_labels,
+            balanced=balancing.active() is not None,
+            has_data=data is not None,
+            entry=model.entry.name,
+        )
+        self._times: list[float] = []
+
+    def start(self, evaluate: object) -> Position:
+        try:
+            if self._home.genesis.exists():
+                self._check()
+            else:
+                self._write_start()
+        except P2PNodeError as error:
+            if not self._home.genesis.exists():
+                self._home.start.unlink(missing_ok=True)  # it may have filled the disk
+            (self._home.path / REFUSAL).write_text(str(error), encoding="utf-8", errors="backslashreplace")
+            raise
+        self._times.append(time.perf_counter())
+        return Position(State.TRAINS, 0, 1, self._timed) if self._timed else self.exchange(trains=False)
+
+    def _write_start(self) -> None:
+        module, public = self._module, bool(os.environ.get(environment.PUBLIC))
+        fingerprint = asdict(weights.fingerprint(module, self._description.personal))
+        base = weights.frozen_base(module)
+        unexplained = weights.unexplained_digests(module, base)
+        if (file := self._home.path / FIRST_RUN).exists():
+            earlier = json.loads(file.read_bytes())
+            base -= {name for name, digest in unexplained.items() if earlier.get(name) != digest}
+        parts, public_bytes = start_parts(module, {}, base, public=public)
+        write_parts(self._home.start, parts)
+        self._description = replace(
+            self._description, model=fingerprint, public_bytes=public_bytes, unexplained=unexplained
+        )
+
+    def _check(self) -> None:
+        """Refuse what a node would refuse at its start."""
+        home, personal = self._home, self._description.personal
+        config = NodeConfig.load(home.config)
+        genesis = load_genesis(home, config)
+        require_loop_network(genesis, home)
+        require_data(genesis, self._data, self._entry.name)
+        balancing.require_active(genesis)
+        load_start(home, genesis, self._module, personal)
+        if self._data is not None:
+            self._data.at_site(home, genesis, config, personal=frees_outputs(self._module, personal))
+
+    def scaler(self) -> Scaler | None:
+        try:
+            return None if self._data is None else self._data.own_scaler()
+        except ConfigError:  # the real run refuses such data, if its network has statistics
+            return None
+
+    def count_step(self) -> bool:
+        self._times.append(time.perf_counter())
+        return len(self._times) > self._timed
+
+    def exchange(self, *, trains: bool) -> Position:
+        seconds = [end - begin for begin, end in pairwise(self._times)]
+        found = replace(
+            self._description,
+            step_seconds=statistics.median(seconds) if seconds else None,
+            peak_bytes=peak_bytes(),
+            wishes=asdict(self._wishes),
+            thawed=self._thawed,
+            opponents=has_opponents(self._module),
+        )
+        (self._home.path / FILE).write_text(dump_json(asdict(found)), encoding="utf-8")
+        return Position(State.PROBED)

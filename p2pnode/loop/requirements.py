@@ -1,0 +1,20 @@
+"""Which networks a training loop can join."""
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.settings.declaration import Facts
+from p2pnode.config.settings.remedies import remedies_for
+from p2pnode.config.settings.table import require_compatible
+from p2pnode.config.site.home import Home
+from p2pnode.errors import ConfigError
+
+
+def require_loop_network(genesis: Genesis, home: Home) -> None:
+    """Raise `ConfigError` unless a loop can train in the network of this home."""
+    training = genesis.training
+    with remedies_for(flags=()):
+        require_compatible(genesis.choices | {"facts": Facts(loop=True)})
+    if not training.has_coded_model:
+        what = f"is of the built-in task {training.task}"
+        raise ConfigError(
+            f"{home.genesis}: this network {what}", remedy="create one from the script: p2pnode init … -- python SCRIPT"
+        )

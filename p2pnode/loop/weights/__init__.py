@@ -1,0 +1,1 @@
+"""Reads and writes the weights of a script's model in place."""

@@ -1,0 +1,1 @@
+"""Finds links that are dead, stalled or missing."""

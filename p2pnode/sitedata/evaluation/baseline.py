@@ -1,0 +1,75 @@
+"""Trains a model without the network, and scores models sample by sample, for `comparison`."""
+
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import replace
+
+import torch
+from torch import Tensor, nn
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.sitedata.evaluation.comparison import Scores
+from p2pnode.training.datasets.batches import call, moved
+from p2pnode.training.evaluation.scoring import judge
+from p2pnode.training.tasks.task import Task
+from p2pnode.training.trainer import EVALUATION_BATCH, LOCAL_SGD, Trainer
+
+_LOSSES_MAX = 2000
+"""Test samples of a task without classes. Each takes a call of the model."""
+
+
+def train_alone(
+    task: Task, rows: Tensor, genesis: Genesis, config: NodeConfig, stopped: Callable[[], bool], sites: int = 1
+) -> nn.Module:
+    """The model after as many gradient steps as a member takes, with its optimizer and the batches of so many sites.
+
+    The model stays at the site, so it gets no noise in a private network. A rate that was chosen for clipped
+    gradients keeps the clipping.
+    """
+    training, recipe = genesis.training, genesis.resolved_recipe
+    batch = min(len(rows), sites * (config.local_batch or training.local_batch))
+    unclipped = training.privacy and not training.pad_batch
+    unset = ("privacy", "delta", "average_samples", "proximal", *(("clip_samples",) if unclipped else ()))
+    trainer = Trainer(
+        task,
+        rows,
+        genesis.seed,
+        0,
+        training.model_copy(update={**dict.fromkeys(unset), "local_batch": batch, "balance": False}),
+        replace(LOCAL_SGD, local_steps=recipe.local_steps),
+        config.device,
+        autocast=config.autocast,
+        micro_batches=config.micro_batches,
+    )
+    with closing(trainer):
+        trainer.start_workers()
+        for step in range(recipe.gradient_steps(training.steps)):
+            if stopped():
+                break
+            trainer.adopt(trainer.step(step))
+        trainer.calibrate()
+    return trainer.module
+
+
+@torch.no_grad()
+def score(module: nn.Module, task: Task) -> Scores:
+    """Whether each test sample is classified rightly; else its loss."""
+    device, values, classes = next(module.eval().parameters()).device, [], []
+    for rows in task.test.batches(EVALUATION_BATCH):
+        features, labels = moved(task.test.take(rows), device)
+        outputs = call(module, features)
+        right = judge(task.loss, outputs, labels)[1]
+        if right is None or not isinstance(labels, Tensor) or not len(rows) == len(right) == labels.numel():
+            return _losses(module, task, device)
+        values.append(right)
+        classes.append(labels.flatten().long())
+    found = torch.cat(values).double().cpu().numpy()
+    return Scores("accuracy", found, torch.cat(classes).cpu().numpy())
+
+
+def _losses(module: nn.Module, task: Task, device: torch.device) -> Scores:
+    rows = torch.arange(0, len(task.test), -(-len(task.test) // _LOSSES_MAX))
+    samples = (moved(task.test.take(row), device) for row in rows[:, None])
+    losses = [float(task.loss(call(module, features), labels)) for features, labels in samples]
+    return Scores("loss", torch.tensor(losses, dtype=torch.float64).numpy())

@@ -1,0 +1,286 @@
+"""Reads the cells of a CSV, TSV, xlsx or Parquet file, and finds its header. `values` interprets the cells.
+
+The content decides the format, not the file's name. Rows count from 1, as a spreadsheet shows them.
+"""
+
+import codecs
+import csv
+import io
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import islice
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.csv
+from numpy.typing import NDArray
+
+from p2pnode.config.data_schema import COLUMNS_MAX
+from p2pnode.errors import ConfigError
+from p2pnode.sitedata.picture_folders import NO_TABLE, refuse_pictures
+from p2pnode.sitedata.tables.reading.cells import (
+    BYTES_MAX,
+    CELLS_MAX,
+    HEAD_ROWS,
+    NUMBER,
+    Cells,
+    HeaderSearch,
+    damaged,
+    require_at_most,
+    trimmed,
+    unsupported,
+    usual_width,
+)
+from p2pnode.sitedata.wording import listed
+
+_HEAD_BYTES = 2**20
+_DELIMITERS = ",;\t| "
+_SUMMARY = re.compile(r"(grand |sub)?totals?:?|sum(me)?:?|average:?|mean:?|gesamt:?", re.IGNORECASE)
+_OTHER_FORMATS = {
+    b"\xd0\xcf\x11\xe0": "an xls workbook, or one with a password",
+    b"PARE\x15": "encrypted Parquet",
+    b"\x1f\x8b": "a file that gzip has packed",
+    b"$FL2": "a file of SPSS",
+    b"<stata_dta>": "a file of Stata",
+    b"ARROW1": "a Feather file",
+}
+_NAME_ENCODING = (
+    'name its encoding, such as --encoding cp1251, gb18030 or shift_jis (in node.toml: encoding = "cp1251")'
+)
+
+
+def read_cells(
+    path: Path, wanted: Sequence[str], headers: Sequence[Sequence[str]] = (), encoding: str | None = None
+) -> Cells:
+    """Read a table.
+
+    Args:
+        wanted: names of columns, by which the header row and the sheet are recognised.
+        headers: the names for a file without a header row. The one of the file's width is used.
+        encoding: of a text file that is not UTF-8 and has no byte order mark.
+
+    Raises:
+        ConfigError: if the file is unreadable, too large, no table, or ambiguous.
+    """
+    search = HeaderSearch(path, wanted, headers)
+    try:
+        require_at_most(path, path.stat().st_size, BYTES_MAX, "bytes")
+        refuse_pictures(path, NO_TABLE)
+        if not path.is_file():
+            raise ConfigError(f"{path}: not a file", remedy="name a CSV, TSV, xlsx or Parquet file")
+        with path.open("rb") as file:
+            magic = file.read(16)
+        if other := next((what for mark, what in _OTHER_FORMATS.items() if magic.startswith(mark)), None):
+            raise unsupported(path, other)
+        if magic.startswith(b"PAR1"):  # these libraries take time to load
+            from p2pnode.sitedata.tables.reading.parquet_files import read_parquet
+
+            return _only_records(read_parquet(path))
+        if magic.startswith(b"PK\x03\x04"):
+            from p2pnode.sitedata.tables.reading.workbooks import read_workbook
+
+            return _only_records(read_workbook(path, search))
+        return _only_records(_delimited(path, search, encoding))
+    except pa.ArrowNotImplementedError as error:
+        raise unsupported(path, f"a feature of this file ({str(error)[:200]!r})") from error
+    except OSError as error:
+        raise ConfigError(f"{path}: {error.strerror or 'damaged'}", remedy="name a table that you can read") from error
+    except (pa.ArrowException, UnicodeError) as error:
+        raise damaged(path, error) from error
+
+
+def _utf8(path: Path, encoding: str | None) -> tuple[bytes, tuple[str, ...]]:
+    """The text in UTF-8 with Unix line ends, and a note if its encoding is a guess."""
+    data, notes = path.read_bytes(), []
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        data = data.decode("utf-32" if data.startswith(codecs.BOM_UTF32_LE) else "utf-16").encode()
+    elif encoding is not None and not _is_plain_utf8(data, encoding):
+        data = _recoded(path, data, encoding)
+    if b"\0" in data:
+        line = data.count(b"\n", 0, data.index(0)) + 1
+        raise ConfigError(
+            f"{path}: neither xlsx, Parquet nor text: line {line} has a zero byte",
+            remedy="save it as CSV or xlsx; for UTF-16 without a byte order mark, add --encoding utf-16-le",
+        )
+    if not _is_utf8(data):
+        data = _recoded(path, data, "cp1252")
+        word = re.findall(rb"[A-Za-z]{0,12}[\x80-\xff][A-Za-z\x80-\xff]{0,24}", data[:_HEAD_BYTES])[:1]
+        shown = "".join(f", as in {one.decode(errors='ignore')!r}" for one in word)
+        notes.append(f"{path}: not UTF-8, so read as Windows-1252{shown}. If that is wrong, {_NAME_ENCODING}")
+    data = data.removeprefix(codecs.BOM_UTF8).removesuffix(b"\x1a")
+    return data.replace(b"\r\n", b"\n").replace(b"\r", b"\n"), tuple(notes)
+
+
+def _is_utf8(data: bytes) -> bool:
+    try:
+        return data.isascii() or bool(data.decode())
+    except UnicodeDecodeError:
+        return False
+
+
+def _is_plain_utf8(data: bytes, encoding: str) -> bool:
+    """One option serves several files, of which some may be UTF-8. UTF-16 and ISO 2022 can look like it."""
+    try:
+        "".encode(encoding)
+    except (LookupError, ValueError) as error:
+        raise ConfigError(f"encoding = {encoding!r}: no such encoding", remedy=f"{_NAME_ENCODING}") from error
+    return b"\0" not in data and b"\x1b" not in data and _is_utf8(data)
+
+
+def _recoded(path: Path, data: bytes, encoding: str) -> bytes:
+    try:
+        return data.decode(encoding).encode()
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+        raise ConfigError(
+            f"{path}: neither UTF-8 nor {encoding}, see line {line}", remedy=f"{_NAME_ENCODING}"
+        ) from error
+
+
+def _head(data: bytes, delimiter: str) -> tuple[list[list[str]], list[int]]:
+    """The first rows, and the byte at which each begins, and the last one ends."""
+    stream, rows, starts = io.BytesIO(data[:_HEAD_BYTES]), [], [0]
+    lines = (line.decode(errors="replace") for line in stream)
+    with suppress(csv.Error):  # a cell of 128 KiB: this is not the delimiter, or Arrow finds the row
+        for row in islice(csv.reader(lines, delimiter=delimiter), HEAD_ROWS):
+            rows.append([cell.strip().strip('"') for cell in row])
+            starts.append(stream.tell())
+    return rows, starts
+
+
+def _delimited(path: Path, search: HeaderSearch, encoding: str | None) -> Cells:
+    data, notes = _utf8(path, encoding)
+    heads = {delimiter: _head(data, delimiter) for delimiter in _DELIMITERS}
+
+    def fit(delimiter: str) -> tuple[bool, int, int, bool]:
+        rows = heads[delimiter][0]
+        width = usual_width(rows)
+        regular = sum(len(row) == width > 1 for row in rows)
+        mostly = 2 * regular >= sum(map(any, rows))
+        # Commas and spaces also occur inside cells, so they lose a tie.
+        return mostly, search.matches(rows), regular, delimiter not in ", "
+
+    delimiter = max(heads, key=fit)
+    head, starts = heads[delimiter]
+    try:
+        names, skipped = search.find(head)
+    except ConfigError as error:  # garbled names are a likely cause
+        raise ConfigError(". ".join((str(error), *notes))) from error
+    width, body = usual_width(head[skipped:]), pa.py_buffer(data).slice(starts[skipped])
+    if any(names[width:]) or any(any(row[len(names) :]) for row in head[skipped:]):
+        width = len(names)  # only a delimiter at the end of the lines may set them apart from the header
+    require_at_most(path, width, COLUMNS_MAX, "columns")
+    require_at_most(path, width * data.count(b"\n", starts[skipped]), CELLS_MAX, "cells")
+    if not body.size:
+        raise ConfigError(f"{path}: no rows below the header", remedy="name a table with data")
+    irregular = _IrregularRows(path, delimiter, skipped)
+    places = list(map(str, range(width)))
+    try:
+        table = pyarrow.csv.read_csv(
+            pa.BufferReader(body),
+            pyarrow.csv.ReadOptions(use_threads=False, column_names=places, block_size=4 * _HEAD_BYTES),
+            pyarrow.csv.ParseOptions(
+                delimiter=delimiter, newlines_in_values=True, ignore_empty_lines=False, invalid_row_handler=irregular
+            ),
+            pyarrow.csv.ConvertOptions(column_types=dict.fromkeys(places, pa.string())),
+        )
+    except pa.ArrowInvalid as error:
+        raise irregular.refusal or damaged(path, error) from error
+    rows = np.delete(np.arange(len(table) + len(irregular.skipped)), irregular.skipped) + skipped + 1
+    columns = table.columns
+    del table
+    quoted = b'"' in data
+    for i, column in enumerate(columns):
+        columns[i] = trimmed(column)
+        if quoted:
+            _require_closed_quotes(path, columns[i], rows, delimiter, i, width)
+            columns[i] = pc.replace_substring_regex(columns[i], '^"(.*)"$', r"\1")  # quoted after a space
+    names = (names + [""] * width)[:width]
+    return Cells(path, names, columns, rows, delimiter, notes + _remarks(path, irregular.remarks))
+
+
+def _require_closed_quotes(
+    path: Path, column: pa.Array, rows: NDArray[np.int64], delimiter: str, place: int, width: int
+) -> None:
+    """A stray quotation mark makes one cell of the rows that follow it. A note may have several lines, too."""
+
+    def is_data(line: str, delimiters: int) -> bool:
+        cells = line.split(delimiter)
+        prose = all(cell.startswith(" ") for cell in cells[1:]) and not any(map(NUMBER.fullmatch, cells))
+        return len(cells) == delimiters + 1 and not prose
+
+    doubtful = pc.and_(
+        pc.match_substring(column, "\n"), pc.greater_equal(pc.count_substring(column, delimiter), max(2, width - 1))
+    )
+    for index in np.flatnonzero(doubtful):
+        first, *lines = column[index].as_py().split("\n")
+        # A second stray mark in the same column ends the cell within a row.
+        two_parts = first.count(delimiter) == width - 1 - place and is_data(f"{first} {lines[-1]}", width - 1)
+        if two_parts or any(is_data(line, width - 1) for line in lines):
+            raise ConfigError(f"{path}, row {rows[index]}: a quotation mark encloses further rows", remedy="close it")
+
+
+class _IrregularRows:
+    """Decides for Arrow about rows of another width: it skips blank ones and remarks, and refuses all others."""
+
+    _SKIPPED_MAX = 100_000
+
+    def __init__(self, path: Path, delimiter: str, above: int) -> None:
+        self._path, self._delimiter, self._above = path, delimiter, above
+        self.skipped: list[int] = []
+        self.remarks: list[int] = []
+        self.refusal: ConfigError | None = None
+
+    def __call__(self, row: pyarrow.csv.InvalidRow) -> str:
+        text, number = row.text.replace(self._delimiter, " ").strip(), self._above + row.number
+        remark = "\n" not in text and (text.startswith("#") or row.actual_columns == 1) and _is_prose(text)
+        if (remark or not text) and len(self.skipped) < self._SKIPPED_MAX:
+            self.skipped.append(row.number - 1)
+            self.remarks += [number] if remark else []
+            return "skip"
+        self.refusal = ConfigError(
+            f"{self._path}, row {number}: {row.actual_columns} cells, but the table has {row.expected_columns} columns",
+            remedy=f"give every column a cell, and put quotation marks around cells with {self._delimiter!r}",
+        )
+        return "error"
+
+
+def _is_prose(text: str) -> bool:
+    """Whether a lone cell is a remark. It may also be a value, or a row with another delimiter."""
+    return (text.startswith("#") or " " in text) and max(map(text.count, ",;\t|")) < 2
+
+
+def _remarks(path: Path, rows: Sequence[int]) -> tuple[str, ...]:
+    return (f"{path}: skipped as a remark or a repeated header: row {listed(rows)}",) if rows else ()
+
+
+def _only_records(cells: Cells) -> Cells:
+    """Drop blank rows, blank columns without a name, remarks and repeated headers. Refuse a row of totals."""
+    filled, as_header = np.zeros((2, len(cells.rows)), np.int16)
+    names, columns = [], []
+    for name, column in zip(cells.names, cells.columns, strict=True):
+        text = pa.types.is_string(column.type)
+        has = np.asarray(pc.not_equal(column, "") if text else column.is_valid())
+        if name or has.any():
+            names.append(name)
+            columns.append(column)
+            filled += has
+            if name and text and not NUMBER.fullmatch(name):
+                as_header += np.asarray(pc.equal(column, name))
+    remarks = (as_header > 1) & (2 * as_header > len(names))
+    for index in np.flatnonzero(filled == 1)[-HEAD_ROWS:] if len(names) > 2 else ():
+        remarks[index] = _is_prose(str(columns[0][index].as_py()))
+    keep = (filled > 0) & ~remarks
+    if not keep.any():
+        raise ConfigError(f"{cells.path}: no rows below the header", remedy="name a table with data")
+    if not keep.all():
+        columns = [column.filter(keep) for column in columns]
+    rows, last = cells.rows[keep], str(columns[0][-1].as_py())
+    if _SUMMARY.fullmatch(last) and 0 < pc.index(columns[0], last).as_py() == len(rows) - 1:
+        raise ConfigError(f"{cells.path}, row {rows[-1]}: {last!r} sums up other rows", remedy="remove this row")
+    notes = cells.notes + _remarks(cells.path, cells.rows[remarks].tolist())
+    return replace(cells, names=names, columns=columns, rows=rows, notes=notes)

@@ -1,0 +1,94 @@
+"""Reads the cells of a Parquet file column by column, so that a column of another type spoils no other one."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from pyarrow import parquet
+
+from p2pnode.config.data_schema import COLUMNS_MAX, LABEL_MAX, name_key, tidy
+from p2pnode.sitedata.tables.reading.cells import BYTES_MAX, CELLS_MAX, Cells, require_at_most, trimmed
+
+_BATCH_ROWS_MAX = 2**16
+
+
+def read_parquet(path: Path) -> Cells:
+    about = parquet.read_metadata(path)
+    fields = about.schema.to_arrow_schema()
+    rows = sum(about.row_group(i).num_rows for i in range(about.num_row_groups))  # some writers state a wrong total
+    require_at_most(path, len(fields), COLUMNS_MAX, "columns")
+    require_at_most(path, len(fields) * rows, CELLS_MAX, "cells")
+    leaves = iter(range(about.num_columns))
+    names, columns, opaque, unpacked = [], [], {}, 0
+    for field in fields:
+        own = [next(leaves) for _ in range(_leaves_of(field.type))]
+        names.append("" if field.name.startswith("__index_level_") else tidy(field.name[:LABEL_MAX]))
+        parts, content = [], None
+        if pa.types.is_nested(_stored(field.type)):
+            content = "lists or records"
+        else:
+            for part, size in _parts(path, about, own[0]):
+                require_at_most(path, unpacked := unpacked + size, BYTES_MAX, "unpacked bytes")
+                try:
+                    parts.append(_as_cells(_in_hexadecimal(part) if field.type == pa.uuid() else part))
+                except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
+                    content = f"values of the type {tidy(str(field.type)[:60])}"
+                    break
+        if content is not None:
+            opaque[name_key(names[-1])] = content
+        columns.append(pa.concat_arrays(parts) if parts and content is None else pa.repeat("", rows))
+        if len(columns[-1]) != rows:
+            raise pa.ArrowInvalid(f"column {names[-1]!r} has {len(columns[-1]):,} of {rows:,} rows")
+    return Cells(path, names, columns, np.arange(rows) + 1, opaque=opaque)
+
+
+def _stored(kind: pa.DataType) -> pa.DataType:
+    return kind.storage_type if isinstance(kind, pa.BaseExtensionType) else kind
+
+
+def _leaves_of(kind: pa.DataType) -> int:
+    """How many of the file's columns store a field of this type."""
+    kind = _stored(kind)
+    return sum(_leaves_of(kind.field(i).type) for i in range(kind.num_fields)) if pa.types.is_nested(kind) else 1
+
+
+def _parts(path: Path, about: parquet.FileMetaData, leaf: int) -> Iterator[tuple[pa.Array, int]]:
+    """A column in parts that fit into memory, each with the bytes that its texts will take.
+
+    Repeated texts may unpack to any size. So they are read as dictionaries, or in few rows if their encoding has none.
+    """
+    chunks = [about.row_group(i).column(leaf) for i in range(about.num_row_groups)]
+    require_at_most(path, sum(chunk.total_uncompressed_size for chunk in chunks), BYTES_MAX, "unpacked bytes")
+    encodings = {name for chunk in chunks for name in chunk.encodings}
+    column, rows = about.schema.column(leaf), _BATCH_ROWS_MAX
+    if "DELTA_BYTE_ARRAY" in encodings:  # no text is longer than its chunk
+        rows = BYTES_MAX // max(1, *(chunk.total_uncompressed_size for chunk in chunks))
+    elif column.physical_type == "FIXED_LEN_BYTE_ARRAY":
+        rows = BYTES_MAX // max(1, column.length)
+    as_dictionary = None if any(name.startswith("DELTA") for name in encodings) else [leaf]
+    with parquet.ParquetFile(path, metadata=about, read_dictionary=as_dictionary) as file:
+        groups = range(about.num_row_groups)
+        for batch in file.reader.iter_batches(max(1, min(rows, _BATCH_ROWS_MAX)), groups, [leaf], use_threads=False):
+            part = batch.column(0)
+            part = part.storage if isinstance(part, pa.ExtensionArray) else part
+            if pa.types.is_dictionary(part.type) and column.physical_type == "BYTE_ARRAY":
+                yield part, pc.sum(pc.binary_length(part.dictionary).take(part.indices)).as_py() or 0
+            else:
+                yield part, part.nbytes
+
+
+def _in_hexadecimal(identifiers: pa.Array) -> pa.Array:
+    """They may be the patients'."""
+    return pa.array([one and f"0x{one.hex()}" for one in identifiers.to_pylist()], pa.string())
+
+
+def _as_cells(part: pa.Array) -> pa.Array:
+    """Text, or the float64 of each number as it is printed.
+
+    By its bits, the float32 6.4 would be above a threshold of 6.4.
+    """
+    if pa.types.is_float32(part.type) or pa.types.is_decimal(part.type):
+        return part.cast(pa.string()).cast(pa.float64())
+    return part.cast(pa.float64()) if pa.types.is_floating(part.type) else trimmed(part.cast(pa.string()).fill_null(""))

@@ -1,0 +1,185 @@
+"""Interprets a table's cells as numbers and categories. An ambiguous cell is refused, never guessed.
+
+Each distinct text of a column is interpreted once.
+"""
+
+from collections.abc import Sequence
+from functools import cached_property
+from typing import Literal, TypeAlias
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from numpy.typing import NDArray
+
+from p2pnode.config.data_schema import MAGNITUDE_MAX, Column, value_key
+from p2pnode.errors import ConfigError
+from p2pnode.sitedata.tables.reading.cells import MISSING, NO_NUMBER, Cells
+from p2pnode.sitedata.wording import listed
+
+DecimalMark: TypeAlias = Literal["point", "comma"]
+
+_SPACES = " '’\xa0\u202f\u2009"
+_MARKS: dict[DecimalMark, tuple[str, str]] = {"point": (".", ","), "comma": (",", ".")}
+"""The decimal mark, and the one between thousands."""
+
+_EITHER = r"^[-+−]?[1-9][0-9]{0,2}[.,][0-9]{3}$"
+"""Numbers whose value depends on the decimal mark."""
+
+_LIMIT = r"^([<>]=?|[≤≥]) *[-+−]?[.,]?[0-9]"
+"""Results beyond what an instrument can measure, such as <0.5."""
+
+
+def matching(texts: pa.Array, pattern: str) -> NDArray[np.bool_]:
+    return np.asarray(pc.match_substring_regex(texts, pattern))
+
+
+def are_numbers(texts: pa.Array, decimal: DecimalMark) -> NDArray[np.bool_]:
+    mark, thousands = _MARKS[decimal]
+    # One kind of separator between all thousands: the comma of `1 000,000` is a decimal mark.
+    whole = f"([0-9]+|[1-9][0-9]{{0,2}}(([{thousands}][0-9]{{3}})+|([{_SPACES}][0-9]{{3}})+))"
+    return matching(texts, f"^[-+−]?({whole}([{mark}][0-9]*)?|[{mark}][0-9]+)([eE][-+]?[0-9]{{1,3}})?$")
+
+
+def are_among(texts: pa.Array, words: frozenset[str]) -> NDArray[np.bool_]:
+    return np.asarray(pc.is_in(pc.utf8_lower(texts), pa.array(sorted(words))))
+
+
+def distinct(column: pa.Array) -> tuple[pa.Array, NDArray[np.int32]]:
+    """The different texts in order of appearance, and for each row the index of its text."""
+    encoded = column.cast(pa.string()).fill_null("").dictionary_encode()
+    return encoded.dictionary, np.asarray(encoded.indices)
+
+
+class Values:
+    """The values of one file. NaN stands for an empty cell.
+
+    Args:
+        decimal: the file's decimal mark; None to find it out.
+    """
+
+    def __init__(self, cells: Cells, decimal: DecimalMark | None = None) -> None:
+        self.cells = cells
+        self._decimal = decimal
+
+    def of(self, column: Column) -> NDArray[np.float64]:
+        """For each row its number, the index of its category or class, or 1 for an event and 0 for censoring.
+
+        Raises:
+            ConfigError: with file, row and column of the first cell that is neither.
+        """
+        if column.events:
+            indices, events = self._categories(column), [*map(column.categories.index, column.events)]
+            return np.where(np.isnan(indices), np.nan, np.isin(indices, events))
+        if column.categories:
+            return self._categories(column)
+        numbers = self._numbers(column)
+        if column.zero:
+            numbers[self._zeros(column) | np.isin(numbers, numbers_among(column.zero))] = 0
+        numbers[np.isin(numbers, numbers_among(column.missing))] = np.nan
+        if (huge := np.abs(numbers) > MAGNITUDE_MAX).any():
+            place = self.cells.place(column.name, int(huge.argmax()))
+            raise ConfigError(f"{place} is beyond ±{MAGNITUDE_MAX:g}", remedy="correct it, or empty the cell")
+        return numbers if column.above is None else np.where(np.isnan(numbers), np.nan, numbers > column.above)
+
+    def _zeros(self, column: Column) -> NDArray[np.bool_]:
+        texts, rows = distinct(self.cells.column(column.name))
+        words = frozenset(map(str.lower, column.zero))
+        return are_among(texts, words | MISSING if "" in words else words)[rows]
+
+    def _categories(self, column: Column) -> NDArray[np.float64]:
+        known = dict.fromkeys((*NO_NUMBER, *map(value_key, column.missing)), np.nan)
+        known |= {value_key(category): index for index, category in enumerate(column.categories)}
+        known |= {value_key(alias): known[value_key(category)] for alias, category in column.aliases.items()}
+        texts, rows = distinct(self.cells.column(column.name))
+        indices = np.array([known.get(value_key(text), len(column.categories)) for text in texts.to_pylist()], float)
+        if not column.other and (unknown := indices == len(column.categories)).any():
+            further = texts.filter(unknown).to_pylist()[1:]
+            others = f"; nor are {listed([text[:60] for text in further])}" if further else ""
+            raise ConfigError(
+                f"{self.cells.place(column.name, int(unknown[rows].argmax()))} is none of "
+                f"{listed(column.categories)}{others}",
+                remedy="correct it or empty the cell; the schema of a new network can list it under `categories` or "
+                "`aliases`",
+            )
+        return indices[rows]
+
+    def _numbers(self, column: Column) -> NDArray[np.float64]:
+        cells = self.cells.column(column.name)
+        if pa.types.is_floating(cells.type):
+            return np.array(cells)
+        texts, rows = distinct(cells)
+        present = ~are_among(texts, NO_NUMBER | {code.lower() for code in (*column.missing, *column.zero)})
+        wrong = {mark: present & ~are_numbers(texts, mark) for mark in _MARKS}
+        likeliest = min(wrong, key=lambda mark: wrong[mark].sum())
+        either = present & matching(texts, _EITHER)
+        # The numbers of a workbook arrive with points, whichever mark the owner types in its texts.
+        has_types = not self.cells.delimiter
+        decimal = likeliest if has_types and not either.any() else self._decimal or likeliest
+        if wrong[decimal].any():
+            raise self._no_number(
+                column.name, int(wrong[decimal][rows].argmax()), texts.filter(wrong[decimal]), decimal
+            )
+        if self._decimal is None and either.any():
+            if not any(map(np.any, wrong.values())):
+                decimal = self._mark_of_file(column.name, int(either[rows].argmax()))
+            elif has_types and decimal == "point" and (commas := either & matching(texts, ",")).any():
+                raise self._ambiguous(column.name, int(commas[rows].argmax()))
+        numbers = np.full(len(texts), np.nan)
+        numbers[present] = parsed(texts.filter(present), decimal)
+        return numbers[rows]
+
+    def _no_number(self, name: str, index: int, texts: pa.Array, decimal: DecimalMark) -> ConfigError:
+        """`texts` are all that do not fit, beginning with that of the cell at this index."""
+        further = [text[:60] for text in texts[1:].to_pylist()]
+        remedy = "write the number alone, empty the cell, or list it under `missing` in the schema"
+        if len(limits := texts.filter(matching(texts, _LIMIT))):
+            remedy = (
+                f"replace a limit such as {limits[0].as_py()[:60]!r} by a number, in the same way at all sites. As a "
+                "missing value it would count as typical, not as extreme"
+            )
+            if len(limits) < len(texts):
+                remedy += ". Correct or empty the other cells"
+        return ConfigError(
+            f"{self.cells.place(name, index)} is not a number with a decimal "
+            f"{decimal}{f'; nor are {listed(further)}' if further else ''}",
+            remedy=f"{remedy}. If the column holds codes, add --categories {name!r}",
+        )
+
+    def _mark_of_file(self, name: str, index: int) -> DecimalMark:
+        """The decimal mark of a column that fits both, as the cell at this index does."""
+        if self._marks_in_use == ["comma"] or (self._marks_in_use == ["point"] and self.cells.delimiter):
+            return self._marks_in_use[0]
+        if not self._marks_in_use and self.cells.delimiter == "," and "." in self.cells.column(name)[index].as_py():
+            return "point"
+        raise self._ambiguous(name, index)
+
+    def _ambiguous(self, name: str, index: int) -> ConfigError:
+        return ConfigError(
+            f"{self.cells.place(name, index)} may have decimals or thousands. Remedy: name the file's decimal mark by "
+            '--decimal point or --decimal comma (in node.toml: decimal = "comma")'
+        )
+
+    @cached_property
+    def _marks_in_use(self) -> list[DecimalMark]:
+        """The decimal marks of the columns that fit only one."""
+        found = set()
+        for cells in self.cells.columns:
+            if pa.types.is_string(cells.type):
+                texts = cells.unique()
+                texts = texts.filter(~are_among(texts, NO_NUMBER))
+                if len(fitting := [mark for mark in _MARKS if are_numbers(texts, mark).all()]) == 1:
+                    found.add(fitting[0])
+        return sorted(found)
+
+
+def parsed(texts: pa.Array, decimal: DecimalMark) -> NDArray[np.float64]:
+    mark, thousands = _MARKS[decimal]
+    plain = pc.replace_substring_regex(texts, f"[+{thousands}{_SPACES}]", "")
+    return np.asarray(pc.replace_substring(pc.replace_substring(plain, mark, "."), "−", "-").cast(pa.float64()))
+
+
+def numbers_among(codes: Sequence[str]) -> list[float]:
+    """The values of those codes of a schema that are numbers. A cell with such a value matches in any spelling."""
+    texts = pa.array(codes, pa.string())
+    return [*map(float, parsed(texts.filter(are_numbers(texts, "point")), "point"))]

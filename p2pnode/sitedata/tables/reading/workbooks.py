@@ -1,0 +1,165 @@
+"""Reads the cells of an xlsx workbook, and finds those that a spreadsheet shows but the file does not hold."""
+
+import io
+import re
+import warnings
+import zipfile
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from itertools import islice, zip_longest
+from pathlib import Path
+from typing import IO, Any
+from xml.etree import ElementTree
+
+import numpy as np
+import openpyxl
+import pyarrow as pa
+from openpyxl.utils import column_index_from_string
+
+from p2pnode.config.data_schema import COLUMNS_MAX, name_key, tidy
+from p2pnode.errors import ConfigError
+from p2pnode.sitedata.tables.reading.cells import (
+    BYTES_MAX,
+    HEAD_ROWS,
+    WORKBOOK_CELLS_MAX,
+    Cells,
+    HeaderSearch,
+    damaged,
+    require_at_most,
+    trimmed,
+    unsupported,
+)
+from p2pnode.sitedata.wording import listed
+
+_STRICT = {
+    b"http://purl.oclc.org/ooxml/spreadsheetml/main": b"http://schemas.openxmlformats.org/spreadsheetml/2006/main",
+    b"http://purl.oclc.org/ooxml/officeDocument/": b"http://schemas.openxmlformats.org/officeDocument/2006/",
+}
+"""The namespaces of Strict Open XML, and the usual ones."""
+
+_MERGED = re.compile(rb"""mergeCell\s+ref=["'](([A-Z]{1,3})([0-9]{1,7}):([A-Z]{1,3})([0-9]{1,7}))["']""")
+_FORMULA = re.compile(
+    rb"<(?:\w+:)?c\b([^<>]*)>\s*<(?:\w+:)?f\b[^<>]*(?:/>|(?<!/)>[^<]*</[\w:]+>)\s*"
+    rb"(<(?:\w+:)?v\s*/>|<(?:\w+:)?v></[\w:]+>)?\s*</(?:\w+:)?c>"
+)
+"""A cell with a formula, and with an empty value or none."""
+
+
+def read_workbook(path: Path, search: HeaderSearch) -> Cells:
+    try:
+        with zipfile.ZipFile(path) as archive:
+            _require_workbook(path, archive)
+            try:
+                with _plain_copy(archive) if _is_strict(archive) else path.open("rb") as file:
+                    rows, markup = _table_sheet(path, file, search)
+            except ConfigError:
+                raise
+            except Exception:  # openpyxl refuses styles and properties that spreadsheets accept
+                rows, markup = _table_sheet(path, _plain_copy(archive), search)
+    except ConfigError:
+        raise
+    except (TypeError, AttributeError, NotImplementedError) as error:
+        raise unsupported(path, f"a part of this workbook ({tidy(str(error)[:200])})") from error
+    except Exception as error:  # openpyxl passes on whatever its zip and XML readers raise
+        raise damaged(path, error) from error
+    width = max(map(len, rows), default=0)
+    names, skipped = search.find([row + [""] * (width - len(row)) for row in rows[:HEAD_ROWS]])
+    faults: dict[str, str] = {}
+    for places, fault in _hidden_values(markup, skipped):
+        for name in names[places]:
+            faults.setdefault(name_key(name), fault)
+    columns = [trimmed(pa.array(cells[skipped:], pa.string())) for cells in zip_longest(*rows, fillvalue="")]
+    return Cells(path, names, columns, np.arange(skipped, len(rows)) + 1, faults=faults)
+
+
+def _require_workbook(path: Path, archive: zipfile.ZipFile) -> None:
+    require_at_most(path, sum(part.file_size for part in archive.infolist()), BYTES_MAX, "unpacked bytes")
+    if not any(re.search(r"(?i)workbook\w*\.xml$", name) for name in archive.namelist()):
+        raise unsupported(path, "an archive that is no xlsx workbook, such as zip, ods or xlsb")
+
+
+def _is_strict(archive: zipfile.ZipFile) -> bool:
+    books = (archive.read(name) for name in archive.namelist() if name.endswith("workbook.xml"))
+    return any(namespace in book for book in books for namespace in _STRICT)
+
+
+def _table_sheet(path: Path, file: IO[bytes], search: HeaderSearch) -> tuple[list[list[str]], bytes]:
+    """The rows and the XML of the sheet that holds the table."""
+    with (
+        warnings.catch_warnings(action="ignore"),  # of styles and extensions, which a table does not need
+        closing(openpyxl.load_workbook(file, read_only=True, data_only=True, keep_links=False)) as book,
+    ):
+        sheet = _sheet_of_table(path, [sheet for sheet in book.worksheets if sheet.sheet_state == "visible"], search)
+        with sheet._get_source() as source:
+            return list(_sheet_rows(path, sheet)), source.read()
+
+
+def _plain_copy(archive: zipfile.ZipFile) -> IO[bytes]:
+    """The workbook in the usual namespaces, without properties and charts, and with only the formats of numbers."""
+    with zipfile.ZipFile(copy := io.BytesIO(), "w") as plain:
+        for name in dict.fromkeys(archive.namelist()):
+            if name.startswith("docProps/") or "chartsheets/" in name:
+                continue
+            part = archive.read(name)
+            for strict, usual in _STRICT.items():
+                part = part.replace(strict, usual)
+            plain.writestr(name, _number_formats(part) if name == "xl/styles.xml" else part)
+    return copy
+
+
+def _number_formats(styles: bytes) -> bytes:
+    """They tell dates from numbers."""
+    root = ElementTree.fromstring(styles)
+    root[:] = [*root.findall("{*}numFmts"), *root.findall("{*}cellXfs")]
+    for style in root.iterfind("{*}cellXfs/*"):
+        number = style.get("numFmtId", "0")
+        style.clear()
+        style.set("numFmtId", number)
+    return bytes(ElementTree.tostring(root))
+
+
+def _hidden_values(markup: bytes, header: int) -> Iterator[tuple[slice, str]]:
+    """The columns with cells that show a value in a spreadsheet but would be read as empty, with cause and remedy."""
+    for merged in _MERGED.finditer(markup):
+        cells, left, top, right, bottom = (part.decode() for part in merged.groups())
+        if header < int(top) < int(bottom):
+            places = slice(column_index_from_string(left) - 1, column_index_from_string(right))
+            yield places, f"the cells {cells} are merged. Remedy: give each row its value"
+    for formula in _FORMULA.finditer(markup):
+        if formula[2] and re.search(rb"""\bt=["']str""", formula[1]):  # its result is the empty text
+            continue
+        remedy = "has no result. Remedy: open and save the file in a spreadsheet"
+        if (at := re.search(rb"""\br=["'](([A-Z]{1,3})([0-9]{1,7}))""", formula[1])) is None:
+            yield slice(None), f"a formula {remedy}"
+        elif int(at[3]) > header:
+            number = column_index_from_string(at[2].decode())
+            yield slice(number - 1, number), f"the formula in {at[1].decode()} {remedy}"
+
+
+def _sheet_of_table(path: Path, sheets: Sequence[Any], search: HeaderSearch) -> Any:  # noqa: ANN401
+    heads = [list(islice(_sheet_rows(path, sheet), HEAD_ROWS)) for sheet in sheets]
+    scores = [(search.matches(head), any(head)) for head in heads]
+    best = [sheet for sheet, score in zip(sheets, scores, strict=True) if score == max(scores)]
+    if len(best) > 1 and max(scores)[1]:
+        titles = listed([sheet.title for sheet in best])
+        raise ConfigError(f"{path}: each of the sheets {titles} could be the table", remedy="hide or remove the others")
+    return best[0]
+
+
+def _sheet_rows(path: Path, sheet: Any) -> Iterator[list[str]]:  # noqa: ANN401
+    sheet.reset_dimensions()  # some programs write wrong ones
+    width = 1
+    for number, values in enumerate(sheet.iter_rows(values_only=True), 1):
+        row = [_cell_text(value) for value in values]
+        while row and not row[-1]:
+            row.pop()
+        width = max(width, len(row))
+        require_at_most(path, width, COLUMNS_MAX, "columns")
+        require_at_most(path, number * width, WORKBOOK_CELLS_MAX, "cells in a workbook")
+        yield row
+
+
+def _cell_text(value: object) -> str:
+    """A fourth decimal keeps the number 1.234 apart from a typed 1.234, which may mean 1234."""
+    text = "" if value is None else str(value)
+    return text + "0" if isinstance(value, float) and re.search(r"\.[0-9]{3}$", text) else text

@@ -1,0 +1,1 @@
+"""Infers a schema from tables, and points out columns that a model could misread."""

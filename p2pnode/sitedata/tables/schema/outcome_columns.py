@@ -1,0 +1,140 @@
+"""Makes the schema's columns for the time to an event, from what the owner names. It never guesses an unclear event."""
+
+import re
+import shlex
+from dataclasses import dataclass
+from itertools import chain
+from typing import Self
+
+import numpy as np
+
+from p2pnode.config.data_schema import Column, value_key
+from p2pnode.errors import ConfigError
+from p2pnode.sitedata.statistics import Numbers
+from p2pnode.sitedata.tables.schema import sharing
+from p2pnode.sitedata.tables.schema.missing_codes import NO_OUTCOME, NO_VALUE, find_codes, written
+from p2pnode.sitedata.tables.schema.survey import FEW, Survey
+from p2pnode.sitedata.wording import listed
+
+_CODINGS = (("0", "1"), ("no", "yes"), ("n", "y"), ("false", "true"))
+"""The value for censoring and that for the event, where a column's name leaves no doubt."""
+
+_MAY_BE_REVERSED = re.compile(r"cens|cnsr|zens|aliv|surviv|living|free|leb(t|end)", re.IGNORECASE)
+"""Names of columns in which 1 may stand for no event."""
+
+
+@dataclass(frozen=True)
+class NamedTarget:
+    """What `--target` says: `NAME`, `NAME>NUMBER`, or for the event of a Cox model also `NAME=VALUE`."""
+
+    name: str
+    above: float | None = None
+    value: str | None = None
+
+    @classmethod
+    def parse(cls, text: str, *, is_event: bool) -> Self:
+        """The caller must check whether the whole text is the name of a column."""
+        if threshold := re.fullmatch(r"(.+?)\s*>\s*(-?[0-9]+(?:\.[0-9]+)?)", text):
+            return cls(threshold[1], above=float(threshold[2]))
+        if is_event and (equation := re.fullmatch(r"(.+?)\s*=\s*(.+)", text)):
+            return cls(equation[1], value=equation[2])
+        return cls(text)
+
+    def events_among(self, categories: tuple[str, ...]) -> tuple[str, ...]:
+        """The categories that it names as the event. `NAME=A,B` names two, unless `A,B` is one category."""
+        if self.above is not None:
+            return tuple(one for one in categories if _is_number(one) and float(value_key(one)) > self.above)
+        by_key, value = {value_key(one): one for one in categories}, self.value or ""
+        named = [value] if value_key(value) in by_key else value.split(",")
+        if not all(value_key(one) in by_key for one in named):
+            return ()
+        return tuple(one for key, one in by_key.items() if key in set(map(value_key, named)))
+
+
+def _is_number(text: str) -> bool:
+    return re.fullmatch(r"-?[0-9]+(\.[0-9]+)?", value_key(text)) is not None
+
+
+def event_column(survey: Survey, named: NamedTarget, patients: Survey | None) -> Column:
+    """The target of a Cox model.
+
+    Raises:
+        ConfigError: if the column has many values, or it is unclear which of them is the event.
+    """
+    name, missing = survey.name, tuple(survey.words(NO_OUTCOME))
+    found = {key: text for key, text in survey.categories.items() if key not in set(map(value_key, missing))}
+    if not found:
+        raise ConfigError(f"--target {name}: the column is empty", remedy="fill it in")
+    if len(found) > FEW:
+        raise ConfigError(
+            f"--target {name}: it has {len(found):,} different values, but with --time, the target says whether a row "
+            "ends in the event",
+            remedy="name that column by --target, and the length of follow-up by --time",
+        )
+    allowed = sharing.shared_values(survey, patients)
+    if rare := [text[:60] for key, text in found.items() if key not in allowed]:
+        raise ConfigError(
+            f"--target {name}: fewer than {sharing.PATIENTS_MIN} patients have {listed(rare)}, or it is personal, so "
+            "it may not enter the schema",
+            remedy="correct any typing errors, or write 1 for the event and 0 for censoring",
+        )
+    usual = next((coding for coding in _CODINGS if found.keys() <= set(coding)), None)
+    categories = tuple(found.values()) if usual is None else tuple(found.get(key, key) for key in usual)
+    events = _events(name, named, categories, is_usual=usual is not None)
+    if set(found.values()) <= set(events) and not survey.filled.all():
+        raise ConfigError(
+            f"--target {name}: each cell is an event or empty",
+            remedy="fill in the censored rows, as with 0, and remove the rows whose outcome is unknown",
+        )
+    return Column(name=name, categories=categories, missing=missing, events=events)
+
+
+def _events(name: str, named: NamedTarget, categories: tuple[str, ...], *, is_usual: bool) -> tuple[str, ...]:
+    example = f"as in --target {shlex.quote(f'{name}=VALUE')}. Rows with any other value are censored"
+    if named.above is None and named.value is None:
+        if is_usual and not _MAY_BE_REVERSED.search(name):
+            return categories[1:]
+        raise ConfigError(f"--target {name}: which of {listed(categories)} is the event? Remedy: name it, {example}")
+    if not (events := named.events_among(categories)):
+        raise ConfigError(f"--target {name}: it has only {listed(categories)}", remedy=f"name one of these, {example}")
+    return events
+
+
+def censored_codes(survey: Survey, event: Column) -> str | None:
+    """A note on censored values such as 9 or -1. They may be a competing cause, so they stay in the table."""
+    if not survey.are_numbers:
+        return None
+    censored = {value_key(one) for one in event.categories if one not in event.events}
+    codes = [code for code in map(written, chain(*find_codes(survey.numbers))) if value_key(code) in censored]
+    if not codes:
+        return None
+    return (
+        f"column {event.name!r}: rows with {listed(codes)} count as censored. If that means unknown, empty these cells"
+    )
+
+
+def refuse_codes_as_counts(name: str, counts: Numbers) -> None:
+    """Raise `ConfigError` if a count's many rows have only two values and no 0, as a status coded 1 and 2 has."""
+    known = counts[~np.isnan(counts)]
+    if len(known) >= 5 * FEW and len(values := np.unique(known)) == 2 and values[0] > 0:
+        raise ConfigError(
+            f"--target {name}: it has only {listed([*map(written, values)])}, which look like codes and not like "
+            "counts",
+            remedy="write 1 for the event and 0 for none. If they are counts, give a --schema",
+        )
+
+
+def period_column(survey: Survey, option: str) -> Column:
+    """The time or the exposure. A high code such as 999 stays a number: it may be the end of a study.
+
+    Raises:
+        ConfigError: if the column has no numbers.
+    """
+    if not survey.are_numbers:
+        raise ConfigError(
+            f"{option} {survey.name}: it has no numbers",
+            remedy="name a column with a length of time, such as the days from the start to the end of follow-up",
+        )
+    numbers = survey.numbers
+    codes = [written(code) for code in find_codes(numbers[~np.isnan(numbers)])[0] if code < 0]
+    return Column(name=survey.name, missing=(*codes, *survey.words(NO_VALUE)))

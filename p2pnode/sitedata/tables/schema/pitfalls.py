@@ -1,0 +1,160 @@
+"""Notes on columns that are read as written, but may not mean what a model takes them to mean."""
+
+from itertools import combinations
+
+import numpy as np
+
+from p2pnode.config.data_schema import Column
+from p2pnode.sitedata.evaluation.measures import ranks
+from p2pnode.sitedata.statistics import Numbers
+from p2pnode.sitedata.tables.schema.missing_codes import codes_in_files
+from p2pnode.sitedata.tables.schema.survey import FEW, Survey
+from p2pnode.sitedata.wording import listed
+
+_ROWS_MIN = 20
+_CHANCE = 1e-9
+"""A pattern that is less likely by chance is real, however many columns there are."""
+
+
+def _by_file(survey: Survey, cells: Numbers) -> list[tuple[str, Numbers]]:
+    sites = survey.sites
+    return [(str(file.cells.path), cells[sites == i]) for i, file in enumerate(survey.files)]
+
+
+def ticked_options(survey: Survey, column: Column) -> str | None:
+    """If the categories are combinations of the options of a question."""
+    if not column.categories or not survey.are_options:
+        return None
+    return (
+        f"column {column.name!r} seems to list ticked options, so each combination counts as a category. A column of 0 "
+        "and 1 for each option is better. If the cells are decimals, remove its categories from the schema"
+    )
+
+
+def differing_codes(survey: Survey, column: Column, cells: Numbers) -> str | None:
+    """If each of two files often has a code that the other one lacks."""
+    if len(survey.files) < 2 or (not column.classes and (survey.different > FEW + 2 or np.nansum(cells % 1))):
+        return None
+    files = _by_file(survey, cells)
+    found = [(path, *np.unique(part[~np.isnan(part)], return_counts=True)) for path, part in files]
+
+    def shown(codes: Numbers) -> str:
+        return listed([column.classes[int(code)] if column.classes else int(code) for code in codes])
+
+    for (one, ones, counts), (other, others, their_counts) in combinations(found, 2):
+        only = counts[~np.isin(ones, others)].sum(), their_counts[~np.isin(others, ones)].sum()
+        # So many of the other file's rows would have these codes, if both were alike.
+        expected = (
+            only[0] * their_counts.sum() / max(1, counts.sum()),
+            only[1] * counts.sum() / max(1, their_counts.sum()),
+        )
+        shifted = survey.are_numbers and np.array_equal(np.diff(ones), np.diff(others)) and max(expected) >= FEW
+        if min(len(ones), len(others)) > 1 and (shifted or min(*only, *expected) >= 5):
+            aliases = "list `aliases` in the schema, or " if column.categories and not {*ones} & {*others} else ""
+            return (
+                f"column {column.name!r}: {one} has {shown(ones)}, but {other} has {shown(others)}. If they mean the "
+                f"same, {aliases}recode one file, so that each code means the same at all sites"
+            )
+    flags = [
+        path
+        for (path, part), (_, codes, _) in zip(files, found, strict=True)
+        if codes.tolist() == [1] and np.isnan(part).any()
+    ]
+    if flags and not column.classes:
+        return f"column {column.name!r} is 1 or empty in {flags[0]}. If an empty cell means 0 there, fill it in"
+    return None
+
+
+def differing_meaning(survey: Survey, column: Column, cells: Numbers, target: Column, truth: Numbers) -> str | None:
+    """If the numbers of two files hardly overlap, or the column goes with the target in opposite directions."""
+    if len(survey.files) < 2 or len(column.classes) > 2:
+        return None
+    if not column.classes:  # a code for a missing value is no other unit, and has its own note
+        codes = codes_in_files([part for _, part in _by_file(survey, cells)])
+        cells = np.where(np.isin(cells, codes), np.nan, cells)
+    middles, trends = [], []
+    for (path, part), (_, outcome) in zip(_by_file(survey, cells), _by_file(survey, truth), strict=True):
+        if (known := ~np.isnan(part)).sum() >= _ROWS_MIN:
+            middles.append((path, *np.percentile(part[known], [10, 50, 90])))
+        if (known := known & ~np.isnan(outcome)).sum() >= _ROWS_MIN and len(target.classes) <= 2:
+            trends.append((correlation(part[known], outcome[known]) * known.sum() ** 0.5, path))
+    for one, other in combinations(sorted(middles, key=lambda middle: middle[2]), 2):
+        if survey.different > FEW and one[3] < other[1]:
+            return (
+                f"column {column.name!r} is about {one[2]:.4g} in {one[0]}, but {other[2]:.4g} in {other[0]}. If the "
+                "units differ, convert one file"
+            )
+    if trends and min(trends)[0] < -3 and max(trends)[0] > 3:
+        return (
+            f"column {column.name!r} rises with the target in {max(trends)[1]}, but falls in {min(trends)[1]}. If one "
+            "file has the codes of this column or of the target the other way round, recode it"
+        )
+    return None
+
+
+def correlation(ones: Numbers, others: Numbers) -> float:
+    """Spearman's; 0 for a constant."""
+    return float(np.corrcoef(ranks(ones), ranks(others))[0, 1]) if np.ptp(ones) and np.ptp(others) else 0.0
+
+
+def leak(column: Column, cells: Numbers, target: Column, truth: Numbers) -> str | None:
+    """If the column alone gives the target away, by its values or by being empty."""
+    cells, truth = cells[~np.isnan(truth)], truth[~np.isnan(truth)]
+    if len(truth) < _ROWS_MIN or not np.ptp(truth):
+        return None
+    how = _leak_of_classes(column, cells, truth.astype(int), target) if target.classes else _leak(column, cells, truth)
+    return how and (
+        f"column {column.name!r} may give away the target {target.name!r}: {how}. If it is not known when you "
+        f"predict, add --ignore {column.name!r}"
+    )
+
+
+def _bins(column: Column, cells: Numbers, count: int) -> np.ndarray:
+    """For each row the number of its category, or of its quantile. Empty cells have one of their own."""
+    if not column.categories and len(found := np.unique(cells[known := ~np.isnan(cells)])) > 2 * FEW:
+        edges = np.unique([found[1], *np.quantile(cells[known], np.linspace(0, 1, count + 1)[1:-1])])
+        cells = np.where(known, np.searchsorted(edges, cells, "right"), np.nan)
+    return np.unique(cells, return_inverse=True)[1]
+
+
+def _leak(column: Column, cells: Numbers, truth: Numbers) -> str | None:
+    known = ~np.isnan(cells)
+    if not column.categories and known.sum() >= _ROWS_MIN and abs(correlation(cells[known], truth[known])) > 0.98:
+        return "both put the rows in nearly the same order"
+    bins = _bins(column, cells, FEW)
+    order = np.lexsort((truth, bins))
+    ends = np.flatnonzero(np.diff(bins[order]))
+    lows, highs = truth[order][np.r_[0, ends + 1]], truth[order][np.r_[ends, -1]]
+    if np.bincount(bins).max() <= len(bins) - FEW and (np.sort(highs)[:-1] <= np.sort(lows)[1:]).all():
+        return "its values are ranges of the target"
+    return None
+
+
+def _leak_of_classes(column: Column, cells: Numbers, truth: np.ndarray, target: Column) -> str | None:
+    sizes, empty = np.bincount(truth), np.isnan(cells)
+    bins = _bins(column, cells, FEW)
+    rows = np.bincount(bins)
+    for label in np.flatnonzero(sizes >= 5)[: 2 * FEW]:
+        own, share = truth == label, sizes[label] / len(truth)
+        purity, hits = 1 - 0.03 * (1 - share), np.bincount(bins, own)
+        pure = (hits >= purity * rows) & (share**hits < 0.01)
+        # The far ends of a good measurement are pure, too. So are some values in a class that most rows have.
+        few, common = bool(column.categories) or len(rows) <= 2 or np.mean(cells == 0) > 0.5, share > 0.6
+        for what, where, needed in (
+            ("is filled", ~empty, 0.5 if common else 0.2),
+            ("is empty", empty, 0.95 if common else 0.5),
+            ("has certain values", pure[bins] & few, 0.95 if common else 0.5),
+        ):
+            found = (where & own).sum()
+            if found >= max(purity * where.sum(), needed * sizes[label]) and share**found < _CHANCE:
+                return f"where it {what}, {found:,} of {where.sum():,} rows are of class {target.classes[label]!r}"
+        if not column.categories and min((own & ~empty).sum(), (~own & ~empty).sum()) >= FEW:
+            order, inside = ranks(cells[~empty]), own[~empty]
+            if abs(order[inside].mean() - order[~inside].mean()) > 0.49 * len(order):  # an AUC above 0.99
+                return f"one threshold on it sets class {target.classes[label]!r} apart"
+    table = np.zeros((len(rows), len(sizes)))
+    np.add.at(table, (bins, truth), 1)
+    wrong, guessed = len(truth) - table.max(1).sum(), len(truth) - sizes.max()
+    if wrong <= 0.1 * guessed and guessed >= _ROWS_MIN + len(table):
+        return f"it alone predicts {1 - wrong / len(truth):.0%} of the rows"
+    return None

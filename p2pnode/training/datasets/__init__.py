@@ -1,0 +1,1 @@
+"""Reads samples: all forms of data sets, a node's part of them, and their batches."""

@@ -1,0 +1,126 @@
+"""Seeds all randomness that data sets, layers and losses draw from.
+
+That is the global randomness of torch, numpy and Python, and the generators that such an object holds.
+"""
+
+import gc
+import os
+import random
+import sys
+from collections import deque
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
+from threading import RLock
+from types import FunctionType, ModuleType
+from typing import TypeAlias
+
+import numpy as np
+import torch
+
+from p2pnode.training.datasets.partition import Stream, seed_sequence
+
+Generator: TypeAlias = np.random.Generator | np.random.RandomState | random.Random | torch.Generator
+
+_GLOBAL = RLock()
+"""Guards the global randomness."""
+
+
+def _new_lock() -> None:
+    """A forked worker of a loader lacks the thread that may hold the old one."""
+    global _GLOBAL
+    _GLOBAL = RLock()
+
+
+os.register_at_fork(after_in_child=_new_lock)
+
+_NOT_SEARCHED = (type, ModuleType, torch.Tensor, np.ndarray, str, bytes, int, float, type(None))
+
+_SEARCHED_MAX = 20_000
+"""Objects searched for generators: some 0.1 s."""
+
+
+@contextmanager
+def seeded(seed: np.random.SeedSequence, device: torch.device, held: Sequence[Generator] = ()) -> Iterator[None]:
+    """Seed all global randomness inside, and restore it afterwards.
+
+    One thread at a time may enter. Torch holds its own lock there and may wait for Python's, so two threads could
+    deadlock.
+
+    Args:
+        device: its generator is seeded too, besides the CPU's. A CUDA device must carry its index.
+        held: other generators to seed. They are not restored.
+    """
+    number = int(seed.generate_state(1, np.uint64)[0])
+    on_cuda = device.type == "cuda"
+    with _GLOBAL, torch.random.fork_rng(devices=[device] if on_cuda else []):
+        of_numpy, of_python = np.random.get_state(), random.getstate()
+        seed_torch(number, device)
+        np.random.seed(seed.generate_state(4))
+        random.seed(number)
+        for index, generator in enumerate(held):
+            _reseed(generator, np.random.SeedSequence(seed.entropy, spawn_key=(*seed.spawn_key, index)))
+        try:
+            yield
+        finally:
+            np.random.set_state(of_numpy)
+            random.setstate(of_python)
+
+
+@dataclass(frozen=True, slots=True)
+class Seeder:
+    """Seeds what one node's data sets draw, also in other processes; see `seeded`."""
+
+    seed: int
+    node: int
+    device: torch.device
+    held: Sequence[Generator]
+
+    def __call__(self, stream: Stream, *key: int) -> AbstractContextManager[None]:
+        return seeded(seed_sequence(self.seed, stream, self.node, *key), self.device, self.held)
+
+
+def seed_torch(number: int, device: torch.device) -> None:
+    """Seed torch on the CPU and on this device. `torch.manual_seed` would reseed every GPU of the machine."""
+    torch.default_generator.manual_seed(number)
+    if device.type == "cuda":
+        torch.cuda.default_generators[device.index].manual_seed(number)
+
+
+def held_generators(*owners: object) -> list[Generator]:
+    """The random generators within some objects, and those that are global in the files that define them.
+
+    Without those of the global randomness: `seeded` seeds them, and reseeding them would change what it draws.
+    """
+    found: dict[int, Generator] = {}
+    queue, seen, files = deque(owners), set[int](), set[str]()
+    while queue and len(seen) < _SEARCHED_MAX:
+        each = queue.popleft()
+        if id(each) in seen:
+            continue
+        seen.add(id(each))
+        if isinstance(each, Generator):
+            found[id(each)] = each
+            continue
+        file = getattr(each, "__module__", None)
+        if isinstance(file, str) and file in sys.modules and file not in files:
+            files.add(file)
+            queue.extend(value for value in vars(sys.modules[file]).values() if isinstance(value, Generator))
+        parts = (each.__closure__, each.__defaults__) if isinstance(each, FunctionType) else gc.get_referents(each)
+        queue.extend(part for part in parts if not isinstance(part, _NOT_SEARCHED))
+    for of_all in (torch.default_generator, *torch.cuda.default_generators, np.random.mtrand._rand, random._inst):
+        found.pop(id(of_all), None)
+    return list(found.values())
+
+
+def _reseed(generator: Generator, seed: np.random.SeedSequence) -> None:
+    number = int(seed.generate_state(1, np.uint64)[0])
+    match generator:
+        case np.random.Generator():
+            generator.bit_generator.state = type(generator.bit_generator)(seed).state
+        case np.random.RandomState():
+            generator.seed(seed.generate_state(4))
+        case torch.Generator():
+            generator.manual_seed(number)
+        case random.Random():
+            generator.seed(number)

@@ -1,0 +1,292 @@
+"""Gives all forms of data sets one interface: a `DataLoader`, an indexable data set, or tensors with a row per sample.
+
+`batches` has the forms of a batch.
+
+A restarted node must draw the same batches again. So the genesis seed draws them: of a `DataLoader` only the data set,
+the collate function, the workers, and the weights or subset of its sampler count, not its order or batch size.
+"""
+
+import copy
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property, partial
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+    Subset,
+    SubsetRandomSampler,
+    TensorDataset,
+    WeightedRandomSampler,
+    default_collate,
+)
+
+from p2pnode.errors import ConfigError
+from p2pnode.training.datasets.batches import Batch, inputs_and_labels, map_tensors, moved, samples_in
+from p2pnode.training.datasets.partition import Stream, seed_sequence
+from p2pnode.training.datasets.randomness import seeded
+from p2pnode.training.datasets.shared_samples import identities
+
+_PIECE = 1000
+"""Samples read at a time to collect their labels."""
+
+
+_LABELS = "labels"
+"""Name of the labels in samples that are mappings."""
+
+
+def _arrays_as_tensors(given: object) -> object:
+    """Tensors of a tuple of arrays or data frames, with float64 in the dtype of new models. Anything else unchanged."""
+    match given:
+        case tuple() | [_, _] if all(hasattr(part, "to_numpy") or isinstance(part, np.ndarray) for part in given):
+            parts = [torch.from_numpy(_numbers(part)) for part in given]
+            return tuple(part.to(torch.get_default_dtype()) if part.dtype == torch.float64 else part for part in parts)
+    return given
+
+
+def _numbers(part: Any) -> npt.NDArray[Any]:  # noqa: ANN401  an array, a series or a data frame
+    """A frame's columns may differ in type, and have pandas' NA."""
+    array = np.array(part)
+    if array.dtype.kind in "biufc":
+        return array
+    if hasattr(part, "iloc") and array.ndim == 2:
+        return np.column_stack([_numbers(column) for _, column in part.items()]).astype(np.float64)
+    try:
+        if array.dtype.kind != "O":
+            raise TypeError(array.dtype)  # noqa: TRY301
+        return np.array(part.to_numpy(object, na_value=np.nan) if hasattr(part, "iloc") else array, np.float64)
+    except (TypeError, ValueError) as error:
+        raise ConfigError(
+            f"data: {f'column {part.name!r}' if hasattr(part, 'name') else 'an array'} is not of numbers ({error})",
+            remedy="encode it by one list of categories for all sites, or train on the file by --table",
+        ) from error
+
+
+def _collate_and_change(collate: Callable[[Any], Batch], change: Callable[[Batch], Batch], samples: object) -> Batch:
+    return change(collate(samples))
+
+
+class Samples:
+    """Features with labels, on the CPU. Only tensors are held; other samples are read when needed.
+
+    Args:
+        what: its name in error messages.
+
+    Attributes:
+        weights: (N,) ≥ 0, how often each sample is drawn for training, relative to the others. None: all alike.
+        loader: the `DataLoader` that was given, if any.
+
+    Raises:
+        ConfigError: if it cannot be indexed or is empty.
+    """
+
+    def __init__(self, given: object, what: str = "data") -> None:
+        self._what = what
+        self.loader = given if isinstance(given, DataLoader) else None
+        self._source = given
+        given = _arrays_as_tensors(given)
+        self._collate: Callable[[list[Any]], Any] = default_collate
+        self.weights: Tensor | None = None
+        self._batch_size: int | None = None
+        self._drop_last = False
+        if isinstance(given, DataLoader):
+            self._collate = given.collate_fn
+            self._source = given = self._sampled(given)
+        if isinstance(given, IterableDataset) or not hasattr(given, "__getitem__") or not hasattr(given, "__len__"):
+            raise ConfigError(
+                f"{what}: a {type(given).__name__} cannot be indexed, and a restarted node must draw the same samples "
+                "again",
+                remedy="give list(data) if it fits in memory, or a data set with __getitem__ and __len__",
+            )
+        self._dataset: Any = given
+        self._tensors = _tensors(given) if self._collate is default_collate else None
+        if self._tensors is None and isinstance(given, Mapping):
+            raise ConfigError(
+                f"{what}: a {type(given).__name__} of {', '.join(map(str, given))} has no numbered samples",
+                remedy="give one data set, or tensors with one row per sample",
+            )
+        if not len(self):
+            raise ConfigError(f"{what}: no samples", remedy="give at least one")
+
+    def __len__(self) -> int:
+        return len(self._dataset) if self._tensors is None else samples_in(self._tensors)
+
+    @property
+    def source(self) -> object:
+        """The data set, arrays or data frames as they were given, with any names of columns and classes."""
+        return self._source
+
+    @property
+    def tensors(self) -> Batch | None:
+        """All samples as one batch; None if they are read when needed."""
+        return self._tensors
+
+    def mapped(self, change: Callable[[Batch], Batch]) -> "Samples":
+        """The same samples, drawn in the same way, with a change to each batch."""
+        other = copy.copy(self)
+        vars(other).pop("labels", None)
+        if self._tensors is None:
+            other._collate = partial(_collate_and_change, self._collate, change)
+        else:
+            other._tensors = change(self._tensors)
+        return other
+
+    @property
+    def draws(self) -> bool:
+        """Whether reading a sample may draw from the global randomness, as augmentation does."""
+        return self._tensors is None
+
+    @property
+    def workers(self) -> int:
+        """Processes that the user wants to read the samples. Plain tensors need none."""
+        return self.loader.num_workers if self.loader is not None and self._tensors is None else 0
+
+    def identities(self) -> npt.NDArray[np.complex128]:
+        """A number for each sample that is the same wherever that very sample appears; see `overlap`."""
+        return identities(self._source, len(self))
+
+    def unused(self, *, training: bool) -> list[str]:
+        """What the user set up, and has no effect on these samples as training data, or else as test data."""
+        loader, found = self.loader, []
+        if loader is not None and type(loader).__iter__ is not DataLoader.__iter__:
+            found.append(
+                f"the node reads the data set itself, and never calls {type(loader).__name__}.__iter__. Remedy: change "
+                "batches in collate_fn, or use p2pnode.attach in your own loop"
+            )
+        if not training and self.weights is not None:
+            found.append("each sample counts once; the weights of its sampler are not used")
+        if training and hasattr(self._dataset, "set_epoch"):
+            found.append("the node never calls set_epoch. Remedy: draw from torch's randomness, which each step seeds")
+        return [f"{self._what}: {text}" for text in found]
+
+    @cached_property
+    def labels(self) -> Tensor:
+        """All labels, in order. Reads every sample, unless they are tensors.
+
+        Raises:
+            ConfigError: if they are not one tensor, alone or as `labels` in a mapping.
+        """
+        if self._tensors is not None:
+            return self._labels_in(inputs_and_labels(self._tensors)[1])
+        with seeded(seed_sequence(0, Stream.SAMPLES), torch.device("cpu")):  # all members must read the same ones
+            taken = [self.take(rows)[1] for rows in torch.split(torch.arange(len(self)), self._batch_size or _PIECE)]
+        return torch.cat([self._labels_in(part) for part in taken])
+
+    def take(self, numbers: Tensor) -> tuple[Batch, Batch]:
+        """Features and labels of these samples, in this order; see `inputs_and_labels`."""
+        if self._tensors is not None:
+            return inputs_and_labels(map_tensors(lambda parts: parts[0][numbers], self._tensors))
+        indices: list[int] = numbers.tolist()
+        read_all = getattr(self._dataset, "__getitems__", None)
+        return inputs_and_labels(
+            self._collate([self._dataset[i] for i in indices] if read_all is None else read_all(indices))
+        )
+
+    def take_apart(self, numbers: Tensor) -> list[tuple[Batch, Batch]]:
+        """These samples in batches in which none depends on another: tensors in one, others each by itself."""
+        apart = [numbers] if self._tensors is not None else torch.split(numbers, 1)
+        return [self.take(part) for part in apart if len(part)]
+
+    def batches(self, most: int, limit: int | None = None) -> Sequence[Tensor]:
+        """The indices of all samples in order, as many at once as the `DataLoader` gives. It may drop the last ones.
+
+        For workers, the batches are out of order.
+
+        Args:
+            most: samples at once without a `DataLoader`, ≥ 1.
+            limit: only so many samples, ≥ 1. They come from all over the data, which may be sorted. None: all.
+        """
+        count = min(limit or len(self), len(self))
+        batches = torch.split(_spread(count, len(self)), self._batch_size or most)
+        incomplete = len(batches[-1]) < len(batches[0])
+        batches = batches[:-1] if self._drop_last and incomplete else batches
+        if self.workers and limit is None:  # they read whole batches, and an evaluation may take only the first
+            return [batches[index] for index in _scattered(len(batches)).argsort().tolist()]
+        return batches
+
+    def relabelled(self, relabel: Callable[[Tensor], Tensor]) -> "Samples":
+        """The same samples with other labels, equally likely."""
+
+        def changed(batch: Batch) -> Batch:
+            labels = relabel(self._labels_in(inputs_and_labels(batch)[1]))
+            return {**batch, _LABELS: labels} if isinstance(batch, Mapping) else (*batch[:-1], labels)
+
+        if self._tensors is not None:
+            return Samples(changed(self._tensors), self._what)
+        size, collate = self._batch_size or _PIECE, self._collate
+        loader = DataLoader(
+            self._dataset, size, drop_last=self._drop_last, collate_fn=lambda samples: changed(collate(samples))
+        )
+        return Samples(loader, self._what)
+
+    def _labels_in(self, labels: Batch) -> Tensor:
+        found = labels.get(_LABELS) if isinstance(labels, Mapping) else labels
+        if isinstance(found, Tensor):
+            return found
+        raise ConfigError(
+            f"{self._what}: the labels in a {type(labels).__name__} are not known, but alpha and label-flip need them",
+            remedy=f"leave these out, or let collate_fn return (features, labels), or a mapping with {_LABELS!r}",
+        )
+
+    def _sampled(self, loader: "DataLoader[Any]") -> object:
+        """The samples that the loader's sampler may draw. Sets their weights."""
+        data: Any = loader.dataset
+        sampler: object = loader.batch_sampler
+        if isinstance(data, IterableDataset):
+            return data  # the caller rejects it
+        if loader.batch_sampler is None:
+            raise ConfigError(
+                f"{self._what}: its DataLoader joins no samples, because of batch_size=None",
+                remedy="give the data set alone, or a batch size",
+            )
+        if type(loader.batch_sampler) is BatchSampler:
+            sampler = loader.batch_sampler.sampler
+            self._batch_size, self._drop_last = loader.batch_sampler.batch_size, loader.batch_sampler.drop_last
+            if type(sampler) is RandomSampler or type(sampler) is SequentialSampler:
+                count = len(sampler.data_source)
+                return data if count == len(data) else Subset(data, range(count))
+            if isinstance(sampler, list | range):
+                return Subset(data, sampler)
+            if type(sampler) is SubsetRandomSampler:
+                return Subset(data, sampler.indices)
+            if type(sampler) is WeightedRandomSampler and sampler.replacement and len(sampler.weights) == len(data):
+                self.weights = sampler.weights
+                return data
+        raise ConfigError(
+            f"{self._what}: its DataLoader has a {type(sampler).__name__}, but the genesis seed draws the batches",
+            remedy="give the data set alone, or a WeightedRandomSampler with replacement and a weight for each sample",
+        )
+
+
+def _scattered(count: int) -> Tensor:
+    """Numbers in [0, 1) without a period: the multiples of the golden ratio."""
+    return torch.arange(count, dtype=torch.float64, device="cpu") * (5**0.5 - 1) / 2 % 1
+
+
+def _spread(count: int, total: int) -> Tensor:
+    """Rising indices: one from each of `count` equal parts of range(total)."""
+    bounds = torch.arange(count + 1, device="cpu") * total // count
+    return bounds[:-1] + (_scattered(count) * bounds.diff()).long()
+
+
+def _tensors(given: object) -> Batch | None:
+    """The tensors, on the CPU, if the samples are their rows."""
+    if isinstance(given, TensorDataset):
+        readers = ("__getitem__", "__getitems__", "__len__")
+        if any(getattr(type(given), name, None) is not getattr(TensorDataset, name, None) for name in readers):
+            return None
+        given = given.tensors
+    parts: list[Any] = []
+    if isinstance(given, Mapping):
+        parts = list(given.values())
+    elif isinstance(given, tuple) or (isinstance(given, list) and len(given) == 2):
+        parts = list(given)
+    alike = all(isinstance(part, Tensor) for part in parts) and len({part.shape[:1] for part in parts}) == 1
+    return moved(given, "cpu") if alike else None

@@ -1,0 +1,70 @@
+"""Keeps a private sample from leaving any trace but its gradient: none in the model, and none in an error."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from p2pnode.errors import ConfigError, P2PNodeError, UserCodeError
+from p2pnode.extensions.user_code import place_of
+from p2pnode.training.parameters.flat_model import FlatModel
+
+COPIED_BYTES_MAX = 2**26
+"""Memory for copies of buffers and frozen parameters. Torch's count of changes watches the largest ones beyond it."""
+
+
+class Snapshot:
+    """The state of a model and its loss: parameters, buffers, and the layers' attributes, lists, sets and dicts."""
+
+    def __init__(self, model: FlatModel, loss: object) -> None:
+        self._model = model
+        self._vector = model.vector.clone()
+        layers = [*model.module.modules(), *(loss.modules() if isinstance(loss, nn.Module) else ())]
+        held: list[Any] = [vars(layer) for layer in layers]
+        held += [value for attributes in held for value in attributes.values() if type(value) in (list, set, dict)]
+        self._containers = [(each, each.copy()) for each in held]
+        values = (value for each in held for value in (each.values() if isinstance(each, dict) else each))
+        tensors = {value for value in values if isinstance(value, Tensor) and not value.requires_grad}
+        self._copies: list[tuple[Tensor, Tensor, Tensor]] = []
+        self._versions: list[tuple[Tensor, int]] = []
+        room = COPIED_BYTES_MAX
+        for tensor in sorted(tensors, key=Tensor.numel):
+            if tensor.layout == torch.strided and (room := room - tensor.nbytes) >= 0:
+                self._copies.append((tensor, tensor.data, tensor.clone()))
+            else:
+                self._versions.append((tensor, tensor._version))
+
+    def restore(self) -> None:
+        """Undo what passes have changed.
+
+        Raises:
+            ConfigError: if they changed a tensor that has no copy.
+        """
+        for container, content in self._containers:
+            container.clear()
+            (container.extend if isinstance(container, list) else container.update)(content)
+        for tensor, memory, values in self._copies:
+            tensor.data = memory if torch.equal(memory, values) else memory.copy_(values)
+        self._model.load(self._vector)
+        if any(tensor._version != version for tensor, version in self._versions):
+            raise ConfigError(
+                "privacy: training changes a large buffer or frozen parameter, which no noise covers",
+                remedy="leave it unchanged in training",
+            )
+
+
+@contextmanager
+def withheld_errors() -> Iterator[None]:
+    """Replace an error of the user's code by one with its class and place only. Its message may quote a record."""
+    try:
+        yield
+    except (P2PNodeError, KeyboardInterrupt):
+        raise
+    except BaseException as error:
+        raise UserCodeError(
+            f"your code failed on private data: {type(error).__name__}{place_of(error)}. Its message is withheld, "
+            "because it may quote a record",
+            remedy="run that code on your data outside the node to see it",
+        ) from None

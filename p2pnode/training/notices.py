@@ -1,0 +1,212 @@
+"""Tells users what they set up and the node does not use."""
+
+import math
+import signal
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from p2pnode.findings import Finding
+from p2pnode.training.parameters.sharded import is_sharded, local
+from p2pnode.training.parameters.tensors import head, is_dense, same
+from p2pnode.training.parameters.weights import KEPT, Stored, constants
+
+FINISHED = (
+    "the network has finished already, so the model is its final one and learns nothing more. Another fold or trial "
+    "needs a new network"
+)
+
+_ALWAYS_SHOWN = {
+    *("run.no-progress", "run.waits-for-member", "run.peer-rarely-counts", "run.rounds-missed"),
+    *("run.waits-for-start", "run.batch-size", "run.fewer-local-steps", "run.model-unchanged"),
+    *("run.sites-differ", "run.statistics-differ", "run.changes-undone", "run.changes-dropped"),
+    *("run.weight-capped", "run.weights-slow-learning"),
+}
+"""The warnings of a node that the caller of `fit` needs even without a console."""
+
+_LIGHTNING_METHODS = ("training_step", "validation_step", "configure_", "optimizer_step", "backward", "setup", "on_")
+
+_COMPARED_MAX = 2**16
+"""Numbers of a weight that `seem_trained` looks at."""
+
+_COMPARED_MIN = 16
+"""Fewer numbers may be alike by chance."""
+
+
+class Notices:
+    """Reports each text once. It keeps them until there is a log."""
+
+    def __init__(self) -> None:
+        self.texts: list[str] = []
+        self._reports: list[Callable[[str], object]] = []
+
+    def add(self, *texts: str) -> None:
+        for text in texts:
+            if text not in self.texts:
+                self.texts.append(text)
+                for report in self._reports:
+                    report(text)
+
+    def add_logged(self, finding: Finding | None) -> None:
+        """Add the finding of an event in the node's log, if the caller needs it."""
+        if finding is not None and finding.code in _ALWAYS_SHOWN:
+            self.add(str(finding))
+
+    def send_to(self, report: Callable[[str], object]) -> None:
+        """Report all earlier and later texts there, too."""
+        self._reports.append(report)
+        for text in self.texts:
+            report(text)
+
+
+def of_model(module: nn.Module, *, own_optimiser: bool) -> Iterator[str]:
+    """What a plain loop, or the module's own framework, would treat differently."""
+    classes = type(module).__mro__
+    own = next((classes[:index] for index, each in enumerate(classes) if each.__name__ == "LightningModule"), ())
+    methods = {name for each in own for name in vars(each) if name.startswith(_LIGHTNING_METHODS)}
+    if unused := sorted(methods - {"configure_optimizers"}):
+        yield (
+            f"model: the node calls forward and your loss, but not {', '.join(unused)}. Remedy: to use them, train by "
+            "Lightning's Trainer with p2pnode's callback"
+        )
+    if hasattr(module, "configure_optimizers") and not own_optimiser:
+        yield (
+            "model: its configure_optimizers is not used; the node trains by SGD with the lr of the genesis. Remedy: "
+            f"add optimizer={type(module).__name__}.configure_optimizers"
+        )
+    yield from of_precision(module, "step")
+    for name, layer in module.named_children():
+        resting = any(isinstance(each, nn.Dropout) and each.p and not each.training for each in layer.modules())
+        if module.training and not layer.training and resting and any(p.requires_grad for p in layer.parameters()):
+            yield (
+                f"model: {name} is in evaluation mode, as after from_pretrained, so it trains without dropout. "
+                "Remedy: call model.train() first, if you want dropout"
+            )
+
+
+def of_precision(module: nn.Module, exchange: str) -> Iterator[str]:
+    """What float32 vectors lose. `exchange` names how often."""
+    if any(parameter.requires_grad and parameter.dtype == torch.float64 for parameter in module.parameters()):
+        yield f"model: its float64 parameters are rounded to float32 after each {exchange}; the passes stay in float64"
+
+
+def of_constants(module: nn.Module, start: Path) -> Iterator[str]:
+    """What a file of initial weights would replace, and no training would bring back."""
+    given: Mapping[str, Tensor] = Stored(start) if start.exists() else {}
+    own = constants(module)
+    differing = [name for name in own if name in given and _differ(own[name], given[name])]
+    for name in (name.rpartition(" ")[2].lstrip(".") for name in differing if KEPT in name):
+        yield (
+            f"model: {name} is not as where the network was created, and this site keeps its own. Remedy: none for a "
+            "site's own data. To give it to all members, register it as a buffer"
+        )
+    if names := [name.rpartition(" ")[2].lstrip(".") for name in differing if KEPT not in name]:
+        yield (
+            f"model: the network's initial values replace this site's in {names[0]}"
+            f"{f' and {len(names) - 1} more constants' if names[1:] else ''}. Remedy: keep a site's own values, such "
+            "as class weights, outside the model. Random ones need no remedy"
+        )
+
+
+def _differ(own: Tensor, given: Tensor) -> bool:
+    """Whether two tensors of one shape differ by more than rounding."""
+    if own.shape != given.shape or same(own, given):
+        return False
+    if not (is_dense(own) and is_dense(given)) or own.element_size() == 1:
+        return True
+    return not own.detach().cpu().allclose(given.to(own.dtype), equal_nan=True)
+
+
+def of_optimizer(optimizer: Optimizer) -> Iterator[str]:
+    """Finds master, slow or averaged weights in the state of an optimizer that has stepped."""
+    for parameter, state in optimizer.state.items():
+        if not isinstance(parameter, Tensor) or parameter.ndim < 2 or parameter.numel() < _COMPARED_MIN:
+            continue
+        for name, kept in state.items():
+            if isinstance(kept, Tensor) and kept.shape == parameter.shape and not kept.is_sparse:
+                own, other = (head(local(each), _COMPARED_MAX).float() for each in (parameter, kept))
+                if own.shape == other.shape and own.dist(other) < (own - own.mean()).norm() / 2:
+                    yield (
+                        f"optimizer: {type(optimizer).__name__} keeps a copy of the weights in {name!r}, which the "
+                        "peers' updates do not reach. Steps from that copy undo them. Remedy: choose one without"
+                    )
+                    return
+
+
+def of_call(model: nn.Module, plain: nn.Module) -> Iterator[str]:
+    """What surrounds a call of `fit`, and does not reach the node's thread. `plain` is the model without wrappers."""
+    if model is not plain:
+        wrapper = "torch.compile" if hasattr(model, "_orig_mod") else type(model).__name__
+        yield f"model: the node trains it without {wrapper}. Remedy: to keep that, use p2pnode.attach in your own loop"
+    if torch.is_autocast_enabled("cpu") or torch.is_autocast_enabled("cuda"):
+        yield "torch.autocast around fit has no effect on the node's thread. Remedy: set autocast = true in node.toml"
+
+
+def of_signals() -> Iterator[str]:
+    """The script's own handlers that `fit` is about to suspend."""
+    for number in (signal.SIGINT, signal.SIGTERM):
+        if callable(handler := signal.getsignal(number)) and handler is not signal.default_int_handler:
+            yield (
+                f"{number.name} stops the node and lets fit return, but does not call your handler. Remedy: act when "
+                "fitted.finished is false, or use fit_async"
+            )
+
+
+def of_devices(before: set[torch.device], now: set[torch.device]) -> Iterator[str]:
+    """Whether the node has taken a model from the accelerator that the user chose."""
+    if left := sorted(str(device) for device in before - now if device.type != "cpu"):
+        yield f"model: it trains on {min(map(str, now))}, not on {left[0]}. Remedy: set device in node.toml"
+
+
+def seem_trained(module: nn.Module, start: Mapping[str, Tensor]) -> bool:
+    """Whether a module's parameters are neither the initial weights, nor just another draw of their initialisation."""
+    adapters = {
+        parameter
+        for layer in module.modules()
+        for name in getattr(type(layer), "adapter_layer_names", ())
+        if isinstance(adapter := getattr(layer, name, None), nn.Module)
+        for parameter in adapter.parameters()
+    }
+    pairs = (
+        (parameter, start[name])
+        for name, parameter in module.named_parameters()
+        if name in start and _is_real(parameter) and _is_real(start[name]) and parameter.shape == start[name].shape
+    )
+    return any(
+        not _independent_draws(own, other) or (own not in adapters and _overwritten(own, other))
+        for own, other in pairs
+        if not (same(own, other) if is_sharded(own) else torch.equal(own.cpu(), other))
+    )
+
+
+def _is_real(weight: Tensor) -> bool:
+    """Whether torch can compute statistics of it."""
+    float8 = weight.is_floating_point() and weight.element_size() == 1
+    return is_dense(local(weight)) and not weight.is_complex() and not float8
+
+
+def _overwritten(own: Tensor, initial: Tensor) -> bool:
+    """Whether something replaced a constant, or a default draw of torch's layers. Those write a parameter once.
+
+    The count of writes says nothing of other initialisations, and peft draws its adapters twice.
+    """
+    if initial.numel() > 1 and initial.min() == initial.max():
+        return True
+    if own._version <= 1 or initial.ndim < 2:
+        return False
+    share = float(initial.abs().max()) * math.sqrt(initial[0].numel())  # of the default bound
+    return 1 - _COMPARED_MIN / initial.numel() - 0.01 < share < 1.01
+
+
+def _independent_draws(*weights: Tensor) -> bool:
+    """Whether two weights pass as independent draws from one distribution. Such draws fail once in a million."""
+    one, other = (head(each, _COMPARED_MAX).double() for each in weights)
+    root = math.sqrt(len(one))
+    correlation = torch.cosine_similarity(one - one.mean(), other - other.mean(), dim=0)
+    beyond = (one.abs() > other.abs().max()).sum()  # k or more with a probability below 2^-k
+    ranks = [torch.searchsorted(each.sort().values, one, right=True) for each in (one, other)]
+    gap = (ranks[0] - ranks[1]).abs().max() / len(one)  # of Kolmogorov and Smirnov
+    return bool(correlation < 5.5 / root and beyond < 22 and gap < 4 / root)

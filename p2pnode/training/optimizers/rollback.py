@@ -1,0 +1,121 @@
+"""Keeps an optimizer's state so that a step can be undone, and packs it for checkpoints. Neither doubles its memory."""
+
+import copy
+import io
+import os
+import tempfile
+import weakref
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import torch
+from torch import Tensor
+
+from p2pnode.system.files import write_all
+from p2pnode.system.formats import Format
+
+State: TypeAlias = Any
+"""Tensors and plain values in dicts, lists and tuples."""
+
+MEMORY_BYTES_MAX = 2**25
+"""Memory for the tensors of a saved state. The others go to a file without a name, which is never flushed."""
+
+_APART_BYTES_MIN = 2**16
+"""Size from which a checkpoint holds a tensor as an entry of its own, which needs no copy."""
+
+_FORMAT = Format("optimizer state", 2)
+"""Version 1 has no entries but `optimiser`."""
+
+
+@dataclass(frozen=True, slots=True)
+class _OnDisk:
+    offset: int
+    like: Tensor
+    device: torch.device
+
+
+class SavedState:
+    """A copy of a state.
+
+    Args:
+        folder: for the file. If it is None, or its disk refuses, everything stays in memory.
+    """
+
+    def __init__(self, state: State, folder: Path | None) -> None:
+        self._folder = folder
+        self._file: io.FileIO | None = None
+        self._room = MEMORY_BYTES_MAX
+        self._state = _mapped(state, self._keep)
+
+    def read(self) -> State:
+        """A new copy of the state."""
+        return _mapped(self._state, lambda kept: kept.clone() if isinstance(kept, Tensor) else self._load(kept))
+
+    def _keep(self, tensor: Tensor) -> Tensor | _OnDisk:
+        if tensor.nbytes > max(self._room, _APART_BYTES_MIN) and self._folder is not None:
+            with suppress(OSError):
+                if self._file is None:
+                    self._file = tempfile.TemporaryFile(buffering=0, dir=self._folder)  # noqa: SIM115
+                    weakref.finalize(self, self._file.close)
+                offset = self._file.seek(0, os.SEEK_END)
+                write_all(self._file.fileno(), _bytes(tensor.cpu()).numpy().data)
+                return _OnDisk(offset, tensor.to("meta"), tensor.device)
+        self._room -= tensor.nbytes
+        return tensor.clone()
+
+    def _load(self, kept: _OnDisk) -> Tensor:
+        assert self._file is not None
+        tensor = torch.empty(kept.like.shape, dtype=kept.like.dtype, device="cpu")
+        with io.BufferedReader(io.FileIO(self._file.fileno(), closefd=False)) as file:
+            file.seek(kept.offset)
+            file.readinto(_bytes(tensor).numpy().data)
+        return tensor.to(kept.device)
+
+
+def pack(settings: str, state: State) -> dict[str, Tensor]:
+    """The state as entries of a checkpoint, uint8. Large tensors share their memory with these."""
+    entries: dict[str, Tensor] = {}
+
+    def set_apart(tensor: Tensor) -> Tensor:
+        if tensor.nbytes < _APART_BYTES_MIN:
+            return tensor
+        entries[f"optimiser.{len(entries)}"] = _bytes(tensor)
+        return tensor.to("meta")
+
+    file = io.BytesIO()
+    torch.save({"version": _FORMAT.version, "settings": settings, "state": _mapped(state, set_apart)}, file)
+    return {"optimiser": torch.frombuffer(file.getbuffer(), dtype=torch.uint8), **entries}
+
+
+def unpack(entries: Mapping[str, Tensor], *, copied: bool = True) -> tuple[str, State]:
+    """What `pack` was given.
+
+    Raises:
+        NewerFormat: if a later release packed it.
+    """
+    saved = torch.load(io.BytesIO(entries["optimiser"].numpy().tobytes()), "cpu", weights_only=True)
+    _FORMAT.refuse_newer(saved.get("version"), "checkpoint")
+    apart = (entries[f"optimiser.{number}"] for number in range(len(entries)))
+
+    def put_back(tensor: Tensor) -> Tensor:
+        return next(apart).to(copy=copied).view(tensor.dtype).view(tensor.shape) if tensor.is_meta else tensor
+
+    return saved["settings"], _mapped(saved["state"], put_back)
+
+
+def _mapped(state: State, function: Callable[[Any], Any]) -> State:
+    """A deep copy, with the function's result for each tensor."""
+    if isinstance(state, Tensor | _OnDisk):
+        return function(state)
+    if type(state) is dict:
+        return {key: _mapped(value, function) for key, value in state.items()}
+    if type(state) in (list, tuple):
+        return type(state)(_mapped(value, function) for value in state)
+    return copy.deepcopy(state)
+
+
+def _bytes(tensor: Tensor) -> Tensor:
+    return tensor.detach().contiguous().reshape(-1).view(torch.uint8)

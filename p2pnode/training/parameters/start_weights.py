@@ -1,0 +1,164 @@
+"""Writes and reads a network's initial weights, of which the public ones need not travel.
+
+Public weights are parameters that come unchanged from pretrained files. Only the creator knows whether every site has
+those files, so it must ask for this. The file then names them, and each site's model brings its own.
+
+Unlike a frozen base, they change in training, and a script that restarts from its own checkpoint brings other values.
+So a home keeps the values of its first start.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import torch
+from torch import Tensor, nn
+
+from p2pnode.config.site.home import Home
+from p2pnode.errors import ConfigError
+from p2pnode.system.formats import NewerFormat
+from p2pnode.system.user_text import one_line
+from p2pnode.training.parameters import weights
+from p2pnode.training.parameters.pretrained_files import is_plain, matching_folders
+from p2pnode.training.parameters.pretrained_folders import Folder
+
+_ORIGIN_MAX = 300
+"""Characters of the origin that an error shows."""
+
+_COPY_OF = "public_digest"
+"""In the metadata of a home's copy."""
+
+
+def start_parts(
+    module: nn.Module, about: Mapping[str, str], base: Collection[str] | None, *, public: bool = False
+) -> tuple[Iterator[bytes | memoryview], int]:
+    """The file of initial weights piece by piece, and the bytes of its public weights.
+
+    Args:
+        base: as in `weights.to_safetensors`.
+        public: whether the file leaves the public weights out.
+    """
+    tensors, metadata = weights.start_content(module, about, base)
+    found = _in_pretrained_files(module, tensors)
+    size = sum(tensors[name].numel() * tensors[name].dtype.itemsize for name in found)
+    if public and found:
+        names = sorted(found, key=weights.plain_name)
+        metadata[weights.PUBLIC] = weights.Public(
+            names=tuple(map(weights.plain_name, names)),
+            digest=weights.joint_digest(tensors[name] for name in names),
+            origin=" and ".join(sorted(set(found.values()))),
+        ).model_dump_json()
+        tensors = {name: tensor for name, tensor in tensors.items() if name not in found}
+    return weights.serialized(tensors, metadata), size
+
+
+def _in_pretrained_files(module: nn.Module, tensors: Mapping[str, Tensor]) -> dict[str, str]:
+    """The origin of each parameter that has the bits of a pretrained weight, cast to its dtype. Loaders rename them."""
+    parameters = {name: each for name, each in tensors.items() if isinstance(each, nn.Parameter) and is_plain(each)}
+    dtypes = defaultdict(set)
+    for parameter in parameters.values():
+        dtypes[parameter.shape].add(parameter.dtype)
+    stored = {folder: _stored_digests(folder, dtypes) for folder in matching_folders(module)}
+    shapes = {shape for held in stored.values() for shape in held.values()}
+    digests = {name: weights.tensor_digest(each) for name, each in parameters.items() if each.shape in shapes}
+    found = {folder: [name for name, digest in digests.items() if digest in held] for folder, held in stored.items()}
+    # Revisions share weights. The one that holds the most is the one that the other sites must load.
+    origins: dict[str, str] = {}
+    for folder in sorted(found, key=lambda folder: len(found[folder]), reverse=True):
+        origins = dict.fromkeys(found[folder], str(folder)) | origins
+    return origins
+
+
+def _stored_digests(folder: Folder, dtypes: Mapping[torch.Size, set[torch.dtype]]) -> dict[str, torch.Size]:
+    """Casts the folder's weights to the dtypes that are wanted for their shapes, and returns their shapes by digest."""
+    shapes: dict[str, torch.Size] = {}
+    for path in folder.files:
+        with suppress(ConfigError):
+            for stored in weights.Stored(path).values():
+                if stored.shape in dtypes and _is_distinctive(stored):
+                    shapes |= {weights.tensor_digest(stored.to(dtype)): stored.shape for dtype in dtypes[stored.shape]}
+    return shapes
+
+
+def _is_distinctive(stored: Tensor) -> bool:
+    """A new layer may be full of one number, as a stored one is."""
+    return is_plain(stored) and stored.element_size() > 1 and bool(stored.min() != stored.max())
+
+
+class Start(Mapping[str, Tensor]):
+    """The initial weights that a home holds, as in `weights.Stored`; none if it has no such file.
+
+    Raises:
+        ConfigError: as `weights.read`.
+    """
+
+    def __init__(self, home: Home) -> None:
+        self._home, self._file = home, weights.Stored(home.start) if home.start.exists() else None
+        self._public = None if self._file is None else weights.public_of(self._file.metadata, home.start)
+        self._copy = None if self._public is None else _copy_in(home.pretrained, self._public)
+        self._places = {name: file for file in (self._copy, self._file) if file is not None for name in file}
+
+    def __getitem__(self, name: str) -> Tensor:
+        return self._places[weights.plain_name(name)][name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._places)
+
+    def __len__(self) -> int:
+        return len(self._places)
+
+    def load(self, module: nn.Module, *, checked: bool = True) -> None:
+        """Give a module these weights. It must have those that the home lacks.
+
+        Args:
+            checked: False trusts it to have them, for a caller that checks the digest of all its weights.
+
+        Raises:
+            ConfigError: as `weights.load_weights`; or if it has other public weights.
+        """
+        if self._file is None:
+            return
+        brought = () if self._public is None else self._public.names
+        load = partial(weights.load_weights, module, self, self._home.start, brought=brought)
+        if checked and self._public is not None:  # before the base, since its error names the pretrained model
+            self._require_public(load(check_base=False), self._public)
+        load(check_base=checked)
+
+    @property
+    def lacks_public(self) -> bool:
+        """Whether a module must bring the public weights, until `keep`."""
+        return self._public is not None and self._copy is None
+
+    def keep(self, module: nn.Module) -> None:
+        """Copy the public weights into the home, from a module that has the initial weights. The caller holds it."""
+        if self.lacks_public:
+            assert self._public is not None
+            own = weights.plain_names(weights.content(module, {}, None)[0])
+            tensors = {name: own[name] for name in self._public.names}
+            weights.write_tensors(self._home.pretrained, tensors, {_COPY_OF: self._public.digest})
+
+    def _require_public(self, module: nn.Module, public: weights.Public) -> None:
+        own = weights.plain_names(weights.content(module, {}, None)[0])
+        if weights.joint_digest(own[name] for name in public.names) == public.digest:
+            return
+        origin = one_line(public.origin[:_ORIGIN_MAX])
+        if self._copy is not None:
+            raise ConfigError(f"{self._home.pretrained}: damaged", remedy=f"delete it, and load the model of {origin}")
+        raise ConfigError(
+            f"model: its pretrained weights are not those of {origin}, which each site loads by itself",
+            remedy="load that model, in the same revision and dtype, and not a checkpoint of your own. If this site "
+            "cannot get it, create the network without --public-weights",
+        )
+
+
+def _copy_in(path: Path, public: weights.Public) -> weights.Stored | None:
+    """None if the file is missing, unreadable or of another network. The next start then writes it anew."""
+    try:
+        copy = weights.Stored(path)
+    except NewerFormat:
+        raise
+    except ConfigError:
+        return None
+    return copy if copy.metadata.get(_COPY_OF) == public.digest and copy.keys() == set(public.names) else None

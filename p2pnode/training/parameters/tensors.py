@@ -1,0 +1,239 @@
+"""Decides how each kind of tensor travels: in rounds, in files and in digests.
+
+| tensor | trainable | frozen parameter or buffer | outside the `state_dict` |
+| --- | --- | --- | --- |
+| dense, with any strides | exchanged if floating-point, else refused | stored | stored |
+| dense, and `sharded` over ranks | the same, whole | stored whole | stays at its site |
+| sparse or quantized | refused | stored as dense `parts` | stays at its site |
+| nested, meta, a wrapper subclass, a dtype that files lack | refused | refused | stays at its site |
+
+A file names each part `NAME:KIND:PART`, such as `adjacency:sparse_coo:indices`.
+"""
+
+import json
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from functools import cache
+
+import blake3
+import numpy as np
+import torch
+from safetensors.torch import save
+from torch import Tensor, nn
+
+from p2pnode.training.parameters.sharded import access_to, is_sharded, layout_obstacle, local, pieces
+
+_QUANTIZED = {"qint8": torch.qint8, "quint8": torch.quint8, "qint32": torch.qint32}
+
+_PART = re.compile(rf"(.+):(sparse_(?:coo|csr|csc|bsr|bsc)|complex|{'|'.join(_QUANTIZED)}):(\w+)")
+
+
+def obstacle(tensor: Tensor) -> str | None:
+    """Why no file can hold this tensor, and the remedy; None if one can."""
+    if is_sharded(tensor):
+        return layout_obstacle(tensor) or obstacle(local(tensor))
+    if nn.parameter.is_lazy(tensor):
+        return "has no shape yet. Remedy: run the model once on a batch"
+    if tensor.is_meta:
+        return "is on the meta device, so the node cannot read it. Remedy: load the whole model, without offloading"
+    if tensor.is_nested:
+        kind = "a nested tensor"
+    elif type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__:
+        kind = f"a {type(tensor).__name__}"
+    elif tensor.is_mkldnn:
+        kind = "an MKL-DNN tensor"
+    elif not (tensor.is_complex() or tensor.dtype in _QUANTIZED.values() or dtype_name(tensor.dtype)):
+        kind = str(tensor.dtype)
+    else:
+        return None
+    return (
+        f"is {kind}, which no file of weights can hold. Remedy: make it a plain tensor, or a buffer with "
+        "persistent=False, which each site builds by itself"
+    )
+
+
+def obstacle_to_exchange(parameter: Tensor) -> str | None:
+    """Why rounds cannot exchange this trainable parameter, and the remedy; None if they can."""
+    if nn.parameter.is_lazy(parameter):
+        return obstacle(parameter)
+    if parameter.is_complex():
+        return f"is {parameter.dtype}. Remedy: train torch.view_as_real of it, and call view_as_complex in forward"
+    if not parameter.is_floating_point() or parameter.element_size() == 1:
+        return f"is {parameter.dtype}. Remedy: use floating-point parameters of at least 16 bits, or freeze it"
+    if parameter.is_nested or parameter.layout != torch.strided:
+        return "is not dense. Remedy: train its values as a dense parameter, and build the tensor in forward"
+    return None
+
+
+def is_dense(tensor: Tensor) -> bool:
+    """Whether it is an array of plain numbers in this process that a file can hold."""
+    return not is_sharded(tensor) and obstacle(tensor) is None and _kind(tensor) is None
+
+
+def _kind(tensor: Tensor) -> str | None:
+    if tensor.layout == torch.strided and not tensor.is_quantized:
+        return None
+    return str(tensor.dtype if tensor.is_quantized else tensor.layout).removeprefix("torch.")
+
+
+@cache
+def dtype_name(dtype: torch.dtype) -> str | None:
+    """The name of a dtype in safetensors; None if it has none, or counts its elements otherwise."""
+    try:
+        file = save({"": torch.empty(2, dtype=dtype)})
+    except Exception:  # the library's releases raise different errors
+        return None
+    entry = json.loads(file[8 : 8 + int.from_bytes(file[:8], "little")])[""]
+    return str(entry["dtype"]) if entry["shape"] == [2] else None
+
+
+def parts(tensor: Tensor) -> dict[str, Tensor]:
+    """The dense tensors that make up this one, by name. A dense one is its only part."""
+    tensor = tensor.detach()
+    if tensor.is_quantized:
+        if tensor.qscheme() == torch.per_tensor_affine:
+            scale, zero = torch.tensor(tensor.q_scale(), dtype=torch.float64), torch.tensor(tensor.q_zero_point())
+            return {"values": tensor.int_repr(), "scale": scale, "zero": zero}
+        scale, zero = tensor.q_per_channel_scales(), tensor.q_per_channel_zero_points()
+        axis = torch.tensor(tensor.q_per_channel_axis())
+        return {"values": tensor.int_repr(), "scale": scale, "zero": zero, "axis": axis}
+    if tensor.layout == torch.strided:
+        return {"values": tensor}
+    size = torch.tensor(tensor.shape, dtype=torch.int64)
+    if tensor.is_sparse:
+        tensor = tensor.coalesce()
+        return {"values": tensor.values(), "size": size, "indices": tensor.indices()}
+    by_rows = tensor.layout in (torch.sparse_csr, torch.sparse_bsr)
+    starts = tensor.crow_indices() if by_rows else tensor.ccol_indices()
+    indices = tensor.col_indices() if by_rows else tensor.row_indices()
+    return {"values": tensor.values(), "size": size, "indices": indices, "starts": starts}
+
+
+def raw(tensor: Tensor) -> Iterator[memoryview]:
+    """The bytes of each part, on the CPU."""
+    for part in (part for piece in pieces(tensor) for part in parts(piece).values()):
+        flat = part.cpu().resolve_conj().resolve_neg().contiguous().reshape(-1)
+        yield flat.as_strided(flat.shape, (1,)).view(torch.uint8).numpy().data  # one number may have any stride
+
+
+def head(tensor: Tensor, count: int) -> Tensor:
+    """The first numbers of a dense or sharded tensor, at most so many, in a flat copy on the CPU."""
+    found = torch.empty(0, dtype=tensor.dtype, device="cpu")
+    for piece in pieces(tensor):
+        rows = piece[: -(-count * len(piece) // piece.numel())] if piece.numel() > count else piece
+        if len(found := torch.cat([found, rows.cpu().flatten()])) >= count:
+            break
+    return found[:count]
+
+
+def split(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """The tensors as a file holds them."""
+    stored: dict[str, Tensor] = {}
+    for name, tensor in tensors.items():
+        if kind := _kind(tensor):
+            stored |= split({f"{name}:{kind}:{key}": part for key, part in parts(tensor).items()})
+        elif tensor.is_complex() and dtype_name(tensor.dtype) is None:
+            stored[f"{name}:complex:values"] = torch.view_as_real(tensor.detach().resolve_conj())
+        else:
+            stored[name] = tensor
+    return stored
+
+
+def joined(stored: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Undo `split`. The file may come from anybody.
+
+    Raises:
+        ValueError: if some parts make no valid tensor.
+    """
+    tensors = dict(stored)
+    for of_complex in (True, False):  # a part may be complex itself
+        groups: dict[tuple[str, str], dict[str, Tensor]] = defaultdict(dict)
+        for found in filter(None, map(_PART.fullmatch, list(tensors))):
+            if (found[2] == "complex") == of_complex:
+                groups[found[1], found[2]][found[3]] = tensors.pop(found[0])
+        for (name, kind), given in groups.items():
+            if name in tensors:
+                raise ValueError(f"it holds {name!r} twice")
+            tensors[name] = _built(name, kind, given)
+    return tensors
+
+
+def _built(name: str, kind: str, given: Mapping[str, Tensor]) -> Tensor:
+    try:
+        tensor = _from_parts(kind, given)
+        if kind == "complex" and len(given) == 1:
+            return tensor
+        if _kind(tensor) == kind and _forms(parts(tensor)) == _forms(given):  # torch converts some parts silently
+            return tensor
+    except (KeyError, IndexError, OverflowError, RuntimeError, TypeError, ValueError):
+        pass
+    raise ValueError(f"the parts of {name!r} make no tensor")
+
+
+def _forms(tensors: Mapping[str, Tensor]) -> dict[str, tuple[torch.dtype, torch.Size]]:
+    return {name: (tensor.dtype, tensor.shape) for name, tensor in tensors.items()}
+
+
+def _from_parts(kind: str, given: Mapping[str, Tensor]) -> Tensor:
+    values = given["values"]
+    if kind == "complex":
+        return torch.view_as_complex(values.clone())  # torch crashes unless it is aligned to a whole number
+    if kind in _QUANTIZED:
+        scale, zero = given["scale"], given["zero"]
+        if "axis" not in given:
+            return torch._make_per_tensor_quantized_tensor(values, float(scale), int(zero))
+        if (axis := int(given["axis"])) < 0 or not scale.shape == zero.shape == (values.shape[axis],):
+            raise ValueError("each channel needs a scale and a zero point")
+        return torch._make_per_channel_quantized_tensor(values, scale, zero, axis)
+    indices, size = given["indices"], [int(each) for each in given["size"].reshape(-1).tolist()]  # it may be 2⁴⁰ by 0
+    if kind == "sparse_coo":
+        return torch.sparse_coo_tensor(indices, values, size, check_invariants=True, is_coalesced=True)
+    starts, layout = given["starts"], getattr(torch, kind)
+    # Torch's own check reads the indices at any start, and accepts empty blocks, by which it later divides.
+    if ((starts < 0) | (starts > indices.shape[-1])).any():
+        raise ValueError("a start lies outside the indices")
+    if layout in (torch.sparse_bsr, torch.sparse_bsc) and 0 in values.shape[indices.ndim :][:2]:
+        raise ValueError("the blocks are empty")
+    return torch.sparse_compressed_tensor(starts, indices, values, size, layout=layout, check_invariants=True)
+
+
+def same(one: Tensor, other: Tensor) -> bool:
+    """Whether two tensors have the same kind, dtype, shape and bits."""
+    if (_kind(one), one.dtype, one.shape) != (_kind(other), other.dtype, other.shape):
+        return False
+    if is_sharded(one) or is_sharded(other):
+        return _digest(one) == _digest(other)
+    return all(map(np.array_equal, raw(one), raw(other)))
+
+
+def _digest(tensor: Tensor) -> bytes:
+    digest = blake3.blake3()
+    for data in raw(tensor):
+        digest.update(data)
+    return digest.digest()
+
+
+def assign(target: Tensor, source: Tensor) -> None:
+    """Give a tensor the values of another of its shape, in place. It keeps its layout, dtype and device.
+
+    Raises:
+        RuntimeError: if torch cannot convert the source.
+    """
+    with torch.inference_mode(target.is_inference()), torch.no_grad():  # metrics may hold tensors of that mode
+        if is_sharded(target):
+            access_to(target).write(target, source.dequantize() if source.is_quantized else source.to_dense())
+        elif target.layout != torch.strided:
+            if source.layout != target.layout:
+                blocks = target.values().shape[-2:] if target.layout in (torch.sparse_bsr, torch.sparse_bsc) else None
+                source = source.to_sparse(layout=target.layout, blocksize=blocks)
+            target.resize_as_sparse_(source := source.to(target)).copy_(source)
+        elif target.is_quantized and source.dtype == target.dtype:
+            copied = {name: part.to(target.device, copy=True) for name, part in parts(source).items()}
+            target.data = _from_parts(str(_kind(source)), copied)  # clone() fails if the zero points are floats
+        else:
+            source = source.dequantize() if source.is_quantized else source.to_dense()
+            if not any(size > 1 and not stride for size, stride in zip(target.shape, target.stride(), strict=True)):
+                target.copy_(source)
+            elif not same(target, source):  # it is expanded
+                target.data = source.to(target, copy=True)

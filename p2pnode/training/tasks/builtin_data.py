@@ -1,0 +1,167 @@
+"""Loads, checks and normalises the data of built-in tasks.
+
+IDX files may be damaged. So memory follows what a file holds, not what its header declares, and every defect is a
+ConfigError that names the file and a remedy.
+"""
+
+import gzip
+import io
+import math
+import struct
+import zlib
+from importlib.metadata import distribution
+from pathlib import Path
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from p2pnode.errors import ConfigError
+from p2pnode.training.datasets.samples import Samples
+from p2pnode.training.tasks.registry import TASKS
+
+LABELS = 10  # of every set here: classes 0 to 9
+IDX_ITEMS_MAX = 1_000_000  # sixteen times MNIST; bounds the pixels of one file at 784 MB
+
+_PIECE_BYTES = 1 << 20
+_REMEDY = "copy or download the file again"
+
+# Mean and standard deviation of the training pixels in [0, 1].
+_DIGITS_NORMALISATION = (0.3053, 0.3764)
+_IDX_NORMALISATION = {"mnist": (0.1307, 0.3081), "fashion-mnist": (0.2860, 0.3530)}
+_CIFAR_NORMALISATION = (0.4914, 0.4822, 0.4465), (0.2470, 0.2435, 0.2616)  # red, green, blue
+
+_CIFAR_SHAPE = (3, 32, 32)
+_CIFAR_IMAGES = 10_000
+"""Images in each file of CIFAR-10's binary version."""
+
+
+def load(task_name: str, data_dir: Path | None) -> tuple[Samples, Samples]:
+    """The training and the test set of a task, float32 and int64, the same on every machine.
+
+    Args:
+        task_name: `digits`, `mnist`, `fashion-mnist` or `cifar10`.
+        data_dir: the folder of the four IDX files, each plain or with `.gz`, which takes precedence; or of the six
+            files of CIFAR-10's binary version. `digits` needs none.
+
+    Raises:
+        ConfigError: if the task is unknown, or the folder or a file is missing or damaged.
+    """
+    if task_name == "digits":
+        return _digits()
+    if task_name not in ("cifar10", *_IDX_NORMALISATION):
+        known = ", ".join(["digits", *_IDX_NORMALISATION, "cifar10"])
+        raise ConfigError(f"task: no data for {task_name!r}; choose one of {known}")
+    remedy = TASKS[task_name].remedy
+    if data_dir is None:
+        raise ConfigError(f"data_dir: task {task_name} reads its images from files", remedy=f"{remedy}")
+    if not data_dir.is_dir():
+        raise ConfigError(f"data_dir: {data_dir} is not a folder with the files of {task_name}", remedy=f"{remedy}")
+    if task_name == "cifar10":
+        training = [f"data_batch_{number}.bin" for number in range(1, 6)]
+        return _cifar_samples(data_dir, training), _cifar_samples(data_dir, ["test_batch.bin"])
+    return _idx_samples(data_dir, "train", task_name), _idx_samples(data_dir, "t10k", task_name)
+
+
+def _digits() -> tuple[Samples, Samples]:
+    """1,437 training and 360 test images of (64,) features. Every fifth sample of the label-sorted set is a test
+    sample."""
+    # As `sklearn.datasets.load_digits` reads it; importing sklearn costs a node 80 MiB.
+    file = distribution("scikit-learn").locate_file("sklearn/datasets/data/digits.csv.gz")
+    samples = np.loadtxt(str(file), delimiter=",", encoding="utf-8")
+    pixels, labels = samples[:, :-1], samples[:, -1]
+    is_test = np.zeros(len(labels), dtype=bool)
+    is_test[np.argsort(labels, kind="stable")[::5]] = True
+    mean, deviation = _DIGITS_NORMALISATION
+    x = torch.from_numpy(((pixels / 16 - mean) / deviation).astype(np.float32))  # pixels count 0 to 16
+    y = torch.from_numpy(labels.astype(np.int64))
+    test = torch.from_numpy(is_test)
+    return Samples((x[~test], y[~test])), Samples((x[test], y[test]))
+
+
+def _cifar_samples(folder: Path, names: list[str]) -> Samples:
+    """The images of these files: records of a label and 3,072 pixels, the red ones first."""
+    inner = folder / "cifar-10-batches-bin"  # as the archive has it
+    paths = [(inner if inner.is_dir() else folder) / name for name in names]
+    size = 1 + math.prod(_CIFAR_SHAPE)
+    images, labels = torch.empty(len(paths) * _CIFAR_IMAGES, *_CIFAR_SHAPE), []
+    for path, into in zip(paths, images.chunk(len(paths)), strict=True):
+        if not path.is_file():
+            raise ConfigError(f"data_dir: there is no {path}", remedy=f"{TASKS['cifar10'].remedy}")
+        if path.stat().st_size != _CIFAR_IMAGES * size:
+            raise ConfigError(f"{path}: not {_CIFAR_IMAGES:,} records of {size:,} bytes; {_REMEDY}")
+        records = torch.from_numpy(np.fromfile(path, np.uint8)).view(-1, size)
+        if int(records[:, 0].max()) >= LABELS:
+            raise ConfigError(f"{path}: label {int(records[:, 0].max())} is not 0 to {LABELS - 1}; {_REMEDY}")
+        labels.append(records[:, 0].long())
+        into.copy_(records[:, 1:].view(-1, *_CIFAR_SHAPE))
+    mean, deviation = (torch.tensor(values).view(3, 1, 1) for values in _CIFAR_NORMALISATION)
+    return Samples((images.div_(255).sub_(mean).div_(deviation), torch.cat(labels)))
+
+
+def _idx_samples(folder: Path, prefix: str, task_name: str) -> Samples:
+    mean, deviation = _IDX_NORMALISATION[task_name]
+    remedy = TASKS[task_name].remedy
+    images_path = _existing_file(folder, f"{prefix}-images-idx3-ubyte", remedy)
+    labels_path = _existing_file(folder, f"{prefix}-labels-idx1-ubyte", remedy)
+    images, labels = _read_idx(images_path, (28, 28)), _read_idx(labels_path, ())
+    if len(labels) != len(images):
+        raise ConfigError(
+            f"{labels_path}: holds {len(labels)} labels for the {len(images)} images of {images_path}; "
+            "take both files from one set"
+        )
+    wrong = (labels >= LABELS).nonzero()
+    if len(wrong):
+        first = int(wrong[0])
+        raise ConfigError(f"{labels_path}: label {first} is {int(labels[first])}, not 0 to {LABELS - 1}; {_REMEDY}")
+    return Samples((images.unsqueeze(1).float().div_(255).sub_(mean).div_(deviation), labels.long()))  # one channel
+
+
+def _existing_file(folder: Path, name: str, remedy: str) -> Path:
+    for path in (folder / f"{name}.gz", folder / name):
+        if path.is_file():
+            return path
+    raise ConfigError(f"data_dir: {folder} holds neither {name}.gz nor {name}", remedy=f"{remedy}")
+
+
+def _read_idx(path: Path, item_shape: tuple[int, ...]) -> Tensor:
+    """The items of one IDX file, (count, *item_shape) uint8."""
+    try:
+        with gzip.open(path, "rb") if path.suffix == ".gz" else path.open("rb") as stream:
+            count = _read_header(stream, path, item_shape)
+            declared = count * int(np.prod(item_shape, dtype=np.int64))
+            # One more byte shows a file that is too long, and makes gzip verify its checksum.
+            items = _read_at_most(stream, declared + 1)
+    except (OSError, EOFError, zlib.error) as error:
+        raise ConfigError(f"{path}: unreadable or damaged ({error}); {_REMEDY}") from error
+    if len(items) != declared:
+        held = "more" if len(items) > declared else f"only {len(items)}"
+        raise ConfigError(f"{path}: its header declares {declared} bytes of items, it holds {held}; {_REMEDY}")
+    return torch.frombuffer(items, dtype=torch.uint8).view(count, *item_shape)
+
+
+def _read_header(stream: io.BufferedIOBase, path: Path, item_shape: tuple[int, ...]) -> int:
+    """Check the header, and return the number of items."""
+    layout = struct.Struct(f">{2 + len(item_shape)}I")
+    header = stream.read(layout.size)
+    if len(header) < layout.size:
+        raise ConfigError(f"{path}: ends within its {layout.size}-byte header; {_REMEDY}")
+    found_magic, count, *shape = layout.unpack(header)
+    magic = 0x0801 + len(item_shape)  # unsigned bytes, and the number of dimensions
+    if found_magic != magic:
+        raise ConfigError(
+            f"{path}: begins with magic {found_magic:#010x}, not {magic:#010x}: another format; {_REMEDY}"
+        )
+    if tuple(shape) != item_shape:
+        raise ConfigError(f"{path}: holds items of shape {tuple(shape)}, not {item_shape}; {_REMEDY}")
+    if not 1 <= count <= IDX_ITEMS_MAX:
+        raise ConfigError(f"{path}: declares {count} items, not 1 to {IDX_ITEMS_MAX}; {_REMEDY}")
+    return int(count)
+
+
+def _read_at_most(stream: io.BufferedIOBase, limit: int) -> bytearray:
+    """Read in pieces, so that memory grows with the content and not with the declared size."""
+    content = bytearray()
+    while len(content) < limit and (piece := stream.read(min(_PIECE_BYTES, limit - len(content)))):
+        content += piece
+    return content

@@ -1,0 +1,84 @@
+"""`node.toml`: only name and listen are required, and a mistake is a ConfigError with a remedy."""
+
+import pytest
+
+from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.errors import ConfigError
+
+LEAST = 'name = "a"\nlisten = "0.0.0.0:7000"\n'
+
+
+def load(tmp_path, text):
+    path = tmp_path / "node.toml"
+    path.write_bytes(text if isinstance(text, bytes) else text.encode())
+    return NodeConfig.load(path)
+
+
+def test_name_and_listen_suffice_and_the_admin_address_is_local(tmp_path):
+    config = load(tmp_path, LEAST)
+    assert (config.name, config.listen, config.data_dir) == ("a", "0.0.0.0:7000", None)
+    assert config.admin.startswith("127.0.0.1:")
+
+
+def test_text_is_utf_8_and_integers_are_seconds_too(tmp_path):
+    config = load(tmp_path, LEAST + 'data_dir = "données"\nhandshake_s = 3')
+    assert (config.data_dir, config.handshake_s) == ("données", 3.0)
+
+
+@pytest.mark.parametrize("name", ["", " a", "a\u200d"])
+def test_name_that_no_member_can_have_is_refused(tmp_path, name):
+    (file := tmp_path / "node.toml").write_text(LEAST.replace('"a"', f'"{name}"'), encoding="utf-8")
+    with pytest.raises(ConfigError, match=r"name = .*Remedy: use lower-case letters"):
+        NodeConfig.load(file)
+
+
+@pytest.mark.parametrize("key", ["name", "listen"])
+def test_missing_key_without_a_default_is_named(tmp_path, key):
+    text = "".join(line for line in LEAST.splitlines(keepends=True) if not line.startswith(key))
+    with pytest.raises(ConfigError, match=rf"node\.toml: {key}: field required\. Remedy: "):
+        load(tmp_path, text)
+
+
+@pytest.mark.parametrize(
+    ("line", "wanted"),
+    [
+        ("admin = 7000", "admin = '7000': input should be a valid string. Remedy: write it as host:port"),
+        ('device = "cuda:0,auto"', "device = 'cuda:0,auto': "),
+        ('device = "cuda:x"', "Remedy: choose auto, cpu, cuda or cuda:N"),
+        ('device = "cuda:١"', "device = "),
+        ("threads = -1", "threads = '-1': input should be greater than or equal to 0. Remedy: correct it (CPU threads"),
+        (
+            "handshake_s = 0",
+            "handshake_s = '0': input should be greater than 0. Remedy: correct it (seconds after which",
+        ),
+        ("control_backlog_bytes_max = 1048575", "greater than or equal to 1048576. Remedy: "),
+        ("threads = 0x" + "f" * 5000, "threads = a int too large to show: "),
+        ("threads = " + "9" * 5000, "not TOML (Exceeds the limit"),
+        ("threads = " + "[" * 10_000, "not TOML (maximum recursion depth exceeded"),
+        ("threads = 1\nthreads = 2", "not TOML (Cannot overwrite a value"),
+    ],
+)
+def test_mistake_is_rejected_with_key_value_reason_and_remedy(tmp_path, line, wanted):
+    with pytest.raises(ConfigError) as caught:
+        load(tmp_path, LEAST + line)
+    assert str(caught.value).startswith(f"{tmp_path / 'node.toml'}: ")
+    assert wanted in str(caught.value)
+    assert len(str(caught.value)) < 400
+
+
+def test_unreadable_file_is_rejected(tmp_path):
+    with pytest.raises(ConfigError, match=r"No such file or directory\. Remedy: make a home with `p2pnode init`"):
+        NodeConfig.load(tmp_path / "node.toml")
+    with pytest.raises(ConfigError, match="not UTF-8"):
+        load(tmp_path, b"\xff")
+
+
+def test_all_wait_when_a_run_begins_and_slow_loaders_after_a_restart_unless_the_owner_chooses():
+    def waits(**chosen):
+        config = NodeConfig(name="a", listen="127.0.0.1:1", **chosen)
+        nodes = (10, False), (10, True), (10**8, False)
+        return [config.first_wait, *(config.start_wait(size, script=script) for size, script in nodes)]
+
+    assert waits() == [900, 0, 900, 900]
+    assert waits(start_wait_s=0) == [0] * 4
+    assert waits(start_wait_s=30) == [30] * 4

@@ -1,0 +1,44 @@
+import pytest
+import torch
+
+from p2pnode.loop.background.pace import Pace
+from tests.loops import EXACT, Loop, a_model, homes_for, results, started, warnings_of
+
+
+@pytest.mark.parametrize(("steps", "rounds"), [(80, 32), (320, 8), (101, 7), (7, 7)])
+def test_steps_are_spread_evenly_and_add_up(steps, rounds):
+    pace, taken = Pace(steps, rounds), []
+    for t in range(rounds):
+        taken.append(pace.local_steps(t, sum(taken)))
+    assert (sum(taken), max(taken) - min(taken) <= 1) == (steps, True)
+
+
+def test_hurried_site_catches_up_and_a_restarted_one_does_not():
+    hurried = Pace(100, 5)
+    assert [hurried.local_steps(0, 0), hurried.local_steps(1, 12)] == [20, 22]
+    assert Pace(100, 5).local_steps(3, 0) == 20
+
+
+def train(home, model, steps):
+    """The rounds in which each step fell."""
+    loop, rounds = Loop(model, steps), []
+    with loop.attach(home, steps=steps) as network:
+        for _ in range(steps):
+            rounds.append(network.round)
+            loop.train()
+    return [rounds.count(t) for t in range(network.rounds)], loop.vector
+
+
+def test_sites_of_unequal_size_all_take_their_steps(tmp_path):
+    homes = homes_for(model := a_model(), tmp_path, 3, training={"loop_rounds": 3}, **EXACT)
+    ends = results(started(train, home, model, steps) for home, steps in zip(homes, (11, 30, 4), strict=True))
+    assert [counts for counts, _ in ends] == [[4, 4, 3], [10, 10, 10], [2, 1, 1]]
+    assert torch.equal(ends[0][1], ends[1][1])
+    assert [warnings_of(home) for home in homes] == [[], [], []]
+
+
+@pytest.mark.parametrize("training", [{}, {"loop_rounds": 2}], ids=["chosen rounds", "more rounds"])
+def test_other_networks_keep_their_local_steps(tmp_path, training):
+    [home] = homes_for(model := a_model(), tmp_path, training=training, **EXACT)
+    assert train(home, model, 30)[0] == [4, 4, 4]
+    assert "plans 30 optimizer steps" in warnings_of(home)[0]

@@ -1,0 +1,84 @@
+"""A replaced file is durable before it takes its name, and readable by its owner alone."""
+
+import errno
+import fcntl
+import os
+import stat
+from pathlib import Path
+
+import pytest
+
+from p2pnode.errors import DiskError
+from p2pnode.system.files import UNFINISHED, flush, replace_file, write_all
+
+
+@pytest.fixture
+def path(tmp_path):
+    return tmp_path / "file"
+
+
+def fail(*_args, **_kwargs):
+    raise OSError("no power")
+
+
+def test_content_is_durable_before_the_new_name_and_the_name_after(path, monkeypatch):
+    calls = []
+
+    def fsync(fd, real=os.fsync):
+        place = Path(f"/proc/self/fd/{fd}").resolve()
+        calls.append(("fsync", place.name, place.stat().st_size if place.is_file() else None))
+        real(fd)
+
+    def replace(*args, real=Path.replace):
+        calls.append("rename")
+        real(*args)
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    monkeypatch.setattr(Path, "replace", replace)
+    replace_file(path, lambda fd: write_all(fd, b"content"))
+    assert calls == [("fsync", path.name + UNFINISHED, 7), "rename", ("fsync", path.parent.name, None)]
+    assert path.read_bytes() == b"content"
+
+
+def test_failed_write_leaves_the_old_file(path):
+    path.write_bytes(b"old")
+    with pytest.raises(DiskError, match="no power"):
+        replace_file(path, fail)
+    assert path.read_bytes() == b"old"
+
+
+def test_only_the_owner_can_read_the_file_from_the_first_byte(path):
+    """Even if a killed process left the temporary file with another mode."""
+    left = path.with_name(path.name + UNFINISHED)
+    left.touch(mode=0o644)
+    left.chmod(0o644)
+    modes = []
+
+    def write(fd):
+        modes.append(stat.S_IMODE(os.fstat(fd).st_mode))
+        write_all(fd, b"content")
+
+    replace_file(path, write)
+    assert modes == [0o600]
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"), [(0, ["full"]), (errno.ENOTSUP, ["full", "fsync"]), (errno.EIO, ["full", "raised"])]
+)
+def test_macos_flushes_the_cache_of_the_drive_and_hides_no_disk_error(monkeypatch, error, expected):
+    calls = []
+
+    def control(fd, command):
+        calls.append(command)
+        if error:
+            raise OSError(error, os.strerror(error))
+
+    monkeypatch.setattr(fcntl, "F_FULLFSYNC", "full", raising=False)
+    monkeypatch.setattr(fcntl, "fcntl", control)
+    monkeypatch.setattr(os, "fsync", lambda fd: calls.append("fsync"))
+    try:
+        flush(0, metadata=False)
+    except OSError:
+        calls.append("raised")
+    assert calls == expected

@@ -1,0 +1,73 @@
+import fcntl
+import multiprocessing
+
+import pytest
+import torch
+from torch.utils.data import DataLoader, TensorDataset, get_worker_info
+
+import p2pnode
+from p2pnode.config.site.home import Home
+from p2pnode.training.datasets.read_ahead import ReadAhead
+from tests.loops import homes_for, warnings_of
+from tests.small_trainer import X, Y, a_trainer, net
+
+
+class Augmented(TensorDataset):
+    """Can be read only after it was opened."""
+
+    opened = False
+
+    def __getitem__(self, i):
+        if not self.opened:
+            raise OSError("closed")
+        return X[i] + torch.randn(4), Y[i]
+
+
+def trainer_with(home, *, opened, in_workers):
+    data = Augmented(X, Y)
+    data.opened = opened
+
+    def start(_):
+        get_worker_info().dataset.opened = in_workers
+
+    loader = DataLoader(data, 10, num_workers=2, worker_init_fn=start, multiprocessing_context="fork")
+    return a_trainer(data=loader, home=home)
+
+
+def test_workers_read_the_nodes_own_batches_in_any_order_and_hold_no_lock(tmp_path):
+    alone, ahead = (trainer_with(tmp_path, opened=opened, in_workers=True) for opened in (True, False))
+    before = set(multiprocessing.active_children())
+    with Home(tmp_path).pid.open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        ahead.start_workers()
+        for t in (0, 1, 0, 2, 17, 3):
+            torch.testing.assert_close(batch := ahead.minibatch(t), alone.minibatch(t), rtol=0, atol=0)
+            batch[0].zero_()
+    assert Home(tmp_path).lock_owner_pid() is None
+    assert (ahead.evaluate(15).samples, ahead.evaluate().samples) == (20, 40)
+    ahead.close()
+    assert set(multiprocessing.active_children()) <= before
+
+
+@pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")  # of a worker that ends badly
+def test_rounds_read_in_order_and_report_a_change_that_the_workers_miss(tmp_path, monkeypatch):
+    asked, batch = [], ReadAhead.batch
+    monkeypatch.setattr(ReadAhead, "batch", lambda ahead, t: asked.append(t) or batch(ahead, t))
+    (data := Augmented(X, Y)).opened = True
+    [home] = homes_for(module := net(), tmp_path)
+    loader, loss = DataLoader(data, 16, num_workers=1, multiprocessing_context="fork"), torch.nn.CrossEntropyLoss()
+    p2pnode.fit(module, loader, loss, home.path, test=(X, Y), on_step=lambda _: setattr(data, "tensors", (-X, Y)))
+    assert max(asked) == 11
+    assert all(t >= max(asked[: index + 1]) - 1 for index, t in enumerate(asked)), "a jump restarts the workers"
+    assert "its tensors changed in training" in warnings_of(home)[-1]
+
+
+def test_node_takes_over_from_failed_workers_and_raises_the_data_sets_own_error(tmp_path):
+    working, broken = (trainer_with(tmp_path, opened=opened, in_workers=False) for opened in (True, False))
+    expected = working.step(0)
+    working.start_workers()
+    assert working.step(0).equal(expected)
+    assert "workers of its DataLoader failed" in working.notices.texts[0]
+    broken.start_workers()
+    with pytest.raises(OSError, match=r"^closed$"):
+        broken.step(0)

@@ -1,0 +1,75 @@
+import math
+
+import pytest
+
+from p2pnode.errors import ConfigError
+from p2pnode.training.differential_privacy.accountant import Spending, epsilon, largest_rate, noise_multiplier
+
+DELTA = 1e-5
+
+# (sample rate, noise multiplier, sums) → ε at δ = 1e-5, by two other accountants:
+#   dp-accounting 0.6.0: pld.privacy_loss_distribution.from_gaussian_mechanism(noise, sampling_prob=rate,
+#       value_discretization_interval=1e-5).self_compose(sums).get_epsilon_for_delta(1e-5)
+#   opacus 1.6.0: accountant = PRVAccountant(); accountant.history = [(noise, rate, sums)];
+#       accountant.get_epsilon(1e-5, eps_error=1e-3)
+REFERENCE = {
+    (0.01, 1.0, 1000): (1.82824, 1.82937),
+    (0.128, 2.0, 200): (4.43193, 4.43319),
+    (0.128, 0.8, 200): (20.10918, 20.11121),
+    (0.5, 10.0, 200): (2.96777, 2.96894),
+    (1.0, 30.0, 100): (1.27109, 1.27217),
+    (0.001, 0.7, 20000): (1.64841, 1.64956),
+}
+
+
+@pytest.mark.parametrize("spent", REFERENCE)
+def test_epsilon_is_that_of_two_other_accountants_within_a_hundredth(spent):
+    by_pld, by_prv = REFERENCE[spent]
+    ours = epsilon([Spending(*spent)], DELTA, magnitude=by_pld)
+    assert by_pld <= ours <= 1.01 * by_pld
+    assert by_prv == pytest.approx(ours, rel=0.01)
+
+
+def test_runs_add_up_to_less_than_their_sum():
+    """dp-accounting gives 9.1282 for both: from_gaussian_mechanism(…).self_compose(…).compose(…)."""
+    one, other = Spending(0.01, 2.0, 1000), Spending(0.128, 1.0, 100)
+    together = epsilon([one, other], DELTA, 9)
+    assert 9.128 <= together <= 9.22
+    assert together < epsilon([one], DELTA) + epsilon([other], DELTA, 9)
+    assert epsilon([], DELTA) == epsilon([Spending(0.1, 1.0, 0)], DELTA) == 0
+    assert epsilon([Spending(0.5, 0.05, 100)], DELTA) == float("inf")
+
+
+@pytest.mark.parametrize(("budget", "before"), [(1.0, ()), (8.0, (Spending(0.3, 2.0, 60),))])
+def test_noise_is_the_least_that_keeps_the_budget(budget, before):
+    noise = noise_multiplier(budget, DELTA, 0.3, 60, before)
+    assert epsilon([*before, Spending(0.3, noise, 60)], DELTA, budget) <= budget
+    assert epsilon([*before, Spending(0.3, noise / 1.01, 60)], DELTA, budget) > budget
+
+
+def test_spent_budget_is_refused():
+    before = [Spending(0.3, 1.0, 60)]
+    with pytest.raises(ConfigError, match=r"privacy = 4: earlier runs on this node's data have spent .* Remedy"):
+        noise_multiplier(4.0, DELTA, 0.3, 60, before)
+
+
+def test_failures_of_all_sums_are_taken_from_delta():
+    earlier, now = Spending(0.5, 10.0, 30, failure=2e-7), Spending(0.2, 4.0, 10, failure=3e-7)
+    certain = [Spending(0.5, 10.0, 30), Spending(0.2, 4.0, 10)]
+    assert epsilon([earlier, now], DELTA) == pytest.approx(epsilon(certain, 1e-6), rel=1e-3)
+    assert epsilon([earlier, now], DELTA) > 1.1 * epsilon(certain, DELTA)
+    assert epsilon([earlier, now, now], DELTA) == math.inf
+
+
+@pytest.mark.parametrize("before", [(), (Spending(1.0, 20.0, 10, 1e-7),)])
+def test_largest_rate_keeps_the_budget_and_a_larger_one_does_not(before):
+    rate = largest_rate(1.0, DELTA, Spending(1.0, 5.0, 25, 1e-7), 1e-3, before)
+    kept, larger = (epsilon([*before, Spending(each, 5.0, 25, 1e-7)], DELTA) for each in (rate, 1.003 * rate))
+    assert kept <= 1 < larger
+
+
+def test_largest_rate_lies_between_the_least_and_the_wanted_one_or_is_zero():
+    assert largest_rate(1.0, DELTA, Spending(0.1, 5.0, 25), 1e-3) == 0.1
+    assert largest_rate(1.0, DELTA, Spending(1.0, 5.0, 25), 0.26) == 0
+    with pytest.raises(ConfigError, match="earlier runs"):
+        largest_rate(1.0, DELTA, Spending(0.1, 5.0, 25), 1e-3, [Spending(1.0, 1.0, 1)])

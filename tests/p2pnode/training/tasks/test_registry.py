@@ -1,0 +1,111 @@
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from p2pnode.errors import ConfigError
+from p2pnode.extensions.plugins import discover
+from p2pnode.training.tasks.registry import TASKS, find
+from p2pnode.training.tasks.task import build
+
+ROOT = Path(__file__).parents[4]
+
+
+@pytest.mark.parametrize("task", TASKS.values(), ids=list(TASKS))
+def test_defaults_are_in_range(task):
+    assert task.summary
+    assert min(task.steps, task.local_batch) >= 1
+    assert 0 <= task.momentum < 1
+    assert task.lr > 0
+    assert task.lr_decay_every >= 0
+    assert task.needs_data_dir == (task.name not in ("digits", "regression"))
+
+
+# Plug-ins.
+
+MODULE = """
+from p2pnode.training.tasks.registry import TaskDefaults
+
+class Line:
+    defaults = TaskDefaults("line", "a line", False, steps=3, local_batch=2, momentum=0.5, lr=0.1, lr_decay_every=0)
+
+    def build(self, data_dir):
+        import torch
+        from torch import nn
+        from p2pnode.training.datasets.samples import Samples
+        from p2pnode.training.tasks.task import Task
+
+        rows = Samples((torch.eye(4), torch.tensor([0, 1, 0, 1])))
+        return Task("line", lambda: nn.Linear(4, 2), nn.functional.cross_entropy, None, rows, rows)
+
+line = Line()
+misnamed = type("Misnamed", (Line,), {})()
+misnamed.defaults = TaskDefaults("other", "", False, 1, 1, 0, 1, 0)
+builds_nothing = type("BuildsNothing", (Line,), {"build": lambda self, data_dir: None})()
+"""
+
+
+@pytest.fixture
+def install(tmp_path, monkeypatch):
+    """Installs a plug-in with this entry point for the rest of the test."""
+
+    def into_the_path(entry="line = draughtsman:line"):
+        info = tmp_path / "draughtsman-2.dist-info"
+        info.mkdir()
+        (info / "METADATA").write_text("Metadata-Version: 2.1\nName: draughtsman\nVersion: 2\n")
+        (info / "entry_points.txt").write_text(f"[p2pnode.tasks]\n{entry}\n")
+        (tmp_path / "draughtsman.py").write_text(MODULE)
+        monkeypatch.syspath_prepend(tmp_path)
+        forget()
+
+    def forget():
+        discover.cache_clear()
+        build.cache_clear()
+
+    yield into_the_path
+    forget()
+    sys.modules.pop("draughtsman", None)
+
+
+def test_plugin_task_is_built_with_its_defaults(install):
+    install()
+    assert build("line", None).dimension == 10
+    assert find("line").steps == 3
+
+
+def test_command_line_knows_plugin_tasks_and_imports_neither_them_nor_torch(install, tmp_path):
+    install()
+    code = (
+        "import sys; sys.argv[1:] = ['testnet', '--task', 'lien']; from p2pnode.__main__ import main\n"
+        "try: main()\nfinally: print([name for name in ('torch', 'draughtsman') if name in sys.modules])"
+    )
+    environment = os.environ | {"PYTHONPATH": f"{tmp_path}{os.pathsep}{ROOT}"}
+    done = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, env=environment, cwd=tmp_path
+    )
+    error = done.stderr.strip().splitlines()[-1]
+    assert "task = 'lien': no such task. Remedy: did you mean 'line'?" in error
+    assert "regression, line" in error
+    assert done.stdout == "[]\n"
+
+
+@pytest.mark.parametrize(
+    ("entry", "use", "wanted"),
+    [
+        ("digits = draughtsman:line", find, "draughtsman 2 offers a task 'digits', which is built in"),
+        ("line = draughtsman:TaskDefaults", find, "the plug-in 'line' is not a task: it needs `defaults`"),
+        ("line = draughtsman:misnamed", find, "the plug-in 'line' calls its task 'other'"),
+        (
+            "line = draughtsman:builds_nothing",
+            lambda name: build(name, None),
+            "the plug-in 'line' built a NoneType, not a Task",
+        ),
+    ],
+)
+def test_faulty_plugin_is_reported_with_a_remedy(install, entry, use, wanted):
+    install(entry)
+    with pytest.raises(ConfigError, match=r"^p2pnode.tasks: .*Remedy: ") as refused:
+        use("line")
+    assert wanted in str(refused.value)
