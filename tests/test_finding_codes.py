@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import get_args, get_type_hints
 
 from p2pnode.monitoring.log import code_of
-from p2pnode.node.rounds.scores.verdicts import Verdict
+from p2pnode.node.rounds.scores.verdicts import ModelVerdict
 
 ROOT = Path(__file__).parents[1]
 
@@ -18,7 +18,7 @@ CHECKS = re.compile(r"self\._(find|try|judge)")
 COMPUTED = {
     "'{} discarded'": [code_of("run", f"{what} discarded") for what in ("update", "aggregate", "small updates")],
     "'this site is {}'": ["usage.shut-out", "usage.trimmed-away"],
-    "'verdict'": [code_of("verdict", kind) for kind in get_args(get_type_hints(Verdict)["kind"])],
+    "'verdict'": [code_of("verdict", kind) for kind in get_args(get_type_hints(ModelVerdict)["kind"])],
 }
 
 

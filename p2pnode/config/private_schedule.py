@@ -17,7 +17,7 @@ GRADIENTS_MIN = 20
 """More cost no accuracy, and fewer follow the loss badly."""
 
 COOLDOWN = 1.0
-"""The `lr_cooldown` that a `Pace` assumes. The mean stride is then half of the first."""
+"""The `lr_cooldown` that a `PrivateSteps` assumes. The mean stride is then half of the first."""
 
 _MULTIPLIER = 2.0
 """A Poisson sample with this noise multiplier needs about 7 % more noise than all samples do."""
@@ -49,7 +49,7 @@ class Tolerance:
 
 
 @dataclass(frozen=True, slots=True)
-class Pace:
+class PrivateSteps:
     """The gradient steps of a run, and the length of the first in clipped gradients times the clipping norm."""
 
     gradients: int
@@ -105,12 +105,12 @@ def filled(samples: Sequence[int], batch: int) -> float:
     return sum(min(1.0, own / batch) for own in samples) / len(samples)
 
 
-def pace(noise: float, model: Tolerance, gradients: int | None = None) -> Pace:
+def pace(noise: float, model: Tolerance, gradients: int | None = None) -> PrivateSteps:
     """The fewest stable steps that walk as far as the noise allows, or so many steps."""
     doubled_path = 2 * model.weight_noise / noise
     if gradients is None:
         gradients = min(model.gradients, max(GRADIENTS_MIN, math.ceil(doubled_path / model.stride)))
-    return Pace(gradients, min(model.stride, doubled_path / gradients))
+    return PrivateSteps(gradients, min(model.stride, doubled_path / gradients))
 
 
 def sampled_batch(mu: float, samples: int, gradients: int) -> int:
@@ -138,3 +138,6 @@ def of_table(columns: int, noise: float, *, classes: bool, hidden: bool) -> Tole
     if hidden:
         return Tolerance(0.12, 3.0, clip, 400, 512) if classes else Tolerance(0.06, 1.5, clip, 400, 512)
     return Tolerance(0.14, 2.0, clip, 200, 2048) if classes else Tolerance(0.1, 0.3, clip, 200, 2048)
+
+
+Pace = PrivateSteps  # its name in earlier releases

@@ -15,7 +15,7 @@ import torch
 
 import p2pnode
 from p2pnode.integrations import options as rules
-from p2pnode.integrations.options import Run, Wish
+from p2pnode.integrations.options import BestModelOption, Run
 from p2pnode.loop.entry_points import LIGHTNING
 from p2pnode.training.parameters.sharded import OTHER_SHARDS
 
@@ -172,12 +172,12 @@ def _kinds(trainer: Trainer, kind: str) -> list[Any]:
     return [each for each in parts if any(re.fullmatch(kind, one.__name__) for one in type(each).__mro__)]
 
 
-def _wish(trainer: Trainer, judge: Any) -> Wish:
+def _wish(trainer: Trainer, judge: Any) -> BestModelOption:
     """That of an `EarlyStopping` or a `ModelCheckpoint`."""
     option, metric = f"{type(judge).__name__}(monitor={judge.monitor!r})", _name(judge.monitor, "val")
     if hasattr(judge, "patience"):
-        return Wish(option, metric, judge.mode == "max", max(1, judge.patience) * _interval(trainer))
-    return Wish(option, metric, judge.mode == "max", asks=metric == "loss")
+        return BestModelOption(option, metric, judge.mode == "max", max(1, judge.patience) * _interval(trainer))
+    return BestModelOption(option, metric, judge.mode == "max", asks=metric == "loss")
 
 
 def _limits(trainer: Trainer, run: Run) -> dict[str, str | bool | None]:

@@ -14,7 +14,7 @@ from torch import nn
 import p2pnode
 from p2pnode.errors import ConfigError
 from p2pnode.loop.entry_points import EntryPoint
-from p2pnode.loop.stopping_options import Wishes
+from p2pnode.loop.stopping_options import StoppingOptions
 
 OWN_WEIGHTS = "it keeps weights of its own, which the node cannot set. Remedy: train without it"
 PRUNES = "it changes the layers, which the genesis fixes. Remedy: prune before or after the training"
@@ -32,7 +32,7 @@ _UNSCORED = "the network has no score for it. Remedy: monitor a metric of the va
 _BY_LOSS = 'the network judges by {}. Remedy: monitor that, or give P2PNodeCallback evaluate= with yours as "loss"'
 
 
-class Wish(NamedTuple):
+class BestModelOption(NamedTuple):
     """An option that keeps the best model by a metric of the validation (None: by another), or stops by it.
 
     It stops after `patience` optimizer steps; 0 if their number is unknown. A new network follows it if it `asks`.
@@ -63,7 +63,7 @@ class Run:
     network: p2pnode.Network
 
     def __init__(
-        self, wishes: Sequence[Wish], measure: Callable[[], dict[str, Any]] | None, given: Mapping[str, Any]
+        self, wishes: Sequence[BestModelOption], measure: Callable[[], dict[str, Any]] | None, given: Mapping[str, Any]
     ) -> None:
         asking = [wish for wish in wishes if wish.asks and wish.metric]
         self.options: dict[str, Any] = {
@@ -74,7 +74,7 @@ class Run:
         }
         self.shows, self._scores = given.get("show_common", True), self.options["evaluate"] is not None
         self._wishes, self._given, self.named = wishes, given, set[str]()
-        self._judge: Wish | None = None  # before the first score, and with the user's own function
+        self._judge: BestModelOption | None = None  # before the first score, and with the user's own function
         self._showing = ExitStack()
 
     def attach(
@@ -82,7 +82,7 @@ class Run:
     ) -> p2pnode.Network:
         """The network to enter. It reports only the wishes that the user has given it; `compare` names the others."""
         self.network = p2pnode.attach(model, None, **options)
-        wishes = Wishes(self._given.get("keep_best", False), self._given.get("patience"))
+        wishes = StoppingOptions(self._given.get("keep_best", False), self._given.get("patience"))
         self.network._serve_callback(entry, wishes, optimizers)
         return self.network
 
@@ -95,7 +95,7 @@ class Run:
         """Whether a validation after every so many steps gets other weights than those that the site has trained."""
         return self.shows and (not steps or steps % max(1, self.network.local_steps) > 0)
 
-    def judges_by(self, wish: Wish) -> bool:
+    def judges_by(self, wish: BestModelOption) -> bool:
         """Whether this site's scores are the metric of this wish, as far as known."""
         judge = self._judge or wish
         return wish.metric is not None and (wish.metric, wish.higher) == (judge.metric, judge.higher)
@@ -115,7 +115,7 @@ class Run:
     def show_own(self) -> None:
         self._showing.close()
 
-    def _unmet(self, wish: Wish) -> str | None:
+    def _unmet(self, wish: BestModelOption) -> str | None:
         if wish.metric is None or not self._scores:
             return _UNSCORED
         if not (self.network.keeps_best if wish.patience is None else self.network.stops_early):
@@ -130,7 +130,7 @@ class Run:
             text = f"the evaluation for a score of the network failed: {error!r}. Remedy: let it run at any time"
             self.network.warn(text)
             metrics = {}
-        judges = (Wish("", "loss", higher=False), *self._wishes)
+        judges = (BestModelOption("", "loss", higher=False), *self._wishes)
         self._judge = judge = next((each for each in judges if each.metric in metrics), None)
         self._scores = judge is not None
         if judge is None or judge.metric is None:
@@ -139,3 +139,6 @@ class Run:
             shown = f"-{judge.metric}" if judge.higher else judge.metric
             self.network.warn(f'the validation has no loss, so the network judges by {shown}, and calls that "loss"')
         return {**metrics, "loss": float(metrics[judge.metric]) * (-1 if judge.higher else 1)}
+
+
+Wish = BestModelOption  # its name in earlier releases

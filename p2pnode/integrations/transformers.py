@@ -22,7 +22,7 @@ from transformers import (
 import p2pnode
 from p2pnode.errors import P2PNodeError
 from p2pnode.integrations import options as rules
-from p2pnode.integrations.options import Run, Wish
+from p2pnode.integrations.options import BestModelOption, Run
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.entry_points import TRANSFORMERS
 from p2pnode.training.parameters.normalisation import norm_layers, set_modes
@@ -178,13 +178,15 @@ def _running_trainer() -> Trainer | None:
     return None if frame is None else frame.f_locals["self"]
 
 
-def _wishes(args: TrainingArguments, state: TrainerState, stoppers: list[EarlyStoppingCallback]) -> list[Wish]:
+def _wishes(
+    args: TrainingArguments, state: TrainerState, stoppers: list[EarlyStoppingCallback]
+) -> list[BestModelOption]:
     metric, higher = (args.metric_for_best_model or "loss").removeprefix("eval_"), bool(args.greater_is_better)
     by = "" if metric == "loss" else f" with metric_for_best_model={args.metric_for_best_model!r}"
     option = "load_best_model_at_end" if args.load_best_model_at_end else "save_strategy='best'"
-    best = [Wish(option + by, metric, higher, asks=args.load_best_model_at_end)]
+    best = [BestModelOption(option + by, metric, higher, asks=args.load_best_model_at_end)]
     waits = [each.early_stopping_patience * _interval(args, state) for each in stoppers]
-    stops = [Wish(f"EarlyStoppingCallback{by}", metric, higher, steps) for steps in waits]
+    stops = [BestModelOption(f"EarlyStoppingCallback{by}", metric, higher, steps) for steps in waits]
     return best + stops if args.load_best_model_at_end or args.save_strategy == "best" else stops
 
 

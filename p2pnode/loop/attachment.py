@@ -25,7 +25,7 @@ from p2pnode.loop.guesses.unfreezing import Unfreeze
 from p2pnode.loop.probing.probe import Probe
 from p2pnode.loop.site import Position, State
 from p2pnode.loop.steps import NOT_ENTERED, allow_steps, checked, refuse_next_step
-from p2pnode.loop.stopping_options import Wishes
+from p2pnode.loop.stopping_options import StoppingOptions
 from p2pnode.loop.weights.live_model import LiveModel
 from p2pnode.monitoring.levels import Console
 from p2pnode.node.runtime.status import Result
@@ -115,11 +115,13 @@ def attach(
     counted = None if optimizer is None else checked(optimizer, live.module)
     shown = None if data is None else LoopData(data)
     samples = samples or (None if shown is None else len(shown))
-    wishes, options = Wishes(keep_best, patience), Options(evaluate, unfreeze, copies, show_common)
+    wishes, options = StoppingOptions(keep_best, patience), Options(evaluate, unfreeze, copies, show_common)
     attached = None if counted is None else weakref.ref(counted)
     if environment.PROBE in os.environ:
         probe = partial(Probe, place, live, int(os.environ[environment.PROBE]), steps, shown, wishes)
-        return Network(Exchange(live, attached, place, probe, options._replace(evaluate=None)), counted, Wishes())
+        return Network(
+            Exchange(live, attached, place, probe, options._replace(evaluate=None)), counted, StoppingOptions()
+        )
     node = partial(NodeThread, place, live, steps, samples, console, shown)
     return Network(Exchange(live, attached, place, node, options), counted, wishes)
 
@@ -127,7 +129,7 @@ def attach(
 class Network:
     """A training loop's view of its network. `attach` returns it, for one `with` block."""
 
-    def __init__(self, exchange: Exchange, optimizer: Optimizer | None, wishes: Wishes) -> None:
+    def __init__(self, exchange: Exchange, optimizer: Optimizer | None, wishes: StoppingOptions) -> None:
         self._exchange, self._optimizer, self._wishes = exchange, optimizer, wishes
         self._entered = False
         if optimizer is not None:
@@ -286,7 +288,7 @@ class Network:
             self.report(loss=score.loss, **score.metrics)
         return common
 
-    def _serve_callback(self, entry: EntryPoint, wishes: Wishes, optimizers: Sequence[object]) -> None:
+    def _serve_callback(self, entry: EntryPoint, wishes: StoppingOptions, optimizers: Sequence[object]) -> None:
         """Before a callback enters: address its user in remedies, and report only these wishes.
 
         Raises:

@@ -17,13 +17,13 @@ from p2pnode.loop.distributed.ranks import RankEnded, Ranks
 from p2pnode.loop.evaluation import Evaluate, Evaluator
 from p2pnode.loop.guesses import copies
 from p2pnode.loop.guesses.unfreezing import Unfreeze, thawed
-from p2pnode.loop.guesses.validation import Looks
+from p2pnode.loop.guesses.validation import ValidationDetector
 from p2pnode.loop.signals import Termination
-from p2pnode.loop.site import Position, Site, State
+from p2pnode.loop.site import Backend, Position, State
 from p2pnode.loop.steps import Attached, Steps, checked, held
-from p2pnode.loop.weights.changes import Watch
+from p2pnode.loop.weights.changes import ChangeDetector
 from p2pnode.loop.weights.live_model import LiveModel, checksum
-from p2pnode.loop.weights.swapping import View
+from p2pnode.loop.weights.swapping import WeightSwapper
 from p2pnode.sitedata.statistics import Scaler
 
 UNDONE_S = 10.0
@@ -47,11 +47,14 @@ class Exchange:
     """
 
     def __init__(
-        self, model: LiveModel, attached: Attached, home: Home, make_site: Callable[[], Site], options: Options
+        self, model: LiveModel, attached: Attached, home: Home, make_site: Callable[[], Backend], options: Options
     ) -> None:
         self.model, self.attached, self._home, self._options = model, attached, home, options
-        self.site, self._make_site, self._termination = Site(), make_site, Termination()
-        self.position, self.view = Position(State.STOPPED), View(model, lambda: self.site, keeps=options.show_common)
+        self.site, self._make_site, self._termination = Backend(), make_site, Termination()
+        self.position, self.view = (
+            Position(State.STOPPED),
+            WeightSwapper(model, lambda: self.site, keeps=options.show_common),
+        )
         self.scaler: Scaler | None = None
         self.inside = self.will_ask = self.scaler_used = self._stepped = False
         self._first_step, self._refusal, self._advanced_at = True, "", 0.0
@@ -70,7 +73,10 @@ class Exchange:
                 self.evaluator = Evaluator(options.evaluate, model, ranks, site.warn)
                 with copies.following(model.module, options.copied, home, site, ranks, model.entry):
                     self._advance(partial(site.start, self.evaluator.lead if options.evaluate else None), whole=True)
-            self.watch, self._looks = Watch(model), Looks(model, self.view, site, guesses=options.show_common)
+            self.watch, self._looks = (
+                ChangeDetector(model),
+                ValidationDetector(model, self.view, site, guesses=options.show_common),
+            )
             scene = (model, self.attached, self.watch, ranks, site.warn)
             self._checks = [check(*scene, cleanup.enter_context(ExitStack())) for check in CHECKS]
             self._take_outcome()

@@ -46,7 +46,7 @@ class Position(NamedTuple):
     stops_early: int = 0
 
 
-class Site:
+class Backend:
     """The loop's thread makes all calls. This base does nothing: it is the site of other ranks than 0."""
 
     result: Result | None = None
@@ -85,3 +85,6 @@ class Site:
 
     def stop(self) -> None:
         """Release everything, in any state."""
+
+
+Site = Backend  # its name in earlier releases

@@ -11,7 +11,7 @@ _SCORES_MIN = 3
 
 
 @dataclass(frozen=True)
-class Wishes:
+class StoppingOptions:
     """They shape a new network. In an existing one, its genesis decides.
 
     Args:
@@ -43,3 +43,6 @@ class Wishes:
                 "the script stops early, but the network takes all its rounds. A site that stops no longer "
                 "contributes. Remedy: create the network with --stop-after"
             )
+
+
+Wishes = StoppingOptions  # its name in earlier releases

@@ -18,7 +18,7 @@ from typing import Literal, TypeAlias
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-Verdict: TypeAlias = Literal["healthy", "weak", "strong", "insufficient"]
+GoodhartVerdict: TypeAlias = Literal["healthy", "weak", "strong", "insufficient"]
 
 PAIRS_MIN = 50
 """Fewest pairs for a verdict."""
@@ -72,7 +72,7 @@ class Goodhart:
             the tail is light. None if there is no such tail.
     """
 
-    verdict: Verdict
+    verdict: GoodhartVerdict
     pairs: int
     tops: tuple[Top, ...]
     tail_index: float | None
@@ -118,7 +118,7 @@ def _normal_scores(values: Numbers) -> Numbers:
     return np.array([*map(NormalDist().inv_cdf, ranks.tolist())])[place]
 
 
-def _verdict(x: Numbers, y: Numbers) -> Verdict:
+def _verdict(x: Numbers, y: Numbers) -> GoodhartVerdict:
     _, bend, at = min(_bends(x, y), default=(0.0, 0.0, -math.inf))
     if _significance(x[x > at], y[x > at]) < -SIGNIFICANT_FALL:
         return "strong"
@@ -170,3 +170,6 @@ def _tail_index(measures: Numbers, goals: Numbers) -> float | None:
     if largest[-1] <= ROUNDING * np.ptp(measures) or largest[0] == largest[-1]:
         return None
     return float(1 / np.log(largest[:-1] / largest[-1]).mean())
+
+
+Verdict = GoodhartVerdict  # its name in earlier releases

@@ -18,7 +18,7 @@ from p2pnode.sitedata.description import Description, Names
 from p2pnode.sitedata.label_skew import skew_notes
 from p2pnode.sitedata.names import class_names, column_names
 from p2pnode.sitedata.own_data import digest_of, feature_matrix, require_no_infinity
-from p2pnode.sitedata.site import Counts, Site, scale
+from p2pnode.sitedata.site import Counts, SiteData, scale
 from p2pnode.sitedata.spot_check import spot_check
 from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.training.datasets.samples import Samples
@@ -54,7 +54,7 @@ class LoopData:
         """The statistics of these data alone, for a trial without a network."""
         return Scaler.of_result(statistics.combine([statistics.report(self._numbers())], 0))
 
-    def at_site(self, home: Home, genesis: Genesis, config: NodeConfig, *, personal: bool) -> Site:
+    def at_site(self, home: Home, genesis: Genesis, config: NodeConfig, *, personal: bool) -> SiteData:
         """Check the data. With a `personal` layer, sites may differ in columns and classes.
 
         Raises:
@@ -78,7 +78,7 @@ class LoopData:
         digest = digest_of(self._samples) + self._spots()
         whole = self._labelled and len(self) == len(self._samples)
         notes = skew_notes(genesis, self._samples, len(self._classes), script=True) if whole else []
-        return Site(home, genesis, Counts(len(self), len(self), 0), digest, notes, opening, description)
+        return SiteData(home, genesis, Counts(len(self), len(self), 0), digest, notes, opening, description)
 
     def _numbers(self) -> list[Numbers]:
         if self._features is None:

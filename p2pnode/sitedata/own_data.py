@@ -18,7 +18,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.sitedata import checks
 from p2pnode.sitedata.description import Description, Names
 from p2pnode.sitedata.names import class_names, class_numbers, column_names, column_order
-from p2pnode.sitedata.site import CommonStatistics, Counts, Site, read_metadata, scale
+from p2pnode.sitedata.site import CommonStatistics, Counts, SiteData, read_metadata, scale
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.sitedata.spot_check import spot_check
 from p2pnode.sitedata.statistics import Scaler
@@ -57,7 +57,7 @@ def at_site(task: Task, home: Home, genesis: Genesis, config: NodeConfig, me: in
     sets = {"data": task.train} | ({} if task.test is task.train else {"test": task.test})
     counts = Counts(sum(map(len, sets.values())), len(rows), len(task.test))
     if genesis.training.data is None and (genesis.version == 1 or task.name in TASKS):
-        return SiteTask.of(task, Site(home, genesis, counts, ""), rows)
+        return SiteTask.of(task, SiteData(home, genesis, counts, ""), rows)
     schema, notes = genesis.training.data or DataSchema(), []
     private = genesis.training.privacy is not None
     columns = tuple(column.name for column in schema.columns) or column_names(task.train.source)
@@ -86,7 +86,7 @@ def at_site(task: Task, home: Home, genesis: Genesis, config: NodeConfig, me: in
                 shared=digest if task.shared else None,
             )
     free = task.personal is not None and frees_outputs(task.model(seed=0), task.personal)
-    site = Site(home, genesis, counts, digest + spots, notes, opening, None if free else description)
+    site = SiteData(home, genesis, counts, digest + spots, notes, opening, None if free else description)
     return SiteTask.of(replace(task, train=sets["data"], test=sets.get("test", sets["data"])), site, rows, classes)
 
 

@@ -172,7 +172,7 @@ def scale(
     return None
 
 
-class Site:
+class SiteData:
     """A node's checked data. Creating it changes nothing in the home.
 
     Args:
@@ -215,7 +215,7 @@ class Site:
         return _recorded(self.home, self.genesis).digest == self._digest
 
     @contextmanager
-    def scaled_as(self, *sites: "Site") -> Iterator[None]:
+    def scaled_as(self, *sites: "SiteData") -> Iterator[None]:
         """Inside, the data have the statistics of these sites alone. A baseline must owe nothing to the network."""
         if self.opening is None:
             yield
@@ -294,3 +294,6 @@ class Site:
                 "all members together. Remedy: create the network with the true average"
             )
         return found
+
+
+Site = SiteData  # its name in earlier releases

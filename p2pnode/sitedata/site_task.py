@@ -14,7 +14,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.sitedata.evaluation.baseline import score, train_alone
 from p2pnode.sitedata.evaluation.comparison import Comparison, Scores, compare_scores
 from p2pnode.sitedata.evaluation.measures import Calibration
-from p2pnode.sitedata.site import Site
+from p2pnode.sitedata.site import SiteData
 from p2pnode.sitedata.trained_rows import Marks, Split
 from p2pnode.training.datasets.batches import tensors_in
 from p2pnode.training.datasets.samples import Samples
@@ -34,14 +34,14 @@ class SiteTask(Task):
         untrained: a copy of the initial model, if the site also trains alone. `factory` may return the live one.
     """
 
-    site: Site
+    site: SiteData
     rows: Tensor
     opening: Opening | None
     classes: tuple[str, ...] = ()
     untrained: nn.Module | None = None
 
     @classmethod
-    def of(cls, task: Task, site: Site, rows: Tensor, classes: tuple[str, ...] = ()) -> "SiteTask":
+    def of(cls, task: Task, site: SiteData, rows: Tensor, classes: tuple[str, ...] = ()) -> "SiteTask":
         parts = {field.name: getattr(task, field.name) for field in fields(Task)}
         return cls(**parts, opening=site.opening, site=site, rows=rows, classes=classes)
 
@@ -102,7 +102,7 @@ class SiteTask(Task):
 
 @contextmanager
 def scaled_as(tasks: Sequence[SiteTask], those: Sequence[SiteTask]) -> Iterator[None]:
-    """Inside, the data of all these tasks have the statistics of those sites; see `Site.scaled_as`."""
+    """Inside, the data of all these tasks have the statistics of those sites; see `SiteData.scaled_as`."""
     with ExitStack() as stack:
         for task in tasks:
             stack.enter_context(task.site.scaled_as(*(other.site for other in those)))

@@ -9,7 +9,7 @@ from p2pnode.config.relay_url import RelayUrl
 from p2pnode.network.relay import greeting
 from p2pnode.network.relay.failures import Blocked
 from p2pnode.network.relay.forwarded import caller_behind
-from p2pnode.network.relay.greeting import PATH, Request, Wish
+from p2pnode.network.relay.greeting import PATH, RelayRequest, Request
 from p2pnode.network.relay.outbound import Proxy, check_tunnel, is_exempt
 from p2pnode.network.relay.shared_port import is_for_relay
 
@@ -36,7 +36,7 @@ HEAD_WORDS = (b"407", b"503", b"\r\n", b"\r\nProxy-Authenticate: NTLM", b"\xff")
 
 
 def requests():
-    return [Request(wish, KEY.public_key, b"p" * 32).encode(CHALLENGE, TOKEN, KEY) for wish in Wish]
+    return [Request(wish, KEY.public_key, b"p" * 32).encode(CHALLENGE, TOKEN, KEY) for wish in RelayRequest]
 
 
 def proven(data):

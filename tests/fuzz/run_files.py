@@ -6,7 +6,7 @@ from functools import partial
 from p2pnode.config.site.home import Home, RunHome
 from p2pnode.errors import ConfigError
 from p2pnode.monitoring.history import History
-from p2pnode.node.runtime.tally import Tally
+from p2pnode.node.runtime.tally import RunCounts
 from p2pnode.protocols.header import Slot
 from p2pnode.storage.homes.runs import Runs
 from tests.loopback import LogBook
@@ -45,7 +45,7 @@ def read_index(path):
 
 def _resume(name, path):
     history, log = History(NAMES, 0, GENESIS.resolved_recipe, GENESIS.f, 10), LogBook()
-    tally = Tally(_home_with(path, name), GENESIS, history, log)
+    tally = RunCounts(_home_with(path, name), GENESIS, history, log)
     tally.resume(1)
     tally.count(Slot(2), [0], [0])
     json.dumps([tally.totals.model_dump(), history.snapshot(), history.insight(), history.usage.report_for(1).weight])

@@ -15,7 +15,7 @@ from p2pnode.config.settings.declaration import Choices
 from p2pnode.errors import ConfigError
 from p2pnode.loop import environment
 from p2pnode.loop.probing.description import Description, describe
-from p2pnode.loop.stopping_options import Wishes
+from p2pnode.loop.stopping_options import StoppingOptions
 from p2pnode.monitoring.activity import reminding
 from p2pnode.training.tasks.registry import TaskDefaults
 
@@ -100,7 +100,7 @@ def script_spec(
             f"the members also exchange {found.thawed:,} frozen parameters, so that the script can unfreeze them. "
             f"unfreeze= of {found.entry} chooses which, and unfreeze=False none",
         )
-    wished = Wishes(**found.wishes).settings(chosen.steps or rounds, local_steps, chosen.score_every)
+    wished = StoppingOptions(**found.wishes).settings(chosen.steps or rounds, local_steps, chosen.score_every)
     scoring = wished if chosen.rounds else {}
     if scoring:
         stops = ", and stops when its scores no longer improve" if "stop_after" in scoring else ""

@@ -49,7 +49,7 @@ _OF_TABLES = ("table", "test_table", "decimal", "encoding")
 
 
 @dataclass(frozen=True)
-class Site:
+class JoiningSite:
     """What a site brings to a network."""
 
     table: Annotated[Path | None, typer.Option(help="This site's table, for a network of tables.")] = None
@@ -74,7 +74,7 @@ class Site:
         return {key: value for key, value in given.items() if value is not None}
 
     @classmethod
-    def of_founder(cls, draft: Genesis, chosen: Choices, spec: "TaskSpec | None", plan: DataPlan) -> "Site":
+    def of_founder(cls, draft: Genesis, chosen: Choices, spec: "TaskSpec | None", plan: DataPlan) -> "JoiningSite":
         if len(plan.sites) > 1:
             raise ConfigError("--table: give only this site's. Each other site checks its own when it joins")
         site = cls(**(plan.sites[0] if plan.sites else {}))
@@ -82,7 +82,7 @@ class Site:
         return replace(site, task=source, data_dir=chosen.data_dir, rule=own_rule_file(draft.recipe.rule))
 
 
-def load_rule(applicant: Applicant, site: Site) -> None:
+def load_rule(applicant: Applicant, site: JoiningSite) -> None:
     """Run the owner's file of a rule, without which a genesis that names it is invalid."""
     if rule := site.rule or applicant.stored.get("rule"):
         if not is_code_reference(rule):
@@ -90,7 +90,7 @@ def load_rule(applicant: Applicant, site: Site) -> None:
         find(rule)
 
 
-def settings_for(draft: Genesis, site: Site, home: Home, script: Sequence[str]) -> dict[str, Any]:
+def settings_for(draft: Genesis, site: JoiningSite, home: Home, script: Sequence[str]) -> dict[str, Any]:
     """The changes to `node.toml` for this network: what the options give, and None for what it cannot use."""
     if script:
         scripts.refuse_with_script({"table": site.table, "task": site.task})
@@ -279,3 +279,6 @@ def staged(offer: Home, terms: Terms) -> Terms:
 def _from_home(file: Path, home: Home) -> str:
     file, folder = file.resolve(), home.path.resolve()
     return str(file.relative_to(folder) if file.is_relative_to(folder) else file)
+
+
+Site = JoiningSite  # its name in earlier releases

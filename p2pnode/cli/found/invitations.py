@@ -20,7 +20,7 @@ from p2pnode.cli.flags import flatten_options
 from p2pnode.cli.found import founding, hosting
 from p2pnode.cli.found.admissions import await_admission
 from p2pnode.cli.found.consent import Consent
-from p2pnode.cli.found.founding import Site
+from p2pnode.cli.found.founding import JoiningSite
 from p2pnode.cli.found.hosting import Validity
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.identity.passphrase import passphrase_prompt
@@ -121,7 +121,9 @@ def invite(
     relays = () if chosen.vectors == "plain" else card.relays or (own_relay,)
     members = [card.model_dump(), *(placeholder(one, relays).model_dump() for one in sites)]
     draft = genesis_of(values, sorted(members, key=lambda member: member["name"]))
-    settings = founding.settings_for(draft, Site.of_founder(draft, chosen, spec, plan), place, script) | node.settings
+    settings = (
+        founding.settings_for(draft, JoiningSite.of_founder(draft, chosen, spec, plan), place, script) | node.settings
+    )
     config = applicant.config(settings)
 
     def final_settings(genesis: Genesis) -> dict[str, Any]:
@@ -150,7 +152,7 @@ def join(
     context: typer.Context,
     invitation: Annotated[str, typer.Argument(help="What `invite`, `next propose` or `members invite` printed.")],
     home: Annotated[Path | None, typer.Option(help="The node's home folder; default: the site's name.")] = None,
-    site: Site,
+    site: JoiningSite,
     node: Node,
     consent: Consent,
     patience: founding.Patience = 10.0,
@@ -233,7 +235,12 @@ def join(
 
 
 def _amended(
-    applicant: Applicant, application: Application, site: Site, node: Node, consent: Consent, script: Sequence[str]
+    applicant: Applicant,
+    application: Application,
+    site: JoiningSite,
+    node: Node,
+    consent: Consent,
+    script: Sequence[str],
 ) -> Application:
     """With the settings of a repeated command. The site's card has gone to the members, and stays."""
     offered, before = Genesis.load(applicant.offer.genesis), applicant.config(application.settings)

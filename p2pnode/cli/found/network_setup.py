@@ -14,7 +14,7 @@ from p2pnode.cli.draft import scripts
 from p2pnode.cli.draft.data_options import Compare, Data, Decimal, Encoding
 from p2pnode.cli.draft.drafting import data_folder, draft_network
 from p2pnode.cli.flags import flatten_options
-from p2pnode.cli.found.founding import Site
+from p2pnode.cli.found.founding import JoiningSite
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.identity.passphrase import passphrase_prompt
@@ -76,7 +76,7 @@ def keygen(
 
       p2pnode keygen b --name b --relay wss://relay.example.org:443/TOKEN
     """
-    settings = Site(table, None, decimal, encoding, task, data_dir).settings(Home(home))
+    settings = JoiningSite(table, None, decimal, encoding, task, data_dir).settings(Home(home))
     relays = options.relay_urls(relay)
     if address is None and not relays:
         address = _LOCAL

@@ -18,7 +18,7 @@ from p2pnode.cli.draft.drafting import draft_network
 from p2pnode.cli.flags import flatten_options
 from p2pnode.cli.found import founding, hosting
 from p2pnode.cli.found.consent import Consent
-from p2pnode.cli.found.founding import Site
+from p2pnode.cli.found.founding import JoiningSite
 from p2pnode.cli.found.hosting import Validity
 from p2pnode.cli.found.network_view import NewF
 from p2pnode.cli.found.regrouping import Members, Seating, member_rows
@@ -109,7 +109,7 @@ def propose(
         seating = Seating(applicant, present, regrouping, validity, values, repeats)
         draft, card = seating.draft, seating.card
         inheritance.require_dropped(present, draft, dropped)
-        site = Site.of_founder(draft, chosen, spec, plan)
+        site = JoiningSite.of_founder(draft, chosen, spec, plan)
         settings = founding.settings_for(draft, site, applicant.home, script)
         notes = admit(applicant.home, applicant.config(settings), draft)
         inheritance.note_shares(present, draft, given, script=bool(script))
@@ -149,7 +149,7 @@ def approve(
     relay: Annotated[
         list[str] | None, typer.Option(metavar="URL", help="Look for the proposer at this relay, too.")
     ] = None,
-    site: Site,
+    site: JoiningSite,
     consent: Consent,
     patience: founding.Patience = 60.0,
     passphrase_file: options.PassphraseFile = None,

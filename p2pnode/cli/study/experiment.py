@@ -76,13 +76,13 @@ def experiment(
 def _run_trials(planned: "Experiment", store: "Store", engine: str, workers: int, *, quiet: bool) -> None:
     """Run the trials that have no result yet. After a signal, finished results are kept."""
     from p2pnode.testbed.experiments.engine import local, run_trials
-    from p2pnode.testbed.experiments.progress import Watch
+    from p2pnode.testbed.experiments.progress import ProgressDisplay
     from p2pnode.testbed.experiments.ray_engine import on_ray
     from p2pnode.testbed.experiments.testnet_engine import on_testnets
 
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        with Watch(people, planned, quiet=quiet) as watch:
+        with ProgressDisplay(people, planned, quiet=quiet) as watch:
             run_trials(
                 planned, store, {"local": local, "ray": on_ray, "testnet": on_testnets}[engine], watch.show, workers
             )

@@ -35,7 +35,7 @@ commands = typer.Typer()
 
 
 @dataclass(frozen=True)
-class Committee:
+class SimulatedNodes:
     """The simulated network."""
 
     nodes: Annotated[int, typer.Option(min=1, help="Number of nodes.")] = 4
@@ -112,7 +112,7 @@ class Runs:
 @flatten_options
 def simulate(
     *,
-    committee: Committee,
+    committee: SimulatedNodes,
     chosen: Annotated[Choices, SIMULATED],
     runs: Runs,
     show: Annotated[bool, typer.Option("--show", help="Draw the end of the first run as a diagram.")] = False,
@@ -141,7 +141,7 @@ def simulate(
     _simulate(sweep, range(runs.first_seed, runs.first_seed + runs.seeds), show=show, as_json=as_json)
 
 
-def _sweep(committee: Committee, chosen: Choices, runs: Runs) -> "Sweep":
+def _sweep(committee: SimulatedNodes, chosen: Choices, runs: Runs) -> "Sweep":
     from p2pnode.testbed.simulation.rounds.changes import CHANGES, possible_changes
     from p2pnode.testbed.simulation.scenario import ADJACENT, TWINS, training_settings
     from p2pnode.testbed.simulation.sweep import (
@@ -212,7 +212,7 @@ def _sweep(committee: Committee, chosen: Choices, runs: Runs) -> "Sweep":
     )
 
 
-def _shared_schedule(chosen: Choices, committee: Committee) -> dict[str, Any]:
+def _shared_schedule(chosen: Choices, committee: SimulatedNodes) -> dict[str, Any]:
     """That of a new network with so many steps. A task has no usual schedule for shared noise."""
     f = committee.byzantine if committee.f is None else committee.f
     training = draft_network(chosen, f, sites=committee.nodes).values["training"]
@@ -243,3 +243,6 @@ def _simulate(sweep: "Sweep", seeds: range, *, show: bool, as_json: bool) -> Non
         answer.print("\n".join(lines), markup=False, highlight=False, soft_wrap=True)
     if tally.broken:
         raise typer.Exit(EXIT_FAILED)
+
+
+Committee = SimulatedNodes  # its name in earlier releases

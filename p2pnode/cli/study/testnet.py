@@ -51,7 +51,7 @@ commands = typer.Typer()
 
 
 @dataclass(frozen=True)
-class Committee:
+class TestnetNodes:
     """The nodes of the testnet."""
 
     nodes: Annotated[int | None, typer.Option(min=1, help="Number of nodes; default: 7.")] = None
@@ -123,7 +123,7 @@ def run_testnet(
     *,
     context: typer.Context,
     out: Annotated[Path, typer.Option(help="Folder for the genesis, homes and summary.json.")] = Path("runs/testnet"),
-    committee: Committee,
+    committee: TestnetNodes,
     chosen: Choices,
     data: Data,
     compare: Compare = None,
@@ -199,7 +199,7 @@ def run_testnet(
 
 def _plan(
     out: Path,
-    committee: Committee,
+    committee: TestnetNodes,
     chosen: Choices,
     data: Data,
     stall: float,
@@ -408,3 +408,6 @@ def _run(
             again += f". The nodes need `p2pnode relay {plan.out / FOLDER} --listen {url.address}`"
         print_status("[yellow]interrupted[/]", f"{describe_stop(nodes, plan.out)}. {again}")
         raise typer.Exit(EXIT_INTERRUPTED) from None
+
+
+Committee = TestnetNodes  # its name in earlier releases

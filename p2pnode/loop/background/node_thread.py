@@ -26,13 +26,13 @@ from p2pnode.extensions.user_code import describe_error
 from p2pnode.loop import balancing, environment
 from p2pnode.loop.background.forks import kept_from_children
 from p2pnode.loop.background.learner import LoopLearner
-from p2pnode.loop.background.pace import Pace
+from p2pnode.loop.background.pace import StepsPerRound
 from p2pnode.loop.background.progress import Progress
 from p2pnode.loop.background.reports import with_earlier_report, with_report
 from p2pnode.loop.evaluation import LoopExaminer
 from p2pnode.loop.requirements import require_loop_network
 from p2pnode.loop.signals import exit_on_signals
-from p2pnode.loop.site import Position, Site, State
+from p2pnode.loop.site import Backend, Position, State
 from p2pnode.loop.weights.live_model import LiveModel, checksum
 from p2pnode.monitoring.activity import reminding
 from p2pnode.monitoring.levels import Console
@@ -66,8 +66,8 @@ _LARGE = 2**20
 _running: "weakref.WeakSet[NodeThread]" = weakref.WeakSet()
 
 
-class NodeThread(Site):
-    """The `Site` of a real member. It holds the home from `start` until the node ends. Arguments are as in `attach`.
+class NodeThread(Backend):
+    """The `Backend` of a real member. It holds the home from `start` until the node ends. Arguments are as in `attach`.
 
     Raises:
         ConfigError: if the home is invalid, or a loop cannot join its network.
@@ -100,7 +100,7 @@ class NodeThread(Site):
         self._failure: BaseException | None = None
         self._completed = self._counted = self._expected = self._at_start = 0
         self._warned: set[str] = set()
-        self._pace: Pace | None = None
+        self._pace: StepsPerRound | None = None
 
     def start(self, evaluate: Callable[[int, bool], Score | None] | None) -> Position:
         self._evaluate, self._examiner = evaluate, LoopExaminer(self._in_the_loop, evaluate)
@@ -337,7 +337,7 @@ class NodeThread(Site):
             node.complete_result = partial(with_earlier_report, self._home)
         self._genesis = load_genesis(self._home, self._config)
         self._learner.local_steps = self._config.local_steps or self._genesis.resolved_recipe.local_steps
-        self._pace, self._learner.next_steps = Pace.of(self._genesis, self._config, self._steps), None
+        self._pace, self._learner.next_steps = StepsPerRound.of(self._genesis, self._config, self._steps), None
         loop = asyncio.get_running_loop()
         self._stop_node = lambda: loop.call_soon_threadsafe(node.stop)
         if self._stopping:

@@ -8,7 +8,7 @@ from p2pnode.config.site.node_config import NodeConfig
 
 
 @dataclass
-class Pace:
+class StepsPerRound:
     """The local steps of each round, for a loop of `steps` optimizer steps in a run of `rounds`."""
 
     steps: int
@@ -32,3 +32,6 @@ class Pace:
         if self._before is None:  # the steps of earlier processes
             self._before = self.steps - self.left(t) - counted
         return max(1, math.ceil((self.steps - self._before - counted) / max(1, self.rounds - t)))
+
+
+Pace = StepsPerRound  # its name in earlier releases

@@ -8,7 +8,7 @@ from torch.optim import Optimizer
 
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.steps import Attached
-from p2pnode.loop.weights.changes import Watch
+from p2pnode.loop.weights.changes import ChangeDetector
 from p2pnode.loop.weights.live_model import LiveModel
 
 
@@ -18,7 +18,7 @@ class Check:
 
     model: LiveModel
     attached: Attached
-    watch: Watch
+    watch: ChangeDetector
     ranks: Ranks
     warn: Callable[[str], None]
     hooks: ExitStack

@@ -9,7 +9,7 @@ from typing import Any
 
 from p2pnode.config.site.home import Home
 from p2pnode.loop.distributed.ranks import Ranks
-from p2pnode.loop.site import Site
+from p2pnode.loop.site import Backend
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.verdicts import is_much_worse
 from p2pnode.node.runtime.status import Result
@@ -33,7 +33,7 @@ finals: dict[Path, int] = {}
 """The checksum of the final model with which this process has left each home."""
 
 
-def refusal(home: Home, brought: int, final: int, site: Site, ranks: Ranks, score: Score | None) -> str:
+def refusal(home: Home, brought: int, final: int, site: Backend, ranks: Ranks, score: Score | None) -> str:
     """Why a script that `brought` a model with this checksum must not train in a finished network; else nothing."""
     second_fold, seen = ranks.numbers(finals.get(home.path) == final != brought, _has_seen(site.result, score))
     if second_fold:

@@ -17,7 +17,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.entry_points import ATTACH, EntryPoint
 from p2pnode.loop.guesses import objects
-from p2pnode.loop.site import Site
+from p2pnode.loop.site import Backend
 from p2pnode.training.notices import seem_trained
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.sharded import is_sharded, local
@@ -41,7 +41,7 @@ STALE = (
 
 @contextmanager
 def following(
-    module: nn.Module, named: Copies, home: Home, site: Site, ranks: Ranks, entry: EntryPoint = ATTACH
+    module: nn.Module, named: Copies, home: Home, site: Backend, ranks: Ranks, entry: EntryPoint = ATTACH
 ) -> Iterator[None]:
     """Surrounds the node's start. Afterwards the `named` copies have the model's weights; for None, the sure ones.
 

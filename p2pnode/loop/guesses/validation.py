@@ -2,7 +2,7 @@
 
 A site's own weights fit its data better than the network's model does, so its best checkpoint would be a local one.
 A validation is a pass without gradients, from a place that makes one at most twice in a round. It gets the common model
-only if the model will surely have its own weights back for training: see `Looks._obstacle`.
+only if the model will surely have its own weights back for training: see `ValidationDetector._obstacle`.
 """
 
 import sys
@@ -20,9 +20,9 @@ from torch.compiler import is_compiling
 
 from p2pnode.extensions.user_code import script_line
 from p2pnode.loop import hooks
-from p2pnode.loop.site import Site
+from p2pnode.loop.site import Backend
 from p2pnode.loop.weights.live_model import LiveModel, marks_of
-from p2pnode.loop.weights.swapping import View
+from p2pnode.loop.weights.swapping import WeightSwapper
 from p2pnode.training.parameters.sharded import local
 
 Place = tuple[tuple[str, int], ...]
@@ -39,14 +39,14 @@ _READS_OWN = (
 _EXPLICIT = "Remedy: give {entry.name} evaluate=, or validate and save inside `with {entry.network}.common_model():`"
 
 
-class Looks:
+class ValidationDetector:
     """Follows the passes and the calls of `state_dict` that the training thread makes with the model itself.
 
     Args:
         guesses: `show_common` of `attach`.
     """
 
-    def __init__(self, model: LiveModel, view: View, site: Site, *, guesses: bool) -> None:
+    def __init__(self, model: LiveModel, view: WeightSwapper, site: Backend, *, guesses: bool) -> None:
         self._model, self._view, self._warn, self._note = model, view, site.warn, site.note
         self._guesses, self.local_steps = guesses, 1
         exchanged = set(model.exchanged)
@@ -268,3 +268,6 @@ def _entries(module: nn.Module, *, outermost: bool = True) -> Iterator[nn.Module
     if holder or (outermost and not type(module).__module__.startswith("torch.nn.")):
         for child in module.children():
             yield from _entries(child, outermost=False)
+
+
+Looks = ValidationDetector  # its name in earlier releases

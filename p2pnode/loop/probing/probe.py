@@ -14,8 +14,8 @@ from p2pnode.loop import balancing, environment, shards
 from p2pnode.loop.guesses.opponents import has_opponents
 from p2pnode.loop.probing.description import FILE, FIRST_RUN, REFUSAL, Description
 from p2pnode.loop.requirements import require_loop_network
-from p2pnode.loop.site import Position, Site, State
-from p2pnode.loop.stopping_options import Wishes
+from p2pnode.loop.site import Backend, Position, State
+from p2pnode.loop.stopping_options import StoppingOptions
 from p2pnode.loop.weights.live_model import LiveModel
 from p2pnode.monitoring.memory import peak_bytes
 from p2pnode.node.runtime.task_setup import load_start
@@ -28,7 +28,7 @@ from p2pnode.training.parameters.personal import frees_outputs
 from p2pnode.training.parameters.start_weights import start_parts
 
 
-class Probe(Site):
+class Probe(Backend):
     """Writes the model's description into a folder, after it has timed some optimizer steps.
 
     If the folder has a genesis, it checks the model and the data against that.
@@ -38,7 +38,13 @@ class Probe(Site):
     """
 
     def __init__(
-        self, home: Home, model: LiveModel, timed: int, planned: int | None, data: LoopData | None, wishes: Wishes
+        self,
+        home: Home,
+        model: LiveModel,
+        timed: int,
+        planned: int | None,
+        data: LoopData | None,
+        wishes: StoppingOptions,
     ) -> None:
         self._data, self._wishes, self._thawed = data, wishes, model.thawed_numbers
         self._home, self._module, self._entry, self._timed = home, model.module, model.entry, timed

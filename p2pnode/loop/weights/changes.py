@@ -6,7 +6,7 @@ from p2pnode.loop.weights.live_model import LiveModel, checksum
 from p2pnode.loop.weights.snapshot import Snapshot
 
 
-class Watch:
+class ChangeDetector:
     """Compares a model with the checksum of the last `outcome`, and keeps the final one.
 
     Attributes:
@@ -41,3 +41,6 @@ class Watch:
     def _changing(self) -> list[Tensor]:
         constants = self._model.constants if self.drifting else {}
         return [*self._model.changing, *(constants[name] for name in self.drifting)]
+
+
+Watch = ChangeDetector  # its name in earlier releases

@@ -7,7 +7,7 @@ import torch
 
 from p2pnode.extensions.user_code import script_line
 from p2pnode.loop.hooks import outside_transforms
-from p2pnode.loop.site import Site
+from p2pnode.loop.site import Backend
 from p2pnode.loop.weights.live_model import LiveModel
 from p2pnode.loop.weights.snapshot import Snapshot
 
@@ -16,7 +16,7 @@ _NOT_KEPT = (
 )
 
 
-class View:
+class WeightSwapper:
     """Reads the common weights from the node's θ. Other ranks, and a loop that overlaps, keep a `Snapshot` of them.
 
     Args:
@@ -29,7 +29,7 @@ class View:
         passes_write: whether a pass has changed the common weights, as a constraint in `forward` does.
     """
 
-    def __init__(self, model: LiveModel, site: Callable[[], Site], *, keeps: bool) -> None:
+    def __init__(self, model: LiveModel, site: Callable[[], Backend], *, keeps: bool) -> None:
         self._model, self._site, self._keeps, self._line = model, site, keeps, ""
         self.at_outcome = self.held = self.passes_write = False
         self.shown: Snapshot | None = None
@@ -118,3 +118,6 @@ def _keep_writes(common: Snapshot, own: Snapshot) -> bool:
                 changed, kept = True, own.rows(index, rows)
                 kept.copy_(torch.where(now == shown, kept, now))
     return changed
+
+
+View = WeightSwapper  # its name in earlier releases

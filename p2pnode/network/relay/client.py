@@ -27,9 +27,9 @@ from p2pnode.network.relay.greeting import (
     PATH,
     TICK,
     TICK_S,
+    RelayAnswer,
+    RelayRequest,
     Request,
-    Verdict,
-    Wish,
     place_of,
 )
 from p2pnode.network.relay.outbound import OPENED, hand_over, open_socket, proxy_for, trusted_roots
@@ -49,11 +49,11 @@ _UNKNOWN_ISSUER = (2, 18, 19, 20, 21)
 """OpenSSL's X509_V_ERR codes for a chain that ends at no trusted root."""
 
 _REFUSALS = {
-    Verdict.REFUSED: (Cause.TOKEN_REFUSED, "it refuses the token in the URL"),
-    Verdict.FULL: (Cause.RELAY_FULL, "it is full"),
-    Verdict.ABSENT: (Cause.ABSENT, "the peer is not there"),
-    Verdict.DECLINED: (Cause.DECLINED, "the peer is there, but declines this key"),
-    Verdict.UNANSWERED: (Cause.ABSENT, "the peer does not answer"),
+    RelayAnswer.REFUSED: (Cause.TOKEN_REFUSED, "it refuses the token in the URL"),
+    RelayAnswer.FULL: (Cause.RELAY_FULL, "it is full"),
+    RelayAnswer.ABSENT: (Cause.ABSENT, "the peer is not there"),
+    RelayAnswer.DECLINED: (Cause.DECLINED, "the peer is there, but declines this key"),
+    RelayAnswer.UNANSWERED: (Cause.ABSENT, "the peer does not answer"),
 }
 
 _bridges: set[asyncio.Task[None]] = set()
@@ -74,12 +74,12 @@ async def call(relay: RelayUrl, identity: NodeKey, key: bytes, room: bytes, seco
     Raises:
         OSError, Blocked: if there is none.
     """
-    return await _stream(relay, identity, Wish.CALL, room, key, seconds)
+    return await _stream(relay, identity, RelayRequest.CALL, room, key, seconds)
 
 
 async def check(relay: RelayUrl, identity: NodeKey, seconds: float) -> None:
     """Raise as `call` unless the relay admits this site."""
-    async with _granted(relay, identity, Wish.CHECK, b"", bytes(ID_BYTES), seconds):
+    async with _granted(relay, identity, RelayRequest.CHECK, b"", bytes(ID_BYTES), seconds):
         pass
 
 
@@ -104,7 +104,7 @@ async def listen_at(
 
     async def answer(number: bytes, caller: bytes) -> None:
         with suppress(OSError, LinkError):  # the caller learns of it, and tries again
-            accept(await _stream(relay, identity, Wish.ANSWER, room, number, seconds), caller)
+            accept(await _stream(relay, identity, RelayRequest.ANSWER, room, number, seconds), caller)
 
     async def take_calls(websocket: _WebSocket) -> None:
         while True:
@@ -122,7 +122,7 @@ async def listen_at(
         while True:
             began = loop.time()
             try:
-                async with _granted(relay, identity, Wish.LISTEN, room, bytes(ID_BYTES), seconds) as websocket:
+                async with _granted(relay, identity, RelayRequest.LISTEN, room, bytes(ID_BYTES), seconds) as websocket:
                     report(None)
                     await take_calls(websocket)
             except (OSError, LinkError) as error:
@@ -169,7 +169,7 @@ class _Connector(aiohttp.BaseConnector):
 
 @asynccontextmanager
 async def _granted(
-    relay: RelayUrl, identity: NodeKey, wish: Wish, room: bytes, target: bytes, seconds: float
+    relay: RelayUrl, identity: NodeKey, wish: RelayRequest, room: bytes, target: bytes, seconds: float
 ) -> AsyncIterator[_WebSocket]:
     """A WebSocket on which the relay has granted this wish."""
     tls = trusted_roots() if relay.secure else None
@@ -183,9 +183,11 @@ async def _granted(
                 request = Request(wish, identity.public_key, place_of(relay.location, room), target)
                 await websocket.send_bytes(request.encode(await _receive(websocket, ID_BYTES), relay.token, identity))
                 (verdict,) = await _receive(websocket, 1)
-            if verdict != Verdict.GRANTED:
+            if verdict != RelayAnswer.GRANTED:
                 known = verdict in _REFUSALS
-                raise Blocked(*_REFUSALS[Verdict(verdict)] if known else (Cause.NOT_A_RELAY, "its answer is unknown"))
+                raise Blocked(
+                    *_REFUSALS[RelayAnswer(verdict)] if known else (Cause.NOT_A_RELAY, "its answer is unknown")
+                )
             yield websocket
         finally:
             connector.abort()
@@ -217,7 +219,7 @@ async def _receive(websocket: _WebSocket, *lengths: int) -> bytes:
 
 
 async def _stream(
-    relay: RelayUrl, identity: NodeKey, wish: Wish, room: bytes, target: bytes, seconds: float
+    relay: RelayUrl, identity: NodeKey, wish: RelayRequest, room: bytes, target: bytes, seconds: float
 ) -> socket.socket:
     async with AsyncExitStack() as opened:
         websocket = await opened.enter_async_context(_granted(relay, identity, wish, room, target, seconds))

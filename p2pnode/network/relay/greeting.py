@@ -32,7 +32,7 @@ _PROOFS = struct.Struct(">32s64s")
 """MAC by the token, and signature by the key."""
 
 
-class Wish(IntEnum):
+class RelayRequest(IntEnum):
     """What a site asks of the relay."""
 
     CHECK = 0
@@ -41,7 +41,7 @@ class Wish(IntEnum):
     ANSWER = 3
 
 
-class Verdict(IntEnum):
+class RelayAnswer(IntEnum):
     """The relay's answer, one byte."""
 
     GRANTED = 0
@@ -62,7 +62,7 @@ class Request:
         target: the key to call, or the number of the call to answer.
     """
 
-    wish: Wish
+    wish: RelayRequest
     key: bytes
     place: bytes
     target: bytes = bytes(ID_BYTES)
@@ -79,10 +79,10 @@ class Request:
             return None
         wish, key, place, target = _FIELDS.unpack_from(data)
         mac, signature = _PROOFS.unpack_from(data, _FIELDS.size)
-        if not hmac.compare_digest(mac, _mac(token, challenge, data[: _FIELDS.size])) or wish > max(Wish):
+        if not hmac.compare_digest(mac, _mac(token, challenge, data[: _FIELDS.size])) or wish > max(RelayRequest):
             return None
         signed = SignatureVerifier([key])(PeerId(0), _DOMAIN + mac, signature)
-        return cls(Wish(wish), key, place, target) if signed else None
+        return cls(RelayRequest(wish), key, place, target) if signed else None
 
 
 def place_of(location: str, room: bytes) -> bytes:
@@ -96,3 +96,7 @@ def place_of(location: str, room: bytes) -> bytes:
 
 def _mac(token: str, challenge: bytes, fields: bytes) -> bytes:
     return hmac.digest(token.encode(), _DOMAIN + challenge + fields, "sha256")
+
+
+Verdict = RelayAnswer  # its name in earlier releases
+Wish = RelayRequest  # its name in earlier releases

@@ -31,7 +31,16 @@ from p2pnode.errors import ConfigError
 from p2pnode.network.health.liveness import set_socket_options
 from p2pnode.network.rate_limits import source_of
 from p2pnode.network.relay.forwarded import HEADER, Network, caller_behind
-from p2pnode.network.relay.greeting import CHUNK_BYTES_MAX, ID_BYTES, PATH, TICK, TICK_S, Request, Verdict, Wish
+from p2pnode.network.relay.greeting import (
+    CHUNK_BYTES_MAX,
+    ID_BYTES,
+    PATH,
+    TICK,
+    TICK_S,
+    RelayAnswer,
+    RelayRequest,
+    Request,
+)
 from p2pnode.network.relay.outbound import ALPN
 from p2pnode.network.relay.seats import Seats
 from p2pnode.network.relay.shared_port import comes_for_relay
@@ -286,17 +295,21 @@ class Relay:
         request = Request.verified(await _receive(end) or b"", challenge, self._token)
         if request is None or visit not in self._waiting:
             self.refused["token"] += request is None
-            await _tell(end, Verdict.REFUSED if request is None else Verdict.FULL)
+            await _tell(end, RelayAnswer.REFUSED if request is None else RelayAnswer.FULL)
             return
         if (leaving := self._admitted.offer(visit, visit.source)) is visit:
             self.refused["full"] += 1
-            await _tell(end, Verdict.FULL)
+            await _tell(end, RelayAnswer.FULL)
             return
         self._displace(leaving)
         self._waiting.leave(visit)
         visit.allow(GREETING_S)
-        serve = {Wish.LISTEN: self._listen, Wish.CALL: self._call, Wish.ANSWER: self._answer}.get(request.wish)
-        await (_tell(end, Verdict.GRANTED) if serve is None else serve(end, request))
+        serve = {
+            RelayRequest.LISTEN: self._listen,
+            RelayRequest.CALL: self._call,
+            RelayRequest.ANSWER: self._answer,
+        }.get(request.wish)
+        await (_tell(end, RelayAnswer.GRANTED) if serve is None else serve(end, request))
 
     async def _listen(self, end: _End, request: Request) -> None:
         async def tick() -> None:
@@ -312,7 +325,7 @@ class Relay:
         ticking = asyncio.create_task(tick())
         try:
             end.visit.allow(_LISTENER_SILENCE_S)
-            await _tell(end, Verdict.GRANTED)
+            await _tell(end, RelayAnswer.GRANTED)
             while (message := await _receive(end)) is not None:
                 if (call := self._take_call(message, request.key)) is not None:
                     call.answer.set_result(None)
@@ -328,7 +341,7 @@ class Relay:
         places = self._listeners.get(request.target, {})
         listener = places.get(request.place) or next(iter(places.values()), None)
         if listener is None:
-            await _tell(end, Verdict.ABSENT)
+            await _tell(end, RelayAnswer.ABSENT)
             return
         number = secrets.token_bytes(ID_BYTES)
         call = self._calls[number] = _Call(end, request.target, asyncio.get_running_loop().create_future())
@@ -337,17 +350,17 @@ class Relay:
                 await listener.websocket.send_bytes(number + request.key)
                 other = await call.answer
         except OSError:
-            await _tell(end, Verdict.UNANSWERED)
+            await _tell(end, RelayAnswer.UNANSWERED)
             return
         finally:
             self._calls.pop(number, None)
         if other is None:
-            await _tell(end, Verdict.DECLINED)
+            await _tell(end, RelayAnswer.DECLINED)
             return
         self.streams += 1
         try:
-            await _tell(end, Verdict.GRANTED)
-            await _tell(other, Verdict.GRANTED)
+            await _tell(end, RelayAnswer.GRANTED)
+            await _tell(other, RelayAnswer.GRANTED)
             end.visit.allow(None)
             other.visit.allow(None)
             call.joined.set()
@@ -357,7 +370,7 @@ class Relay:
 
     async def _answer(self, end: _End, request: Request) -> None:
         if (call := self._take_call(request.target, request.key)) is None:
-            await _tell(end, Verdict.ABSENT)
+            await _tell(end, RelayAnswer.ABSENT)
             return
         call.answer.set_result(end)
         await call.joined.wait()
@@ -386,5 +399,5 @@ async def _receive(end: _End) -> bytes | None:
     return bytes(message.data) if message.type is WSMsgType.BINARY else None
 
 
-async def _tell(end: _End, verdict: Verdict) -> None:
+async def _tell(end: _End, verdict: RelayAnswer) -> None:
     await end.websocket.send_bytes(bytes([verdict]))

@@ -50,7 +50,7 @@ from p2pnode.node.steps.step_worker import ComputeWorker, OnStep
 from p2pnode.protocols.header import PeerId, SigningRequest
 from p2pnode.protocols.reconfiguration import Memory
 from p2pnode.protocols.rounds.effects import Kept
-from p2pnode.sitedata.site import Site
+from p2pnode.sitedata.site import SiteData
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.storage.checkpoint import Outbox, load_checkpoint
 from p2pnode.storage.homes.run_changes import keep_inputs, paused_networks, take_up
@@ -101,7 +101,7 @@ def build_node(
     task: Task | Callable[[], Task] | None = None,
     on_step: OnStep | None = None,
     learner: Learner | None = None,
-    check_data: Callable[[Home, Genesis, NodeConfig], Site] | None = None,
+    check_data: Callable[[Home, Genesis, NodeConfig], SiteData] | None = None,
     examiner: Examiner | None = None,
     opens: Callable[[Genesis], Opening | None] = lambda _: None,
 ) -> NodeRuntime:
@@ -145,7 +145,7 @@ def build_node(
     stages = ["loads its task"]
 
     @user_code_errors()
-    def build_and_rehearse() -> tuple[Learner, Site | None, Opening | None]:
+    def build_and_rehearse() -> tuple[Learner, SiteData | None, Opening | None]:
         if learner is not None:
             checked = None if check_data is None else check_data(home, genesis, config)
             return learner, checked, joined(None if checked is None else checked.opening, opens(genesis))
@@ -274,7 +274,7 @@ def _built_in_learner(
     stopped: Callable[[], bool],
     begins: Callable[[str], None],
     log: Log,
-) -> tuple[Learner, Site, Opening | None]:
+) -> tuple[Learner, SiteData, Opening | None]:
     """The trainer of a task, after a rehearsal. `begins` is told of each stage, as they may take minutes."""
     stay_on(resolve_devices(config.device)[0])  # the user's code may name "cuda" before there is a trainer
     own = task() if callable(task) else task

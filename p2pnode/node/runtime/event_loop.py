@@ -70,7 +70,7 @@ from p2pnode.protocols.rounds.effects import (
     RoundReceived,
 )
 from p2pnode.protocols.rounds.messages import RoundMessage
-from p2pnode.sitedata.site import Site
+from p2pnode.sitedata.site import SiteData
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.vector_store import Admission
 from p2pnode.system.files import replace_file, write_all
@@ -133,7 +133,7 @@ class NodeRuntime:
         self.worker = worker
         self.mesh = Mesh(core.party.me, home, genesis, config, self, log, key, core.partials)
         self.faults = faults
-        self.site: Site | None = None
+        self.site: SiteData | None = None
         """The node's data; None if only the user's own loop knows them."""
         self.complete_result: Callable[[Result], Result] = lambda result: result
         """Adds what only the user's own loop knows."""

@@ -20,7 +20,7 @@ from p2pnode.network.codec import BODY_KINDS, KINDS, WireMessage
 from p2pnode.network.mesh import Mesh
 from p2pnode.node.core import NodeCore
 from p2pnode.node.engine import Waiting
-from p2pnode.node.rounds.scores.verdicts import Verdict
+from p2pnode.node.rounds.scores.verdicts import ModelVerdict
 from p2pnode.node.runtime.fault_log import FaultLog
 from p2pnode.node.runtime.spans import Spans
 from p2pnode.node.runtime.tally import Totals
@@ -102,7 +102,7 @@ class Result:
     comparison: Comparison | None = field(default=None, kw_only=True)
     calibration: Calibration | None = field(default=None, kw_only=True)
     scores: dict[str, Any] | None = field(default=None, kw_only=True)
-    verdicts: tuple[Verdict, ...] = field(default=(), kw_only=True)
+    verdicts: tuple[ModelVerdict, ...] = field(default=(), kw_only=True)
     logged: tuple[RunWarning, ...] = field(default=(), kw_only=True, repr=False, compare=False)
 
     @property

@@ -82,7 +82,7 @@ class _Saved(MemberCounts, frozen=True):
         return MemberCounts.model_construct(**{name: getattr(self, name) for name in MemberCounts.model_fields})
 
 
-class Tally:
+class RunCounts:
     """The counts of one node. The worker's thread counts and saves; any thread may read.
 
     Attributes:
@@ -254,3 +254,6 @@ def _checksum(body: bytes) -> bytes:
 def _write(path: Path, content: Mapping[str, Any]) -> None:
     text = dump_json(content) + "\n"
     replace_file(path, lambda fd: write_all(fd, text.encode()))
+
+
+Tally = RunCounts  # its name in earlier releases

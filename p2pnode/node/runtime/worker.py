@@ -19,7 +19,7 @@ from p2pnode.monitoring.usage import SMALLER_BATCHES
 from p2pnode.node.rounds.certified.final_model import FinalModel
 from p2pnode.node.rounds.replica import Replica
 from p2pnode.node.rounds.scores.scoreboard import Scoreboard
-from p2pnode.node.rounds.scores.verdicts import Verdict
+from p2pnode.node.rounds.scores.verdicts import ModelVerdict
 from p2pnode.node.runtime.lost_steps import WorkRecord
 from p2pnode.node.runtime.model_checks import (
     UNTRAINED,
@@ -28,7 +28,7 @@ from p2pnode.node.runtime.model_checks import (
     loss_failure,
     weights_failure,
 )
-from p2pnode.node.runtime.tally import Tally
+from p2pnode.node.runtime.tally import RunCounts
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
 from p2pnode.storage.checkpoint_timer import CheckpointTimer
 from p2pnode.training.evaluation.scoring import Evaluation
@@ -88,7 +88,7 @@ class Worker(ABC):
     scores: Scoreboard | None = None
     """The sites' scores of the common model, if there is one."""
 
-    verdicts: Sequence[Verdict] = ()
+    verdicts: Sequence[ModelVerdict] = ()
     """What `finish` found wrong with the final model by these scores."""
 
     def __init__(
@@ -107,7 +107,7 @@ class Worker(ABC):
         self.evaluation: Evaluation | None = None
         self.enough = False
         """Whether the user's callback asked to stop. It is not called again."""
-        self.tally = Tally(home, genesis, history, log)
+        self.tally = RunCounts(home, genesis, history, log)
         self.model_step = 0
         """Completed steps of the trainer's model."""
         self.saved_step = -1

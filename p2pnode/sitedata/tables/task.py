@@ -19,7 +19,7 @@ from p2pnode.sitedata.cohort import summarize
 from p2pnode.sitedata.evaluation import measures
 from p2pnode.sitedata.evaluation.baseline import train_alone
 from p2pnode.sitedata.evaluation.comparison import Coefficient, Comparison, Models, Scores, compare_scores
-from p2pnode.sitedata.site import Counts, Site, data_metadata, scale
+from p2pnode.sitedata.site import Counts, SiteData, data_metadata, scale
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.sitedata.tables import schedule
@@ -273,7 +273,7 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
 
     opening = scale(home, genesis, [one.name for one in schema.quantities], quantities(table.train, schema), use)
     notes = (*table.notes, *_drift(table.train, schema, genesis.training))
-    site = Site(home, genesis, Counts(table.samples, len(table.train), len(table.test)), digest, notes, opening)
+    site = SiteData(home, genesis, Counts(table.samples, len(table.train), len(table.test)), digest, notes, opening)
     if table.tests_are_copies:
         site.cohort = summarize(schema, table.train, table.test[:0], table.samples // 2)
     else:

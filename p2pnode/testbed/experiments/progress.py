@@ -23,7 +23,7 @@ _LINES_MAX = 10
 """Limit of displayed errors. `--json` and the results have all."""
 
 
-class Watch:
+class ProgressDisplay:
     """Shows a running experiment: progress bars on a terminal, else or if `quiet` a line every few seconds."""
 
     def __init__(self, console: Console, experiment: Experiment, *, quiet: bool) -> None:
@@ -46,7 +46,7 @@ class Watch:
         self._all: TaskID | None = None
         self._running: dict[int, TaskID] = {}
 
-    def __enter__(self) -> "Watch":
+    def __enter__(self) -> "ProgressDisplay":
         self._bars.start()
         return self
 
@@ -134,3 +134,6 @@ def _remark(row: Row) -> Text:
     if row.violations:
         return Text("violation", style="yellow")
     return Text(f"backdoor {row.backdoor.text(100)} %" if row.backdoor else "")
+
+
+Watch = ProgressDisplay  # its name in earlier releases

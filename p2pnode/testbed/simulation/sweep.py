@@ -366,7 +366,7 @@ class FailedRun:
 
 
 @dataclass(slots=True)
-class Tally:
+class SweepTotals:
     """The sum of several runs.
 
     Args:
@@ -391,7 +391,7 @@ class Tally:
     backdoor_rates: list[float] = field(default_factory=list)
     excused: int = 0
 
-    def add(self, other: "Tally") -> None:
+    def add(self, other: "SweepTotals") -> None:
         self.runs += other.runs
         self.broken += other.broken
         self.deliveries += other.deliveries
@@ -438,7 +438,7 @@ class ProgressTracker:
 
 
 @user_code_errors()
-def run_one(sweep: Sweep, seed: int, workers: int = 1, adopted: CommittedModel | None = None) -> Tally:
+def run_one(sweep: Sweep, seed: int, workers: int = 1, adopted: CommittedModel | None = None) -> SweepTotals:
     """Run one seed. `workers` threads train models in parallel, and `adopted` is called with each committed model.
 
     Raises:
@@ -452,7 +452,7 @@ def run_one(sweep: Sweep, seed: int, workers: int = 1, adopted: CommittedModel |
     except Violation as violation:
         broken = [FailedRun(seed, str(violation), scenario.command(seed))]
     cost = network.quiet_cost
-    return Tally(
+    return SweepTotals(
         1,
         broken,
         network.deliveries,
@@ -489,8 +489,8 @@ def draw(sweep: Sweep, seed: int) -> str:
 
 
 def run_all(
-    sweep: Sweep, seeds: range, watch: Callable[[Tally], None], stepped: Callable[[int], None] | None = None
-) -> Tally:
+    sweep: Sweep, seeds: range, watch: Callable[[SweepTotals], None], stepped: Callable[[int], None] | None = None
+) -> SweepTotals:
     """Run all seeds, in worker processes if there are many.
 
     Args:
@@ -498,14 +498,14 @@ def run_all(
         stepped: called with the number of steps taken over all runs. Worker processes do not report steps.
     """
     torch.set_num_threads(1)  # as in the workers, so that sums are identical
-    total = Tally()
+    total = SweepTotals()
     for part in _in_order(sweep, seeds) if len(seeds) > _CHUNK else _one_by_one(sweep, seeds, stepped):
         total.add(part)
         watch(total)
     return total
 
 
-def _one_by_one(sweep: Sweep, seeds: range, stepped: Callable[[int], None] | None) -> Iterator[Tally]:
+def _one_by_one(sweep: Sweep, seeds: range, stepped: Callable[[int], None] | None) -> Iterator[SweepTotals]:
     workers = usable_cores()
     for index, seed in enumerate(seeds):
         if stepped is None:
@@ -519,14 +519,14 @@ def _offset(stepped: Callable[[int], None], before: int, steps: int) -> None:
     stepped(before + steps)
 
 
-def _in_order(sweep: Sweep, seeds: range) -> Iterator[Tally]:
+def _in_order(sweep: Sweep, seeds: range) -> Iterator[SweepTotals]:
     """Yield the results in order of seeds. Workers run only a few chunks ahead."""
     workers = usable_cores()
     chunks = iter([seeds[start : start + _CHUNK] for start in range(0, len(seeds), _CHUNK)])
     ignore_interrupt = signal.getsignal(signal.SIGINT) == signal.SIG_IGN  # a shell sets this for background jobs
     pool = ProcessPoolExecutor(workers, worker_context(), initializer=_prepare, initargs=(ignore_interrupt,))
     try:
-        waiting: deque[Future[Tally]] = deque()
+        waiting: deque[Future[SweepTotals]] = deque()
         for chunk in chunks:
             with _delay_interrupt():
                 waiting.append(pool.submit(_run_chunk, sweep, chunk))
@@ -568,8 +568,8 @@ def _prepare(ignore_interrupt: bool) -> None:
     gc.disable()  # it takes an eighth of the time, and a run creates few reference cycles
 
 
-def _run_chunk(sweep: Sweep, seeds: range) -> Tally:
-    total = Tally()
+def _run_chunk(sweep: Sweep, seeds: range) -> SweepTotals:
+    total = SweepTotals()
     with user_code_errors(other_process=True):
         for seed in seeds:
             total.add(run_one(sweep, seed))
@@ -577,7 +577,7 @@ def _run_chunk(sweep: Sweep, seeds: range) -> Tally:
     return total
 
 
-def summary(sweep: Sweep, tally: Tally, began: float) -> dict[str, object]:
+def summary(sweep: Sweep, tally: SweepTotals, began: float) -> dict[str, object]:
     """The result as `--json` prints it. `began` is `time.monotonic()` at the start."""
     return {
         "recipe": sweep.recipe,
@@ -601,3 +601,6 @@ def summary(sweep: Sweep, tally: Tally, began: float) -> dict[str, object]:
         "trace_digest": tally.trace_digest,
         "broken": [{"seed": one.seed, "found": one.found, "replay": one.command} for one in tally.broken],
     }
+
+
+Tally = SweepTotals  # its name in earlier releases

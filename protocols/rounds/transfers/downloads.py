@@ -19,7 +19,7 @@ from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.effects import After, DownloadTimer, RoundEffect, RoundTimer, SendRound
 from p2pnode.protocols.rounds.messages import Fetch, RoundMessage
 from p2pnode.protocols.rounds.transfers.budget import Budget
-from p2pnode.protocols.rounds.transfers.pace import Pace
+from p2pnode.protocols.rounds.transfers.pace import DownloadSpeeds
 
 STATE = b"state"
 """Names the search for a state, of which several may do. Its digest names the search for an update."""
@@ -87,7 +87,7 @@ class Downloads:
         self.budget = Budget(1.0)
         self._committee = committee
         self._offset = offset
-        self._pace = Pace(committee)
+        self._pace = DownloadSpeeds(committee)
         self._searches: dict[bytes, _Search] = {}
         self._sending: dict[PeerId, _Request] = {}
         """The request that each peer answered last. Its search may be over."""

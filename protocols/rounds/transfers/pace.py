@@ -24,7 +24,7 @@ _MEAN_S = 0.5
 """The rate of the link is a moving mean over about so many seconds."""
 
 
-class Pace:
+class DownloadSpeeds:
     """What a member has measured of its downloads. `due` has the time until which each peer's bytes have paid."""
 
     def __init__(self, committee: Committee) -> None:
@@ -73,3 +73,6 @@ class Pace:
     def _usual(self, values: Collection[float], *, largest: bool) -> float | None:
         """The best value that an honest peer has reached for sure."""
         return sorted(values, reverse=largest)[self._honest - 1] if len(values) >= self._honest else None
+
+
+Pace = DownloadSpeeds  # its name in earlier releases

@@ -18,7 +18,7 @@ from p2pnode.export.contributions import Contributions, contributions_of
 from p2pnode.monitoring.history import History
 from p2pnode.node.rounds.certified.certificate import record_beside
 from p2pnode.node.rounds.certified.checked_contributions import contradiction
-from p2pnode.node.runtime.tally import Tally
+from p2pnode.node.runtime.tally import RunCounts
 from p2pnode.protocols.header import Slot
 from p2pnode.system.formats import NewerFormat
 from tests.loopback import LogBook
@@ -96,7 +96,7 @@ def test_model_without_a_record_verifies_and_one_with_a_false_record_does_not(ho
 
 def tally_of(home, genesis):
     history = History([member.name for member in genesis.members], 0, genesis.resolved_recipe, genesis.f, 10)
-    tally = Tally(home, genesis, history, LogBook())
+    tally = RunCounts(home, genesis, history, LogBook())
     tally.resume(0)
     return tally
 

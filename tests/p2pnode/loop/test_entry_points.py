@@ -17,8 +17,8 @@ OF_ATTACH = re.compile(r"\battach\b|\bblock\b|(?<![.\w])network\.\w")
 """Words that only the user of `attach` can follow."""
 
 NOT_FOR_CALLBACKS = (
-    "attach: the node runs only inside a with block",  # a callback always enters it
-    "attach: its result serves one with block",
+    "Remedy: write `with p2pnode.attach(",  # a callback always enters the block, and only once
+    "Remedy: call p2pnode.attach again",
     "Remedy: attach a torch.nn.Module",  # a trainer takes nothing else
     "it ended without joining",  # no entry point is known then
     "or before the trainer's train or fit",  # `balance` knows none either, and names all

@@ -1,13 +1,17 @@
-from p2pnode.loop.stopping_options import Wishes
+from p2pnode.loop.stopping_options import StoppingOptions
 from tests.loops import Loop, a_model, homes_for, warnings_of
 
 
 def test_patience_in_steps_becomes_scores_of_rounds():
-    assert Wishes(patience=130).settings(1000, 10, None) == {"keep_best": True, "score_every": 4, "stop_after": 4}
-    assert Wishes(patience=130).settings(1000, 10, 5)["stop_after"] == 3
-    assert Wishes(patience=1).settings(1000, 10, None)["stop_after"] == 1
-    assert Wishes(keep_best=True).settings(1000, 10, None) == {"keep_best": True}
-    assert Wishes(keep_best=True).settings(1000, 10, 0) == Wishes().settings(1000, 10, None) == {}
+    assert StoppingOptions(patience=130).settings(1000, 10, None) == {
+        "keep_best": True,
+        "score_every": 4,
+        "stop_after": 4,
+    }
+    assert StoppingOptions(patience=130).settings(1000, 10, 5)["stop_after"] == 3
+    assert StoppingOptions(patience=1).settings(1000, 10, None)["stop_after"] == 1
+    assert StoppingOptions(keep_best=True).settings(1000, 10, None) == {"keep_best": True}
+    assert StoppingOptions(keep_best=True).settings(1000, 10, 0) == StoppingOptions().settings(1000, 10, None) == {}
 
 
 def test_network_that_decides_otherwise_is_reported(tmp_path):

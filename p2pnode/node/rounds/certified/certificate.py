@@ -171,7 +171,7 @@ def verify_model(model: Path, genesis: Genesis, certificate: Path | None = None)
     proof = Certificate.load(certificate or beside(model))
     last, manifest = proof.signed_in(genesis), proof.manifest
     if file == model:
-        part, difference, absent = folders.Verdict("", manifest.difference(tensors, metadata), [])
+        part, difference, absent = folders.FolderCheck("", manifest.difference(tensors, metadata), [])
     else:
         trained = 0 if last.training.model is None else last.training.model.parameters
         part, difference, absent = folders.compare(manifest, file, tensors, trained)

@@ -30,7 +30,7 @@ _ADAPTED = re.compile(r"\.(modules_to_save|original_module|lora_B)\.")
 Digests = Mapping[str, str | None]
 
 
-class Verdict(NamedTuple):
+class FolderCheck(NamedTuple):
     """How a folder's weights compare with the signed model.
 
     Args:
@@ -72,7 +72,7 @@ def is_adapter(file: Path) -> bool:
     return file.name == _ADAPTER
 
 
-def compare(manifest: Manifest, file: Path, tensors: Mapping[str, Tensor], trained: int) -> Verdict:
+def compare(manifest: Manifest, file: Path, tensors: Mapping[str, Tensor], trained: int) -> FolderCheck:
     """Compare the file with the submodule that fits best. Every export holds all the `trained` parameters."""
     found = {name: tensor_digest(tensor) for name, tensor in tensors.items()}
     signed, root = (_adapter(manifest.weights, found), _PEFT) if is_adapter(file) else (manifest.weights, "")
@@ -86,8 +86,8 @@ def compare(manifest: Manifest, file: Path, tensors: Mapping[str, Tensor], train
         if not difference and (held := sum(tensors[name].numel() for name in counted)) < trained:
             difference = f"it lacks trained weights: it has {held} signed parameters, and the members trained {trained}"
         absent = _absent_biases(manifest.weights, signed) if root else sorted(of.keys() - found.keys())
-        verdicts.append(Verdict(part, difference, absent))
-    unknown = Verdict("", "the names of its weights are not those that the members signed", [])
+        verdicts.append(FolderCheck(part, difference, absent))
+    unknown = FolderCheck("", "the names of its weights are not those that the members signed", [])
     return min(verdicts, key=lambda verdict: verdict.difference is not None, default=unknown)
 
 
@@ -137,3 +137,6 @@ def _difference(found: Digests, signed: Digests, *, ties: bool) -> str | None:
         if name in found and digest not in (None, found[name]):
             return f"{name!r} has other values than the members signed"
     return None
+
+
+Verdict = FolderCheck  # its name in earlier releases

@@ -35,7 +35,7 @@ from p2pnode.node.rounds.scores.best import BestRound
 from p2pnode.node.rounds.scores.claims import TRAILER_BYTES, Claim, Score, change, decode, encode
 from p2pnode.node.rounds.scores.examiner import Examiner
 from p2pnode.node.rounds.scores.record import Entry, Record
-from p2pnode.node.rounds.scores.verdicts import Verdict
+from p2pnode.node.rounds.scores.verdicts import ModelVerdict
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.rounds.plan import CLOSING, TRAINING
 from p2pnode.storage.cold_vectors import Allocate, in_memory
@@ -255,9 +255,9 @@ class Scoreboard:
             return self.exported
         return self._score(self._steps)
 
-    def verdicts(self, exported: Score | None) -> list[Verdict]:
+    def verdicts(self, exported: Score | None) -> list[ModelVerdict]:
         """On the exported model, of which this is the score from `conclude`."""
-        record, found = self.record, list[Verdict]()
+        record, found = self.record, list[ModelVerdict]()
         claims = {name: score for name, score in self.final_claims.items() if name != self._terms.me}
         comparable, own_code, script = record.comparable(), self._terms.own_code, self._learner.entry
         if exported is not None:

@@ -30,34 +30,34 @@ _COMPARE_DATA = (
 
 
 @dataclass(frozen=True)
-class Verdict:
+class ModelVerdict:
     """What is wrong with the exported model; `text` has the figures, the likely cause and the remedy."""
 
     kind: Literal["no better", "worse than earlier", "worse than local", "not checked", "not chosen"]
     text: str
 
 
-INITIAL = Verdict(
+INITIAL = ModelVerdict(
     "no better",
     "keep-best: no scored round beat the initial model, so that one is exported. Unless it was trained already, "
     "the learning rate is probably too high, or the sites scored too seldom. Remedy: check both",
 )
 
-_NO_LOSS = Verdict(
+_NO_LOSS = ModelVerdict(
     "not chosen",
     "keep-best: it compares losses, and this site's is NaN, so the site found no round better than the initial model. "
     "Remedy: give a loss for held-out data, or create the network without --keep-best",
 )
 
 
-def not_checked(entry: ScriptEntry | None) -> Verdict:
+def not_checked(entry: ScriptEntry | None) -> ModelVerdict:
     remedy = "give this site's task held-out data" if entry is None else entry.score
     found = "nobody checked the final model: this site has no score of it, and no peer shared one"
-    return Verdict("not checked", f"{found}. Remedy: {remedy}")
+    return ModelVerdict("not checked", f"{found}. Remedy: {remedy}")
 
 
-def other_data(entry: ScriptEntry) -> Verdict:
-    return Verdict(
+def other_data(entry: ScriptEntry) -> ModelVerdict:
+    return ModelVerdict(
         "not chosen",
         "keep-best: this site's held-out data have changed, and its loop cannot score the best model again, so it "
         f"compared scores of different data. Remedy: give {entry.name}(…, evaluate=function)",
@@ -72,7 +72,7 @@ def of_own_scores(
     own_code: bool = True,
     private: bool = False,
     entry: ScriptEntry | None = None,
-) -> Iterator[Verdict]:
+) -> Iterator[ModelVerdict]:
     """Compare this site's score of the exported model with its earlier ones, on the same data.
 
     Args:
@@ -95,7 +95,7 @@ def of_own_scores(
             f"With this site's own BatchNorm statistics it has {_figures(unpooled)}, so the pooled ones do not fit "
             f"these data. Remedy: {remedy}"
         )
-        yield Verdict("worse than local", f"the exported model has {_figures(exported)} at this site. {cause}")
+        yield ModelVerdict("worse than local", f"the exported model has {_figures(exported)} at this site. {cause}")
         return
     if fell and keep_best:
         remedy = "if your data differ from theirs, use personal=" if own_code else _COMPARE_DATA
@@ -129,19 +129,23 @@ def of_own_scores(
         )
     found = f"at this site the exported model has {_figures(exported)}"
     if initial is not None and _is_no_better(exported, initial):
-        yield Verdict("no better", f"{found}, no better than the initial one with {_figures(initial)}. {cause}")
+        yield ModelVerdict("no better", f"{found}, no better than the initial one with {_figures(initial)}. {cause}")
     elif fell and earlier is not None:
-        yield Verdict("worse than earlier", f"{found}, much worse than round {step} with {_figures(earlier)}. {cause}")
+        yield ModelVerdict(
+            "worse than earlier", f"{found}, much worse than round {step} with {_figures(earlier)}. {cause}"
+        )
     elif lags and local is not None:
-        yield Verdict("worse than local", f"{found}, much worse than its local model with {_figures(local)}. {cause}")
+        yield ModelVerdict(
+            "worse than local", f"{found}, much worse than its local model with {_figures(local)}. {cause}"
+        )
 
 
-def of_claims(record: Record, exported: Mapping[str, Score], f: int) -> Iterator[Verdict]:
+def of_claims(record: Record, exported: Mapping[str, Score], f: int) -> Iterator[ModelVerdict]:
     """The same by what these peers claim."""
     start = record.rounds[0].sites if 0 in record.rounds else {}
     both = [name for name in exported if name in start and not _have_no_loss(start[name], exported[name])]
     if sum(_is_no_better(exported[name], start[name]) for name in both) > max(f, len(both) // 2):
-        yield Verdict(
+        yield ModelVerdict(
             "no better",
             "most peers find the exported model no better than the initial one. The learning rate is probably too high "
             "or too low, or the sites' labels or scales disagree. Remedy: see their verdicts",
@@ -155,7 +159,7 @@ def of_claims(record: Record, exported: Mapping[str, Score], f: int) -> Iterator
     if worse:
         more = f" and {len(worse) - _QUOTED_MAX} more" if worse[_QUOTED_MAX:] else ""
         sites = ", ".join(worse[:_QUOTED_MAX]) + more
-        yield Verdict(
+        yield ModelVerdict(
             "worse than earlier",
             f"by their own claims, the exported model is much worse than an earlier one at {sites}. Remedy: "
             "see the likely cause in these sites' results",
@@ -164,7 +168,7 @@ def of_claims(record: Record, exported: Mapping[str, Score], f: int) -> Iterator
 
 def of_the_choice(
     record: Record, f: int, step: int | None, *, unopposed: bool, mixed: bool, entry: ScriptEntry | None = None
-) -> Iterator[Verdict]:
+) -> Iterator[ModelVerdict]:
     """With `keep_best`: whether the choice of this round is all that it should be.
 
     Args:
@@ -175,16 +179,18 @@ def of_the_choice(
     most = max((len(one.sites) for one in record.rounds.values()), default=0)
     remedy = f"Remedy: let at least {2 * f + 1} sites score the model, and share their scores"
     if step is None:
-        yield Verdict("not chosen", f"keep-best: too few sites shared scores, so the model is the last one. {remedy}")
+        yield ModelVerdict(
+            "not chosen", f"keep-best: too few sites shared scores, so the model is the last one. {remedy}"
+        )
     elif 0 < most <= 2 * f:
-        yield Verdict("not chosen", f"keep-best: only {most} sites shared scores, so liars had a veto. {remedy}")
+        yield ModelVerdict("not chosen", f"keep-best: only {most} sites shared scores, so liars had a veto. {remedy}")
     elif unopposed:
         found = f"too few sites scored the last model, so that of round {step} won without meeting it"
         how = "" if entry is None else f"; in a script, by {entry.name}(…, evaluate=function)"
-        yield Verdict("not chosen", f"keep-best: {found}. {remedy}{how}")
+        yield ModelVerdict("not chosen", f"keep-best: {found}. {remedy}{how}")
     if mixed:
         found = f"this site missed round {step}, so its personal layers are from a later one"
-        yield Verdict("not chosen", f"keep-best: {found}. Remedy: train them again on the exported model")
+        yield ModelVerdict("not chosen", f"keep-best: {found}. Remedy: train them again on the exported model")
 
 
 def _lowest(scores: Mapping[int, Score]) -> tuple[int, Score | None]:
@@ -227,3 +233,6 @@ def is_much_worse(score: Score, other: Score, initial: Score | None) -> bool:
 def _figures(score: Score) -> str:
     accuracy = score.metrics.get("accuracy")
     return f"loss {score.loss:.4g}" + ("" if accuracy is None else f" and accuracy {accuracy:.3f}")
+
+
+Verdict = ModelVerdict  # its name in earlier releases

@@ -1,22 +1,22 @@
 import pytest
 import torch
 
-from p2pnode.loop.background.pace import Pace
+from p2pnode.loop.background.pace import StepsPerRound
 from tests.loops import EXACT, Loop, a_model, homes_for, results, started, warnings_of
 
 
 @pytest.mark.parametrize(("steps", "rounds"), [(80, 32), (320, 8), (101, 7), (7, 7)])
 def test_steps_are_spread_evenly_and_add_up(steps, rounds):
-    pace, taken = Pace(steps, rounds), []
+    pace, taken = StepsPerRound(steps, rounds), []
     for t in range(rounds):
         taken.append(pace.local_steps(t, sum(taken)))
     assert (sum(taken), max(taken) - min(taken) <= 1) == (steps, True)
 
 
 def test_hurried_site_catches_up_and_a_restarted_one_does_not():
-    hurried = Pace(100, 5)
+    hurried = StepsPerRound(100, 5)
     assert [hurried.local_steps(0, 0), hurried.local_steps(1, 12)] == [20, 22]
-    assert Pace(100, 5).local_steps(3, 0) == 20
+    assert StepsPerRound(100, 5).local_steps(3, 0) == 20
 
 
 def train(home, model, steps):

@@ -11,7 +11,7 @@ from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.entry_points import ATTACH
 from p2pnode.loop.guesses import copies
 from p2pnode.loop.guesses.copies import FOLLOWED, STALE
-from p2pnode.loop.site import Site
+from p2pnode.loop.site import Backend
 from tests.loops import Loop, a_model, homes_for, notes_of, vector, warnings_of
 
 
@@ -109,7 +109,7 @@ def test_named_copy_takes_the_networks_buffers(tmp_path):
 def test_copy_that_only_torch_holds_may_vanish_while_the_node_starts(tmp_path, capfd):
     [home], model = homes_for(a_model(), tmp_path), a_model()
     views = [parameter.detach().clone().view(-1) for parameter in model.parameters()]  # each holds its base
-    with closing(Ranks()) as ranks, copies.following(model, None, home, Site(), ranks):
+    with closing(Ranks()) as ranks, copies.following(model, None, home, Backend(), ranks):
         views.clear()
     assert "Deallocating Tensor" not in capfd.readouterr().err
 

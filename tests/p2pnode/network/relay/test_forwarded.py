@@ -22,7 +22,7 @@ from p2pnode.network.relay import server
 from p2pnode.network.relay.connect import check_relay
 from p2pnode.network.relay.failures import Cause
 from p2pnode.network.relay.forwarded import HEADER, caller_behind
-from p2pnode.network.relay.greeting import PATH, Request, Verdict, Wish
+from p2pnode.network.relay.greeting import PATH, RelayAnswer, RelayRequest, Request
 from p2pnode.node.membership.network_creation import MemberSpec, create_network
 from p2pnode.testbed.testnet.testnet import free_ports
 from tests.p2pnode.cli.operate.test_doctor_network import VALUES, bad_checks
@@ -83,9 +83,9 @@ def test_manuals_command_and_block_admit_a_site_and_tell_callers_apart(nginx, tm
                 session = await opened.enter_async_context(session_from(host))
                 websocket = await session.ws_connect(f"{url}{PATH}", headers={HEADER: f"192.0.2.{number}"})
                 opened.push_async_callback(websocket.close)
-                request = Request(Wish.LISTEN, CALLER.public_key, bytes([number]) * 32)
+                request = Request(RelayRequest.LISTEN, CALLER.public_key, bytes([number]) * 32)
                 await websocket.send_bytes(request.encode(await websocket.receive_bytes(), url.token, CALLER))
-                yield Verdict((await websocket.receive_bytes())[0])
+                yield RelayAnswer((await websocket.receive_bytes())[0])
 
     async def flood(url):
         return [verdict async for verdict in verdicts(url, ["127.0.0.2"] * 9 + ["127.0.0.3"])]
@@ -97,7 +97,7 @@ def test_manuals_command_and_block_admit_a_site_and_tell_callers_apart(nginx, tm
             values = VALUES | {"training": VALUES["training"] | {"task": "regression", "local_batch": 1}}
             create_network(tmp_path, [MemberSpec(name, None, {}, relays=(text,)) for name in "abcd"], values)
             assert not bad_checks(Home(tmp_path / "a"))
-            assert asyncio.run(flood(url)) == [Verdict.GRANTED] * 8 + [Verdict.FULL, Verdict.GRANTED]
+            assert asyncio.run(flood(url)) == [RelayAnswer.GRANTED] * 8 + [RelayAnswer.FULL, RelayAnswer.GRANTED]
 
 
 @pytest.mark.parametrize("passed_as", ["", "/", "/another/"])
@@ -142,10 +142,10 @@ def test_flood_without_the_token_displaces_only_itself_behind_a_trusted_proxy(ng
                     challenge = await (waiting := await site.ws_connect(url)).receive_bytes()
                     flood = [await stranger.ws_connect(url) for _ in range(8)]
                     assert relay.refused["displaced"] == len(flood) + 1 - server.WAITING_MAX
-                    request = Request(Wish.CHECK, CALLER.public_key, bytes(32))
+                    request = Request(RelayRequest.CHECK, CALLER.public_key, bytes(32))
                     with suppress(OSError):
                         await waiting.send_bytes(request.encode(challenge, relay.url.token, CALLER))
-                    return (await waiting.receive()).data == bytes([Verdict.GRANTED])
+                    return (await waiting.receive()).data == bytes([RelayAnswer.GRANTED])
 
     assert asyncio.run(work()) == trusted
 

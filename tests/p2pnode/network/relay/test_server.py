@@ -14,7 +14,7 @@ from p2pnode.network.relay import server
 from p2pnode.network.relay.client import listen_at
 from p2pnode.network.relay.connect import check_relay, open_stream
 from p2pnode.network.relay.failures import Cause
-from p2pnode.network.relay.greeting import CHUNK_BYTES_MAX, PATH, Request, Verdict, Wish, place_of
+from p2pnode.network.relay.greeting import CHUNK_BYTES_MAX, PATH, RelayAnswer, RelayRequest, Request, place_of
 from p2pnode.network.relay.outbound import is_exempt
 from p2pnode.network.relay.seats import Seats
 from tests.loopback import until
@@ -36,18 +36,18 @@ async def asking(url, wish, signer, key=None, target=bytes(32), address=None, ch
 
 
 async def verdict(websocket):
-    return Verdict((await websocket.receive_bytes())[0])
+    return RelayAnswer((await websocket.receive_bytes())[0])
 
 
 @on_both_loops
 async def test_nobody_takes_the_place_of_another_key():
     async with relaying() as relay, echoing(url := relay.url):
-        async with asking(url, Wish.LISTEN, THIEF, key=CALLEE) as forged:
-            assert await verdict(forged) is Verdict.REFUSED
-        async with asking(url, Wish.LISTEN, CALLEE, challenge=bytes(32)) as replayed:
-            assert await verdict(replayed) is Verdict.REFUSED
-        async with asking(url, Wish.LISTEN, CALLEE, address="false-relay.test:443") as passed_on:
-            assert await verdict(passed_on) is Verdict.GRANTED
+        async with asking(url, RelayRequest.LISTEN, THIEF, key=CALLEE) as forged:
+            assert await verdict(forged) is RelayAnswer.REFUSED
+        async with asking(url, RelayRequest.LISTEN, CALLEE, challenge=bytes(32)) as replayed:
+            assert await verdict(replayed) is RelayAnswer.REFUSED
+        async with asking(url, RelayRequest.LISTEN, CALLEE, address="false-relay.test:443") as passed_on:
+            assert await verdict(passed_on) is RelayAnswer.GRANTED
             assert await echoed(route(url)) == b"hello"
         async with echoing(replace(url, path="/false-relay"), greeting=b"false"):
             assert await echoed(route(url)) == b"hello"
@@ -55,15 +55,15 @@ async def test_nobody_takes_the_place_of_another_key():
 
 @on_both_loops
 async def test_only_the_called_key_answers_and_a_silent_listener_is_reported(monkeypatch):
-    async with relaying() as relay, asking(url := relay.url, Wish.LISTEN, CALLEE) as listener:
-        assert await verdict(listener) is Verdict.GRANTED
-        async with asking(url, Wish.CALL, CALLER, target=CALLEE.public_key) as caller:
+    async with relaying() as relay, asking(url := relay.url, RelayRequest.LISTEN, CALLEE) as listener:
+        assert await verdict(listener) is RelayAnswer.GRANTED
+        async with asking(url, RelayRequest.CALL, CALLER, target=CALLEE.public_key) as caller:
             call = await listener.receive_bytes()
             assert call[32:] == CALLER.public_key
-            async with asking(url, Wish.ANSWER, THIEF, target=call[:32]) as thief:
-                assert await verdict(thief) is Verdict.ABSENT
-            async with asking(url, Wish.ANSWER, CALLEE, target=call[:32]) as callee:
-                assert await verdict(callee) is await verdict(caller) is Verdict.GRANTED
+            async with asking(url, RelayRequest.ANSWER, THIEF, target=call[:32]) as thief:
+                assert await verdict(thief) is RelayAnswer.ABSENT
+            async with asking(url, RelayRequest.ANSWER, CALLEE, target=call[:32]) as callee:
+                assert await verdict(callee) is await verdict(caller) is RelayAnswer.GRANTED
                 with suppress(OSError):
                     await caller.send_bytes(bytes(CHUNK_BYTES_MAX + 2))
                 assert (await callee.receive()).type is aiohttp.WSMsgType.CLOSE

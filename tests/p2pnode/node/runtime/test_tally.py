@@ -13,7 +13,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.errors import DiskError
 from p2pnode.monitoring.history import History
 from p2pnode.node.runtime.build import build_node
-from p2pnode.node.runtime.tally import Tally
+from p2pnode.node.runtime.tally import RunCounts
 from p2pnode.protocols.header import Slot
 from p2pnode.system.formats import NewerFormat
 from tests.loopback import LogBook, found_network
@@ -96,7 +96,7 @@ def test_stop_on_a_full_disk_keeps_the_earlier_history(tmp_path):
 def tally_of(home, genesis, first_step, log=None):
     names = [member.name for member in genesis.members]
     history = History(names, 0, genesis.resolved_recipe, genesis.f, 10)
-    tally = Tally(home, genesis, history, log or LogBook())
+    tally = RunCounts(home, genesis, history, log or LogBook())
     tally.resume(first_step)
     return tally, history
 

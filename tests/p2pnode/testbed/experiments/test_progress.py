@@ -66,7 +66,7 @@ def test_a_single_cell_has_a_table(tmp_path):
 
 def test_bars_show_all_steps_and_each_running_trial(plan):
     console = Console(file=io.StringIO(), width=100, force_terminal=True)
-    watch = progress.Watch(console, plan, quiet=False)
+    watch = progress.ProgressDisplay(console, plan, quiet=False)
     for event in (TrialStarted(0), TrialStarted(1), TrialProgress(0, 5, 20), TrialProgress(1, 7, 20)):
         watch.show(plan.trials, event)
     whole, first, second = watch._bars.tasks
@@ -83,7 +83,7 @@ def test_bars_show_all_steps_and_each_running_trial(plan):
 def test_progress_lines_outside_a_terminal(plan, monkeypatch):
     monkeypatch.setattr(progress, "_LINE_EVERY_S", 0.0)
     console = Console(file=io.StringIO(), width=100)
-    with progress.Watch(console, plan, quiet=False) as watch:
+    with progress.ProgressDisplay(console, plan, quiet=False) as watch:
         watch.show(plan.trials, TrialStarted(0))
         watch.show(plan.trials, TrialFinished(0, learned(plan.trials[0]), None))
     assert console.file.getvalue().rstrip().splitlines() == [

@@ -18,7 +18,7 @@ from p2pnode.testbed.simulation.sweep import (
     FailedRun,
     ProgressTracker,
     Sweep,
-    Tally,
+    SweepTotals,
     draw,
     run_all,
     run_one,
@@ -61,22 +61,22 @@ def test_default_attacks_are_valid_and_distinct():
 
 
 def test_tallies_add_up():
-    one = Tally(1, [], 10, 20, 30, 40, 50, 1.5, 0, [0.9], b"a")
-    other = Tally(2, [FailedRun(7, "found", "command")], 1, 2, 3, 4, 5, 0.25, 1, [0.8], b"bc")
+    one = SweepTotals(1, [], 10, 20, 30, 40, 50, 1.5, 0, [0.9], b"a")
+    other = SweepTotals(2, [FailedRun(7, "found", "command")], 1, 2, 3, 4, 5, 0.25, 1, [0.8], b"bc")
     one.add(other)
-    assert one == Tally(3, [FailedRun(7, "found", "command")], 11, 22, 33, 44, 55, 1.75, 1, [0.9, 0.8], b"abc")
+    assert one == SweepTotals(3, [FailedRun(7, "found", "command")], 11, 22, 33, 44, 55, 1.75, 1, [0.9, 0.8], b"abc")
 
 
 def test_accuracies_cover_all_honest_models():
-    tally = Tally(accuracies=[0.5, 0.75])
-    tally.add(Tally(accuracies=[1.0]))
+    tally = SweepTotals(accuracies=[0.5, 0.75])
+    tally.add(SweepTotals(accuracies=[1.0]))
     assert (tally.accuracy_min, tally.accuracy_mean) == (0.5, 0.75)
-    assert (Tally().accuracy_min, Tally().accuracy_mean) == (None, None)
+    assert (SweepTotals().accuracy_min, SweepTotals().accuracy_mean) == (None, None)
 
 
 def test_trace_digest_covers_all_traces_in_order():
-    assert Tally(digests=b"ab").trace_digest == Tally(digests=b"ab").trace_digest
-    assert len({Tally(digests=digests).trace_digest for digests in (b"ab", b"ba", b"a", b"")}) == 4
+    assert SweepTotals(digests=b"ab").trace_digest == SweepTotals(digests=b"ab").trace_digest
+    assert len({SweepTotals(digests=digests).trace_digest for digests in (b"ab", b"ba", b"a", b"")}) == 4
 
 
 def test_tally_of_one_run():
@@ -92,7 +92,7 @@ def test_tally_of_one_run():
 def test_sweep_adds_up_all_runs_and_reports_progress():
     seeds, told = range(3, 8), []
     total = run_all(BEYOND, seeds, lambda tally: told.append(tally.runs))
-    expected = Tally()
+    expected = SweepTotals()
     for seed in seeds:
         expected.add(run_one(BEYOND, seed))
     assert total == expected
@@ -101,7 +101,7 @@ def test_sweep_adds_up_all_runs_and_reports_progress():
 
 def test_worker_processes_give_the_same_results_in_order(monkeypatch):
     seeds, told = range(40, 51), []
-    here = Tally()
+    here = SweepTotals()
     for seed in seeds:
         here.add(run_one(BEYOND, seed))
     monkeypatch.setattr(sweeping, "_CHUNK", 2)
@@ -248,7 +248,7 @@ def test_progress_counts_steps_over_all_runs():
 
 
 def test_summary_contains_all_counts():
-    tally = Tally(3, [FailedRun(7, "found", "command")], 11, 22, 33, 44, 55, 1.7512345, 1, [0.8, 0.9], b"abc")
+    tally = SweepTotals(3, [FailedRun(7, "found", "command")], 11, 22, 33, 44, 55, 1.7512345, 1, [0.8, 0.9], b"abc")
     told = summary(BEYOND, tally, time.monotonic() - 2)
     assert 2 <= told.pop("wall_seconds") < 10
     assert told == {
