@@ -17,10 +17,10 @@ OF_ATTACH = re.compile(r"\battach\b|\bblock\b|(?<![.\w])network\.\w")
 """Words that only the user of `attach` can follow."""
 
 NOT_FOR_CALLBACKS = (
-    "Remedy: write `with p2pnode.attach(",  # a callback always enters the block, and only once
+    "attach: the node runs only inside a with block",  # a callback always enters the block, and only once
     "Remedy: call p2pnode.attach again",
     "Remedy: attach a torch.nn.Module",  # a trainer takes nothing else
-    "it ended without joining",  # no entry point is known then
+    "or give its trainer a P2PNodeCallback",  # no entry point is known then
     "or before the trainer's train or fit",  # `balance` knows none either, and names all
 )
 
