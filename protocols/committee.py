@@ -1,6 +1,10 @@
-"""Committee sizes, and every quorum and bound of the protocols by name. No other module computes a threshold.
+"""Defines every quorum and bound of the protocols by name, with its reason and its source.
 
-n is the number of members, f the number that may be Byzantine, h = n−f the number of honest ones.
+n is the number of members, f the number that may be Byzantine, h = n−f the number of honest ones. Under secure
+aggregation, t (`collusion`) is the number of members that can pool their secrets and still cannot read an update.
+
+No other module computes a threshold from f or t. `tests/protocols/test_committee.py` searches the source for one, and
+lists the arithmetic that stays elsewhere, such as the ranks that a robust aggregation rule cuts off.
 """
 
 from dataclasses import dataclass, replace
@@ -13,6 +17,27 @@ from p2pnode.protocols.header import PeerId
 
 MEMBERS_MAX = 1024
 """Largest committee. Bounds the size of certificates, and so of frames."""
+
+
+def one_honest_quorum(f: int) -> int:
+    """Returns f+1, the fewest members that surely include an honest one.
+
+    A claim that so many members make is true, because the Byzantine members alone are too few to make it.
+    """
+    return f + 1
+
+
+def honest_majority_quorum(f: int) -> int:
+    """Returns 2f+1, the fewest members among which the honest ones are surely the majority.
+
+    The median of so many values lies between two honest values. Among fewer, Byzantine members can choose it.
+    """
+    return 2 * f + 1
+
+
+def all_but_faulty(count: int, f: int) -> int:
+    """Returns count−f: so many of `count` members are surely honest, and nobody can wait for more of them to answer."""
+    return count - f
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,16 +76,12 @@ class Committee:
 
         Their checks at 2t+1 points fix the polynomial of degree 2t that proves the update's length.
         """
-        return max(self.echo_quorum, self.f + 2 * collusion + 1)
+        return max(self.echo_quorum, self.f + proof_degree(collusion) + 1)
 
     @property
     def collusion_max(self) -> int:
-        """The largest t for which the n−f honest members alone complete a masked round.
-
-        They make a `masked_echo_quorum` if n ≥ 2f+2t+1. f+1 of them vouch for each piece if n ≥ 3f+t: t lack it, and
-        f−1 may have skipped the round by fetching a state, before the others can fetch it too.
-        """
-        return max(0, min((self.n - 2 * self.f - 1) // 2, self.n - 3 * self.f))
+        """The largest t for which the n−f honest members alone complete a masked round, or 0; see `masking`."""
+        return max((t for t in range(self.n) if masked_members_min(self.f, t) <= self.n), default=0)
 
     @property
     def gather_quorum(self) -> int:
@@ -205,9 +226,102 @@ NEAREST_NEIGHBOUR = Bound(5, 1, "MoNNA, arXiv 2209.10931; contraction at most 3f
 
 
 def masking(collusion: int) -> tuple[Bound, Bound]:
-    """The committees whose honest members alone complete a masked round; see `Committee.collusion_max`."""
+    """Returns the two bounds within which the honest members alone complete a round that is masked against t members.
+
+    They make a `Committee.masked_echo_quorum` if n ≥ 2f+2t+1. f+1 of them vouch for each piece of the sum's mask if
+    n ≥ 3f+t: t lack it, and f−1 may have skipped the round by fetching a state, before the others can fetch it too.
+    """
     source = "proof in docs/reference/secure-aggregation.md"
-    return Bound(2, 2 * collusion + 1, source), Bound(3, collusion, source)
+    echoes, pieces = _masking_terms(collusion)
+    return Bound(*echoes, source), Bound(*pieces, source)
+
+
+def _masking_terms(collusion: int) -> tuple[tuple[int, int], tuple[int, int]]:
+    """Returns the factor and the offset of both conditions n ≥ factor·f + offset that `masking` explains."""
+    return (2, proof_degree(collusion) + 1), (3, collusion)
+
+
+def masked_members_min(f: int, collusion: int) -> int:
+    """Returns the smallest n that meets both conditions of `masking`. Unlike a `Bound`, they also bind if f = 0."""
+    return max(factor * f + offset for factor, offset in _masking_terms(collusion))
+
+
+def masked_byzantine_max(n: int, collusion: int) -> int:
+    """Returns the largest f with which n members meet both conditions of `masking`. It is negative if no f does."""
+    return min((n - offset) // factor for factor, offset in _masking_terms(collusion))
+
+
+def proof_degree(collusion: int) -> int:
+    """Returns 2t, the degree of the polynomial that proves the length of a masked update.
+
+    The polynomial is the squared length of a vector whose entries are polynomials of degree t.
+    Source: docs/reference/secure-aggregation.md.
+    """
+    return 2 * collusion
+
+
+def revealing_coalition(collusion: int) -> int:
+    """Returns t+1, the fewest members that can read a masked update if they pool their secrets.
+
+    An update has one mask for each set of t members, and only that set lacks its seed. So t+1 members hold all seeds.
+    """
+    return collusion + 1
+
+
+def masks_resist_byzantine(f: int, collusion: int) -> bool:
+    """Returns whether t ≥ f, so that the Byzantine members together are too few to read a masked update."""
+    return f < revealing_coalition(collusion)
+
+
+def masked_sum_min(f: int, collusion: int) -> int:
+    """Returns max(t+2, f+1), the fewest masked updates whose sum the members may open.
+
+    Colluders can subtract their own t updates, so two others must remain to hide each other. One of f+1 updates is
+    honest. Source: docs/reference/secure-aggregation.md.
+    """
+    return max(collusion + 2, one_honest_quorum(f))
+
+
+def noisy_sum_min(n: int, f: int) -> int:
+    """Returns n−f, the fewest updates whose sum the members may open if each update carries a share of the noise.
+
+    A round decides on at least so many updates, and `hidden_shares` counts on all of them: fewer would lack noise.
+    """
+    return all_but_faulty(n, f)
+
+
+def hidden_shares(n: int, f: int, collusion: int) -> int:
+    """Returns n−2f−t, the number of shares of noise in every opened sum that are honest and unknown to the colluders.
+
+    Among the n−f shares in a sum, f may be Byzantine, and t are the colluders' own.
+    Source: docs/reference/shared-noise.md.
+    """
+    return noisy_sum_min(n, f) - f - collusion
+
+
+def handover_faulty_max(f: int, next_f: int) -> int:
+    """Returns b = min(f, f′), the most faulty members among those that stay when a network changes its f to f′.
+
+    A member that stays belongs to both networks, so both bounds hold. Source: `p2pnode.protocols.rounds.handover`.
+    """
+    return min(f, next_f)
+
+
+def handover_quorum(staying: int, f: int, next_f: int) -> int:
+    """Returns how many of the s members that stay must hold the last state, or have left, before a member leaves.
+
+    It is s−b, the most that a member can wait for, but at least f′+1: the next network accepts a state only if so many
+    members vouch for it. b is `handover_faulty_max`.
+    """
+    return max(all_but_faulty(staying, handover_faulty_max(f, next_f)), one_honest_quorum(next_f))
+
+
+def staying_min(f: int, next_f: int) -> int:
+    """Returns 2b+f′+1, the fewest members that must stay for the last state to surely reach the next network.
+
+    A `handover_quorum` of s−b members then includes f′+1 honest ones. b is `handover_faulty_max`.
+    """
+    return 2 * handover_faulty_max(f, next_f) + one_honest_quorum(next_f)
 
 
 def gathering(factor: int, offset: int, source: str) -> Bound:

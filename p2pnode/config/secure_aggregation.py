@@ -3,7 +3,13 @@
 from math import comb
 
 from p2pnode.findings import Finding, Refusal
-from p2pnode.protocols.committee import Committee
+from p2pnode.protocols.committee import (
+    Committee,
+    masked_byzantine_max,
+    masked_members_min,
+    masks_resist_byzantine,
+    revealing_coalition,
+)
 
 SETS_MAX = 255
 """Of t members each; see `p2pnode.masking.scheme`."""
@@ -36,8 +42,8 @@ def resolve_collusion(committee: Committee, secure_aggregation: bool | None, col
         raise Refusal(
             Finding("conflict.collusion.sets", "bad", f"{text}; {SETS_MAX} are allowed", f"use fewer members{lower}")
         )
-    tolerated = min((n - 2 * t - 1) // 2, (n - t) // 3)
-    needed = max(3 * f + t, 2 * f + 2 * t + 1)
+    tolerated = masked_byzantine_max(n, t)
+    needed = masked_members_min(f, t)
     text = f"hiding updates from {t} member{'s' * (t > 1)} at f = {f} needs {needed} members, and there are {n}"
     remedy = "add members" + f", or choose f = {tolerated}" * (tolerated >= 0)
     remedy += lower or ", or leave --secure-aggregation out"
@@ -46,9 +52,10 @@ def resolve_collusion(committee: Committee, secure_aggregation: bool | None, col
 
 def collusion_note(f: int, t: int) -> str | None:
     """A warning if the tolerated attackers are enough to read updates."""
-    if not 0 < t < f:
+    if t <= 0 or masks_resist_byzantine(f, t):
         return None
     return (
-        f"updates are hidden from {t} member{'s' * (t > 1)}, so {t + 1} of the {f} tolerated attackers can read all "
-        "of them together. Remedy: choose a larger --collusion, if the number of members allows it"
+        f"updates are hidden from {t} member{'s' * (t > 1)}, so {revealing_coalition(t)} of the {f} tolerated "
+        "attackers can read all of them together. Remedy: choose a larger --collusion, if the number of members "
+        "allows it"
     )

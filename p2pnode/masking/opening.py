@@ -19,6 +19,7 @@ from p2pnode.masking.kernels import CHUNK
 from p2pnode.masking.payload import Payload
 from p2pnode.masking.scheme import LOW_BYTES, NoisyScheme, Scheme, chunks
 from p2pnode.masking.seeds import Mask, Seeds
+from p2pnode.protocols.committee import honest_majority_quorum
 from p2pnode.updates.codecs.codec import Bytes
 from p2pnode.updates.kernels import ieee_arithmetic
 
@@ -64,7 +65,8 @@ class Sum:
 
     def mean(self, bound: float) -> Vector:
         """The aggregate, (d,), of a round with the bound β."""
-        return self.times(max(bound, self.median) / (self.scheme.radius * max(self.count, 2 * self.scheme.f + 1)))
+        divisor = max(self.count, honest_majority_quorum(self.scheme.f))
+        return self.times(max(bound, self.median) / (self.scheme.radius * divisor))
 
     def times(self, factor: float) -> Vector:
         """A multiple of the integers, with the same bits on every machine."""

@@ -11,6 +11,7 @@ from p2pnode.masking import proof
 from p2pnode.masking.kernels import Rows
 from p2pnode.masking.scheme import COEFFICIENT_BYTES, KEY_BYTES, LOW_BYTES, NoisyScheme, Place, Scheme
 from p2pnode.masking.seeds import Mask, Random, Seed, Sender, derive
+from p2pnode.protocols.committee import proof_degree
 from p2pnode.updates.codecs.codec import Bytes
 
 
@@ -38,8 +39,9 @@ def mask(
         false_seeds_for: members whose boxes an attack fills with other seeds.
         out: receives the payload, and is returned.
     """
-    points = list(convinces or range(2 * scheme.t))
-    assert (x.shape, len(public_keys), len(set(points))) == ((scheme.entries,), scheme.n, 2 * scheme.t)
+    degree = proof_degree(scheme.t)
+    points = list(convinces or range(degree))
+    assert (x.shape, len(public_keys), len(set(points))) == ((scheme.entries,), scheme.n, degree)
     fresh = Seed(random(KEY_BYTES) + bytes(place))
     seeds = [Seed(derive("seed", fresh + bytes([index]))) for index in range(len(scheme.sets))]
     masks = [Mask(seed, place, index) for index, seed in enumerate(seeds)]

@@ -19,6 +19,7 @@ from p2pnode.masking.scheme import (
     Scheme,
 )
 from p2pnode.masking.seeds import Mask, Random, Seed, Seeds, Sender, unbox
+from p2pnode.protocols.committee import proof_degree
 from p2pnode.updates.codecs.codec import Bytes
 
 
@@ -63,7 +64,7 @@ class Payload:
                 scratch.touched(part)
 
         computed = proof.evaluate(scheme, [Mask(seeds[index], self.place, index) for index in held], [me], copy)
-        coefficients, each = self._coefficients(), 2 * scheme.t
+        coefficients, each = self._coefficients(), proof_degree(scheme.t)
         return computed == [
             [proof.value_at([*coefficients[number * each :][:each], part.squared_length], me)]
             for number, part in enumerate(scheme.parts)

@@ -9,6 +9,13 @@ from itertools import accumulate, combinations, pairwise
 from typing import ClassVar, NamedTuple
 
 from p2pnode.config import shared_noise
+from p2pnode.protocols.committee import (
+    masked_members_min,
+    masked_sum_min,
+    masks_resist_byzantine,
+    noisy_sum_min,
+    proof_degree,
+)
 from p2pnode.updates.kernels import padded
 
 SETS_MAX = 255
@@ -79,7 +86,7 @@ class Scheme:
     entry_bits: ClassVar[int] = 56
 
     def __post_init__(self) -> None:
-        if self.t < 1 or self.f < 0 or self.n < 2 * self.f + self.t + max(self.t + 1, self.f):
+        if self.t < 1 or self.f < 0 or self.n < masked_members_min(self.f, self.t):
             raise ValueError(f"{self}: masks need t ≥ 1, n ≥ 2f+2t+1 and n ≥ 3f+t")
         if math.comb(self.n, self.t) > SETS_MAX:
             raise ValueError(f"{self}: there are more than {SETS_MAX} sets of t members")
@@ -102,7 +109,7 @@ class Scheme:
     @property
     def least_summed(self) -> int:
         """The fewest updates in a sum: two that no colluder knows, and an honest one."""
-        return max(self.t + 2, self.f + 1)
+        return masked_sum_min(self.f, self.t)
 
     @property
     def high_bytes(self) -> int:
@@ -140,7 +147,7 @@ class Scheme:
 
     @cached_property
     def layout(self) -> Layout:
-        proofs = len(self.parts) * 2 * self.t * COEFFICIENT_BYTES
+        proofs = len(self.parts) * proof_degree(self.t) * COEFFICIENT_BYTES
         head = 1, 1, KEY_BYTES, COMMITMENT_BYTES * len(self.sets), self.n * self.box_bytes, proofs
         ends = accumulate((*head, LOW_BYTES * self.entries, self.high_bytes * self.entries), initial=0)
         return Layout(*(slice(*pair) for pair in pairwise(ends)))
@@ -175,7 +182,7 @@ class NoisyScheme(Scheme):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.t < self.f:
+        if not masks_resist_byzantine(self.f, self.t):
             raise ValueError(f"{self}: shared noise needs t ≥ f")
         self.shares.require_unit()
 
@@ -186,7 +193,7 @@ class NoisyScheme(Scheme):
     @property
     def least_summed(self) -> int:
         """A whole decision: fewer would lack noise."""
-        return self.n - self.f
+        return noisy_sum_min(self.n, self.f)
 
     @property
     def update(self) -> slice:

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from itertools import accumulate
 
 from p2pnode.masking.scheme import VOTES
+from p2pnode.protocols.committee import one_honest_quorum
 
 _STEPS_PER_OCTAVE, _LOWEST_EXPONENT = 16, -40
 
@@ -30,7 +31,7 @@ def median(histogram: Sequence[int], voters: int, f: int) -> float:
     """
     total = sum(histogram)
     negative = (voters - total) // 2
-    return ranked(histogram, max((total + 1) // 2, f - negative + 1))
+    return ranked(histogram, max((total + 1) // 2, one_honest_quorum(f) - negative))
 
 
 def ranked(histogram: Sequence[int], rank: int) -> float:
