@@ -53,6 +53,7 @@ nav:
       - how-to/operations.md
       - how-to/monitoring.md
   - Reference:
+      - reference/glossary.md
       - reference/commands.md
       - reference/python.md
       - reference/attach.md
