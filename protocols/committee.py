@@ -4,7 +4,8 @@ n is the number of members, f the number that may be Byzantine, h = n−f the nu
 aggregation, t (`collusion`) is the number of members that can pool their secrets and still cannot read an update.
 
 No other module computes a threshold from f or t. `tests/protocols/test_committee.py` searches the source for one, and
-lists the arithmetic that stays elsewhere, such as the ranks that a robust aggregation rule cuts off.
+lists the arithmetic that stays elsewhere, such as the ranks that a robust aggregation rule cuts off. The one exception
+is `p2pnode.protocols.circle`, which keeps the probabilistic bounds for random neighbourhoods beside their proof.
 """
 
 from dataclasses import dataclass, replace
@@ -38,6 +39,23 @@ def honest_majority_quorum(f: int) -> int:
 def all_but_faulty(count: int, f: int) -> int:
     """Returns count−f: so many of `count` members are surely honest, and nobody can wait for more of them to answer."""
     return count - f
+
+
+def agreement_members_min(f: int) -> int:
+    """Returns 3f+1, the fewest members whose honest ones alone fill an echo quorum, and so can decide a ballot.
+
+    Source: Castro and Liskov, "Practical Byzantine fault tolerance", 1999.
+    """
+    return 3 * f + 1
+
+
+def f_after_expulsion(f: int, expelled: int) -> int:
+    """Returns the lowest f that is as safe as the present one, after `expelled` proven Byzantine members are removed.
+
+    Each of them was one of the f. The removal of any other member earns nothing, because that member may be honest.
+    Source: docs/explanation/proofs.md, "A change keeps the budget and the noise".
+    """
+    return f - expelled
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +105,13 @@ class Committee:
     def gather_quorum(self) -> int:
         """n−f values, the member's own included: the most it can wait for while f members are silent."""
         return self.n - self.f
+
+    def banned_max(self, quorum: int) -> int:
+        """Returns how many peers a node may ban at a time, if the largest quorum that it waits for is `quorum`.
+
+        A banned peer is silent to the node. The protocols allow f silent members, and the rest must fill the quorum.
+        """
+        return min(self.f, self.n - quorum)
 
     @property
     def ready_amplification_quorum(self) -> int:

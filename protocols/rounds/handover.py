@@ -15,7 +15,8 @@ from collections.abc import Collection
 from collections.abc import Set as AbstractSet
 from typing import NamedTuple
 
-from p2pnode.protocols.committee import Committee
+from p2pnode.protocols.committee import Committee, handover_quorum, one_honest_quorum
+from p2pnode.protocols.committee import staying_min as staying_min
 from p2pnode.protocols.header import PeerId
 
 
@@ -24,11 +25,6 @@ class Succession(NamedTuple):
 
     staying: frozenset[PeerId]
     f: int
-
-
-def staying_min(f: int, next_f: int) -> int:
-    """The members that must stay for the guarantee."""
-    return 2 * min(f, next_f) + next_f + 1
 
 
 class Handover:
@@ -43,7 +39,8 @@ class Handover:
         """Whether one of these members is honest, by the bound of either network."""
         if len(members) >= self._committee.ready_amplification_quorum:
             return True
-        return self.next.f < self._committee.f and len(self.next.staying.intersection(members)) > self.next.f
+        staying, next_f = self.next
+        return next_f < self._committee.f and len(staying.intersection(members)) >= one_honest_quorum(next_f)
 
     @property
     def has_begun(self) -> bool:
@@ -52,5 +49,5 @@ class Handover:
 
     def may_begin(self, holders: AbstractSet[PeerId]) -> bool:
         """Whether enough members hold the last state."""
-        staying, f = self.next
-        return len(staying & (holders | self.moved)) >= max(len(staying) - min(f, self._committee.f), f + 1)
+        staying, next_f = self.next
+        return len(staying & (holders | self.moved)) >= handover_quorum(len(staying), self._committee.f, next_f)

@@ -320,7 +320,7 @@ class Rounds:
         if self.round is None and slot != self.plan.final:
             party = replace(self.party, dtype=BYTES, length=PREFIX_BYTES + self.plan.update_bytes[slot.exchange])
             votes, bases = self._disk.votes.get(slot, Votes()), self._disk.bases.setdefault(slot, {})
-            self.round = Round(party, slot, votes, bases, self.plan.collusion * self.plan.masks(slot))
+            self.round = Round(party, slot, votes, bases, self.plan.collusion if self.plan.masks(slot) else 0)
             if slot.step < self._unsigned and self.round.ballots.abstain_if_votes_are_lost():
                 self._once(Notice("votes lost", "the disk lost votes of this round, so the node casts no more in it"))
         self._forget(min(self._saved.step, slot.step - self.retention.rounds))

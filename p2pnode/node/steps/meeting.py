@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 
 from p2pnode.config.recipe import Recipe
-from p2pnode.protocols.committee import Committee
+from p2pnode.protocols.committee import Committee, one_honest_quorum
 from p2pnode.protocols.header import Digest, PeerId, Slot
 
 RESERVED_STEPS_MAX = 64
@@ -70,7 +70,8 @@ def next_step_with_circle(
     for deal in sorted({latest // recipe.slices for latest in latest_steps.values()}, reverse=True):
         first = deal * recipe.slices
         circle = exchanging(first)
-        if first > step and sum(latest_steps[member] >= first for member in circle.members) > circle.f:
+        speaking = sum(latest_steps[member] >= first for member in circle.members)
+        if first > step and speaking >= one_honest_quorum(circle.f):
             return first
     return step
 

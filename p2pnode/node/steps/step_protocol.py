@@ -56,7 +56,7 @@ from p2pnode.node.steps.meeting import (
 )
 from p2pnode.node.steps.stale_model import ModelAge, Resync
 from p2pnode.protocols.averaging import AveragingAgreement
-from p2pnode.protocols.committee import Committee
+from p2pnode.protocols.committee import Committee, honest_majority_quorum, one_honest_quorum
 from p2pnode.protocols.effects import (
     AcceptVector,
     Aggregate,
@@ -190,7 +190,7 @@ class StepProtocol:
         if not there:
             return False
         last = self.exchanging(self.steps - 1)
-        return sum(peer in last.members for peer in there) > last.f
+        return sum(peer in last.members for peer in there) >= one_honest_quorum(last.f)
 
     @property
     def members_here(self) -> int:
@@ -211,7 +211,8 @@ class StepProtocol:
     def _confirmed(self, steps: Mapping[PeerId, int]) -> int:
         """The latest step that f+1 members of this step reach in this table: at least one of them is honest."""
         committee = self.exchanging(self.position.step)
-        return sorted((steps[member] for member in committee.members), reverse=True)[committee.f]
+        latest_first = sorted((steps[member] for member in committee.members), reverse=True)
+        return latest_first[one_honest_quorum(committee.f) - 1]
 
     @property
     def has_proposed(self) -> bool:
@@ -524,7 +525,7 @@ class StepProtocol:
         if resync is None or self.age is None or self.resync_slot is None:
             return []
         f = self.exchanging(resync.slot.step).f
-        if len(self.received_from(resync.slot)) > (f if stalled else 2 * f):
+        if len(self.received_from(resync.slot)) >= (one_honest_quorum(f) if stalled else honest_majority_quorum(f)):
             resync.requested = True
             return [Aggregate(self.gathered(resync.slot), resync.slot)]
         if not stalled:

@@ -9,6 +9,7 @@ from collections.abc import Collection
 from p2pnode.node.delays import ENTERED_MAX, DelayEstimator, Straggler
 from p2pnode.node.steps.skipping import DOUBT_S, SkipTimer
 from p2pnode.node.steps.step_protocol import StepProtocol
+from p2pnode.protocols.committee import honest_majority_quorum, one_honest_quorum
 from p2pnode.protocols.header import Header, PeerId, Slot
 from p2pnode.storage.vector_store import VectorStore
 
@@ -73,8 +74,8 @@ class StragglerDetector:
         if (slot := node.resync_slot) is not None:
             committee = node.exchanging(slot.step)
             announced = sum(self._vectors.announced(peer, slot) for peer in committee.members)
-            will_come = announced > 2 * committee.f or (node.age is not None and node.age.joins)
-            if will_come and len(node.received_from(slot)) <= committee.f:
+            will_come = announced >= honest_majority_quorum(committee.f) or (node.age is not None and node.age.joins)
+            if will_come and len(node.received_from(slot)) < one_honest_quorum(committee.f):
                 seconds = max(seconds, DOUBT_S)
         elif node.skip_target > node.position.step:
             seconds = self._skips.wait_s(seconds, connected)
