@@ -77,6 +77,7 @@ def require_classes(labels: Tensor | Samples) -> Tensor:
         raise ConfigError(
             f"balance: the labels are not one class for each sample, numbered from 0 to at most {CLASSES_MAX - 1}",
             remedy=f"give such labels, as the last part of a sample or as its 'labels', {_LEAVE_OUT}",
+            code="balance.labels-not-classes",
         )
     return classes
 
@@ -106,7 +107,11 @@ class Balance:
     ) -> None:
         self.counts, masses = counts_of(classes), counts_of(classes, weights)
         if not masses.any():
-            raise ConfigError("balance: none of this site's samples has a class", remedy=f"label them, {_LEAVE_OUT}")
+            raise ConfigError(
+                "balance: none of this site's samples has a class",
+                remedy=f"label them, {_LEAVE_OUT}",
+                code="balance.no-labelled-samples",
+            )
         own = (classes >= 0).double() * (1 if weights is None else weights)
         self._drawn = masses**_POWER
         self.weights = torch.where(own > 0, own * (self._drawn / masses)[classes.clamp(min=0)], 0)
@@ -137,11 +142,13 @@ class Balance:
             raise ConfigError(
                 f"balance: the model has outputs for {classes} classes, but a label is {len(self.counts) - 1}",
                 remedy="number the classes from 0",
+                code="balance.label-out-of-range",
             )
         if shares is not None and not callable(self.shares) and len(shares) != classes:
             raise ConfigError(
                 f"class_shares: {len(shares)} numbers, but the model has outputs for {classes} classes",
                 remedy="give one for each class",
+                code="balance.wrong-number-of-shares",
             )
         given = self.counts.new_tensor([1.0] * classes if shares is None else shares[:classes])  # a liar may count more
         common, own, drawn = (
@@ -170,6 +177,7 @@ class Balance:
             raise ConfigError(
                 "balance: the node balances this task, and so does its loss",
                 remedy="leave out p2pnode.balance, which is for your own loop",
+                code="balance.applied-twice",
             )
         token = _inside.set(True)
         try:
@@ -181,12 +189,14 @@ class Balance:
             raise ConfigError(
                 "balance: the loss does not show where the logits are",
                 remedy=f"let it call cross_entropy, nll_loss or a binary_cross_entropy of torch, {_LEAVE_OUT}",
+                code="balance.unknown-loss",
             )
         if len(mode.shapes) > 1 or len(next(iter(mode.shapes))) > 1:
             raise ConfigError(
                 "balance: the loss classifies several things in each sample, but the labels give one class",
                 remedy="in your own loop, adjust the right logits by p2pnode.balance(labels).loss.adjust, "
                 f"{_LEAVE_OUT}",
+                code="balance.several-labels-per-sample",
             )
 
     def adjusted(self, loss: BatchLoss) -> BatchLoss:
@@ -219,6 +229,7 @@ class _Adjusting(TorchFunctionMode):
                 raise ConfigError(
                     "balance: the loss has weights for the classes, which would correct their shares a second time",
                     remedy=f"remove them, and choose --class-shares equal if all should count alike; {_LEAVE_OUT}",
+                    code="balance.loss-has-class-weights",
                 )
             self.shapes.add(tuple(size for size in args[0].shape[1:] if size > 1))
             if args[0].dim() <= 2:
@@ -237,8 +248,9 @@ def _of_probabilities(probabilities: Tensor, adjust: Callable[[Tensor], Tensor])
 def _of_one_logit(logits: Tensor, adjust: Callable[[Tensor], Tensor]) -> Tensor:
     if logits.dim() > 1 and logits.shape[-1] > 1:
         raise ConfigError(
-            "balance: the loss treats each of several outputs as a class of its own. Remedy: use cross_entropy, "
-            + _LEAVE_OUT
+            "balance: the loss treats each of several outputs as a class of its own",
+            remedy=f"use cross_entropy, {_LEAVE_OUT}",
+            code="balance.multi-label-loss",
         )
     return adjust(logits)
 

@@ -62,6 +62,7 @@ class BatchedGradients:
             raise ConfigError(
                 f"personal: simulated nodes share all parameters, but {task.name} keeps {task.personal} at each",
                 remedy="run it by `p2pnode testnet`",
+                code="personal.not-simulated",
             )
         self._task = task
         self._device = resolve_devices(device)[0]

@@ -32,12 +32,16 @@ def resolve_devices(names: str) -> list[torch.device]:
     devices = []
     for name in map(str.strip, names.split(",")):
         if name not in known:
-            raise ConfigError(f"device: {name!r} is not available here; choose one of {', '.join(sorted(known))}")
+            raise ConfigError(
+                f"device: {name!r} is not available here; choose one of {', '.join(sorted(known))}",
+                code="device.unavailable",
+            )
         devices.append(torch.device(known[name]))
     kinds = {device.type for device in devices}
     if len(kinds) > 1 or (kinds == {"cuda"} and len(set(devices)) < len(devices)):
         raise ConfigError(
             f"device: {names!r} repeats a GPU, or combines one with the CPU",
             remedy="name each GPU once, as in cuda:0,cuda:1",
+            code="device.invalid-combination",
         )
     return devices

@@ -16,6 +16,7 @@ from p2pnode.arrays.rounding import rounding_harm
 from p2pnode.arrays.vectors import Vector, WireVector, from_wire
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import NonFinite
+from p2pnode.protocols.committee import honest_majority_quorum
 from p2pnode.training.stepped_learner import SteppedLearner
 from p2pnode.training.trainer import Trainer
 
@@ -213,7 +214,7 @@ def aggregate_received(
 
 def median_of_peers(rows: Sequence[WireVector], f: int, own: Vector) -> Vector:
     """The median of peers' vectors, filled up to 2f+1 with the node's own, so that f of them cannot decide it."""
-    vectors = [*map(from_wire, rows), *[own] * (2 * f + 1 - len(rows))]
+    vectors = [*map(from_wire, rows), *[own] * (honest_majority_quorum(f) - len(rows))]
     return _array(aggregate_with_info("median", [torch.from_numpy(vector) for vector in vectors], f=f).vector)
 
 

@@ -29,6 +29,7 @@ def require_batch(schedule: Training, samples: int) -> None:
         raise ConfigError(
             f"local_batch: {schedule.local_batch} samples cannot be drawn from this node's {samples}",
             remedy=f"choose {samples} or fewer; local_batch in its node.toml is for this node alone",
+            code="data.fewer-samples-than-batch",
         )
 
 
@@ -62,7 +63,9 @@ class MiniBatches:
         weights = None if task.train.weights is None else task.train.weights[indices]
         if weights is not None and not weights.any():
             raise ConfigError(
-                "data: its sampler gives weight 0 to all of this node's samples", remedy="leave such samples out"
+                "data: its sampler gives weight 0 to all of this node's samples",
+                remedy="leave such samples out",
+                code="data.sampler-weights-zero",
             )
         self._balance, self.loss = None, task.loss
         """The loss in training."""

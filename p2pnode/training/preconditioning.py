@@ -44,7 +44,9 @@ class PreconditionedTrainer(Trainer):
         require_preconditioner(d, self._task.personal)
         require_compatible(choose(recipe="ipg", clip_samples=self._schedule.clip_samples))
         if self._copies:
-            raise ConfigError("device: ipg computes Hessians on one device", remedy="name a single one")
+            raise ConfigError(
+                "device: ipg computes Hessians on one device", remedy="name a single one", code="device.ipg-needs-one"
+            )
         self._adopted = self._preconditioner = self._model.vector.new_zeros(d * d + 1)  # K and s
 
     @property
@@ -96,6 +98,7 @@ class PreconditionedTrainer(Trainer):
             raise ConfigError(
                 "loss: its slope is constant, so ipg never finds a direction",
                 remedy="choose a smooth loss, such as the mean squared error, or another recipe",
+                code="loss.no-curvature",
             )
         self._preconditioner = torch.cat([after.flatten(), norm.view(1)])
         return before @ self._clipped(gradient)

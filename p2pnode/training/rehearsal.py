@@ -35,8 +35,9 @@ def rehearse(trainer: Trainer) -> None:
         warnings.filterwarnings("error", "Using a target size .* that is different to the input size")
         require_no_memory(trainer, 0)
         trainer.require_mean_loss()
+    # A metric that fails on one batch may only need more samples, as the area under a curve needs all classes.
     if trainer.measure(EVALUATION_BATCH).failure and (failure := trainer.measure().failure):
-        raise ConfigError(failure)  # a metric may need more samples, as the area under a curve needs all classes
+        raise ConfigError(failure, code="metric.unusable")
 
 
 def require_no_memory(trainer: Trainer, t: int) -> None:
@@ -68,7 +69,9 @@ def require_no_memory(trainer: Trainer, t: int) -> None:
     first, _, again = tried
     if not differentiable:
         raise ConfigError(
-            "loss: it has no gradient", remedy="compute it from the outputs without argmax, item(), numpy or no_grad"
+            "loss: it has no gradient",
+            remedy="compute it from the outputs without argmax, item(), numpy or no_grad",
+            code="loss.no-gradient",
         )
     _require_known_weights(trainer, leaves[0], leaves[-1])
     now = _sums(trainer.module)
@@ -79,11 +82,14 @@ def require_no_memory(trainer: Trainer, t: int) -> None:
                 f"model: training changes {changed or 'a value that is no parameter'}, which decides the loss, but "
                 "nodes exchange only trainable parameters",
                 remedy="make it a parameter, reset it in each pass, or leave it unchanged",
+                code="model.hidden-state",
             )
     changed = changed or ("trainable parameters in its forward pass" if trainer.changes_itself else "")
     if changed and trainer.private is not None:
         raise ConfigError(
-            f"privacy: training changes {changed}, which no noise covers", remedy="leave it unchanged in training"
+            f"privacy: training changes {changed}, which no noise covers",
+            remedy="leave it unchanged in training",
+            code="privacy.state-without-noise",
         )
 
 
@@ -101,6 +107,7 @@ def _require_known_weights(trainer: Trainer, first: dict[int, Tensor], again: di
                 f"loss: it depends on a trainable weight of shape {tuple(leaf.shape)} that is not among the model's "
                 "parameters, so no step would train it",
                 remedy="make it a parameter of the model, or call requires_grad_(False)",
+                code="loss.weight-outside-model",
             )
 
 

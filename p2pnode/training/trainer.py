@@ -130,6 +130,7 @@ class Trainer:
             raise ConfigError(
                 f"device: with {1 + len(others)} devices, one gets a single sample of a batch, and BatchNorm needs two",
                 remedy="name fewer devices, or choose fewer micro_batches or a larger local_batch",
+                code="device.too-few-samples-each",
             )
         self._copies = [FlatModel(copied(module), other, task.personal) for other in others]
         self._model = FlatModel(module, self._device, task.personal)
@@ -186,12 +187,17 @@ class Trainer:
         if norm is None:
             return None
         if self._copies:
-            raise ConfigError("device: clip_samples computes gradients on one device", remedy="name a single one")
+            raise ConfigError(
+                "device: clip_samples computes gradients on one device",
+                remedy="name a single one",
+                code="device.clipping-needs-one",
+            )
         parts, private = self._micro_batches, self.private
         if self._autocast and private is not None and private.budget.is_shared:
             raise ConfigError(
                 "autocast: in bfloat16, one sample can change the others' gradients by more than shared noise hides",
                 remedy="turn autocast off",
+                code="privacy.autocast-with-shared-noise",
             )
         return SampleGradients(self._model, self._batches.loss, norm, parts, private, autocast=self._autocast)
 
@@ -707,6 +713,7 @@ class Trainer:
                 raise ConfigError(
                     "device: several devices need a model that returns a tensor with one row per sample",
                     remedy="name one device, or return such a tensor",
+                    code="device.outputs-not-joinable",
                 )
         return torch.cat([output.to(self._device) for output in made])
 

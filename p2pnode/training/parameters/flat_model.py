@@ -124,6 +124,7 @@ class FlatModel:
                     f"model: {name} was unfrozen, added or replaced in training, but the genesis fixes the trainable "
                     "parameters",
                     remedy="assign to its .data; or make it trainable from the start, with an lr of 0",
+                    code="model.trainable-parameters-changed",
                 )
         if name := next((name for name, parameter in self.named.items() if not parameter.requires_grad), ""):
             found.append(f"model: {name} was frozen in training, but momentum and the peers' updates still move it")
@@ -253,6 +254,7 @@ def copied(module: nn.Module) -> nn.Module:
         raise ConfigError(
             f"model: it cannot be copied: {error}",
             remedy="let copy.deepcopy(model) work, or give a function that makes the model, and name one device",
+            code="model.not-copyable",
         ) from error
     for own, new in zip(module.parameters(), made.parameters(), strict=True):
         if own.requires_grad:
@@ -287,11 +289,13 @@ def exchanged_parameters(module: nn.Module, personal: str | None) -> dict[str, n
         raise ConfigError(
             f"personal = {personal!r}: {'none' if elsewhere else 'all'} of the trainable parameters are in it",
             remedy=f"name a part of the model, such as {next(reversed(trainable)).rpartition('.')[0] or 'head'}",
+            code="personal.none-or-all",
         )
     if within & elsewhere:
         raise ConfigError(
             f"personal = {personal!r}: a parameter in it is tied to one outside, which is exchanged",
             remedy="untie them, or name a part that holds both",
+            code="personal.tied-to-exchanged",
         )
     return {name: parameter for name, parameter in trainable.items() if parameter in elsewhere}
 
@@ -306,8 +310,8 @@ def trainable_parameters(module: nn.Module) -> dict[str, nn.Parameter]:
     if not named:
         raise TrainingError("the model has no trainable parameter", remedy="set requires_grad on one")
     for name, parameter in named.items():
-        if reason := obstacle_to_exchange(parameter):
-            raise TrainingError(f"parameter {name} {reason}")
+        if found := obstacle_to_exchange(parameter):
+            raise TrainingError(f"parameter {name} {found.text}", remedy=found.remedy, code=found.code)
     return named
 
 

@@ -64,7 +64,8 @@ def require_same_meaning(own: Sequence[str], agreed: Sequence[str]) -> None:
             raise ConfigError(
                 f"model: its outputs would mean something else than at the other sites: {name} is {value} here, and "
                 f"{theirs[name]} in the genesis",
-                remedy=f"{remedy}",
+                remedy=remedy,
+                code="model.other-settings",
             )
 
 

@@ -32,8 +32,9 @@ def personal_part(given: Personal) -> str | None:
     for name in names:
         if not isinstance(name, str):
             raise ConfigError(
-                f"personal: a {type(name).__name__} is no name. Remedy: give names from model.named_modules(), such "
-                'as "head" or ["bn1", "bn2"]'
+                f"personal: a {type(name).__name__} is no name",
+                remedy='give names from model.named_modules(), such as "head" or ["bn1", "bn2"]',
+                code="personal.not-a-name",
             )
     return ",".join(sorted(set(names))) or None
 
@@ -57,11 +58,16 @@ def require_parts(module: nn.Module, personal: str) -> None:
             raise ConfigError(
                 f"personal = {part!r}: none of the trainable parameters are in it",
                 remedy=f"name a part of the model, such as {example or 'head'}",
+                code="personal.none-or-all",
             )
     for name, layer in module.named_modules():
         kept = {is_personal(f"{name}.running_{kind}", personal) for kind in ("mean", "var")}
         if isinstance(layer, _NormBase) and len(kept) > 1:
-            raise ConfigError(f"personal: it has only a part of the statistics of {name}", remedy="name the layer")
+            raise ConfigError(
+                f"personal: it has only a part of the statistics of {name}",
+                remedy="name the layer",
+                code="personal.splits-statistics",
+            )
 
 
 def frees_outputs(module: nn.Module, personal: str | None) -> bool:

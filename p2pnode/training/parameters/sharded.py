@@ -11,6 +11,7 @@ from typing import Any, Protocol, TypeAlias
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
+from p2pnode.training.parameters.obstacles import Obstacle
 
 Box: TypeAlias = tuple[slice, ...]
 """The part of a whole tensor that one rank holds."""
@@ -61,12 +62,13 @@ def own_class(layer: nn.Module) -> type:
     return next((each for each in type(layer).__bases__[1:] if is_gathering(layer)), type(layer))
 
 
-def layout_obstacle(weight: Any) -> str | None:  # noqa: ANN401  a DTensor
+def layout_obstacle(weight: Any) -> Obstacle | None:  # noqa: ANN401  a DTensor
     """Why the parts of this sharded weight are no boxes, and the remedy; None if they are."""
     if other := [each for each in weight.placements if type(each).__name__ not in ("Shard", "Replicate")]:
-        return (
-            f"is placed as {other[0]!r}, as by tensor parallelism under FSDP2. Remedy: shard it by fully_shard alone, "
-            "on a mesh of one or two dimensions"
+        return Obstacle(
+            f"is placed as {other[0]!r}, as by tensor parallelism under FSDP2",
+            remedy="shard it by fully_shard alone, on a mesh of one or two dimensions",
+            code="model.unsupported-sharding",
         )
     return None
 
@@ -104,6 +106,7 @@ def access_to(weight: Tensor) -> Access:
     raise ConfigError(
         "model: its weights are sharded, and only the node of `p2pnode.attach` can gather them",
         remedy="give the model before fully_shard; `p2pnode export` writes the whole weights of a finished run",
+        code="model.shards-need-attach",
     )
 
 

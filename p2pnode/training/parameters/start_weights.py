@@ -145,11 +145,16 @@ class Start(Mapping[str, Tensor]):
             return
         origin = one_line(public.origin[:_ORIGIN_MAX])
         if self._copy is not None:
-            raise ConfigError(f"{self._home.pretrained}: damaged", remedy=f"delete it, and load the model of {origin}")
+            raise ConfigError(
+                f"{self._home.pretrained}: damaged",
+                remedy=f"delete it, and load the model of {origin}",
+                code="weights.damaged-public-copy",
+            )
         raise ConfigError(
             f"model: its pretrained weights are not those of {origin}, which each site loads by itself",
             remedy="load that model, in the same revision and dtype, and not a checkpoint of your own. If this site "
             "cannot get it, create the network without --public-weights",
+            code="weights.other-pretrained-model",
         )
 
 

@@ -22,6 +22,7 @@ import torch
 from safetensors.torch import save
 from torch import Tensor, nn
 
+from p2pnode.training.parameters.obstacles import Obstacle
 from p2pnode.training.parameters.sharded import access_to, is_sharded, layout_obstacle, local, pieces
 
 _QUANTIZED = {"qint8": torch.qint8, "quint8": torch.quint8, "qint32": torch.qint32}
@@ -29,14 +30,18 @@ _QUANTIZED = {"qint8": torch.qint8, "quint8": torch.quint8, "qint32": torch.qint
 _PART = re.compile(rf"(.+):(sparse_(?:coo|csr|csc|bsr|bsc)|complex|{'|'.join(_QUANTIZED)}):(\w+)")
 
 
-def obstacle(tensor: Tensor) -> str | None:
+def obstacle(tensor: Tensor) -> Obstacle | None:
     """Why no file can hold this tensor, and the remedy; None if one can."""
     if is_sharded(tensor):
         return layout_obstacle(tensor) or obstacle(local(tensor))
     if nn.parameter.is_lazy(tensor):
-        return "has no shape yet. Remedy: run the model once on a batch"
+        return Obstacle("has no shape yet", remedy="run the model once on a batch", code="model.lazy-weight")
     if tensor.is_meta:
-        return "is on the meta device, so the node cannot read it. Remedy: load the whole model, without offloading"
+        return Obstacle(
+            "is on the meta device, so the node cannot read it",
+            remedy="load the whole model, without offloading",
+            code="model.offloaded-weight",
+        )
     if tensor.is_nested:
         kind = "a nested tensor"
     elif type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__:
@@ -47,22 +52,35 @@ def obstacle(tensor: Tensor) -> str | None:
         kind = str(tensor.dtype)
     else:
         return None
-    return (
-        f"is {kind}, which no file of weights can hold. Remedy: make it a plain tensor, or a buffer with "
-        "persistent=False, which each site builds by itself"
+    return Obstacle(
+        f"is {kind}, which no file of weights can hold",
+        remedy="make it a plain tensor, or a buffer with persistent=False, which each site builds by itself",
+        code="model.unstorable-weight",
     )
 
 
-def obstacle_to_exchange(parameter: Tensor) -> str | None:
+def obstacle_to_exchange(parameter: Tensor) -> Obstacle | None:
     """Why rounds cannot exchange this trainable parameter, and the remedy; None if they can."""
     if nn.parameter.is_lazy(parameter):
         return obstacle(parameter)
     if parameter.is_complex():
-        return f"is {parameter.dtype}. Remedy: train torch.view_as_real of it, and call view_as_complex in forward"
+        return Obstacle(
+            f"is {parameter.dtype}",
+            remedy="train torch.view_as_real of it, and call view_as_complex in forward",
+            code="model.complex-parameter",
+        )
     if not parameter.is_floating_point() or parameter.element_size() == 1:
-        return f"is {parameter.dtype}. Remedy: use floating-point parameters of at least 16 bits, or freeze it"
+        return Obstacle(
+            f"is {parameter.dtype}",
+            remedy="use floating-point parameters of at least 16 bits, or freeze it",
+            code="model.untrainable-dtype",
+        )
     if parameter.is_nested or parameter.layout != torch.strided:
-        return "is not dense. Remedy: train its values as a dense parameter, and build the tensor in forward"
+        return Obstacle(
+            "is not dense",
+            remedy="train its values as a dense parameter, and build the tensor in forward",
+            code="model.parameter-not-dense",
+        )
     return None
 
 

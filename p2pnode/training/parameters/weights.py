@@ -252,7 +252,11 @@ def in_form_of(
     start, trained = plain_names(start), plain_names(trained)
     names = [*start, *public_names(metadata, source)]
     if missing := [name for name in names if name not in trained and not name.startswith(_UNSAVED)]:
-        raise ConfigError(f"{source}: missing {missing[0]}", remedy="restore this file from a backup or a peer")
+        raise ConfigError(
+            f"{source}: missing {missing[0]}",
+            remedy="restore this file from a backup or a peer",
+            code="weights.incomplete-file",
+        )
     form = {name: metadata[name] for name in (_VERSION, BASE) if name in metadata}
     tensors = {name: trained[name] if name in trained else start[name] for name in names}
     return serialized(tensors, {"format": "pt", **about, **form})
@@ -263,7 +267,9 @@ def public_of(metadata: Mapping[str, str], source: Path) -> Public | None:
     try:
         return Public.model_validate_json(metadata[PUBLIC]) if PUBLIC in metadata else None
     except ValidationError as error:
-        raise ConfigError(f"{source}: its list of public weights is damaged", remedy="copy it again") from error
+        raise ConfigError(
+            f"{source}: its list of public weights is damaged", remedy="copy it again", code="weights.damaged-metadata"
+        ) from error
 
 
 def public_names(metadata: Mapping[str, str], source: Path) -> tuple[str, ...]:
@@ -431,11 +437,14 @@ def _reading(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror or error}", remedy="name a safetensors file") from error
+        raise ConfigError(
+            f"{path}: {error.strerror or error}", remedy="name a safetensors file", code="weights.unreadable"
+        ) from error
     except (SafetensorError, ValueError) as error:
         raise ConfigError(
             f"{path}: not a safetensors file ({error})",
             remedy="copy it again. For a model, safetensors.torch.save_model(model, path) writes one",
+            code="weights.not-safetensors",
         ) from error
 
 
@@ -484,11 +493,14 @@ def load_weights(
                 f"{source}: made for a model with other frozen weights, of which it holds only a digest",
                 remedy="load the same revision of the pretrained model, in the same dtype. If frozen weights are "
                 "random, seed them, or create the network with --start and a file of all weights",
+                code="weights.other-frozen-base",
             )
     for names, problem in ((missing, "missing"), (unknown, "not in the model:"), (reshaped, "of another shape:")):
         if names:
             more = f" and {len(names) - 1} more" if names[1:] else ""
-            raise ConfigError(f"{source}: {problem} {names[0]}{more}", remedy="give this model's weights")
+            raise ConfigError(
+                f"{source}: {problem} {names[0]}{more}", remedy="give this model's weights", code="weights.do-not-fit"
+            )
     fitting = {
         name: key for name, key in constants.items() if name in unsaved and unsaved[name].shape == weights[key].shape
     }
@@ -502,7 +514,9 @@ def load_weights(
                 assign(targets[name], tensor)
         except RuntimeError as error:
             raise ConfigError(
-                f"{source}: cannot load {name} ({tensor.dtype}, {tensor.layout})", remedy="give this model's weights"
+                f"{source}: cannot load {name} ({tensor.dtype}, {tensor.layout})",
+                remedy="give this model's weights",
+                code="weights.do-not-fit",
             ) from error
     return module
 
@@ -521,8 +535,8 @@ def _weights(module: nn.Module) -> dict[str, Tensor]:
     """The tensors of the `state_dict`. Raises `ConfigError` if no file can hold one."""
     named = {name: each for name, each in module.state_dict(keep_vars=True).items() if isinstance(each, Tensor)}
     for name, tensor in named.items():
-        if reason := obstacle(tensor):
-            raise ConfigError(f"model: {name} {reason}")
+        if found := obstacle(tensor):
+            raise ConfigError(f"model: {name} {found.text}", remedy=found.remedy, code=found.code)
     return named
 
 

@@ -24,7 +24,6 @@ LABELS = 10  # of every set here: classes 0 to 9
 IDX_ITEMS_MAX = 1_000_000  # sixteen times MNIST; bounds the pixels of one file at 784 MB
 
 _PIECE_BYTES = 1 << 20
-_REMEDY = "copy or download the file again"
 
 # Mean and standard deviation of the training pixels in [0, 1].
 _DIGITS_NORMALISATION = (0.3053, 0.3764)
@@ -51,12 +50,18 @@ def load(task_name: str, data_dir: Path | None) -> tuple[Samples, Samples]:
         return _digits()
     if task_name not in ("cifar10", *_IDX_NORMALISATION):
         known = ", ".join(["digits", *_IDX_NORMALISATION, "cifar10"])
-        raise ConfigError(f"task: no data for {task_name!r}; choose one of {known}")
+        raise ConfigError(f"task: no data for {task_name!r}; choose one of {known}", code="task.unknown")
     remedy = TASKS[task_name].remedy
     if data_dir is None:
-        raise ConfigError(f"data_dir: task {task_name} reads its images from files", remedy=f"{remedy}")
+        raise ConfigError(
+            f"data_dir: task {task_name} reads its images from files", remedy=remedy, code="data.files-missing"
+        )
     if not data_dir.is_dir():
-        raise ConfigError(f"data_dir: {data_dir} is not a folder with the files of {task_name}", remedy=f"{remedy}")
+        raise ConfigError(
+            f"data_dir: {data_dir} is not a folder with the files of {task_name}",
+            remedy=remedy,
+            code="data.files-missing",
+        )
     if task_name == "cifar10":
         training = [f"data_batch_{number}.bin" for number in range(1, 6)]
         return _cifar_samples(data_dir, training), _cifar_samples(data_dir, ["test_batch.bin"])
@@ -87,12 +92,14 @@ def _cifar_samples(folder: Path, names: list[str]) -> Samples:
     images, labels = torch.empty(len(paths) * _CIFAR_IMAGES, *_CIFAR_SHAPE), []
     for path, into in zip(paths, images.chunk(len(paths)), strict=True):
         if not path.is_file():
-            raise ConfigError(f"data_dir: there is no {path}", remedy=f"{TASKS['cifar10'].remedy}")
+            raise ConfigError(
+                f"data_dir: there is no {path}", remedy=TASKS["cifar10"].remedy, code="data.files-missing"
+            )
         if path.stat().st_size != _CIFAR_IMAGES * size:
-            raise ConfigError(f"{path}: not {_CIFAR_IMAGES:,} records of {size:,} bytes; {_REMEDY}")
+            raise _damaged(path, f"not {_CIFAR_IMAGES:,} records of {size:,} bytes")
         records = torch.from_numpy(np.fromfile(path, np.uint8)).view(-1, size)
         if int(records[:, 0].max()) >= LABELS:
-            raise ConfigError(f"{path}: label {int(records[:, 0].max())} is not 0 to {LABELS - 1}; {_REMEDY}")
+            raise _damaged(path, f"label {int(records[:, 0].max())} is not 0 to {LABELS - 1}")
         labels.append(records[:, 0].long())
         into.copy_(records[:, 1:].view(-1, *_CIFAR_SHAPE))
     mean, deviation = (torch.tensor(values).view(3, 1, 1) for values in _CIFAR_NORMALISATION)
@@ -108,12 +115,13 @@ def _idx_samples(folder: Path, prefix: str, task_name: str) -> Samples:
     if len(labels) != len(images):
         raise ConfigError(
             f"{labels_path}: holds {len(labels)} labels for the {len(images)} images of {images_path}; "
-            "take both files from one set"
+            "take both files from one set",
+            code="data.files-mismatched",
         )
     wrong = (labels >= LABELS).nonzero()
     if len(wrong):
         first = int(wrong[0])
-        raise ConfigError(f"{labels_path}: label {first} is {int(labels[first])}, not 0 to {LABELS - 1}; {_REMEDY}")
+        raise _damaged(labels_path, f"label {first} is {int(labels[first])}, not 0 to {LABELS - 1}")
     return Samples((images.unsqueeze(1).float().div_(255).sub_(mean).div_(deviation), labels.long()))  # one channel
 
 
@@ -121,7 +129,9 @@ def _existing_file(folder: Path, name: str, remedy: str) -> Path:
     for path in (folder / f"{name}.gz", folder / name):
         if path.is_file():
             return path
-    raise ConfigError(f"data_dir: {folder} holds neither {name}.gz nor {name}", remedy=f"{remedy}")
+    raise ConfigError(
+        f"data_dir: {folder} holds neither {name}.gz nor {name}", remedy=remedy, code="data.files-missing"
+    )
 
 
 def _read_idx(path: Path, item_shape: tuple[int, ...]) -> Tensor:
@@ -133,10 +143,10 @@ def _read_idx(path: Path, item_shape: tuple[int, ...]) -> Tensor:
             # One more byte shows a file that is too long, and makes gzip verify its checksum.
             items = _read_at_most(stream, declared + 1)
     except (OSError, EOFError, zlib.error) as error:
-        raise ConfigError(f"{path}: unreadable or damaged ({error}); {_REMEDY}") from error
+        raise _damaged(path, f"unreadable or damaged ({error})") from error
     if len(items) != declared:
         held = "more" if len(items) > declared else f"only {len(items)}"
-        raise ConfigError(f"{path}: its header declares {declared} bytes of items, it holds {held}; {_REMEDY}")
+        raise _damaged(path, f"its header declares {declared} bytes of items, it holds {held}")
     return torch.frombuffer(items, dtype=torch.uint8).view(count, *item_shape)
 
 
@@ -145,17 +155,15 @@ def _read_header(stream: io.BufferedIOBase, path: Path, item_shape: tuple[int, .
     layout = struct.Struct(f">{2 + len(item_shape)}I")
     header = stream.read(layout.size)
     if len(header) < layout.size:
-        raise ConfigError(f"{path}: ends within its {layout.size}-byte header; {_REMEDY}")
+        raise _damaged(path, f"ends within its {layout.size}-byte header")
     found_magic, count, *shape = layout.unpack(header)
     magic = 0x0801 + len(item_shape)  # unsigned bytes, and the number of dimensions
     if found_magic != magic:
-        raise ConfigError(
-            f"{path}: begins with magic {found_magic:#010x}, not {magic:#010x}: another format; {_REMEDY}"
-        )
+        raise _damaged(path, f"begins with magic {found_magic:#010x}, not {magic:#010x}: another format")
     if tuple(shape) != item_shape:
-        raise ConfigError(f"{path}: holds items of shape {tuple(shape)}, not {item_shape}; {_REMEDY}")
+        raise _damaged(path, f"holds items of shape {tuple(shape)}, not {item_shape}")
     if not 1 <= count <= IDX_ITEMS_MAX:
-        raise ConfigError(f"{path}: declares {count} items, not 1 to {IDX_ITEMS_MAX}; {_REMEDY}")
+        raise _damaged(path, f"declares {count} items, not 1 to {IDX_ITEMS_MAX}")
     return int(count)
 
 
@@ -165,3 +173,8 @@ def _read_at_most(stream: io.BufferedIOBase, limit: int) -> bytearray:
     while len(content) < limit and (piece := stream.read(min(_PIECE_BYTES, limit - len(content)))):
         content += piece
     return content
+
+
+def _damaged(path: Path, defect: str) -> ConfigError:
+    """Returns the error for a data file with the given defect. Its text advises the user to get the file again."""
+    return ConfigError(f"{path}: {defect}; copy or download the file again", code="data.damaged-file")

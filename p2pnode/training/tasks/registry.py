@@ -158,7 +158,9 @@ def find(name: str) -> TaskDefaults:
     hint = f"did you mean {near[0]!r}? " if near else ""
     if name.endswith(".py"):
         hint = "for your own code write FILE.py:NAME; or "
-    raise ConfigError(f"task = {name!r}: no such task", remedy=f"{hint}choose one of {', '.join(known())}")
+    raise ConfigError(
+        f"task = {name!r}: no such task", remedy=f"{hint}choose one of {', '.join(known())}", code="task.unknown"
+    )
 
 
 def known() -> list[str]:
@@ -177,6 +179,7 @@ def plugged() -> list[str]:
             raise ConfigError(
                 f"{GROUP}: {distribution_of(names[name])} offers a task {name!r}, which is built in",
                 remedy="rename it there, or uninstall it",
+                code="task.plugin-name-taken",
             )
     return list(names)
 
@@ -193,9 +196,12 @@ def plugin(name: str) -> Any:  # noqa: ANN401  checked here
             f"{GROUP}: the plug-in {name!r} is not a task: it needs `defaults`, a TaskDefaults, and `build`, a "
             "function of the data folder",
             remedy="fix or uninstall it",
+            code="task.invalid-plugin",
         )
     if found.defaults.name != name:
         raise ConfigError(
-            f"{GROUP}: the plug-in {name!r} calls its task {found.defaults.name!r}", remedy="give both the same name"
+            f"{GROUP}: the plug-in {name!r} calls its task {found.defaults.name!r}",
+            remedy="give both the same name",
+            code="task.plugin-names-differ",
         )
     return found

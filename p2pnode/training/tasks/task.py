@@ -76,7 +76,9 @@ class Task:
             return partition(labels, node, nodes, seed, alpha)
         if alpha is not None:
             raise ConfigError(
-                f"alpha: {self.name} gives each node its own samples, without labels", remedy="leave it out"
+                f"alpha: {self.name} gives each node its own samples, without labels",
+                remedy="leave it out",
+                code="task.alpha-not-applicable",
             )
         if not self.shared:
             return torch.arange(len(self.train))
@@ -196,5 +198,6 @@ def build(name: str, data_dir: Path | None) -> Task:
         raise ConfigError(
             f"{registry.GROUP}: the plug-in {name!r} built a {type(task).__name__}, not a Task",
             remedy="fix or uninstall it",
+            code="task.invalid-plugin",
         )
     return task

@@ -62,6 +62,7 @@ class UserTask:
                 f"task {self.defaults.name}: a model without data and loss",
                 remedy="run the node with p2pnode.fit(model, data, loss, home), or name a p2pnode.task(model, data, "
                 "loss)",
+                code="task.model-only",
             )
         test = None if self.test is None or self.test is self.train else _loaded(self.test, data_dir)
         return make_task(
@@ -95,7 +96,7 @@ def make_task(
         ConfigError: if a node cannot train on the data, or the loss is a class.
     """
     if isinstance(loss, type):
-        raise ConfigError("loss: a class, not a function", remedy=f"write {loss.__name__}()")
+        raise ConfigError("loss: a class, not a function", remedy=f"write {loss.__name__}()", code="loss.is-a-class")
     train = Samples(data)
     tested = train if test is None else Samples(test, "test")
     kept = personal_part(personal)
@@ -151,10 +152,16 @@ def task(
             file = re.sub(r"\W", "_", Path(plain.__code__.co_filename).stem)
             name = f"{_kebab(file)[:40]}.{name}"
     if name in TASKS or not re.fullmatch(r"[\w.-]{1,64}", name):
-        raise ConfigError(f"name = {name!r}: built in, or invalid", remedy="choose another, of letters, digits and '-'")
+        raise ConfigError(
+            f"name = {name!r}: built in, or invalid",
+            remedy="choose another, of letters, digits and '-'",
+            code="task.invalid-name",
+        )
     if optimiser is not None and (momentum, lr, lr_decay_every) != (0.9, 0.01, 0):
         raise ConfigError(
-            "lr: the task has an optimiser of its own", remedy="set lr, momentum and their schedule in its function"
+            "lr: the task has an optimiser of its own",
+            remedy="set lr, momentum and their schedule in its function",
+            code="optimizer.settings-given-twice",
         )
     defaults = TaskDefaults(name, "your own task", False, steps, local_batch, momentum, lr, lr_decay_every)
     return UserTask(defaults, _factory(model), loss, metric, data, test, shared, optimiser, personal_part(personal))
@@ -167,7 +174,11 @@ def either_spelling(optimizer: MakeOptimiser | None, optimiser: MakeOptimiser | 
         ConfigError: if both are.
     """
     if optimizer is not None and optimiser is not None:
-        raise ConfigError("optimizer, optimiser: two spellings of one argument", remedy="give only one")
+        raise ConfigError(
+            "optimizer, optimiser: two spellings of one argument",
+            remedy="give only one",
+            code="optimizer.both-spellings",
+        )
     return optimiser if optimizer is None else optimizer
 
 
@@ -190,7 +201,9 @@ def own(text: str) -> UserTask:
     if isinstance(defined, nn.Module) or callable(defined):
         return replace(task(defined, None, functional.mse_loss), loss=None)
     raise ConfigError(
-        f"task = {text!r}: a {type(defined).__name__}", remedy="name a p2pnode.task(model, data, loss), or a model"
+        f"task = {text!r}: a {type(defined).__name__}",
+        remedy="name a p2pnode.task(model, data, loss), or a model",
+        code="task.not-a-task",
     )
 
 
@@ -238,10 +251,13 @@ def unwrapped(module: nn.Module) -> nn.Module:
             raise ConfigError(
                 "model: Opacus made it private, but p2pnode trains with an optimiser of its own, which adds no noise",
                 remedy="give the model as it was before make_private, and create the network with --privacy",
+                code="model.wrapped-by-opacus",
             )
         if any("FullyShardedDataParallel" in type(layer).__name__ for layer in module.modules()):
             raise ConfigError(
-                "model: its parameters are sharded, but each node needs all", remedy="give it before FSDP"
+                "model: its parameters are sharded, but each node needs all",
+                remedy="give it before FSDP",
+                code="model.wrapped-by-fsdp",
             )
         if isinstance(module, nn.DataParallel | nn.parallel.DistributedDataParallel):
             module = module.module
@@ -267,6 +283,7 @@ def _loaded(given: object, data_dir: Path | None) -> object:
             raise ConfigError(
                 f"--data-dir is missing, so your data function got None as its folder: {describe_error(error)}",
                 remedy="name the folder by --data-dir, or by data_dir in node.toml",
+                code="data.folder-not-given",
             ) from error
 
 
@@ -278,7 +295,11 @@ def _factory(model: object) -> Callable[[], nn.Module]:
         assert callable(model)
         module = model()
         if not isinstance(module, nn.Module):
-            raise ConfigError(f"model: {model!r} returns a {type(module).__name__}", remedy="return a torch.nn.Module")
+            raise ConfigError(
+                f"model: {model!r} returns a {type(module).__name__}",
+                remedy="return a torch.nn.Module",
+                code="model.not-a-module",
+            )
         return unwrapped(module)
 
     return make
