@@ -22,9 +22,9 @@ from p2pnode.config.consensus import CODECS
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
 from p2pnode.errors import ConfigError
+from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
 from p2pnode.training.parameters.transfers import Transfers
-from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.payload import Claim
 
 PARAMETERS, QUICK_PARAMETERS = 100_000_000, 2_200_000
@@ -62,7 +62,7 @@ class Site:
         f, self._random = (updates - 1) // 3, np.random.default_rng(0)
         recipe = build_recipe("consensus", Committee(updates, f), codec=codec, local_steps=10)
         training = Training(steps=10**6, local_batch=1, momentum=0.9, lr=1.0)
-        self._common = CommonModel(self._random.standard_normal(length, np.float32), recipe, training, f)
+        self._common = first_model(self._random.standard_normal(length, np.float32), recipe, training, f)
         self._layers = [part.clone() for part in torch.split(torch.from_numpy(self._common.vector), _LAYER)]
         self._residual, self._transfers, self._step = np.zeros(length, np.float32), Transfers(), 0
         encode = self._common.format.encode

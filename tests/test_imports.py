@@ -12,7 +12,7 @@ ROOT = Path(__file__).parents[1]
 MAY_USE_LOADED_MODULES = {
     "p2pnode.compat.modules": "serves a moved module under its former path",
     "p2pnode.compat.toplevel": "adds the former names",
-    "p2pnode.export.pretrained": "finds peft, which made the model",
+    "p2pnode.node.final_weights.pretrained": "finds peft, which made the model",
     "p2pnode.testbed.testnet.fork_server": "lists what a task has imported",
     "p2pnode.training.datasets.randomness": "finds the module of an object's class",
     "p2pnode.extensions.user_code": "imports the user's files",

@@ -110,7 +110,8 @@ def _if_all_finite(
     rule: Rule, vectors: Rows, f: int, own: int | Tensor | None, centre: Tensor | None, seed: int
 ) -> AggregationResult[Tensor] | None:
     """The result by compiled kernels, which detect rows that are not finite. None if there are any."""
-    from p2pnode.aggregation.kernels.dispatch import NonFiniteInput, serves_cpu  # needs torch
+    from p2pnode.aggregation.kernels.dispatch import serves_cpu  # needs torch
+    from p2pnode.aggregation.kernels.interface import NonFiniteInput
 
     if not serves_cpu(vectors):
         return None
@@ -143,7 +144,7 @@ def _checked(rule: Rule, vectors: Rows, f: int) -> Tensor | list[Tensor]:
     from p2pnode.aggregation.rows import stack_rows
 
     if f < 0:
-        raise ConfigError(f"f, the number of Byzantine vectors, must be at least 0, got f={f}")
+        raise ConfigError(f"f, the number of Byzantine vectors, must be at least 0, got f={f}", code="rule.negative-f")
     if isinstance(vectors, Tensor):
         _check_floating(vectors, 2, "(n, d)")
         rule.check(len(vectors), f)
@@ -178,6 +179,7 @@ def _centre(rule: Rule, vectors: Rows, centre: Tensor | None) -> Tensor | None:
             raise ConfigError(
                 f"{rule.name} needs the model at the start of the round",
                 remedy="give it as centre, or choose a rule without one, such as trimmed-mean",
+                code="rule.needs-centre",
             )
         return None
     centre = _alike("centre", vectors, centre)
@@ -191,12 +193,15 @@ def _own(rule: Rule, vectors: Rows, finite: list[int], own: int | Tensor | None)
     if not rule.wants_own:
         return None
     if own is None:
-        raise ConfigError(f"{rule.name} needs the node's own row")
+        raise ConfigError(f"{rule.name} needs the node's own row", code="rule.needs-own-vector")
     if not isinstance(own, int):
         row = _alike("own row", vectors, own)
         own = next((index for index in finite if bool((vectors[index] == row).all())), None)
     if own is None or not 0 <= own < len(vectors):
-        raise ConfigError(f"own row{'' if own is None else f' {own}'} is not among the {len(vectors)} rows")
+        raise ConfigError(
+            f"own row{'' if own is None else f' {own}'} is not among the {len(vectors)} rows",
+            code="rule.own-vector-not-found",
+        )
     if own not in finite:
         raise NonFinite(f"own row {own} has NaN or infinity")
     return finite.index(own)

@@ -4,6 +4,8 @@ IEEE 754 fixes the result of each sum, product, quotient and square root. It doe
 matrix product adds, so this module uses neither. Loops have a fixed number of steps.
 """
 
+from typing import NamedTuple
+
 import numpy as np
 from numpy.typing import NDArray
 
@@ -17,6 +19,25 @@ MEDIAN_STEPS = 50
 
 _SMOOTHING = 1e-6
 """Weiszfeld's algorithm counts no distance as less than this share of the usual one."""
+
+
+class PlainPreAggregation(NamedTuple):
+    """A step before a rule: its name, such as "nnm", and the radius at which "clip" cuts an update's length."""
+
+    name: str
+    radius: float | None = None
+
+
+class PlainRule(NamedTuple):
+    """An aggregation rule as plain values, so that the trusted core needs neither the registry nor plug-ins.
+
+    Args:
+        name: the name of the rule without its pre-aggregations, such as "trimmed-mean".
+        before: the pre-aggregations, in the order in which they run.
+    """
+
+    name: str
+    before: tuple[PlainPreAggregation, ...] = ()
 
 
 def total(values: Array) -> Array:

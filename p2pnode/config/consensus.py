@@ -3,9 +3,9 @@
 The defaults are part of what a genesis means. Nodes with other defaults would compute other models.
 """
 
-from dataclasses import dataclass
-
 from p2pnode.aggregation.rule import Rule
+from p2pnode.config.round_settings import REVISION as REVISION
+from p2pnode.config.round_settings import Consensus as Consensus
 from p2pnode.config.settings import require_known
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import SIGNED_ECHO_BROADCAST, Committee
@@ -26,16 +26,6 @@ PATIENCE_S, GROWN_PATIENCE_S = 5.0, 600.0
 UNSTATED_RULE = "huber-mean"
 """The rule of a genesis that names none. A new genesis names the recipe's default."""
 
-REVISION = 5
-"""Of what all members compute in rounds. A new genesis states it, and one that does not has revision 1.
-
-Since revision 2, f members can neither stop a round by abstaining (`p2pnode.updates.rule.counted`), nor shrink the
-scale of a column or a running variance, nor take a constant buffer out of the certificate. Since revision 3,
-the outer step is plain averaging where momentum would do harm (`p2pnode.updates.outer_step`). Since revision 4, f+1
-honest claims that agree decide on the best round (`p2pnode.node.rounds.scores.claims`). Since revision 5, momentum
-makes no outer step longer than a usual update.
-"""
-
 PATIENCE_MAX_S = 86400.0
 
 MOMENTUM_STEPS_MIN = 5
@@ -44,28 +34,6 @@ and the two together make the model oscillate."""
 
 LOCAL_MOMENTUM_MAX = 0.9
 """Of a built-in task by default, for the same reason."""
-
-
-@dataclass(frozen=True, slots=True)
-class Consensus:
-    """How the updates of a round become the next model.
-
-    Args:
-        codec: one of `CODECS`.
-        outer_lr, outer_momentum: of the Nesterov step along the aggregate. With 1 and 0 the aggregate is just added.
-        revision: see `REVISION`.
-        overlap: see `p2pnode.training.overlap`.
-        collusion: t of secure aggregation, which replaces the codec; 0 without it.
-        shared_noise: whether the masked updates are gradients, each with a share of the noise of privacy.
-    """
-
-    codec: str = "int4"
-    outer_lr: float = 0.7
-    outer_momentum: float = 0.95
-    revision: int = REVISION
-    overlap: bool = False
-    collusion: int = 0
-    shared_noise: bool = False
 
 
 def resolve_consensus(

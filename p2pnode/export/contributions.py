@@ -20,7 +20,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.export.best_round import best_round
-from p2pnode.monitoring.usage import RARELY
+from p2pnode.monitoring.usage_message import RARELY
 from p2pnode.node.rounds.certified.certificate import Certificate, record_beside
 from p2pnode.node.runtime.lost_steps import WorkRecord
 from p2pnode.node.runtime.member_counts import MemberCounts

@@ -6,17 +6,19 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from torch import nn
 
 from p2pnode.config.data_schema import TABLE_TASK
 from p2pnode.config.genesis import Genesis, Training
 from p2pnode.config.site.home import Home, RunHome, load_genesis, member_index
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, P2PNodeError, disk_errors
-from p2pnode.export import base_files, pretrained
 from p2pnode.export.best_round import best_round
 from p2pnode.export.contributions import contributions_in, export_contributions
 from p2pnode.extensions.user_code import user_code_errors
+from p2pnode.node.final_weights import base_files, pretrained
+from p2pnode.node.final_weights.saving import code_has_base, file_content, is_compact, run_metadata
+from p2pnode.node.final_weights.saving import final_content as final_content
+from p2pnode.node.final_weights.saving import save_final as save_final
 from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified, beside, verify_model
 from p2pnode.node.runtime.task_setup import build_trainer
 from p2pnode.sitedata.own_data import as_exported
@@ -70,7 +72,7 @@ class TrainedModel:
             pretrained.write_folder(out, _required(pretrained.describe(module, start), out), weights.untied(module))
         else:
             about = {**metadata, **self.data, "seed": self.trainer.seed}
-            weights.write_tensors(out, *_content(module, about, start if compact else None, plain=self.plain))
+            weights.write_tensors(out, *file_content(module, about, start if compact else None, plain=self.plain))
         return _exported(out, metadata)
 
     @user_code_errors()
@@ -148,42 +150,6 @@ def _has_only_final_model(home: Home, genesis: Genesis) -> bool:
     return not home.checkpoint.exists() and network_of(home.model) == genesis.network.hex()
 
 
-def save_final(home: Home, genesis: Genesis, module: nn.Module, step: int, *, compact: bool = True) -> None:
-    """Keep the model that a run finished with, so that `export_from_home` needs none of its code.
-
-    Args:
-        compact: whether exports may lack a frozen base. If not, the home names the pretrained files that hold it. Only
-            a base that neither these nor the code in `node.toml` can supply is copied.
-    """
-    if (description := pretrained.describe(module, home.start)) is None:
-        home.description.unlink(missing_ok=True)
-    else:
-        description.save(home.description)
-    kept, base = final_content(home, genesis, module, step), None
-    if not compact:
-        whole = final_content(home, genesis, module, step, whole=True)
-        base = base_files.locate(module, whole[0], kept[0]) if weights.BASE in kept[1] else None
-        if base is None and not _code_has_base(home, kept[1]):
-            kept = whole
-    if base is None:
-        home.base.unlink(missing_ok=True)
-    else:
-        base.save(home.base)
-    weights.write_tensors(home.model, *kept)
-
-
-def _code_has_base(home: Home, metadata: Mapping[str, str]) -> bool:
-    return weights.BASE in metadata and NodeConfig.load(home.config).task is not None
-
-
-def final_content(
-    home: Home, genesis: Genesis, module: nn.Module, step: int, *, whole: bool = False
-) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
-    """The tensors and the metadata that an export of this module has."""
-    about = {**_about(genesis, step), **export_metadata(home, genesis), "seed": genesis.seed}
-    return _content(module, about, None if whole else home.start, plain=genesis.ends_certified)
-
-
 def export_from_home(
     home: Home, out: Path, source: str | None = None, *, folder: bool = False, compact: bool = False
 ) -> dict[str, Any]:
@@ -258,7 +224,7 @@ def _export_weights(
 ) -> dict[str, Any]:
     if source is None and home.model.exists():
         step = step_of(home.model) if _has_only_final_model(home, genesis) else _checkpoint(home, genesis).step
-        now = _about(genesis, step)
+        now = run_metadata(genesis, step)
         tensors, metadata = weights.read(home.model)
         if {name: str(value) for name, value in now.items()}.items() <= metadata.items():
             if folder:
@@ -267,33 +233,12 @@ def _export_weights(
                 return _exported(out, now)
             if not compact and weights.BASE in metadata and home.base.exists():
                 tensors, metadata = base_files.BaseFiles.load(home.base).complete(tensors), weights.as_whole(metadata)
-            too_much = compact and weights.is_whole(metadata) and _is_compact(home.start)
-            if not too_much and (compact or not _code_has_base(home, metadata)):
+            too_much = compact and weights.is_whole(metadata) and is_compact(home.start)
+            if not too_much and (compact or not code_has_base(home, metadata)):
                 tensors.pop(weights.BASE, None)
                 weights.write_tensors(out, tensors, metadata)
                 return _exported(out, now)
     return load_from_home(home, source).export(out, folder=folder, compact=compact)
-
-
-def _about(genesis: Genesis, step: int | None) -> dict[str, Any]:
-    return {"task": genesis.training.task, "step": step, "network": genesis.network.hex()}
-
-
-def _is_compact(file: Path) -> bool:
-    return file.exists() and not weights.is_whole(weights.read_metadata(file))
-
-
-def _content(
-    module: nn.Module, about: dict[str, Any], start: Path | None, *, plain: bool
-) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
-    """Leave out the frozen base that the initial weights leave out. Without their file, take the whole `state_dict`."""
-    base = None
-    if start is not None and _is_compact(start):
-        stored = weights.Stored(start)
-        base = weights.left_out(module, {*stored, *weights.public_names(stored.metadata, start)})
-    known = {name: str(value) for name, value in about.items() if value is not None}
-    tensors, metadata = weights.content(module, known, base)
-    return weights.plain_names(tensors) if plain else tensors, metadata
 
 
 def _exported(out: Path, about: dict[str, Any]) -> dict[str, Any]:

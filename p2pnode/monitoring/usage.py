@@ -12,49 +12,20 @@ from dataclasses import dataclass
 from statistics import fmean
 from typing import Any
 
+from p2pnode.monitoring.usage_message import FULL_WEIGHT, RARELY, STEPS_MIN
+from p2pnode.monitoring.usage_message import Usage as Usage
 from p2pnode.protocols.header import PeerId
 
 WINDOW_STEPS = 200
 """A report covers the latest steps, so that a change shows in a long run."""
-
-FULL_WEIGHT = 1000
-"""The weight of a vector in a plain mean, in a report."""
-
-RARELY = 0.25
-"""A site that counts in a smaller share of the steps is shut out."""
 
 LITTLE = 0.5
 """A site with a smaller weight is mostly trimmed away."""
 
 SMALLER_BATCHES = "lower `local_batch` in its node.toml"
 
-_STEPS_MIN, _EXAMINED_MIN = 8, 3
-"""Fewer steps, or fewer examined vectors, justify no warning."""
-
-
-@dataclass(frozen=True, slots=True)
-class Usage:
-    """The message that reports how its sender used the receiver's vectors.
-
-    Args:
-        steps: the sender's latest steps in which the receiver could have counted.
-        counted: those in which it aggregated the receiver's vector.
-        examined: those of them in which it measured the vector's weight.
-        weight: the mean of these weights, up to `FULL_WEIGHT`.
-    """
-
-    steps: int
-    counted: int
-    examined: int
-    weight: int
-
-    @property
-    def uncounted(self) -> int:
-        return self.steps - self.counted
-
-    @property
-    def shut_out(self) -> bool:
-        return self.steps >= _STEPS_MIN and self.counted < RARELY * self.steps
+_EXAMINED_MIN = 3
+"""Fewer examined vectors justify no warning."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,12 +103,12 @@ class UsageBook:
         """
         with self._lock:
             reports = list(self._reports.values())
-        counted, sure_counted = self._estimate([(one.counted / one.steps, one.steps >= _STEPS_MIN) for one in reports])
+        counted, sure_counted = self._estimate([(one.counted / one.steps, one.steps >= STEPS_MIN) for one in reports])
         when_here, sure_here = self._estimate([self._share_when_here(one) for one in reports])
         shut_out = sure_counted and sure_here and when_here is not None and when_here < RARELY
         weight, sure_weight = self._estimate(
             [
-                (one.weight / FULL_WEIGHT, one.steps >= _STEPS_MIN and one.examined >= _EXAMINED_MIN)
+                (one.weight / FULL_WEIGHT, one.steps >= STEPS_MIN and one.examined >= _EXAMINED_MIN)
                 for one in reports
                 if one.examined
             ]
@@ -178,7 +149,7 @@ class UsageBook:
         """The share of the steps outside this site's absence in which it counted, and whether these are enough."""
         never_counted = not report.counted and report.steps < WINDOW_STEPS
         steps = report.steps - (0 if never_counted else self.absence(report.steps))
-        return report.counted / max(1, steps), steps >= _STEPS_MIN
+        return report.counted / max(1, steps), steps >= STEPS_MIN
 
     def _estimate(self, reports: Sequence[tuple[float, bool]]) -> tuple[float | None, bool]:
         """The value of these reports, and whether it rests on those alone that cover enough steps."""

@@ -14,7 +14,7 @@ import msgpack
 
 from p2pnode.config.identity.batch_signatures import LENGTHS
 from p2pnode.errors import Malformed, NonCanonical
-from p2pnode.monitoring.usage import FULL_WEIGHT, Usage
+from p2pnode.monitoring.usage_message import FULL_WEIGHT, Usage
 from p2pnode.protocols.ballots import Votes
 from p2pnode.protocols.change import (
     DOCUMENT_BYTES_MAX,

@@ -26,8 +26,6 @@ from dataclasses import dataclass
 
 import blake3
 
-from p2pnode.config.recipe import Recipe
-from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import PeerId
 
@@ -44,12 +42,6 @@ _WEIGHTS = {Fault.EQUIVOCATED: THRESHOLD}
 _DOUBLINGS_MAX = 64
 _MAGIC = b"p2pnode conduct 1\n"
 _CHECKSUM_BYTES = 32
-
-
-def bans_max(committee: Committee, recipe: Recipe) -> int:
-    """The most members that may be banned at a time: at most f, and no quorum needs them."""
-    quorum = max(exchange.quorum(committee) for exchange in recipe.exchanges)
-    return min(committee.f, committee.n - quorum)
 
 
 @dataclass(slots=True)

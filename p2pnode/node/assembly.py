@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from p2pnode.config.changes import applies, can_change, succession
 from p2pnode.config.genesis import Genesis
+from p2pnode.config.recipe import Recipe
 from p2pnode.network.peer_scores import PeerScores
 from p2pnode.node.core import NodeCore
 from p2pnode.node.engine import Engine
@@ -15,6 +16,7 @@ from p2pnode.node.rounds.round_engine import RoundEngine
 from p2pnode.node.steps.stale_model import ModelAge
 from p2pnode.node.steps.step_engine import EventHandler, StepEngine
 from p2pnode.node.steps.step_protocol import StepProtocol
+from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.evidence import EvidencePool
 from p2pnode.protocols.faults import Equivocation
 from p2pnode.protocols.header import Digest, PeerId, Signer, SigningRequest, Slot, Verify
@@ -137,3 +139,9 @@ def assemble(
             party, last, lambda: engine.present_step, acceptable, start.changes, skips_steps=skips_steps
         )
     return Assembly(NodeCore(party, engine, partials, scores, start.grace_s, changes), steps, rounds)
+
+
+def bans_max(committee: Committee, recipe: Recipe) -> int:
+    """The most members that may be banned at a time: at most f, and no quorum needs them."""
+    quorum = max(exchange.quorum(committee) for exchange in recipe.exchanges)
+    return min(committee.f, committee.n - quorum)

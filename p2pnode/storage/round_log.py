@@ -15,7 +15,7 @@ import struct
 import threading
 import zlib
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -28,7 +28,6 @@ from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import digest_of, digest_of_parts
 from p2pnode.errors import DiskError, disk_errors
 from p2pnode.protocols.header import DIGEST_BYTES, Digest, Slot
-from p2pnode.storage.checkpoint import Unusable
 from p2pnode.storage.journal import RecordFile
 from p2pnode.system.files import flush, make_folder, sync, write_all
 from p2pnode.system.formats import Format
@@ -96,7 +95,9 @@ class RoundLog(RecordFile):
         DiskError: if the disk fails.
     """
 
-    def __init__(self, path: Path, network: bytes, unusable: Unusable = lambda path, why: None) -> None:
+    def __init__(
+        self, path: Path, network: bytes, unusable: Callable[[Path, str], None] = lambda path, why: None
+    ) -> None:
         super().__init__(path)
         self._network = network.hex()
         self._unusable = unusable

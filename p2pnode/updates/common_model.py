@@ -4,11 +4,9 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from p2pnode.aggregation.registry import find
-from p2pnode.aggregation.reproducible import Array
+from p2pnode.aggregation.reproducible import Array, PlainRule
 from p2pnode.arrays.vectors import Vector
-from p2pnode.config.genesis import Training
-from p2pnode.config.recipe import Recipe
+from p2pnode.config.round_settings import Consensus
 from p2pnode.protocols.header import PeerId
 from p2pnode.updates import kernels
 from p2pnode.updates.codecs.codec import Bytes
@@ -34,16 +32,25 @@ class CommonModel:
 
     Args:
         vector: (d,), the first θ. It is changed in place.
-        training: its `average_samples` turn weights on, and are those of a member that states none.
+        steps: the number of rounds in the run.
+        memory: the local steps of a round, times 1 − the local momentum; see `OuterStep`.
+        average_samples: the number of samples of a member that states none. With None, all members weigh the same.
     """
 
-    def __init__(self, vector: Vector, recipe: Recipe, training: Training, f: int) -> None:
-        assert recipe.consensus is not None
-        self._settings = recipe.consensus
-        self._rule = find(recipe.exchanges[0].rule)
-        self._f, self._steps, self._average_samples = f, training.steps, training.average_samples
-        memory = recipe.local_steps * (1 - training.momentum)
-        self._outer = OuterStep(self._settings, len(vector), training.steps, memory)
+    def __init__(
+        self,
+        vector: Vector,
+        settings: Consensus,
+        rule: PlainRule,
+        f: int,
+        *,
+        steps: int,
+        memory: float,
+        average_samples: float | None,
+    ) -> None:
+        self._settings, self._rule = settings, rule
+        self._f, self._steps, self._average_samples = f, steps, average_samples
+        self._outer = OuterStep(settings, len(vector), steps, memory)
         self.format = UpdateFormat(self._settings.codec, len(vector))
         self.vector = vector
         self.momentum = self._outer.momentum

@@ -30,7 +30,7 @@ import numpy as np
 from p2pnode.aggregation.kernels import threads
 from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import Vector
-from p2pnode.config.consensus import Consensus
+from p2pnode.config.round_settings import Consensus
 from p2pnode.updates import kernels
 from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.decoding import Decoder

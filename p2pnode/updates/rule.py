@@ -9,9 +9,16 @@ from functools import partial
 
 import numpy as np
 
-from p2pnode.aggregation import contribution, reproducible
-from p2pnode.aggregation.reproducible import Array, clipping, product, squared_distances, total
-from p2pnode.aggregation.rule import PreAggregation, Rule
+from p2pnode.aggregation import influence, reproducible
+from p2pnode.aggregation.reproducible import (
+    Array,
+    PlainPreAggregation,
+    PlainRule,
+    clipping,
+    product,
+    squared_distances,
+    total,
+)
 from p2pnode.aggregation.weight_cap import weight_cap
 from p2pnode.arrays.vectors import Vector
 from p2pnode.protocols.header import PeerId
@@ -69,13 +76,13 @@ class Aggregate:
         self,
         form: UpdateFormat,
         payloads: Sequence[Bytes],
-        rule: Rule,
+        rule: PlainRule,
         f: int,
         prior: Array,
         momentum: Vector | None = None,
     ) -> None:
         self._form, self._payloads, self._prior = form, payloads, prior
-        q, name = len(payloads), rule.name.rpartition("+")[2]
+        q, name = len(payloads), rule.name
         self._trimmed = {"trimmed-mean": f, "median": (q - 1) // 2}.get(name)
         whole = form.products(payloads, momentum if self._trimmed is None else None)
         given = whole[:q, :q]
@@ -106,7 +113,7 @@ class Aggregate:
     def shares(self) -> Array:
         """(q,), each update's weight relative to its prior.
 
-        For rules that trim coordinates it is an estimate by `contribution.weights`, and NaN until all spans were read.
+        For rules that trim coordinates it is an estimate by `influence.weights`, and NaN until all spans were read.
         """
         if self._trimmed is None:
             return self._weights / self._prior
@@ -114,7 +121,7 @@ class Aggregate:
             return total(self._points)
         if np.isnan(self._outcome).any():
             return np.full(len(self._payloads), np.nan)
-        return np.maximum(contribution.weights(self._sample, self._outcome), 0)
+        return np.maximum(influence.weights(self._sample, self._outcome), 0)
 
     def reader(self) -> Callable[[slice, Vector], None]:
         reader = Reader(self._form, self._payloads)
@@ -137,7 +144,7 @@ class Aggregate:
             self._sample[:, here], self._outcome[here] = rows[:, columns], out[columns]
 
 
-def _pre_aggregation(part: PreAggregation, products: Array, f: int, prior: Array) -> Array:
+def _pre_aggregation(part: PlainPreAggregation, products: Array, f: int, prior: Array) -> Array:
     """(q, q), the weights of the old points in each new one; see `p2pnode.aggregation.rules.pre_aggregation`."""
     q = len(products)
     if part.name == "nnm":
@@ -148,6 +155,5 @@ def _pre_aggregation(part: PreAggregation, products: Array, f: int, prior: Array
     lengths = np.sqrt(np.maximum(products.diagonal(), 0))
     if part.name == "arc":
         return np.diag(clipping(lengths, np.sort(lengths)[-1 - 2 * f * (q - f) // q]))
-    radius = part.values.get("c", part.parameters[0].default)
-    assert radius is not None
-    return np.diag(clipping(lengths, float(radius)))
+    assert part.radius is not None
+    return np.diag(clipping(lengths, float(part.radius)))

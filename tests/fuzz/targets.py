@@ -32,7 +32,7 @@ from p2pnode.config.settings import check
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, JournalCorrupt, Malformed, NonCanonical
 from p2pnode.export import contribution_words
-from p2pnode.export.base_files import BaseFiles
+from p2pnode.export.checked_contributions import contradiction
 from p2pnode.export.contributions import Contributions
 from p2pnode.network.channels import ControlChannel, VectorChannel
 from p2pnode.network.codec import (
@@ -49,12 +49,12 @@ from p2pnode.network.compression import FRAME_BYTES_MAX, Compressor
 from p2pnode.network.health.connectivity import Connectivity
 from p2pnode.network.peer_scores import PeerScores
 from p2pnode.network.rate_limits import PeerRateLimiter, RateLimits
+from p2pnode.node.final_weights.base_files import BaseFiles
 from p2pnode.node.membership.founding import invitation
 from p2pnode.node.membership.founding import messages as founding
 from p2pnode.node.membership.founding.invitation import Invitation
 from p2pnode.node.membership.founding.roll import Memory, Roll, Seat
 from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified
-from p2pnode.node.rounds.certified.checked_contributions import contradiction
 from p2pnode.node.rounds.scores import claims
 from p2pnode.protocols.ballots import Votes
 from p2pnode.protocols.faults import Fault

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from p2pnode.aggregation.kernels import llvm, openmp, threads
-from p2pnode.aggregation.kernels.dispatch import NonFiniteInput, Weights
+from p2pnode.aggregation.kernels.interface import NonFiniteInput, Weights
 from p2pnode.aggregation.rows import Rows, each
 
 FORMATS = {torch.float32: llvm.FLOAT32, torch.bfloat16: llvm.BFLOAT16}

@@ -1,19 +1,15 @@
 """Chooses the kernels for given vectors: compiled for the CPU, compiled for CUDA, or none, which means torch."""
 
 from collections.abc import Sequence
-from importlib import import_module
 from typing import Protocol, cast
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pnode.aggregation.kernels import gpu
+from p2pnode.aggregation.kernels.interface import NonFiniteInput as NonFiniteInput
+from p2pnode.aggregation.kernels.interface import Weights
 from p2pnode.aggregation.rows import Rows, each
-
-Weights = NDArray[np.float64]
-"""(m, q), finite: the weights of m sums Σⱼ wᵢⱼ·vⱼ that replace the q rows."""
 
 ROWS_MAX = 128
 """Most rows for compiled CPU kernels. Their code grows as n·log²n; at 128 rows, compiling takes a second or two."""
@@ -23,10 +19,6 @@ GPU_ROWS_MAX = 64
 
 NUMBERS_MIN = 1 << 16
 """Fewest numbers for compiled CPU kernels. Compiling takes as long as a hundred calls with fewer."""
-
-
-class NonFiniteInput(Exception):
-    """A kernel found NaN or infinity in its input or in an intermediate result."""
 
 
 class Kernels(Protocol):
@@ -39,7 +31,9 @@ class Kernels(Protocol):
 def kernels(vectors: Rows) -> Kernels | None:
     """The compiled kernels for these vectors, or None."""
     if serves_cpu(vectors):
-        return cast(Kernels, import_module("p2pnode.aggregation.kernels.cpu"))
+        from p2pnode.aggregation.kernels import cpu  # loads LLVM, which small vectors do not need
+
+        return cast(Kernels, cpu)
     fits_gpu = isinstance(vectors, Tensor) and vectors.device.type == "cuda" and len(vectors) <= GPU_ROWS_MAX
     if fits_gpu and _fit(each(vectors)) and gpu.runs_on(vectors[0].device):
         return cast(Kernels, gpu)

@@ -18,7 +18,8 @@ from functools import reduce
 import torch
 from torch import Tensor
 
-from p2pnode.aggregation.kernels.dispatch import Weights, kernels, serves_cpu
+from p2pnode.aggregation.kernels.dispatch import kernels, serves_cpu
+from p2pnode.aggregation.kernels.interface import Weights
 from p2pnode.aggregation.kernels.sorting_network import comparators
 from p2pnode.aggregation.rows import Rows, each, stack_rows
 

@@ -13,7 +13,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from p2pnode.aggregation.kernels.dispatch import NonFiniteInput
+from p2pnode.aggregation.kernels.interface import NonFiniteInput
 from p2pnode.aggregation.rows import Rows
 from p2pnode.aggregation.rules import coordinate, distance
 

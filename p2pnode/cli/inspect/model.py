@@ -122,8 +122,8 @@ def verify_model(
 
       p2pnode verify-model model.safetensors --genesis genesis.json
     """
+    from p2pnode.export.checked_contributions import checked_contributions
     from p2pnode.node.rounds.certified.certificate import verify_model as verify
-    from p2pnode.node.rounds.certified.checked_contributions import checked_contributions
 
     if is_onnx(file):
         raise ConfigError(

@@ -12,6 +12,7 @@ from p2pnode.arrays.vectors import Vector, digest_of, digest_of_parts
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import NonFinite, ShapeMismatch
+from p2pnode.node.rounds.first_model import first_model
 from p2pnode.node.rounds.masked.member import MaskingMember
 from p2pnode.node.rounds.masked.updates import NoisyUpdates, masked_updates
 from p2pnode.node.rounds.replica import Payload
@@ -25,7 +26,7 @@ from p2pnode.storage.cold_vectors import Allocate, in_memory
 from p2pnode.training.learner import Learner
 from p2pnode.training.opening import Opening
 from p2pnode.training.trainer import Trainer
-from p2pnode.updates.common_model import CommonModel, Contribution
+from p2pnode.updates.common_model import Contribution
 from p2pnode.updates.payload import Claim
 
 OUTER_MOMENTUM, BOUND, ROUND = "outer_momentum", "bound", "round"
@@ -84,7 +85,7 @@ class LearningReplica:
         allocate: Allocate = in_memory,
     ) -> None:
         self.learner = learner
-        self.model = CommonModel(learner.vector.numpy(), recipe, training, f)
+        self.model = first_model(learner.vector.numpy(), recipe, training, f)
         self.masked = None if masking is None else masked_updates(masking, training)
         self._shares_noise = isinstance(self.masked, NoisyUpdates)
         assert self._shares_noise == (learner.private is not None and learner.private.budget.is_shared)

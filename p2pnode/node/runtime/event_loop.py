@@ -28,7 +28,7 @@ from p2pnode.monitoring.home_server import HomeServer
 from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.monitoring.run_warnings import logged_warnings
-from p2pnode.monitoring.usage import Usage
+from p2pnode.monitoring.usage_message import Usage
 from p2pnode.monitoring.usage_reports import UsageReporter
 from p2pnode.network.codec import Described, Done, Have, Heartbeat, Want, WireMessage
 from p2pnode.network.mesh import Mesh

@@ -18,7 +18,8 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import WireError
 from p2pnode.monitoring.log import Log
 from p2pnode.network.codec import decode_evidence, encode_evidence
-from p2pnode.network.peer_scores import PeerScores, bans_max
+from p2pnode.network.peer_scores import PeerScores
+from p2pnode.node.assembly import bans_max
 from p2pnode.protocols.effects import ReportFault
 from p2pnode.protocols.faults import Equivocation, Fault
 from p2pnode.protocols.header import PeerId, Verify

@@ -23,9 +23,9 @@ from p2pnode.config.identity.keys import SignatureVerifier
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
 from p2pnode.network import codec
-from p2pnode.network.peer_scores import PeerScores, bans_max
+from p2pnode.network.peer_scores import PeerScores
 from p2pnode.node import events
-from p2pnode.node.assembly import CoreStart, RoundsStart, assemble
+from p2pnode.node.assembly import CoreStart, RoundsStart, assemble, bans_max
 from p2pnode.node.core import NodeCore
 from p2pnode.protocols import effects, faults, header
 from p2pnode.protocols.header import Digest, Slot

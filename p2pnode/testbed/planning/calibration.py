@@ -31,6 +31,7 @@ from p2pnode.config.site.threads import threads_for
 from p2pnode.errors import full_disk_errors
 from p2pnode.network.tls import client_context, server_context
 from p2pnode.node.membership.network_creation import MemberSpec, create_network
+from p2pnode.node.rounds.first_model import first_model
 from p2pnode.node.rounds.masked.member import scheme_of
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
@@ -40,7 +41,6 @@ from p2pnode.testbed.planning.masks import masked_round
 from p2pnode.testbed.planning.subject import Subject
 from p2pnode.training.local_step import aggregate_received
 from p2pnode.training.parameters.transfers import Transfers
-from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.outer_step import Chunks
 from p2pnode.updates.payload import Claim
 
@@ -166,7 +166,7 @@ def _aggregation(aggregation: Aggregation, recipe: Recipe, length: int, f: int) 
 
 def _outer_step(recipe: Recipe, rows: list[Vector], f: int) -> Callable[[], object]:
     """A round in the middle of a run: the first and the last have no momentum."""
-    model = CommonModel(np.zeros_like(rows[0]), recipe, Training(steps=3, local_batch=1, momentum=0.0, lr=1.0), f)
+    model = first_model(np.zeros_like(rows[0]), recipe, Training(steps=3, local_batch=1, momentum=0.0, lr=1.0), f)
     if (scheme := scheme_of(recipe, Committee(len(rows), f), len(rows[0]))) is not None:
         masked = masked_round(scheme, rows[0])
         return lambda: model.move(1, Chunks(masked()), 1.0)

@@ -12,7 +12,8 @@ from p2pnode.arrays.vectors import Vector, WireVector
 from p2pnode.config.identity.keys import NodeKey, SignatureVerifier
 from p2pnode.config.recipe import Recipe
 from p2pnode.config.recipe_templates import BROADCASTS
-from p2pnode.network.peer_scores import PeerScores, bans_max
+from p2pnode.network.peer_scores import PeerScores
+from p2pnode.node.assembly import bans_max
 from p2pnode.node.core import NodeCore
 from p2pnode.node.events import Event
 from p2pnode.node.rounds.round_engine import RoundEngine

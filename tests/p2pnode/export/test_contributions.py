@@ -14,10 +14,10 @@ from p2pnode.config.changes import ChangeDocument, next_genesis
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.export import contribution_words
+from p2pnode.export.checked_contributions import contradiction
 from p2pnode.export.contributions import Contributions, contributions_of
 from p2pnode.monitoring.history import History
 from p2pnode.node.rounds.certified.certificate import record_beside
-from p2pnode.node.rounds.certified.checked_contributions import contradiction
 from p2pnode.node.runtime.tally import RunCounts
 from p2pnode.protocols.header import Slot
 from p2pnode.system.formats import NewerFormat

@@ -12,8 +12,8 @@ import pytest
 from p2pnode.arrays import scratch
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
+from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
-from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.kernels import CHUNK, SPAN
 from p2pnode.updates.outer_step import Chunks
 from p2pnode.updates.payload import Claim
@@ -26,7 +26,7 @@ def common(length, momentum=0.9, steps=100, average_samples=None, revision=2, **
     training = Training(steps=steps, local_batch=1, momentum=momentum, lr=1.0, average_samples=average_samples)
     recipe = build_recipe("consensus", Committee(5, 1), **options)
     recipe = replace(recipe, consensus=replace(recipe.consensus, revision=revision))
-    return CommonModel(np.zeros(length, np.float32), recipe, training, 1)
+    return first_model(np.zeros(length, np.float32), recipe, training, 1)
 
 
 def advance(model, step, numbers, claims=None):
@@ -61,7 +61,7 @@ def digest_of_groups(rule):
     for n, f in ((7, 2), (40, 13)):
         recipe = build_recipe("consensus", Committee(n, f), rule=rule)
         recipe = replace(recipe, consensus=replace(recipe.consensus, revision=2))
-        model = CommonModel(np.zeros(200, np.float32), recipe, training, f)
+        model = first_model(np.zeros(200, np.float32), recipe, training, f)
         rows = np.frombuffer(digest.digest(200 * n), np.int8).reshape(n, -1).astype(np.float32)
         rows[:f] += rows[-1]
         used = model.advance(0, {i: model.format.encode(row, Claim()) for i, row in enumerate(rows)})

@@ -2,8 +2,9 @@ import numpy as np
 import pytest
 import torch
 
-from p2pnode.aggregation import aggregate, find
+from p2pnode.aggregation import aggregate
 from p2pnode.config.consensus import RULES
+from p2pnode.node.rounds.first_model import plain_rule
 from p2pnode.updates.kernels import CHUNK, span_buffer
 from p2pnode.updates.payload import Claim, UpdateFormat
 from p2pnode.updates.rule import Aggregate, capped_weights
@@ -12,7 +13,7 @@ from p2pnode.updates.rule import Aggregate, capped_weights
 def aggregated(rule, rows, f, samples=None):
     form = UpdateFormat("float32", rows.shape[1])
     prior = capped_weights(samples or [1] * len(rows), f)
-    outcome = Aggregate(form, [form.encode(row, Claim()) for row in rows], find(rule), f, prior)
+    outcome = Aggregate(form, [form.encode(row, Claim()) for row in rows], plain_rule(rule), f, prior)
     outcome.reader()(slice(0, form.length), numbers := span_buffer(form.length))
     return numbers[: form.length], outcome
 

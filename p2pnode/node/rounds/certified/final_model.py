@@ -16,8 +16,8 @@ import torch
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
-from p2pnode.export.trained_model import final_content, save_final
 from p2pnode.monitoring.log import Log
+from p2pnode.node.final_weights.saving import final_content, save_final
 from p2pnode.node.rounds.certified.certificate import Certificate
 from p2pnode.node.rounds.certified.manifest import Manifest, outline
 from p2pnode.node.rounds.certified.rules import abstention, common_value, pooled_statistics

@@ -11,7 +11,8 @@ from typing import Any
 import numpy as np
 
 from p2pnode.arrays.vectors import WireVector
-from p2pnode.network.peer_scores import PeerScores, bans_max
+from p2pnode.network.peer_scores import PeerScores
+from p2pnode.node.assembly import bans_max
 from p2pnode.node.core import NodeCore
 from p2pnode.node.events import Action, VectorSend
 from p2pnode.node.rounds.learning import LearningReplica

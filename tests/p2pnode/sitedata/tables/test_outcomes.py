@@ -19,6 +19,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.settings import check
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
+from p2pnode.node.rounds.first_model import first_model
 from p2pnode.node.rounds.scores.examiner import TrainerExaminer
 from p2pnode.node.runtime.task_setup import build_trainer
 from p2pnode.sitedata.cohort import record_own
@@ -29,7 +30,6 @@ from p2pnode.sitedata.tables.pooled import on_all_rows
 from p2pnode.sitedata.tables.rows import labels, load_table
 from p2pnode.sitedata.tables.schema.inference import Hints, infer_schema
 from p2pnode.testbed.attacks.label_flipping import flipped
-from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.payload import Claim
 from tests.clinical_tables import counts, partial_likelihood, survival
 from tests.continued import homes_in, places, table_of, task_of
@@ -67,7 +67,7 @@ def descend_together(homes):
     for me, (home, task) in enumerate(zip(homes, tasks, strict=True)):
         task.opening.apply(statistics)
         trainers.append(build_trainer(home, genesis, NodeConfig.load(home.config), me, task))
-    common = CommonModel(trainers[0].vector.numpy(), genesis.resolved_recipe, genesis.training, 0)
+    common = first_model(trainers[0].vector.numpy(), genesis.resolved_recipe, genesis.training, 0)
     for step in range(genesis.training.steps):
         changes = np.zeros((len(trainers), len(common.vector)), np.float32)
         for trainer, change in zip(trainers, changes, strict=True):
@@ -252,7 +252,7 @@ def changed(table, column, value, rows=3):
 @pytest.mark.parametrize(
     ("table", "options", "message"),
     [
-        (survival().assign(died=lambda rows: rows.died + 1), COX, "which of '1', '2' is the event?"),
+        (survival().assign(died=lambda rows: rows.died + 1), COX, "which of '1', '2' is the event? Remedy: name it"),
         (survival().rename(columns={"died": "cens"}), ("--target=cens", "--time=months"), "is the event?"),
         (survival().replace({"died": {0: None}}), COX, "each cell is an event or empty"),
         (survival(), ("--target=died=dead", "--time=months"), "it has only '0', '1'"),

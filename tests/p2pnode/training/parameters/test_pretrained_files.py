@@ -16,8 +16,8 @@ from safetensors.torch import load_file
 
 import p2pnode
 from p2pnode.errors import ConfigError
-from p2pnode.export import base_files, pretrained
 from p2pnode.loop.probing import description
+from p2pnode.node.final_weights import base_files, pretrained
 from p2pnode.storage.start_file import write_parts
 from p2pnode.training.parameters import pretrained_files, weights
 from p2pnode.training.parameters.pretrained_files import matching_folders, unmatched

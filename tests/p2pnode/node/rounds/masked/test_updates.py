@@ -9,10 +9,10 @@ from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
 from p2pnode.masking.opening import Sum, summed
 from p2pnode.masking.scheme import NoisyScheme, Scheme
+from p2pnode.node.rounds.first_model import first_model
 from p2pnode.node.rounds.masked.member import MaskingMember
 from p2pnode.node.rounds.masked.updates import MaskedUpdates, Opened, masked_updates
 from p2pnode.protocols.committee import Committee
-from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.payload import Claim
 from tests.masking import KEYS, NETWORK, SECRETS, opened
 
@@ -37,7 +37,7 @@ class Sites:
         trained = summed(self.scheme, payloads)
         for site in self.sites:
             site.opened = Opened(tuple(trained), opened(self.scheme, trained)) if trained else None
-            model = CommonModel(np.zeros(D, np.float32), self.recipe, training, self.scheme.f)
+            model = first_model(np.zeros(D, np.float32), self.recipe, training, self.scheme.f)
             assert list(site.advance(7, model)) == list(trained)
         return model.vector
 
@@ -78,7 +78,7 @@ def test_with_shared_noise_the_model_takes_one_step_along_the_mean_gradient():
     site = masked_updates(MaskingMember(scheme, NETWORK, 0, SECRETS[0], KEYS[:5]), training)
     total = np.array([512, -1024, 0, 99_999], np.int32)
     site.opened = Opened((0, 1, 2, 4), Sum(scheme, 4, [], total))
-    model = CommonModel(np.zeros(4, np.float32), Sites(5, 1).recipe, training, 1)
+    model = first_model(np.zeros(4, np.float32), Sites(5, 1).recipe, training, 1)
     assert list(site.advance(7, model)) == [0, 1, 2, 4]
     assert model.vector == pytest.approx(0.6 / 3 * total * (0.5 / 512) / (8 * 4))
 

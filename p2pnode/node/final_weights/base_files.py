@@ -15,7 +15,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
-from p2pnode.export.records import load_record
+from p2pnode.node.final_weights.records import load_record
 from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.formats import Format
 from p2pnode.training.parameters import weights

@@ -150,7 +150,7 @@ def test_export_refuses_pretrained_files_that_changed_and_the_next_run_keeps_a_c
 
 
 def test_folder_of_an_adapter_stays_small_if_the_home_has_the_whole_model(code, tmp_path, monkeypatch):
-    monkeypatch.setattr("p2pnode.export.base_files.locate", lambda *_: None)
+    monkeypatch.setattr("p2pnode.node.final_weights.base_files.locate", lambda *_: None)
     export_from_home(finished(code, "lora", compact=False)[0], tmp_path / "out", folder=True)
     assert (tmp_path / "out/adapter_model.safetensors").stat().st_size < 5_000
 
