@@ -15,6 +15,7 @@ from rich.text import Text
 
 from p2pnode.cli import scores, unequal_sites
 from p2pnode.cli.console import fits
+from p2pnode.protocols.committee import revealing_coalition
 
 if TYPE_CHECKING:
     from p2pnode.testbed.testnet.testnet import NodeView, TestnetConfig
@@ -414,7 +415,8 @@ def _costs(plan: dict[str, Any]) -> Table:
     if masks := plan.get("secure_aggregation"):
         t, bits = masks["collusion"], 8 * masks["update_bytes"] / plan["parameters"]
         rows["secure aggregation"] = (
-            f"t = {t}, of at most {masks['collusion_max']}: any {t + 1} members together can read updates\n"
+            f"t = {t}, of at most {masks['collusion_max']}: "
+            f"any {revealing_coalition(t)} members together can read updates\n"
             f"a sum has {masks['least_summed']} updates or more\n"
             f"{bits:.0f} bits a parameter to each peer, and {masks['piece_bytes'] / 1e6:.3g} MB to open the sum"
         ) + f"\n{masks['warning']}" * bool(masks["warning"])

@@ -6,6 +6,8 @@ from functools import cached_property
 from typing import NamedTuple
 
 from p2pnode.findings import Finding, Refusal
+from p2pnode.protocols.committee import hidden_shares as hidden_shares
+from p2pnode.protocols.committee import masks_resist_byzantine
 
 ENTRY_BITS = 80
 """Of a masked entry. Masks hide only statistically, and their error must fit into δ."""
@@ -42,11 +44,6 @@ class Noise(NamedTuple):
     multiplier: float
     reach: float
     failure: float
-
-
-def hidden_shares(n: int, f: int, t: int) -> int:
-    """m, the shares in every sum that are honest, and unknown to the colluders."""
-    return n - 2 * f - t
 
 
 def round_failure(delta: float, rounds: int) -> float:
@@ -116,7 +113,7 @@ def require_sound(n: int, f: int, t: int, epsilon: float, noise: Noise) -> None:
     Raises:
         ConfigError: if the specification does not cover these numbers.
     """
-    if t < f:
+    if not masks_resist_byzantine(f, t):
         text = f"the {f} tolerated attackers must not be able to read updates, and the masks resist only {t}"
         raise _refusal("collusion", text, f"choose --collusion {f} if the members allow it, or f = {t}")
     if not 0 < noise.reach < 2**31:

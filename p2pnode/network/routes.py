@@ -34,7 +34,8 @@ def sole_relays(genesis: Genesis) -> list[RelayUrl]:
     for name, relay in sorted(relays.items()):
         stranded = sum(address is None and set(map(str, listed)) == {name} for address, listed in cards)
         hosts = sum(address == relay.address for address, _ in cards)
-        if stranded > 1 and stranded - 1 + hosts > genesis.f:
+        linked = len(cards) - (stranded - 1 + hosts)
+        if stranded > 1 and linked < genesis.committee.gather_quorum:
             sole.append(relay)
     return sole
 

@@ -17,6 +17,7 @@ from p2pnode.findings import Finding, unless_bad
 from p2pnode.node.membership.decisions import ended_networks
 from p2pnode.node.membership.equivocators import expelled
 from p2pnode.node.repetition import repetitions
+from p2pnode.protocols.committee import f_after_expulsion
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.storage.signer import signed_steps
@@ -60,7 +61,8 @@ def weakened_by_change(
     """
     liars_gone = expelled(run, after, accused) - expelled(run, before)
     for note in weakened(before, after, config):
-        if note.code == "weaker.members-gone" or (note.code == "weaker.f" and before.f - after.f <= liars_gone):
+        f_is_as_safe = after.f >= f_after_expulsion(before.f, liars_gone)
+        if note.code == "weaker.members-gone" or (note.code == "weaker.f" and f_is_as_safe):
             continue
         if note.code == "weaker.f" and after.recipe.shared_noise:  # earlier releases can decide that
             text = f"f falls to {after.f} without a proof of equivocation, so the shared noise may not hide this site"

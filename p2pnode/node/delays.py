@@ -25,7 +25,7 @@ from statistics import median
 from typing import TypeAlias
 
 from p2pnode.node.events import Log
-from p2pnode.protocols.committee import Committee
+from p2pnode.protocols.committee import Committee, all_but_faulty
 from p2pnode.protocols.header import PeerId, Slot
 
 K = 6.0
@@ -103,7 +103,7 @@ class DelayEstimator:
         """Exchange vectors with these members from now on, and wait for no others."""
         others = committee.receivers(self._me)
         if others != self._others:
-            self._others, self._learned_from = others, len(others) - committee.f
+            self._others, self._learned_from = others, all_but_faulty(len(others), committee.f)
             self._oldest_missing = {peer: slot for peer, slot in self._oldest_missing.items() if peer in others}
             self._open.clear()
 

@@ -17,6 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pnode.config.class_shares import CLASSES_MAX
+from p2pnode.protocols.committee import one_honest_quorum
 
 COUNT = np.dtype("<u4")
 """Of a report, for each class."""
@@ -42,7 +43,7 @@ def combine(payloads: Sequence[bytes], f: int) -> bytes:
     """The common counts. The payloads are equally long, and up to f of them may hold any bytes."""
     counts = np.array([np.frombuffer(payload, COUNT) for payload in payloads], np.int64)
     sizes = counts.sum(1)
-    if f and len(counts) > f:
+    if f and len(counts) >= one_honest_quorum(f):
         roots = np.sqrt(counts / np.maximum(sizes, 1)[:, None])
         median = np.sort(roots, axis=0)[len(roots) // 2]
         spread, usual = _after(f, np.abs(roots - median).max(1)), _after(f, roots)
@@ -57,7 +58,7 @@ def combine(payloads: Sequence[bytes], f: int) -> bytes:
 
 def _after(f: int, values: NDArray[np.generic]) -> NDArray[np.float64]:
     """The (f+1)-th largest along the first axis: an honest site's, or smaller than one."""
-    return np.asarray(np.sort(values, axis=0)[-1 - f], np.float64)
+    return np.asarray(np.sort(values, axis=0)[-one_honest_quorum(f)], np.float64)
 
 
 class CommonCounts:

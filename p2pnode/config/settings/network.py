@@ -11,7 +11,7 @@ from p2pnode.config.settings import Harmless, Settings
 from p2pnode.config.settings.declaration import Choices, Need, Panel, Setting, Weakening, never, with_recipe
 from p2pnode.config.settings.needs import NO_SCRIPT, NO_TABLES, SCORED_MODEL, effect, has_circles
 from p2pnode.extensions.user_code import is_code_reference
-from p2pnode.protocols.committee import MEMBERS_MAX
+from p2pnode.protocols.committee import MEMBERS_MAX, agreement_members_min
 from p2pnode.protocols.rounds.plan import ROUND_MEMBERS_MAX
 
 _LOWER_F = "the network tolerates {new.f} Byzantine members, and no longer {old.f}. More can steer the model"
@@ -131,7 +131,10 @@ class NetworkFields(Growing):
             needs=(
                 Need(
                     "members",
-                    lambda c: c.facts.members is None or 3 * c.facts.f < c.facts.members <= ROUND_MEMBERS_MAX,
+                    lambda c: (
+                        c.facts.members is None
+                        or agreement_members_min(c.facts.f) <= c.facts.members <= ROUND_MEMBERS_MAX
+                    ),
                     f"agreeing on one model needs from 3f+1 to {ROUND_MEMBERS_MAX} members, and there are "
                     "{c.facts.members} with f = {c.facts.f}",
                     ("change f or the members",),

@@ -8,10 +8,11 @@ from dataclasses import dataclass
 
 from p2pnode.config.class_shares import AGREED
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.config.settings import is_loopback
 from p2pnode.config.settings.declaration import Choices
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.findings import Finding
+from p2pnode.protocols.committee import masked_sum_min, noisy_sum_min, revealing_coalition
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +36,8 @@ def noise_notes(chosen: Choices) -> Iterator[Finding]:
         t = chosen.collusion or max(1, chosen.facts.f)
         text = (
             "with shared noise, ε rests on the other members, and on masks that have no outside audit. The keys of any "
-            f"{t + 1} members, hostile ones included, reveal a site's gradients without any noise, also years later"
+            f"{revealing_coalition(t)} members, hostile ones included, reveal a site's gradients without any noise, "
+            "also years later"
         )
         remedy = "take part only if the members are distinct institutions that will not pool or lose their keys"
         yield Finding("privacy.shared-noise", "note", text, remedy)
@@ -67,8 +69,9 @@ def _of_shared_noise(genesis: Genesis) -> Iterator[tuple[str, str]]:
     yield (
         "updates",
         "In each round, a gradient on this site's data and a share of noise, both masked. Members see only the sum of "
-        f"{len(genesis.members) - genesis.f} or more sites. Its noise limits what it reveals about any one sample: "
-        f"ε = {training.privacy:g}, δ = {training.delta:g}. Any {t + 1} members together can read the gradient without "
+        f"{noisy_sum_min(len(genesis.members), genesis.f)} or more sites. Its noise limits what it reveals about any "
+        f"one sample: ε = {training.privacy:g}, δ = {training.delta:g}. "
+        f"Any {revealing_coalition(t)} members together can read the gradient without "
         "any noise. A person with samples at several sites is protected less than by each site's own noise.",
     )
 
@@ -84,8 +87,9 @@ def _of_updates(genesis: Genesis) -> Iterator[tuple[str, str]]:
         sent += " Also an estimate of the inverse Hessian of its loss." * recipe.preconditioned
     if t := recipe.collusion:
         sent += (
-            f" It is masked: members see only the sum of {max(t + 2, genesis.f + 1)} or more sites' changes, and their "
-            f"lengths without names. Any {t + 1} members together can read it. Sums without this site reveal more."
+            f" It is masked: members see only the sum of {masked_sum_min(genesis.f, t)} or more sites' changes, "
+            f"and their lengths without names. Any {revealing_coalition(t)} members together can read it. "
+            "Sums without this site reveal more."
         )
     if training.privacy is None:
         yield (

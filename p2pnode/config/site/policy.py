@@ -8,6 +8,7 @@ from p2pnode.config.data_schema import name_key
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.findings import Finding
+from p2pnode.protocols.committee import f_after_expulsion
 
 
 def violations(config: NodeConfig, genesis: Genesis, expelled: int = 0) -> Iterator[Finding]:
@@ -20,9 +21,9 @@ def violations(config: NodeConfig, genesis: Genesis, expelled: int = 0) -> Itera
 
     if config.require_secure_aggregation and not genesis.recipe.secure_aggregation:
         yield refusal("masks", "require_secure_aggregation", "updates are not masked", "with secure aggregation")
-    if genesis.f + expelled < config.f_min:
+    if genesis.f < f_after_expulsion(config.f_min, expelled):
         text = f"the network tolerates {genesis.f} Byzantine members"
-        yield refusal("f", "f_min", text, f"with f ≥ {config.f_min - expelled}")
+        yield refusal("f", "f_min", text, f"with f ≥ {f_after_expulsion(config.f_min, expelled)}")
     if config.epsilon_max is not None:
         if training.privacy is None or training.privacy > config.epsilon_max:
             text = "updates have no noise" if training.privacy is None else f"ε is {training.privacy:g}"

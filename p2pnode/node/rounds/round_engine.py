@@ -26,6 +26,7 @@ from p2pnode.node.events import (
 )
 from p2pnode.node.rounds.missing_parts import arrived, missing, missing_parts
 from p2pnode.protocols.change import Change
+from p2pnode.protocols.committee import one_honest_quorum
 from p2pnode.protocols.effects import Effect, Evidence, ReportFault, Send, SendAll
 from p2pnode.protocols.evidence import EvidencePool
 from p2pnode.protocols.faults import Fault
@@ -172,7 +173,7 @@ class RoundEngine:
         if not done:
             return False
         there = self.rounds.vouches.states(self.rounds.plan.final)
-        return sum(peer in there for peer in done) > self.rounds.party.committee.f
+        return sum(peer in there for peer in done) >= one_honest_quorum(self.rounds.party.committee.f)
 
     @property
     def may_leave(self) -> bool:

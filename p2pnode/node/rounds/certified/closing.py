@@ -12,6 +12,7 @@ from p2pnode.node.rounds.certified.final_model import FinalModel
 from p2pnode.node.rounds.certified.rules import trimmed_mean
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.steps.step_worker import ComputeWorker
+from p2pnode.protocols.committee import honest_majority_quorum
 from p2pnode.protocols.header import DIGEST_BYTES, Digest, PeerId, Slot
 from p2pnode.protocols.rounds.plan import CLOSING, Plan
 from p2pnode.storage.checkpoint import Checkpoint
@@ -93,7 +94,8 @@ class ClosingReplica:
             self._final.apply(self._result[:-1].tobytes())
         else:
             self._final.fail(
-                f"fewer than {2 * self._genesis.f + 1} members took the last step, so each keeps its own model. "
+                f"fewer than {honest_majority_quorum(self._genesis.f)} members took the last step, "
+                "so each keeps its own model. "
                 "Remedy: let all take some more, by `p2pnode members propose HOME --steps +20`"
             )
         self.position = self.plan.final

@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 from p2pnode.aggregation import trimming
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.consensus import REVISION
+from p2pnode.protocols.committee import all_but_faulty, honest_majority_quorum, one_honest_quorum
 from p2pnode.updates.kernels import chunks, ieee_arithmetic
 
 _LARGEST = float(np.finfo(np.float32).max)
@@ -47,7 +48,7 @@ def pooled_statistics(rows: Sequence[Vector], f: int, revision: int = REVISION) 
         if revision > 1:
             alive = np.array([variance > _DEAD for _, variance in sites])
             least = np.minimum(trimming.cautious(1.0, np.where(alive, spreads, np.nan), f), 1)
-            doubtful = alive.any(axis=0) & ~alive.all(axis=0) & (alive.sum(axis=0) <= 2 * f)
+            doubtful = alive.any(axis=0) & ~alive.all(axis=0) & (alive.sum(axis=0) < honest_majority_quorum(f))
             pooled = np.where(doubtful & (least > pooled), least.astype(np.float32), pooled)
     return np.concatenate([centre, pooled])
 
@@ -65,4 +66,4 @@ def common_value(values: Sequence[bytes], f: int, revision: int = REVISION) -> b
     length = len(values[0])
     votes = [value for value in values if revision == 1 or value != abstention(length, revision)]
     value, count = max(Counter(votes).items(), key=lambda item: item[1], default=(b"", 0))
-    return value if count > f and count >= len(votes) - f else bytes(length)
+    return value if count >= max(one_honest_quorum(f), all_but_faulty(len(votes), f)) else bytes(length)

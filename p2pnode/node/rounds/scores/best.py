@@ -12,6 +12,7 @@ from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.consensus import REVISION
 from p2pnode.node.rounds.scores.claims import is_better
+from p2pnode.protocols.committee import honest_majority_quorum, one_honest_quorum
 from p2pnode.storage.cold_vectors import Allocate, in_memory
 from p2pnode.training.learner import Learner
 
@@ -63,7 +64,7 @@ class BestRound:
     def is_beaten(self, changes: Collection[int | None]) -> bool | None:
         """By a model of which the sites claim these changes; None if too few do."""
         if self.round is None:
-            return len(changes) > self._f or None
+            return len(changes) >= one_honest_quorum(self._f) or None
         return is_better([change for change in changes if change is not None], self._f, self._revision)
 
     def challenge(self, step: int, model: Vector, changes: Collection[int | None], *, counts: bool) -> bool:
@@ -72,7 +73,7 @@ class BestRound:
         if beaten:
             scratch.copy(model, self.vector)
             self._counts[_ROUND], self._counts[_WITHOUT_GAIN] = step, 0
-        elif counts and sum(change is not None for change in changes) > 2 * self._f:
+        elif counts and sum(change is not None for change in changes) >= honest_majority_quorum(self._f):
             self._counts[_WITHOUT_GAIN] += 1
             if self._counts[_WITHOUT_GAIN] == self._stop_after:  # it starts anew if the members add steps
                 self._counts[_STOPPED], self._counts[_WITHOUT_GAIN] = step, 0

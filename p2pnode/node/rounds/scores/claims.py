@@ -8,6 +8,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from p2pnode.config.consensus import REVISION
+from p2pnode.protocols.committee import one_honest_quorum
 from p2pnode.system.json_text import finite
 from p2pnode.training.evaluation.scoring import Evaluation
 
@@ -117,7 +118,7 @@ def is_better(changes: Collection[int], f: int, revision: int = REVISION) -> boo
     them take part, and loses if none does. Before revision 4, up to 2f sites must be unanimous. Integers give every
     machine the same answer.
     """
-    if len(changes) <= f:
+    if len(changes) < one_honest_quorum(f):
         return None
     ordered = sorted(changes)
     return sum(ordered[f : len(ordered) - f] or [ordered[f if revision >= 4 else -1]]) < 0

@@ -7,6 +7,7 @@ from typing import Literal
 
 from p2pnode.node.rounds.scores.claims import WORST, Score, change
 from p2pnode.node.rounds.scores.record import Record
+from p2pnode.protocols.committee import honest_majority_quorum, one_honest_quorum
 from p2pnode.training.learner import ScriptEntry
 
 _FEW_SAMPLES = 50
@@ -144,7 +145,8 @@ def of_claims(record: Record, exported: Mapping[str, Score], f: int) -> Iterator
     """The same by what these peers claim."""
     start = record.rounds[0].sites if 0 in record.rounds else {}
     both = [name for name in exported if name in start and not _have_no_loss(start[name], exported[name])]
-    if sum(_is_no_better(exported[name], start[name]) for name in both) > max(f, len(both) // 2):
+    no_better = sum(_is_no_better(exported[name], start[name]) for name in both)
+    if no_better >= one_honest_quorum(f) and no_better > len(both) // 2:
         yield ModelVerdict(
             "no better",
             "most peers find the exported model no better than the initial one. The learning rate is probably too high "
@@ -177,12 +179,12 @@ def of_the_choice(
         entry: as in `of_own_scores`.
     """
     most = max((len(one.sites) for one in record.rounds.values()), default=0)
-    remedy = f"Remedy: let at least {2 * f + 1} sites score the model, and share their scores"
+    remedy = f"Remedy: let at least {honest_majority_quorum(f)} sites score the model, and share their scores"
     if step is None:
         yield ModelVerdict(
             "not chosen", f"keep-best: too few sites shared scores, so the model is the last one. {remedy}"
         )
-    elif 0 < most <= 2 * f:
+    elif 0 < most < honest_majority_quorum(f):
         yield ModelVerdict("not chosen", f"keep-best: only {most} sites shared scores, so liars had a veto. {remedy}")
     elif unopposed:
         found = f"too few sites scored the last model, so that of round {step} won without meeting it"
