@@ -14,6 +14,7 @@ from typing import Any
 
 from p2pnode.monitoring.usage_message import FULL_WEIGHT, RARELY, STEPS_MIN
 from p2pnode.monitoring.usage_message import Usage as Usage
+from p2pnode.protocols.committee import one_honest_quorum
 from p2pnode.protocols.header import PeerId
 
 WINDOW_STEPS = 200
@@ -154,6 +155,7 @@ class UsageBook:
     def _estimate(self, reports: Sequence[tuple[float, bool]]) -> tuple[float | None, bool]:
         """The value of these reports, and whether it rests on those alone that cover enough steps."""
         settled = [value for value, enough in reports if enough]
-        sure = len(settled) > self._f
+        needed = one_honest_quorum(self._f)
+        sure = len(settled) >= needed
         values = sorted(settled if sure else (value for value, _ in reports))
-        return (round(values[max(self._f, (len(values) - 1) // 2)], 3) if len(values) > self._f else None), sure
+        return (round(values[max(needed - 1, (len(values) - 1) // 2)], 3) if len(values) >= needed else None), sure

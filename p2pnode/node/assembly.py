@@ -144,4 +144,4 @@ def assemble(
 def bans_max(committee: Committee, recipe: Recipe) -> int:
     """The most members that may be banned at a time: at most f, and no quorum needs them."""
     quorum = max(exchange.quorum(committee) for exchange in recipe.exchanges)
-    return min(committee.f, committee.n - quorum)
+    return committee.banned_max(quorum)

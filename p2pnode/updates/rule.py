@@ -21,6 +21,7 @@ from p2pnode.aggregation.reproducible import (
 )
 from p2pnode.aggregation.weight_cap import weight_cap
 from p2pnode.arrays.vectors import Vector
+from p2pnode.protocols.committee import all_but_faulty, honest_majority_quorum, one_honest_quorum
 from p2pnode.protocols.header import PeerId
 from p2pnode.updates import kernels
 from p2pnode.updates.codecs.codec import Bytes
@@ -44,12 +45,13 @@ def counted(active: Mapping[PeerId, bool], f: int, revision: int) -> list[PeerId
     them up to 2f+1, with what they sent. A further abstainer thus changes nothing. In revision 1 it could stop a round.
     """
     members = [member for member in sorted(active) if active[member]]
-    if len(members) > 2 * f:
+    needed = honest_majority_quorum(f)
+    if len(members) >= needed:
         return members
     if revision == 1:
-        return sorted(active) if len(active) > 2 * f and len(members) >= len(active) - f else []
+        return sorted(active) if len(active) >= needed and len(members) >= all_but_faulty(len(active), f) else []
     filled = members + [member for member in sorted(active) if not active[member]]
-    return sorted(filled[: 2 * f + 1]) if len(members) > f and len(filled) > 2 * f else []
+    return sorted(filled[:needed]) if len(members) >= one_honest_quorum(f) and len(filled) >= needed else []
 
 
 def capped_weights(samples: Sequence[int], f: int) -> Array:
