@@ -1,4 +1,7 @@
-"""Tells users what they set up and the node does not use."""
+"""Warns users about parts of their model or script that the node ignores, replaces or treats differently.
+
+Each function `of_…` examines one part, and yields the texts of its warnings. `Notices` delivers each text once.
+"""
 
 import math
 import signal
@@ -18,6 +21,7 @@ FINISHED = (
     "the network has finished already, so the model is its final one and learns nothing more. Another fold or trial "
     "needs a new network"
 )
+"""The user sees this warning when a script starts to train in a network that has already finished."""
 
 _ALWAYS_SHOWN = {
     *("run.no-progress", "run.waits-for-member", "run.peer-rarely-counts", "run.rounds-missed"),
@@ -25,25 +29,29 @@ _ALWAYS_SHOWN = {
     *("run.sites-differ", "run.statistics-differ", "run.changes-undone", "run.changes-dropped"),
     *("run.weight-capped", "run.weights-slow-learning"),
 }
-"""The warnings of a node that the caller of `fit` needs even without a console."""
+"""These are the codes of the node's warnings that the caller of `fit` gets even if no console shows the node's log."""
 
 _LIGHTNING_METHODS = ("training_step", "validation_step", "configure_", "optimizer_step", "backward", "setup", "on_")
 
 _COMPARED_MAX = 2**16
-"""Numbers of a weight that `seem_trained` looks at."""
+"""The checks in this module compare at most this many leading elements of a weight."""
 
 _COMPARED_MIN = 16
-"""Fewer numbers may be alike by chance."""
+"""A weight needs at least this many elements to be compared with an optimizer's state. Fewer may be alike by chance."""
 
 
 class Notices:
-    """Reports each text once. It keeps them until there is a log."""
+    """Collects warnings for the user, and passes each distinct text once to every receiver.
+
+    It keeps all texts, so a receiver that is added later, such as the node's log, also gets the earlier ones.
+    """
 
     def __init__(self) -> None:
         self.texts: list[str] = []
         self._reports: list[Callable[[str], object]] = []
 
     def add(self, *texts: str) -> None:
+        """Records each text that is new, and passes it to all receivers."""
         for text in texts:
             if text not in self.texts:
                 self.texts.append(text)
@@ -51,19 +59,28 @@ class Notices:
                     report(text)
 
     def add_logged(self, finding: Finding | None) -> None:
-        """Add the finding of an event in the node's log, if the caller needs it."""
+        """Adds a finding from the node's log as a warning, if it is of a kind that the caller of `fit` must always
+        see.
+        """
         if finding is not None and finding.code in _ALWAYS_SHOWN:
             self.add(str(finding))
 
     def send_to(self, report: Callable[[str], object]) -> None:
-        """Report all earlier and later texts there, too."""
+        """Adds `report` as a receiver, which is called with every warning so far and with every later one."""
         self._reports.append(report)
         for text in self.texts:
             report(text)
 
 
 def of_model(module: nn.Module, *, own_optimiser: bool) -> Iterator[str]:
-    """What a plain loop, or the module's own framework, would treat differently."""
+    """Yields a warning for each way in which the node trains the model differently than its user may expect.
+
+    The warnings concern Lightning methods that the node does not call, an unused `configure_optimizers`, float64
+    parameters, and trainable layers whose dropout is off because they are in evaluation mode.
+
+    Args:
+        own_optimiser: True if the user gave the task an optimizer.
+    """
     classes = type(module).__mro__
     own = next((classes[:index] for index, each in enumerate(classes) if each.__name__ == "LightningModule"), ())
     methods = {name for each in own for name in vars(each) if name.startswith(_LIGHTNING_METHODS)}
@@ -88,13 +105,24 @@ def of_model(module: nn.Module, *, own_optimiser: bool) -> Iterator[str]:
 
 
 def of_precision(module: nn.Module, exchange: str) -> Iterator[str]:
-    """What float32 vectors lose. `exchange` names how often."""
+    """Yields a warning if the model has trainable float64 parameters, which the node rounds to float32.
+
+    Args:
+        exchange: The word for how often the rounding happens, "step" or "round", which the warning quotes.
+    """
     if any(parameter.requires_grad and parameter.dtype == torch.float64 for parameter in module.parameters()):
         yield f"model: its float64 parameters are rounded to float32 after each {exchange}; the passes stay in float64"
 
 
 def of_constants(module: nn.Module, start: Path) -> Iterator[str]:
-    """What a file of initial weights would replace, and no training would bring back."""
+    """Yields warnings about constant tensors of this site's model that differ from the network's initial weights.
+
+    Loading the initial weights replaces most such constants, and no training brings them back. If the file holds only a
+    digest of a constant, the site keeps its own values, and gets a warning that says so.
+
+    Args:
+        start: The file of the network's initial weights. If it does not exist, there are no warnings.
+    """
     given: Mapping[str, Tensor] = Stored(start) if start.exists() else {}
     own = constants(module)
     differing = [name for name in own if name in given and _differ(own[name], given[name])]
@@ -112,7 +140,7 @@ def of_constants(module: nn.Module, start: Path) -> Iterator[str]:
 
 
 def _differ(own: Tensor, given: Tensor) -> bool:
-    """Whether two tensors of one shape differ by more than rounding."""
+    """Returns whether two tensors have the same shape, but values that differ by more than rounding."""
     if own.shape != given.shape or same(own, given):
         return False
     if not (is_dense(own) and is_dense(given)) or own.element_size() == 1:
@@ -121,7 +149,12 @@ def _differ(own: Tensor, given: Tensor) -> bool:
 
 
 def of_optimizer(optimizer: Optimizer) -> Iterator[str]:
-    """Finds master, slow or averaged weights in the state of an optimizer that has stepped."""
+    """Yields one warning if the optimizer's state holds a copy of the weights, such as master, slow or averaged
+    weights.
+
+    The peers' updates do not reach such a copy, so steps from it undo them. The optimizer must have taken a step
+    already.
+    """
     for parameter, state in optimizer.state.items():
         if not isinstance(parameter, Tensor) or parameter.ndim < 2 or parameter.numel() < _COMPARED_MIN:
             continue
@@ -137,7 +170,14 @@ def of_optimizer(optimizer: Optimizer) -> Iterator[str]:
 
 
 def of_call(model: nn.Module, plain: nn.Module) -> Iterator[str]:
-    """What surrounds a call of `fit`, and does not reach the node's thread. `plain` is the model without wrappers."""
+    """Yields warnings about wrappers and contexts around a call of `fit` that have no effect in the node's thread.
+
+    These are a wrapper of the model, such as `torch.compile`, and an active `torch.autocast`.
+
+    Args:
+        model: The model as the user passed it.
+        plain: The same model without its wrappers.
+    """
     if model is not plain:
         wrapper = "torch.compile" if hasattr(model, "_orig_mod") else type(model).__name__
         yield f"model: the node trains it without {wrapper}. Remedy: to keep that, use p2pnode.attach in your own loop"
@@ -146,7 +186,7 @@ def of_call(model: nn.Module, plain: nn.Module) -> Iterator[str]:
 
 
 def of_signals() -> Iterator[str]:
-    """The script's own handlers that `fit` is about to suspend."""
+    """Yields a warning for each of the script's own handlers of SIGINT and SIGTERM, which `fit` is about to suspend."""
     for number in (signal.SIGINT, signal.SIGTERM):
         if callable(handler := signal.getsignal(number)) and handler is not signal.default_int_handler:
             yield (
@@ -156,13 +196,21 @@ def of_signals() -> Iterator[str]:
 
 
 def of_devices(before: set[torch.device], now: set[torch.device]) -> Iterator[str]:
-    """Whether the node has taken a model from the accelerator that the user chose."""
+    """Yields a warning if the node has moved the model off an accelerator on which the user had put it.
+
+    Args:
+        before: The devices of the model's parameters when the user passed the model.
+        now: The devices on which the node trains them.
+    """
     if left := sorted(str(device) for device in before - now if device.type != "cpu"):
         yield f"model: it trains on {min(map(str, now))}, not on {left[0]}. Remedy: set device in node.toml"
 
 
 def seem_trained(module: nn.Module, start: Mapping[str, Tensor]) -> bool:
-    """Whether a module's parameters are neither the initial weights, nor just another draw of their initialisation."""
+    """Returns whether the module's parameters appear to be trained, judged against the initial weights `start`.
+
+    They appear trained if they are neither equal to `start`, nor just another random draw of the same initialisation.
+    """
     adapters = {
         parameter
         for layer in module.modules()
@@ -183,30 +231,38 @@ def seem_trained(module: nn.Module, start: Mapping[str, Tensor]) -> bool:
 
 
 def _is_real(weight: Tensor) -> bool:
-    """Whether torch can compute statistics of it."""
+    """Returns whether the weight is dense, not complex and not float8, so that torch can compute statistics of it."""
     float8 = weight.is_floating_point() and weight.element_size() == 1
     return is_dense(local(weight)) and not weight.is_complex() and not float8
 
 
 def _overwritten(own: Tensor, initial: Tensor) -> bool:
-    """Whether something replaced a constant, or a default draw of torch's layers. Those write a parameter once.
+    """Returns whether the parameter `own`, which differs from `initial`, was evidently overwritten after its creation.
 
-    The count of writes says nothing of other initialisations, and peft draws its adapters twice.
+    That is so if `initial` is full of one number. It is also so if `initial` looks like the default random draw of
+    torch's layers, which writes a parameter once, and `own` was written more often. The count of writes says nothing
+    about other initialisations, and peft draws its adapters twice.
     """
     if initial.numel() > 1 and initial.min() == initial.max():
         return True
     if own._version <= 1 or initial.ndim < 2:
         return False
-    share = float(initial.abs().max()) * math.sqrt(initial[0].numel())  # of the default bound
+    # Torch's default draw is uniform within ±1/√fan_in. This is the largest value as a share of that bound.
+    share = float(initial.abs().max()) * math.sqrt(initial[0].numel())
     return 1 - _COMPARED_MIN / initial.numel() - 0.01 < share < 1.01
 
 
 def _independent_draws(*weights: Tensor) -> bool:
-    """Whether two weights pass as independent draws from one distribution. Such draws fail once in a million."""
+    """Returns whether two weights pass statistical tests for being independent random draws from one distribution.
+
+    Weights that really are such draws fail the tests once in a million times.
+    """
     one, other = (head(each, _COMPARED_MAX).double() for each in weights)
     root = math.sqrt(len(one))
     correlation = torch.cosine_similarity(one - one.mean(), other - other.mean(), dim=0)
-    beyond = (one.abs() > other.abs().max()).sum()  # k or more with a probability below 2^-k
+    # If the draws are independent, k or more values exceed the other's maximum with a probability below 2^-k.
+    beyond = (one.abs() > other.abs().max()).sum()
     ranks = [torch.searchsorted(each.sort().values, one, right=True) for each in (one, other)]
-    gap = (ranks[0] - ranks[1]).abs().max() / len(one)  # of Kolmogorov and Smirnov
+    # This is the Kolmogorov-Smirnov statistic of the two samples.
+    gap = (ranks[0] - ranks[1]).abs().max() / len(one)
     return bool(correlation < 5.5 / root and beyond < 22 and gap < 4 / root)

@@ -1,1 +1,3 @@
-"""Handles a model's weights: as one flat vector, on devices, and in files."""
+"""Handles a model's weights: lays them out as one flat vector, copies them between devices, and stores them in
+files.
+"""

@@ -1,8 +1,8 @@
 """Lays out a model's parameters as one vector, and its gradients as another.
 
-Nodes exchange and aggregate this vector. Only trainable parameters are in it. Frozen parameters and constants are equal
-at every node. Running statistics are recomputed from the node's own data before each evaluation. So the vector is all
-that a node takes from its peers, and the aggregation rule defends all of it.
+Nodes exchange and aggregate the vector of parameters. It holds only trainable parameters. Frozen parameters and
+constants are equal at every node. Running statistics are recomputed from the node's own data before each evaluation.
+So the vector is all that a node takes from its peers, and the aggregation rule defends all of it.
 """
 
 import copy
@@ -22,30 +22,33 @@ _SWAPPED_AT_ONCE = 2**20
 
 
 class FlatModel:
-    """A module whose trainable parameters live in `vector` and whose gradients live in `gradient`, both float32.
+    """Wraps a module, and keeps its trainable parameters in one float32 `vector` and their gradients in `gradient`.
 
-    Parameters of another dtype are rounded copies of their part of the vector, and their gradients add up in float32.
-    So small steps are not lost, as they would be in bfloat16.
+    A parameter of another dtype is a rounded copy of its part of the vector, and its gradients add up in float32. So
+    small steps are not lost, as they would be in bfloat16.
 
-    Code that gives a parameter or its gradient other memory, as by `weight.data = …`, keeps its effect: see `reattach`.
+    The user's code may give a parameter or its gradient other memory, as `weight.data = …` does. Such an assignment
+    keeps its effect, because `reattach` copies the new values back into the vectors.
 
     Attributes:
-        vector: (d,) float32, contiguous: the exchanged parameters, in the module's order, and then the personal ones.
-        gradient: (d,) float32, contiguous, in the same order.
-        exchanged, personal: the two parts of `vector`, which share its memory.
-        named: the trainable parameters by name, in the order of `vector`.
-        norm_layers: the layers with running statistics; see `normalisation.norm_layers`.
-        kept_in_evaluation: the layers that `train` leaves in evaluation mode.
+        vector: The contiguous (d,) float32 vector of all trainable parameters. The exchanged parameters come first, in
+            the module's order. The personal parameters, which stay at this site, follow.
+        gradient: The contiguous (d,) float32 vector of their gradients, in the same order.
+        exchanged, personal: The two parts of `vector`, as views that share its memory.
+        named: The trainable parameters by name, in the order of `vector`.
+        norm_layers: The layers whose running statistics change in training, such as BatchNorm.
+        kept_in_evaluation: The layers that `train` leaves in evaluation mode.
     """
 
     def __init__(self, module: nn.Module, device: torch.device, personal: str | None = None) -> None:
-        """Move the module to the device and its parameters into one vector.
+        """Moves the module to the device, and its trainable parameters into one vector.
 
         Args:
-            personal: as in `exchanged_parameters`.
+            personal: The comma-separated names of the layers that stay at this site, or None if all are exchanged.
 
         Raises:
-            ConfigError, TrainingError: as in `exchanged_parameters`.
+            ConfigError: `personal` does not divide the model into a personal and an exchanged part.
+            TrainingError: The module has no trainable parameter, or one that nodes cannot exchange.
         """
         self.module = module.to(device)
         self.norm_layers = list(norm_layers(module).values())
@@ -60,9 +63,9 @@ class FlatModel:
         self._rounded: list[tuple[nn.Parameter, Tensor, Tensor]] = []
         self._exact: list[tuple[nn.Parameter, Tensor, Tensor]] = []
         self._resting = set(self.kept_in_evaluation)
-        """With the layers that the model's own passes put in evaluation mode."""
+        """These layers may be in evaluation mode without a warning: the user or the model's passes put them there."""
         self.changes_itself = False
-        """Whether a pass inside `unchanged` has written to a trainable parameter."""
+        """This flag is true once a forward pass inside `unchanged` has written to a trainable parameter."""
         for parameter, values, slopes in self._views(self.vector, self.gradient):
             if parameter.dtype == torch.float32:
                 parameter.data, parameter.grad = values, slopes
@@ -72,16 +75,16 @@ class FlatModel:
                 self._rounded.append((parameter, values, slopes))
 
     def train(self) -> None:
-        """Put the module in training mode, but for the layers that the user keeps in evaluation mode."""
+        """Puts the module in training mode, except for the layers that the user keeps in evaluation mode."""
         self.module.train()
         for layer in self.kept_in_evaluation:
             layer.training = False
 
     def load(self, vector: Tensor) -> None:
-        """Copy a (d,) float32 vector, on any device, into the parameters.
+        """Copies a (d,) float32 vector, which may be on any device, into the trainable parameters.
 
         Raises:
-            ShapeMismatch: if it has another shape or dtype; nothing changes.
+            ShapeMismatch: The vector has another shape or dtype. The parameters are then unchanged.
         """
         require_like(vector, self.vector)
         self.reattach()
@@ -89,12 +92,18 @@ class FlatModel:
         self.refresh()
 
     def refresh(self) -> None:
-        """Update the rounded parameters after `vector` was changed in place."""
+        """Copies `vector` into the parameters that are not float32, and so do not share its memory.
+
+        Call it after changing `vector` in place.
+        """
         for parameter, values, _ in self._rounded:
             parameter.data.copy_(values)
 
     def swap(self, vector: Tensor) -> None:
-        """Exchange the parameters with the content of a vector on their device, without a third vector."""
+        """Swaps the values of the trainable parameters with the contents of `vector`, which is on the same device.
+
+        It works in chunks, so it needs no memory for a third vector.
+        """
         for own, other in zip(
             torch.split(self.vector, _SWAPPED_AT_ONCE), torch.split(vector, _SWAPPED_AT_ONCE), strict=True
         ):
@@ -104,7 +113,11 @@ class FlatModel:
         self.refresh()
 
     def reattach(self) -> None:
-        """Bring parameters and gradients that got other memory back into the vectors, with their new values."""
+        """Makes the float32 parameters and their gradients views of the flat vectors again, if code gave them other
+        memory.
+
+        A parameter's new values are copied into `vector`, and a new gradient is added to `gradient`.
+        """
         for parameter, values, slopes in self._exact:
             if parameter.data_ptr() != values.data_ptr():
                 parameter.data = values.copy_(parameter.data)
@@ -112,10 +125,13 @@ class FlatModel:
                 parameter.grad = slopes if parameter.grad is None else slopes.add_(parameter.grad)
 
     def ignored_changes(self) -> list[str]:
-        """What the user's code has changed since the start, and the training cannot follow.
+        """Returns warnings about changes that the user's code made to the model during training, and that have no
+        effect.
+
+        It reports a parameter that was frozen since the start, and a layer that was put in evaluation mode.
 
         Raises:
-            ConfigError: if there is a trainable parameter outside the vector.
+            ConfigError: The model now has a trainable parameter that is not in the vector.
         """
         known, found = set(self._parameters), []
         for name, parameter in self.module.named_parameters():
@@ -138,7 +154,11 @@ class FlatModel:
 
     @contextmanager
     def unchanged(self) -> Iterator[None]:
-        """Undo afterwards what passes write to the trainable parameters, as `Embedding(max_norm=…)` does."""
+        """Restores the trainable parameters at the end of the block, and so undoes what forward passes wrote to them.
+
+        For example, `Embedding(max_norm=…)` writes to its weight. If anything was written, `changes_itself` becomes
+        true.
+        """
         self.reattach()
         before = self.vector.clone()
         try:
@@ -152,9 +172,11 @@ class FlatModel:
 
     @contextmanager
     def parameters_in(self, vector: Tensor, gradient: Tensor) -> Iterator[None]:
-        """Inside, all trainable parameters are float32 and lie in this vector, and their gradients in the other.
+        """Makes the trainable parameters float32 views of `vector`, and their gradients views of `gradient`, for the
+        block.
 
-        Whatever an optimiser does to the parameters ends in this vector. If that is the model's own, `refresh` it.
+        Whatever an optimizer does to the parameters inside the block ends up in `vector`. If that is the model's own
+        vector, call `refresh` afterwards.
         """
         self.reattach()
         own = [(parameter, parameter.data, _gradient_of(parameter)) for parameter in self._parameters]
@@ -169,9 +191,10 @@ class FlatModel:
 
     @contextmanager
     def constant(self) -> Iterator[None]:
-        """Inside, no pass keeps what a gradient of the parameters needs.
+        """Freezes the trainable parameters for the block, so that no pass keeps what their gradients would need.
 
-        Unlike `torch.no_grad`, it lets models and losses differentiate by their inputs, as forces and physics need.
+        Unlike `torch.no_grad`, it still lets a model or loss differentiate with respect to its inputs, as models of
+        forces and of physics do.
         """
         trainable = [parameter for parameter in self.module.parameters() if parameter.requires_grad]
         for parameter in trainable:
@@ -183,25 +206,29 @@ class FlatModel:
                 parameter.requires_grad = True
 
     def backward(self, loss: Tensor) -> None:
-        """Set `gradient` to the gradient of a scalar loss."""
+        """Sets `gradient` to the gradient of a scalar loss with respect to the trainable parameters."""
         self.accumulate([loss])
 
     def differentiate(self, loss: Tensor) -> None:
-        """As `backward`, without the passes that zero and add. Only for models whose code ignores `.grad`."""
+        """Sets `gradient` to the gradient of a scalar loss, without the steps of `backward` that zero and accumulate.
+
+        Use it only for models whose code ignores `.grad`.
+        """
         parameters, _, parts = zip(*self._exact, *self._rounded, strict=True)
         for slopes, found in zip(parts, torch.autograd.grad(loss, parameters, materialize_grads=True), strict=True):
             slopes.copy_(found)
 
     def accumulate(self, losses: Iterable[Tensor], copies: Sequence["FlatModel"] = ()) -> Tensor:
-        """Set `gradient` to that of the sum of some scalar losses, and return the sum, on the device.
+        """Sets `gradient` to the gradient of the sum of the scalar losses, and returns that sum on the model's device.
 
         Each loss is differentiated before the next is requested, so only one graph is in memory.
 
         Args:
-            copies: replicas on any devices that took part in the losses. Their gradients are added to this one's.
+            copies: Replicas of the model, on any devices, that took part in the losses. Their gradients are added to
+                this model's gradient.
 
         Raises:
-            TrainingError: if a loss is not a scalar.
+            TrainingError: A loss is not a scalar.
         """
         models = (self, *copies)
         for model in models:
@@ -219,7 +246,7 @@ class FlatModel:
         return total
 
     def _views(self, vector: Tensor, gradient: Tensor) -> Iterator[tuple[nn.Parameter, Tensor, Tensor]]:
-        """Each trainable parameter with its part of two vectors, in its shape."""
+        """Yields each trainable parameter with its slices of `vector` and of `gradient`, both viewed in its shape."""
         sizes = [parameter.numel() for parameter in self._parameters]
         parts = zip(self._parameters, torch.split(vector, sizes), torch.split(gradient, sizes), strict=True)
         return ((each, values.view(each.shape), slopes.view(each.shape)) for each, values, slopes in parts)
@@ -231,7 +258,10 @@ class FlatModel:
             _gradient_of(parameter).zero_()
 
     def _collect_rounded(self) -> None:
-        """Add the gradients of rounded parameters to the vector, and zero them. Keep what code wrote to them."""
+        """Adds the gradients of the parameters that are not float32 to `gradient`, and then zeroes their own `.grad`.
+
+        If the user's code wrote to such a parameter, the written values are copied into `vector`.
+        """
         for parameter, values, slopes in self._rounded:
             if not torch.equal(parameter.data, rounded := values.to(parameter.dtype)):
                 values.copy_(values.where(parameter.data == rounded, parameter.data))
@@ -240,12 +270,13 @@ class FlatModel:
 
 
 def copied(module: nn.Module) -> nn.Module:
-    """A deep copy of the module, with its ties, frozen parameters and gradient hooks.
+    """Returns a deep copy of the module that keeps its tied weights, frozen parameters and gradient hooks.
 
-    Layers with weight normalisation or pruning keep results of an earlier pass, which are copied without their history.
+    Layers with weight normalisation or pruning hold results of an earlier pass. These tensors are copied without their
+    autograd history.
 
     Raises:
-        ConfigError: if the module cannot be copied.
+        ConfigError: The module cannot be copied.
     """
     kept = [value for layer in module.modules() for value in vars(layer).values() if isinstance(value, Tensor)]
     try:
@@ -266,14 +297,18 @@ def copied(module: nn.Module) -> nn.Module:
 
 
 def exchanged_parameters(module: nn.Module, personal: str | None) -> dict[str, nn.Parameter]:
-    """The parameters that nodes exchange by name, in order, tied ones once: all trainable ones but the personal.
+    """Returns the parameters that nodes exchange, by name: all trainable parameters except the personal ones.
+
+    They are in the module's order, and a tied parameter appears once.
 
     Args:
-        personal: the part that stays at each node; see `p2pnode.training.parameters.personal`. None: all are exchanged.
+        personal: The comma-separated names of the layers that stay at each site; see
+            `p2pnode.training.parameters.personal`. With None, all trainable parameters are exchanged.
 
     Raises:
-        ConfigError: if nothing that trains is personal, no parameter is exchanged, or one is both.
-        TrainingError: as in `trainable_parameters`.
+        ConfigError: The personal part holds nothing that trains, or it holds all trainable parameters, or one of its
+            parameters is tied to an exchanged one.
+        TrainingError: The module has no trainable parameter, or one that nodes cannot exchange.
     """
     trainable = trainable_parameters(module)
     if personal is None:
@@ -301,10 +336,10 @@ def exchanged_parameters(module: nn.Module, personal: str | None) -> dict[str, n
 
 
 def trainable_parameters(module: nn.Module) -> dict[str, nn.Parameter]:
-    """The trainable parameters by name, in order, tied ones once.
+    """Returns the module's trainable parameters by name, in the module's order. A tied parameter appears once.
 
     Raises:
-        TrainingError: if there are none, or rounds cannot exchange one.
+        TrainingError: The module has no trainable parameter, or one that nodes cannot exchange, such as a complex one.
     """
     named = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
     if not named:
@@ -316,7 +351,7 @@ def trainable_parameters(module: nn.Module) -> dict[str, nn.Parameter]:
 
 
 def unflatten(module: nn.Module) -> None:
-    """Give each parameter its own memory again, as before `FlatModel`."""
+    """Gives each trainable parameter its own memory again, as it had before `FlatModel`, and drops its gradient."""
     for parameter in module.parameters():
         if parameter.requires_grad:
             parameter.data = parameter.data.clone()
@@ -324,10 +359,10 @@ def unflatten(module: nn.Module) -> None:
 
 
 def require_scalar(loss: object) -> None:
-    """Check that a loss is a tensor with one number.
+    """Checks that a loss is a tensor with exactly one element.
 
     Raises:
-        TrainingError: if not.
+        TrainingError: The loss is not a tensor, or has another number of elements.
     """
     if not isinstance(loss, Tensor):
         raise TrainingError(f"the loss is a {type(loss).__name__}", remedy="return only the tensor to minimise")
@@ -336,10 +371,10 @@ def require_scalar(loss: object) -> None:
 
 
 def require_like(vector: Tensor, model: Tensor) -> None:
-    """Check that a vector has the model's shape and dtype.
+    """Checks that `vector` has the same shape and dtype as `model`, the flat vector of the model's parameters.
 
     Raises:
-        ShapeMismatch: if not.
+        ShapeMismatch: The shape or the dtype differs.
     """
     if vector.shape != model.shape or vector.dtype != model.dtype:
         raise ShapeMismatch(
@@ -349,7 +384,10 @@ def require_like(vector: Tensor, model: Tensor) -> None:
 
 
 def to_host(vector: Tensor) -> Tensor:
-    """The vector in host memory, pinned for copies from a GPU: 0.7 ms instead of 24 ms for 10 million numbers."""
+    """Returns a copy of a CUDA vector in pinned host memory. A vector on any other device is returned as it is.
+
+    With pinned memory, copying 10 million numbers from a GPU takes 0.7 ms instead of 24 ms.
+    """
     if not vector.is_cuda:
         return vector
     with torch.cuda.device(vector.device):
@@ -357,29 +395,32 @@ def to_host(vector: Tensor) -> Tensor:
 
 
 def require_finite(vector: Tensor, t: int) -> None:
-    """Check that a vector of step t has no NaN and no infinity.
+    """Checks that the vector contains no NaN and no infinity.
 
     Raises:
-        NonFinite: if it has.
+        NonFinite: The vector contains such a value. The message names `t` as the step that led to it.
     """
     if not is_finite(vector):
         raise NonFinite(f"step {t} leads to NaN or infinity; a smaller lr may keep it finite")
 
 
 def is_finite(tensor: Tensor) -> bool:
-    """Whether it has no NaN and no infinity."""
-    # NaN and infinity survive every sum, which takes half the time of aminmax. Finite numbers may overflow in it, too.
+    """Returns whether the tensor contains no NaN and no infinity."""
+    # NaN and infinity survive every sum, and a sum takes half the time of `aminmax`. But a sum of finite numbers may
+    # overflow, so a sum that is not finite needs the exact test.
     return math.isfinite(abs(tensor.detach().sum().item())) or bool(tensor.isfinite().all())
 
 
 def _place(parameters: Iterable[tuple[nn.Parameter, Tensor, Tensor]]) -> None:
-    """Give each parameter these values and this gradient, which share memory with it."""
+    """Sets the `.data` and `.grad` of each parameter to the two tensors that come with it, without copying them."""
     for parameter, values, gradient in parameters:
-        parameter.grad = None  # it would need the dtype of the values
+        # The old gradient goes first, because torch requires it to have the dtype of the new values.
+        parameter.grad = None
         parameter.data, parameter.grad = values, gradient
 
 
 def _gradient_of(parameter: nn.Parameter) -> Tensor:
-    if parameter.grad is None:  # after zero_grad
+    # A call of `zero_grad` may have set the gradient to None.
+    if parameter.grad is None:
         parameter.grad = torch.zeros_like(parameter)
     return parameter.grad

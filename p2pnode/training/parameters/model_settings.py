@@ -1,7 +1,7 @@
-"""The settings that give a model's weights and outputs their meaning, such as the order of its labels.
+"""Collects and compares the settings that decide what a model's weights and outputs mean, such as its label order.
 
-Models with equal shapes may differ in them, and their average is then nonsense. Libraries add and fill settings as they
-go, so only those count that both the genesis and a site state.
+Models of equal shapes may differ in these settings, and their average is then nonsense. Libraries add settings and fill
+them in over time, so a setting is compared only if both the genesis and the site state it.
 """
 
 import json
@@ -22,36 +22,47 @@ _OF_THE_BODY = re.compile(
     r"activation(_function)?|\w+_act|\w+_eps(ilon)?|\w*_heads?|(classifier_)?pooling\w*|"
     r"peft_type|lora_alpha|alpha_pattern|use_rslora"
 )
-"""Settings of transformers and peft. Sites may differ in the others, such as dropout and the cache."""
+"""This pattern matches the settings of transformers and peft that must be equal at all sites.
+
+Sites may differ in the other settings, such as dropout and the cache.
+"""
 
 _CONFIGS = {"PretrainedConfig", "PreTrainedConfig", "PeftConfigMixin"}
-"""Their classes. A script's own configuration may hold a site's choices under the same names."""
+"""These are the names of the configuration classes of transformers and peft. Only their settings are compared.
+
+A script's own configuration object may hold a site's choices under the same setting names.
+"""
 
 _LABELS = ("id2label", "label2id", "class_to_idx", "class_names", "classes")
-"""Where a configuration or a module keeps the names of its outputs."""
+"""A configuration or a module keeps the names of its output classes in an attribute with one of these names."""
 
 _VOCABULARY = ("vocabulary", "vocab", "stoi", "itos", "word2idx", "idx2word", "word_to_ix", "token_to_id")
-"""Where a module keeps the words of its inputs."""
+"""A module keeps the vocabulary of its inputs in an attribute with one of these names."""
 
 _SHOWN = 80
-"""Characters of a value. A digest stands for the rest."""
+"""A setting's value is shown with at most this many characters. A longer value is cut, and its digest is added."""
 
 
 def meaning(module: nn.Module, *, outputs: bool = True) -> tuple[str, ...]:
-    """Lines `name = value`.
+    """Returns the model's settings that must be equal at all sites, as lines of the form `name = value`.
+
+    They include the names of its labels, a digest of its vocabulary, and settings of transformers and peft. Lines that
+    exceed the limits of the genesis on length or number are dropped.
 
     Args:
-        outputs: whether all sites must have the same outputs.
+        outputs: True if all sites must have the same outputs. False leaves out labels, vocabulary and problem type.
     """
     lines = (f"{json.dumps(name)[1:-1]} = {_shown(value)}" for name, value in _settings(module, outputs=outputs))
     return tuple(line for line in dict.fromkeys(lines) if len(line) <= MEANING_LENGTH_MAX)[:MEANINGS_MAX]
 
 
 def require_same_meaning(own: Sequence[str], agreed: Sequence[str]) -> None:
-    """Compare a site's `meaning` with that of the genesis.
+    """Checks that this site's model has the same settings, such as the order of labels, as the genesis states.
+
+    Both arguments are lines `name = value`, as `meaning` returns them. A setting that only one side has is ignored.
 
     Raises:
-        ConfigError: with the first setting that differs.
+        ConfigError: A setting differs. The message names the first such setting.
     """
     theirs = dict(line.partition(" = ")[::2] for line in agreed)
     for name, value in (line.partition(" = ")[::2] for line in own):
@@ -79,7 +90,8 @@ def _settings(module: nn.Module, *, outputs: bool) -> Iterator[tuple[str, object
         if outputs and (labels := _labels(own)):
             yield f"{prefix}labels", labels
         if outputs and (words := _words(own)):
-            digest = blake3.blake3(json.dumps(words).encode()).hexdigest(8)  # the words may be private
+            # Only a digest leaves the site, because the words may be private.
+            digest = blake3.blake3(json.dumps(words).encode()).hexdigest(8)
             yield f"{prefix}vocabulary", f"{len(words)} words ({digest})"
         for name, config in configs.items():
             if _CONFIGS & {kind.__name__ for kind in type(config).__mro__} and id(config) not in seen:
@@ -97,7 +109,10 @@ def _of_config(values: Mapping[str, Any], *, outputs: bool) -> Iterator[tuple[st
 
 
 def _words(values: Mapping[str, Any]) -> list[tuple[int, str]]:
-    """The numbered words of a vocabulary, sorted. A `defaultdict` grows with lookups, and a `Counter` has counts."""
+    """Returns the vocabulary among these attributes of a module as sorted (number, word) pairs, or an empty list.
+
+    It ignores a `defaultdict`, which grows with lookups, and a `Counter`, whose numbers are counts.
+    """
     for found in (values.get(key) for key in _VOCABULARY):
         pairs: list[tuple[Any, Any]] = []
         if isinstance(found, list | tuple):
@@ -110,7 +125,10 @@ def _words(values: Mapping[str, Any]) -> list[tuple[int, str]]:
 
 
 def _labels(values: Mapping[str, Any]) -> list[str]:
-    """The names of the outputs, in order; none if there are only transformers' placeholders."""
+    """Returns the class names that these attributes or settings hold, in the order of the model's outputs.
+
+    The list is empty if there are no names, or only the placeholders of transformers, such as `LABEL_0`.
+    """
     for found in (values.get(key) for key in _LABELS):
         if isinstance(found, Mapping):
             pairs = [pair if isinstance(pair[1], str) else pair[::-1] for pair in found.items()]
@@ -129,5 +147,5 @@ def _shown(value: object) -> str:
 
 
 def _number(text: str) -> float:
-    """16.0 means the same as 16."""
+    """Parses a JSON number, and returns an int if it is whole, so that 16.0 and 16 count as the same setting."""
     return int(number) if (number := float(text)).is_integer() else number

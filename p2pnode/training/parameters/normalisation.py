@@ -1,4 +1,4 @@
-"""Finds the layers whose running statistics change in training, and computes these statistics."""
+"""Finds the layers whose running statistics change in training, such as BatchNorm, and handles these statistics."""
 
 from collections import Counter
 from collections.abc import Collection, Iterator
@@ -9,13 +9,16 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
 _SHIFT_MAX = 0.5
-"""In standard deviations of a layer's normalised outputs. Batches of 16 from the same data cause about 0.1."""
+"""The user is warned if the final model's statistics shift a layer's normalised outputs by more than this.
+
+The unit is the standard deviation of those outputs. Batches of 16 samples from the same data cause about 0.1.
+"""
 
 _EPSILON = 1e-5
 
 
 def norm_layers(module: nn.Module) -> dict[str, _NormBase]:
-    """The layers with running statistics that change in training, such as BatchNorm, by name.
+    """Returns, by name, the layers whose running statistics change in training, such as BatchNorm.
 
     The statistics of all other layers are constants of the model.
     """
@@ -28,13 +31,20 @@ def norm_layers(module: nn.Module) -> dict[str, _NormBase]:
 
 
 def running_statistics(layers: Collection[_NormBase]) -> Tensor:
-    """The running means of all these layers, and then their variances: (2·channels,) float32 on the CPU."""
-    none = torch.empty(0, dtype=torch.float32, device="cpu")  # whatever defaults the user has set
+    """Returns the running means of all these layers, followed by their running variances, in one vector.
+
+    The vector is (2·channels,) float32 on the CPU, where channels is the total over the layers.
+    """
+    # The dtype and the device are explicit, because the user may have changed torch's defaults.
+    none = torch.empty(0, dtype=torch.float32, device="cpu")
     return torch.cat([none, *(buffer.float().cpu() for buffer in _statistics(layers))])
 
 
 def load_statistics(layers: Collection[_NormBase], statistics: Tensor) -> None:
-    """Set what `running_statistics` returns. The counts of batches become 0, so that they are equal at all nodes."""
+    """Sets the layers' running means and variances from a vector in the form that `running_statistics` returns.
+
+    Negative variances become 0. The layers' counts of batches become 0, so that they are equal at all nodes.
+    """
     buffers = _statistics(layers)
     for buffer, values in zip(buffers, statistics.split_with_sizes([len(each) for each in buffers]), strict=True):
         buffer.copy_(values)
@@ -46,7 +56,16 @@ def load_statistics(layers: Collection[_NormBase], statistics: Tensor) -> None:
 
 
 def unlike_statistics(module: nn.Module, layers: Collection[nn.Module], own: Tensor, common: Tensor) -> str | None:
-    """A warning, if the final model's `running_statistics` change what the layers gave at this site in training."""
+    """Returns a warning if the final model's running statistics differ much from this site's own, and otherwise None.
+
+    The layers would then give other outputs at this site than they gave in training. The warning names the layer whose
+    outputs shift most.
+
+    Args:
+        layers: The module's layers that have running statistics.
+        own: The statistics with which this site trained, in the form that `running_statistics` returns.
+        common: The final model's statistics, which come from all sites, in the same form.
+    """
     (mean, variance), (centre, spread) = (each.double().view(2, -1) for each in (own, common))
     spread, variance = spread + _EPSILON, variance + _EPSILON
     squares = (mean - centre).square() / spread + ((variance / spread).sqrt() - 1).square()
@@ -71,9 +90,10 @@ def _statistics(layers: Collection[_NormBase]) -> list[Tensor]:
 
 
 def kept_in_evaluation(module: nn.Module) -> set[nn.Module]:
-    """The layers that stay in evaluation mode while the module trains.
+    """Returns the layers that must stay in evaluation mode while the module trains.
 
-    The user's `train` leaves them there, or they alone are in that mode now. The module must be as the user made it.
+    A layer counts if the module's own `train` method leaves it in evaluation mode, or if it is in that mode now while
+    the module as a whole is in training mode. So the modes must still be as the user set them.
     """
     modes = {layer: layer.training for layer in module.modules()}
     module.train()
@@ -83,17 +103,22 @@ def kept_in_evaluation(module: nn.Module) -> set[nn.Module]:
 
 
 def set_modes(modes: dict[nn.Module, bool]) -> None:
-    """Set whether each layer is in training mode."""
+    """Puts each layer in training mode if its value in `modes` is true, and otherwise in evaluation mode.
+
+    Unlike `train`, it does not change a layer's children.
+    """
     for layer, training in modes.items():
         layer.training = training
 
 
 @contextmanager
 def recomputed_norm_stats(layers: Collection[_NormBase]) -> Iterator[None]:
-    """Recompute running statistics as the plain mean over all batches that the layers process inside.
+    """Makes the layers recompute their running statistics as the plain mean over all batches that pass inside the
+    block.
 
-    A layer that is in evaluation mode when its turn comes keeps its statistics. Source: "precise" batch normalisation,
-    arXiv 2105.07576, section 3.
+    A layer that is in evaluation mode when it is called keeps its statistics.
+
+    Source: "precise" batch normalisation, arXiv 2105.07576, section 3.
     """
     momenta, batches = {layer: layer.momentum for layer in layers}, Counter[nn.Module]()
 
@@ -103,7 +128,8 @@ def recomputed_norm_stats(layers: Collection[_NormBase]) -> Iterator[None]:
             if not batches[layer]:
                 layer.reset_running_stats()
             batches[layer] += 1
-            layer.momentum = 1 / batches[layer]  # None would do, but not for InstanceNorm
+            # A momentum of None also gives the plain mean in BatchNorm, but not in InstanceNorm.
+            layer.momentum = 1 / batches[layer]
 
     hooks = [layer.register_forward_pre_hook(begin_batch) for layer in layers]
     try:

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Obstacle:
-    """The reason why a tensor cannot be stored in a file or exchanged with peers. The caller raises it as an error.
+    """States why a tensor cannot be stored in a file or exchanged with peers. The caller turns it into an error.
 
     Attributes:
         text: The cause, worded to follow the tensor's name, such as "is not dense".

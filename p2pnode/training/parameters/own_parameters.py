@@ -1,6 +1,7 @@
-"""Finds parameters that only this site trains, such as its rows of an embedding, and that the rule therefore drops.
+"""Finds parameters that only this site trains, and whose changes the aggregation rule therefore drops.
 
-A rule on single coordinates cannot tell such a site from an attacker. The model then never learns these parameters.
+An example is this site's rows of an embedding. A coordinate-wise rule cannot tell such a site from a Byzantine one, so
+the model never learns these parameters.
 """
 
 from collections.abc import Mapping, Sequence
@@ -10,21 +11,25 @@ import numpy as np
 from p2pnode.arrays.vectors import Vector, WireVector, from_wire
 
 _CHUNK, _CHUNKS_MAX = 2**14, 16
-"""Of a larger weight, only so many evenly spaced chunks are looked at."""
+"""The check samples a large weight: it examines about `_CHUNKS_MAX` evenly spaced chunks of `_CHUNK` elements."""
 
 _DROPPED_MIN = 16
-"""Fewer numbers of a weight justify no warning."""
+"""A warning needs at least this many elements of one weight whose changes were dropped."""
 
 _KEPT = 0.01
-"""A change counts as dropped if the aggregate keeps at most this share of it."""
+"""This site's change to an element counts as dropped if the aggregate keeps at most this fraction of the change."""
 
 
 def dropped_changes(sizes: Mapping[str, int], rows: Sequence[WireVector], own: int, aggregate: Vector) -> str | None:
-    """A warning, if most of this site's changes to a weight are its alone, and the aggregate has none of them.
+    """Returns a warning if the aggregation rule drops most of this site's changes to some weight, and otherwise None.
+
+    A change counts only if most peers left that element unchanged, and the aggregate keeps almost nothing of it.
 
     Args:
-        sizes: the elements of each exchanged weight, in order.
-        rows: the models or gradients of a step, with this site's at the index `own`.
+        sizes: The number of elements of each exchanged weight, by name and in the order of the vector.
+        rows: The models or gradients that the members sent in one step.
+        own: The index of this site's vector in `rows`.
+        aggregate: The vector that the rule computed from `rows`.
     """
     end = 0
     for name, size in sizes.items():

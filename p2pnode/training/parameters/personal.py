@@ -1,6 +1,7 @@
-"""The part of a model that each site trains for itself: one layer, such as a head, or several, as in FedBN.
+"""Identifies the personal part of a model, which each site trains for itself and does not exchange.
 
-Inside p2pnode it is one text: the names of layers, parameters or buffers, separated by commas.
+The personal part is one layer, such as a head, or several, as in FedBN. Inside p2pnode, one string names it: the names
+of layers, parameters or buffers, separated by commas.
 """
 
 from collections.abc import Iterable
@@ -12,19 +13,21 @@ from torch.nn.modules.batchnorm import _NormBase
 from p2pnode.errors import ConfigError
 
 Personal: TypeAlias = str | Iterable[str] | None
-"""What users give."""
+"""Users name the layers that each site keeps to itself in one of these forms: a name, several names, or None."""
 
 CHECKPOINTED = "_checkpoint_wrapped_module."
-"""What torch's `checkpoint_wrapper` adds to the paths of weights, and takes out of the `state_dict`."""
+"""Torch's `checkpoint_wrapper` adds this segment to the paths of weights, but removes it from `state_dict` keys."""
 
 _NORMS = (_NormBase, nn.LayerNorm, nn.GroupNorm, nn.RMSNorm)
 
 
 def personal_part(given: Personal) -> str | None:
-    """The text for a user's `personal=`; None if it names nothing.
+    """Converts a user's `personal=` argument into one string of comma-separated names, or None if it names nothing.
+
+    A string is returned unchanged. The names in a collection are sorted, and duplicates are removed.
 
     Raises:
-        ConfigError: if it holds anything but names.
+        ConfigError: The argument holds something that is not a string.
     """
     if given is None or isinstance(given, str):
         return given
@@ -40,16 +43,21 @@ def personal_part(given: Personal) -> str | None:
 
 
 def is_personal(name: str, personal: str | None) -> bool:
-    """Whether the weight of this name is in the personal part."""
+    """Returns whether the weight with this name belongs to the part of the model that each site keeps to itself.
+
+    Args:
+        personal: The comma-separated names of that part's layers, parameters or buffers, or None if there is none.
+    """
     paths = (f"{name}.", f"{name}.".replace(CHECKPOINTED, ""))
     return personal is not None and any(path.startswith(f"{part}.") for path in paths for part in personal.split(","))
 
 
 def require_parts(module: nn.Module, personal: str) -> None:
-    """Check that each name is in the model, and that no layer's running statistics are torn apart.
+    """Checks that each of the comma-separated names in `personal` is a valid part of the model for a site to keep.
 
     Raises:
-        ConfigError: if not.
+        ConfigError: A name matches no parameter or buffer, or the names include only one of a layer's running mean and
+            running variance.
     """
     weights = dict(module.named_parameters(remove_duplicate=False)) | dict(module.named_buffers(remove_duplicate=False))
     for part in personal.split(","):
@@ -71,7 +79,11 @@ def require_parts(module: nn.Module, personal: str) -> None:
 
 
 def frees_outputs(module: nn.Module, personal: str | None) -> bool:
-    """Whether sites may differ in their columns and classes. Personal normalisation alone does not allow that."""
+    """Returns whether the personal layers allow the sites to differ in their input columns and output classes.
+
+    That is so if any personal parameter lies outside the normalisation layers. Personal normalisation alone does not
+    allow such differences.
+    """
     return any(
         is_personal(f"{path}.{name}".lstrip("."), personal)
         for path, layer in module.named_modules(remove_duplicate=False)

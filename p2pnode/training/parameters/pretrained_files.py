@@ -1,7 +1,7 @@
-"""Finds the files from which transformers loaded a model, and the frozen weights that are not in them.
+"""Finds the files from which transformers loaded a model, and the frozen weights that these files do not hold.
 
 Weights are matched by their values, because loaders and adapters rename them, and because a model does not remember
-its revision. Of all candidate folders, those count that hold most of the model's weights.
+its revision. Among all candidate folders, the ones that hold the most weights of the model are chosen.
 """
 
 from collections import defaultdict, deque
@@ -21,23 +21,27 @@ from p2pnode.training.parameters.sharded import is_sharded, pieces
 from p2pnode.training.parameters.tensors import dtype_name, head
 
 _SAMPLED = 16
-"""A weight is recognized by so many numbers at its start, and as many at its end."""
+"""A weight is recognised in a file by this many numbers at its start, and as many at its end."""
 
 _ROUNDING = 2.0**-6
-"""A weight may have been cast to bfloat16 since it was loaded."""
+"""This is the relative tolerance for matching a weight with a stored one, since it may have been cast to bfloat16."""
 
 _SMALL_BYTES = 2**26
-"""Frozen weights that no file holds may travel up to this size, without a proof that they are random."""
+"""Frozen weights that no pretrained file holds are sent to all sites if they have at most this many bytes in total.
+
+Up to this size, no proof is needed that they are random.
+"""
 
 
 @dataclass(frozen=True)
 class Unmatched:
-    """The frozen parameters of pretrained models that were found in no file.
+    """Holds the frozen parameters of pretrained models that were found in no pretrained file.
 
     Attributes:
-        new: the model's files lack them, as they lack resized embeddings or a new pooler. They are random.
-        unexplained: they may be loaded or random. Either the files were not found, as after `cache_dir=`, or they are
-            no safetensors, or they lack so much that the loader has probably converted the weights.
+        new: The parameters that the model's files lack, such as resized embeddings or a new pooler. They are random.
+        unexplained: The parameters that may be either loaded or random. The files were not found, as after
+            `cache_dir=`, or they are not safetensors, or they lack so much that the loader has probably converted the
+            weights.
     """
 
     new: set[nn.Parameter]
@@ -46,7 +50,13 @@ class Unmatched:
 
 @dataclass(frozen=True)
 class _Match:
-    """The folders that fit one model equally well, and the parameters that the first of them holds."""
+    """Records which folders hold the weights of one pretrained model.
+
+    Attributes:
+        model: The pretrained model.
+        folders: The candidate folders that match the model best. They all match equally well.
+        found: The model's parameters that the first of these folders holds.
+    """
 
     model: nn.Module
     folders: list[Folder]
@@ -54,15 +64,19 @@ class _Match:
 
 
 def matching_folders(module: nn.Module) -> list[Folder]:
-    """Returns the folders that hold the weights of the module's pretrained models. Uses no network.
+    """Returns the folders on this machine that hold the weights of the pretrained models in the module.
 
-    Revisions may differ in numbers that were not compared, so a model can have several. Callers compare all bits.
+    It downloads nothing. Only a few numbers of each weight are compared, and revisions may differ in other numbers. So
+    one model can match several folders, and callers must compare all bits.
     """
     return list(dict.fromkeys(folder for match in _matches(module) for folder in match.folders))
 
 
 def unmatched(module: nn.Module) -> Unmatched:
-    """Returns the frozen parameters of the module's pretrained models that their files do not hold."""
+    """Returns the frozen parameters of the module's pretrained models that the pretrained files do not hold.
+
+    The result separates the parameters that are known to be random from the ones whose origin is unknown.
+    """
     if not any(_frozen(model) for model in _pretrained_models(module)):
         return Unmatched(set(), set())
     matches = _matches(module)
@@ -83,12 +97,15 @@ def unmatched(module: nn.Module) -> Unmatched:
 
 
 def are_small(parameters: Iterable[Tensor]) -> bool:
-    """Returns whether these parameters are small enough to travel to every site as a precaution."""
+    """Returns whether these parameters together are small enough (64 MiB) to send to every site as a precaution."""
     return sum(each.numel() * each.dtype.itemsize for each in parameters) <= _SMALL_BYTES
 
 
 def is_plain(weight: Tensor) -> bool:
-    """Whether it is an array of floating-point numbers, whole or sharded, as pretrained files hold them."""
+    """Returns whether the weight is an ordinary dense floating-point tensor, such as pretrained files hold.
+
+    It may be whole or sharded, but must have at least one dimension and one element.
+    """
     if type(weight).__name__ not in ("Tensor", "Parameter", "DTensor") or weight.is_meta or weight.is_nested:
         return False
     stored = weight.layout == torch.strided and weight.dtype.is_floating_point and dtype_name(weight.dtype)
@@ -104,7 +121,10 @@ def _frozen(model: nn.Module) -> set[nn.Parameter]:
 
 
 def _matches(module: nn.Module) -> list[_Match]:
-    """Matches each model by itself, because two may come from different revisions or subfolders of one repository."""
+    """Returns the best-matching folders for each pretrained model in the module.
+
+    Each model is matched by itself, because two may come from different revisions or subfolders of one repository.
+    """
     models = _pretrained_models(module)
     folders = {name: candidate_folders(name) for name in {str(model.name_or_path) for model in models}}
     with_files = [model for model in models if any(folder.files for folder in folders[str(model.name_or_path)])]
@@ -116,7 +136,8 @@ def _matches(module: nn.Module) -> list[_Match]:
     matches = []
     for model in models:
         own = distinctive.intersection(model.parameters())
-        decisive = own & _frozen(model) or own  # training changes the others
+        # Frozen weights decide if there are any, because training changes the others.
+        decisive = own & _frozen(model) or own
         scores = {each: len(held[each] & decisive) for each in folders[str(model.name_or_path)] if held[each] & own}
         best = [folder for folder, score in scores.items() if score == max(scores.values())]
         found = held[best[0]].intersection(model.parameters()) if best else set()
@@ -125,7 +146,10 @@ def _matches(module: nn.Module) -> list[_Match]:
 
 
 def _without_duplicates(folders: Iterable[Folder]) -> list[Folder]:
-    """Snapshots that differ only in other files, such as a README, link to the same files of weights."""
+    """Returns the folders, but only the first of any that link to the same weights files.
+
+    Snapshots in the hub's cache share their weights files if they differ only in other files, such as a README.
+    """
     first: dict[frozenset[Path], Folder] = {}
     for folder in folders:
         first.setdefault(frozenset(file.resolve() for file in folder.files), folder)
@@ -133,7 +157,11 @@ def _without_duplicates(folders: Iterable[Folder]) -> list[Folder]:
 
 
 def _new_vocabularies(model: nn.Module) -> Iterator[int]:
-    """Yields the number of tokens of a model that matches no folder, if every candidate states another number."""
+    """Yields the model's vocabulary size if it was resized after loading, and otherwise yields nothing.
+
+    It is meant for a model that matches no folder. The vocabulary counts as resized if at least one candidate folder
+    states a size in its `config.json`, and none states the model's size.
+    """
     now, stored = getattr(getattr(model, "config", None), "vocab_size", None), []
     for folder in candidate_folders(str(model.name_or_path)):
         with suppress(ConfigError, KeyError, TypeError):
@@ -143,7 +171,11 @@ def _new_vocabularies(model: nn.Module) -> Iterator[int]:
 
 
 def _held(folder: Folder, samples: dict[nn.Parameter, Tensor]) -> set[nn.Parameter]:
-    """Returns the parameters for which the folder has a weight of the same shape and with the same sample."""
+    """Returns the parameters that the folder's files hold, judged by their shapes and by a few of their numbers.
+
+    Args:
+        samples: The first and last numbers of each parameter to look for.
+    """
     stored = _stored_samples(folder, {tuple(each.shape) for each in samples})
     return {each for each, sample in samples.items() if _is_among(sample, stored.get(tuple(each.shape), []))}
 
@@ -160,13 +192,18 @@ def _stored_samples(folder: Folder, shapes: Collection[tuple[int, ...]]) -> dict
 
 
 def _sample(weight: Tensor) -> Tensor:
-    """Returns a weight's first and last numbers. Only the last tell apart two extensions of one vocabulary."""
+    """Returns a weight's first and last numbers as one float32 vector, by which it is recognised in pretrained files.
+
+    The last numbers are needed because only they distinguish two extensions of one vocabulary.
+    """
     rows = pieces(weight) if is_sharded(weight) else [weight.detach()[-_SAMPLED:]]
     return torch.cat([head(weight, _SAMPLED), _tail(rows)]).float()
 
 
 def _tail(parts: Iterable[Tensor]) -> Tensor:
-    """Returns the last numbers of a weight that arrives in parts, in a flat copy on the CPU."""
+    """Returns the last `_SAMPLED` numbers of a weight that is given in consecutive pieces, as a flat copy on the
+    CPU.
+    """
     ends = deque((part.flatten()[-_SAMPLED:].to("cpu", copy=True) for part in parts if part.numel()), _SAMPLED)
     return torch.cat(list(ends))[-_SAMPLED:]
 

@@ -1,10 +1,11 @@
-"""Writes and reads a network's initial weights, of which the public ones need not travel.
+"""Writes and reads a network's initial weights. The file may leave out the weights that are public.
 
-Public weights are parameters that come unchanged from pretrained files. Only the creator knows whether every site has
-those files, so it must ask for this. The file then names them, and each site's model brings its own.
+Public weights are parameters that come unchanged from pretrained files. Only the network's creator knows whether every
+site has those files, so the creator must ask to leave them out. The file then only names them, and each site's model
+brings its own.
 
-Unlike a frozen base, they change in training, and a script that restarts from its own checkpoint brings other values.
-So a home keeps the values of its first start.
+Unlike frozen weights, public weights change in training, and a script that restarts from its own checkpoint brings
+other values. So a home keeps a copy of the values with which its node first started.
 """
 
 from collections import defaultdict
@@ -25,20 +26,24 @@ from p2pnode.training.parameters.pretrained_files import is_plain, matching_fold
 from p2pnode.training.parameters.pretrained_folders import Folder
 
 _ORIGIN_MAX = 300
-"""Characters of the origin that an error shows."""
+"""An error shows at most this many characters of the text that names the pretrained model."""
 
 _COPY_OF = "public_digest"
-"""In the metadata of a home's copy."""
+"""A home's copy of the public weights states their digest under this metadata key, which ties it to one network."""
 
 
 def start_parts(
     module: nn.Module, about: Mapping[str, str], base: Collection[str] | None, *, public: bool = False
 ) -> tuple[Iterator[bytes | memoryview], int]:
-    """The file of initial weights piece by piece, and the bytes of its public weights.
+    """Returns the bytes of the file of initial weights, piece by piece, and the size of the public weights in bytes.
+
+    Public weights are the parameters that come unchanged from pretrained files. Their size is returned whether or not
+    the file holds them.
 
     Args:
-        base: as in `weights.to_safetensors`.
-        public: whether the file leaves the public weights out.
+        about: Entries for the file's metadata.
+        base: The names of the frozen weights to leave out. With None, the file holds the whole `state_dict`.
+        public: True leaves the public weights out of the file, so that each site must load them itself.
     """
     tensors, metadata = weights.start_content(module, about, base)
     found = _in_pretrained_files(module, tensors)
@@ -55,7 +60,11 @@ def start_parts(
 
 
 def _in_pretrained_files(module: nn.Module, tensors: Mapping[str, Tensor]) -> dict[str, str]:
-    """The origin of each parameter that has the bits of a pretrained weight, cast to its dtype. Loaders rename them."""
+    """Finds the parameters among `tensors` that come unchanged from pretrained files, and maps each name to its origin.
+
+    A parameter counts if it has the same bits as a stored weight that is cast to its dtype. Names are not compared,
+    because loaders rename weights. The origin is a text that describes the pretrained folder.
+    """
     parameters = {name: each for name, each in tensors.items() if isinstance(each, nn.Parameter) and is_plain(each)}
     dtypes = defaultdict(set)
     for parameter in parameters.values():
@@ -72,7 +81,12 @@ def _in_pretrained_files(module: nn.Module, tensors: Mapping[str, Tensor]) -> di
 
 
 def _stored_digests(folder: Folder, dtypes: Mapping[torch.Size, set[torch.dtype]]) -> dict[str, torch.Size]:
-    """Casts the folder's weights to the dtypes that are wanted for their shapes, and returns their shapes by digest."""
+    """Returns the digests of the weights in the folder's files, each mapped to the weight's shape.
+
+    Args:
+        dtypes: The dtypes that the model uses for each shape. A stored weight is cast to each of them before it is
+            hashed. Weights of other shapes, and weights that are full of one number, are skipped.
+    """
     shapes: dict[str, torch.Size] = {}
     for path in folder.files:
         with suppress(ConfigError):
@@ -83,15 +97,23 @@ def _stored_digests(folder: Folder, dtypes: Mapping[torch.Size, set[torch.dtype]
 
 
 def _is_distinctive(stored: Tensor) -> bool:
-    """A new layer may be full of one number, as a stored one is."""
+    """Returns whether a match with this stored weight shows that a parameter was loaded from it.
+
+    The weight must be a dense floating-point tensor of at least 16 bits whose elements are not all equal. A new layer
+    may be full of one number, just as a stored layer is.
+    """
     return is_plain(stored) and stored.element_size() > 1 and bool(stored.min() != stored.max())
 
 
 class Start(Mapping[str, Tensor]):
-    """The initial weights that a home holds, as in `weights.Stored`; none if it has no such file.
+    """Maps names to the network's initial weights that a home holds, and reads each tensor on demand.
+
+    It includes the home's copy of the public (pretrained) weights, if there is one. The mapping is empty if the home
+    has
+    no file of initial weights.
 
     Raises:
-        ConfigError: as `weights.read`.
+        ConfigError: The file of initial weights is damaged, or a newer release wrote one of the files.
     """
 
     def __init__(self, home: Home) -> None:
@@ -110,29 +132,39 @@ class Start(Mapping[str, Tensor]):
         return len(self._places)
 
     def load(self, module: nn.Module, *, checked: bool = True) -> None:
-        """Give a module these weights. It must have those that the home lacks.
+        """Copies the initial weights into the module, or does nothing if the home has no file of initial weights.
+
+        The module must already have the frozen and the public (pretrained) weights that the home's files leave out.
 
         Args:
-            checked: False trusts it to have them, for a caller that checks the digest of all its weights.
+            checked: False skips the check that the module has those weights. It is meant for a caller that checks the
+                digest of all the module's weights itself.
 
         Raises:
-            ConfigError: as `weights.load_weights`; or if it has other public weights.
+            ConfigError: The weights do not fit the module, or the module has other frozen or public weights.
         """
         if self._file is None:
             return
         brought = () if self._public is None else self._public.names
         load = partial(weights.load_weights, module, self, self._home.start, brought=brought)
-        if checked and self._public is not None:  # before the base, since its error names the pretrained model
+        # The public weights are checked before the frozen base, because their error names the pretrained model.
+        if checked and self._public is not None:
             self._require_public(load(check_base=False), self._public)
         load(check_base=checked)
 
     @property
     def lacks_public(self) -> bool:
-        """Whether a module must bring the public weights, until `keep`."""
+        """Returns whether the initial weights leave out pretrained weights of which the home has no copy yet.
+
+        The user's module must then bring these weights, until `keep` has copied them into the home.
+        """
         return self._public is not None and self._copy is None
 
     def keep(self, module: nn.Module) -> None:
-        """Copy the public weights into the home, from a module that has the initial weights. The caller holds it."""
+        """Saves the module's public (pretrained) weights in the home, if the home still lacks its copy of them.
+
+        The module must have the initial weights, and the caller must hold the home's lock.
+        """
         if self.lacks_public:
             assert self._public is not None
             own = weights.plain_names(weights.content(module, {}, None)[0])
@@ -159,7 +191,10 @@ class Start(Mapping[str, Tensor]):
 
 
 def _copy_in(path: Path, public: weights.Public) -> weights.Stored | None:
-    """None if the file is missing, unreadable or of another network. The next start then writes it anew."""
+    """Opens the home's copy of the public weights, or returns None if it is missing, unreadable or of another network.
+
+    After None, the next start of the node writes the copy anew.
+    """
     try:
         copy = weights.Stored(path)
     except NewerFormat:

@@ -1,4 +1,4 @@
-"""Decides how each kind of tensor travels: in rounds, in files and in digests.
+"""Decides how each kind of tensor is exchanged in rounds, stored in files and hashed into digests.
 
 | tensor | trainable | frozen parameter or buffer | outside the `state_dict` |
 | --- | --- | --- | --- |
@@ -31,7 +31,7 @@ _PART = re.compile(rf"(.+):(sparse_(?:coo|csr|csc|bsr|bsc)|complex|{'|'.join(_QU
 
 
 def obstacle(tensor: Tensor) -> Obstacle | None:
-    """Why no file can hold this tensor, and the remedy; None if one can."""
+    """Returns the reason why no weights file can hold this tensor, with a remedy, or None if a file can hold it."""
     if is_sharded(tensor):
         return layout_obstacle(tensor) or obstacle(local(tensor))
     if nn.parameter.is_lazy(tensor):
@@ -60,7 +60,7 @@ def obstacle(tensor: Tensor) -> Obstacle | None:
 
 
 def obstacle_to_exchange(parameter: Tensor) -> Obstacle | None:
-    """Why rounds cannot exchange this trainable parameter, and the remedy; None if they can."""
+    """Returns the reason why nodes cannot exchange this trainable parameter, with a remedy, or None if they can."""
     if nn.parameter.is_lazy(parameter):
         return obstacle(parameter)
     if parameter.is_complex():
@@ -85,7 +85,9 @@ def obstacle_to_exchange(parameter: Tensor) -> Obstacle | None:
 
 
 def is_dense(tensor: Tensor) -> bool:
-    """Whether it is an array of plain numbers in this process that a file can hold."""
+    """Returns whether the tensor is an ordinary array that a weights file can hold: not sparse, quantized or
+    sharded.
+    """
     return not is_sharded(tensor) and obstacle(tensor) is None and _kind(tensor) is None
 
 
@@ -97,17 +99,23 @@ def _kind(tensor: Tensor) -> str | None:
 
 @cache
 def dtype_name(dtype: torch.dtype) -> str | None:
-    """The name of a dtype in safetensors; None if it has none, or counts its elements otherwise."""
+    """Returns the name that the safetensors format gives to a dtype, such as "F32".
+
+    It returns None if the format lacks the dtype, or counts its elements differently than torch does.
+    """
     try:
         file = save({"": torch.empty(2, dtype=dtype)})
-    except Exception:  # the library's releases raise different errors
+    except Exception:  # Releases of safetensors raise different errors for an unknown dtype.
         return None
     entry = json.loads(file[8 : 8 + int.from_bytes(file[:8], "little")])[""]
     return str(entry["dtype"]) if entry["shape"] == [2] else None
 
 
 def parts(tensor: Tensor) -> dict[str, Tensor]:
-    """The dense tensors that make up this one, by name. A dense one is its only part."""
+    """Returns, by name, the dense tensors that make up a sparse or quantized tensor, such as its values and indices.
+
+    A dense tensor has itself as its only part, under the name "values".
+    """
     tensor = tensor.detach()
     if tensor.is_quantized:
         if tensor.qscheme() == torch.per_tensor_affine:
@@ -129,14 +137,18 @@ def parts(tensor: Tensor) -> dict[str, Tensor]:
 
 
 def raw(tensor: Tensor) -> Iterator[memoryview]:
-    """The bytes of each part, on the CPU."""
+    """Yields the raw bytes of the tensor's values on the CPU, in one or more buffers.
+
+    A sparse or quantized tensor gives one buffer for each dense part. A sharded tensor is gathered piece by piece.
+    """
     for part in (part for piece in pieces(tensor) for part in parts(piece).values()):
         flat = part.cpu().resolve_conj().resolve_neg().contiguous().reshape(-1)
-        yield flat.as_strided(flat.shape, (1,)).view(torch.uint8).numpy().data  # one number may have any stride
+        # A tensor with one element may have any stride, but the view as bytes needs the stride 1.
+        yield flat.as_strided(flat.shape, (1,)).view(torch.uint8).numpy().data
 
 
 def head(tensor: Tensor, count: int) -> Tensor:
-    """The first numbers of a dense or sharded tensor, at most so many, in a flat copy on the CPU."""
+    """Returns at most the first `count` elements of a dense or sharded tensor, as a flat copy on the CPU."""
     found = torch.empty(0, dtype=tensor.dtype, device="cpu")
     for piece in pieces(tensor):
         rows = piece[: -(-count * len(piece) // piece.numel())] if piece.numel() > count else piece
@@ -146,7 +158,11 @@ def head(tensor: Tensor, count: int) -> Tensor:
 
 
 def split(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """The tensors as a file holds them."""
+    """Returns the tensors in the form in which a safetensors file stores them.
+
+    Each sparse or quantized tensor is replaced by its dense parts, named `NAME:KIND:PART`. A complex tensor whose dtype
+    the format lacks is replaced by its real view. All other tensors are unchanged.
+    """
     stored: dict[str, Tensor] = {}
     for name, tensor in tensors.items():
         if kind := _kind(tensor):
@@ -159,13 +175,16 @@ def split(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 
 def joined(stored: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Undo `split`. The file may come from anybody.
+    """Rebuilds sparse, quantized and complex tensors from the parts that a file stores, and so undoes `split`.
+
+    All other tensors are returned unchanged. The parts are validated, because the file may come from anybody.
 
     Raises:
-        ValueError: if some parts make no valid tensor.
+        ValueError: Some parts do not form a valid tensor, or the file holds a tensor twice.
     """
     tensors = dict(stored)
-    for of_complex in (True, False):  # a part may be complex itself
+    # Complex tensors are rebuilt first, because a part of another tensor may itself be complex.
+    for of_complex in (True, False):
         groups: dict[tuple[str, str], dict[str, Tensor]] = defaultdict(dict)
         for found in filter(None, map(_PART.fullmatch, list(tensors))):
             if (found[2] == "complex") == of_complex:
@@ -182,7 +201,8 @@ def _built(name: str, kind: str, given: Mapping[str, Tensor]) -> Tensor:
         tensor = _from_parts(kind, given)
         if kind == "complex" and len(given) == 1:
             return tensor
-        if _kind(tensor) == kind and _forms(parts(tensor)) == _forms(given):  # torch converts some parts silently
+        # Torch converts some parts silently, so the result's parts are compared with the given ones.
+        if _kind(tensor) == kind and _forms(parts(tensor)) == _forms(given):
             return tensor
     except (KeyError, IndexError, OverflowError, RuntimeError, TypeError, ValueError):
         pass
@@ -196,7 +216,8 @@ def _forms(tensors: Mapping[str, Tensor]) -> dict[str, tuple[torch.dtype, torch.
 def _from_parts(kind: str, given: Mapping[str, Tensor]) -> Tensor:
     values = given["values"]
     if kind == "complex":
-        return torch.view_as_complex(values.clone())  # torch crashes unless it is aligned to a whole number
+        # The values are copied, because torch crashes unless their address is aligned to a whole complex number.
+        return torch.view_as_complex(values.clone())
     if kind in _QUANTIZED:
         scale, zero = given["scale"], given["zero"]
         if "axis" not in given:
@@ -204,7 +225,8 @@ def _from_parts(kind: str, given: Mapping[str, Tensor]) -> Tensor:
         if (axis := int(given["axis"])) < 0 or not scale.shape == zero.shape == (values.shape[axis],):
             raise ValueError("each channel needs a scale and a zero point")
         return torch._make_per_channel_quantized_tensor(values, scale, zero, axis)
-    indices, size = given["indices"], [int(each) for each in given["size"].reshape(-1).tolist()]  # it may be 2⁴⁰ by 0
+    # The size is flattened first. A file may give it the shape (2⁴⁰, 0), which would become 2⁴⁰ empty lists.
+    indices, size = given["indices"], [int(each) for each in given["size"].reshape(-1).tolist()]
     if kind == "sparse_coo":
         return torch.sparse_coo_tensor(indices, values, size, check_invariants=True, is_coalesced=True)
     starts, layout = given["starts"], getattr(torch, kind)
@@ -217,7 +239,7 @@ def _from_parts(kind: str, given: Mapping[str, Tensor]) -> Tensor:
 
 
 def same(one: Tensor, other: Tensor) -> bool:
-    """Whether two tensors have the same kind, dtype, shape and bits."""
+    """Returns whether two tensors have the same layout (dense, sparse or quantized), dtype, shape and bits."""
     if (_kind(one), one.dtype, one.shape) != (_kind(other), other.dtype, other.shape):
         return False
     if is_sharded(one) or is_sharded(other):
@@ -233,12 +255,15 @@ def _digest(tensor: Tensor) -> bytes:
 
 
 def assign(target: Tensor, source: Tensor) -> None:
-    """Give a tensor the values of another of its shape, in place. It keeps its layout, dtype and device.
+    """Copies the values of `source` into `target`, in place. Both have the same shape.
+
+    The target keeps its layout, dtype and device.
 
     Raises:
-        RuntimeError: if torch cannot convert the source.
+        RuntimeError: Torch cannot convert the source to the target's form.
     """
-    with torch.inference_mode(target.is_inference()), torch.no_grad():  # metrics may hold tensors of that mode
+    # Metrics may hold tensors that were made in inference mode, and only that mode may change them.
+    with torch.inference_mode(target.is_inference()), torch.no_grad():
         if is_sharded(target):
             access_to(target).write(target, source.dequantize() if source.is_quantized else source.to_dense())
         elif target.layout != torch.strided:
@@ -248,10 +273,12 @@ def assign(target: Tensor, source: Tensor) -> None:
             target.resize_as_sparse_(source := source.to(target)).copy_(source)
         elif target.is_quantized and source.dtype == target.dtype:
             copied = {name: part.to(target.device, copy=True) for name, part in parts(source).items()}
-            target.data = _from_parts(str(_kind(source)), copied)  # clone() fails if the zero points are floats
+            # The tensor is rebuilt from its parts, because `clone` fails if the zero points are floats.
+            target.data = _from_parts(str(_kind(source)), copied)
         else:
             source = source.dequantize() if source.is_quantized else source.to_dense()
             if not any(size > 1 and not stride for size, stride in zip(target.shape, target.stride(), strict=True)):
                 target.copy_(source)
-            elif not same(target, source):  # it is expanded
+            elif not same(target, source):
+                # The target is an expanded view whose elements share memory, so it needs new memory.
                 target.data = source.to(target, copy=True)

@@ -1,7 +1,7 @@
 """Moves parameters between their devices and a (d,) float32 vector on the CPU, a chunk at a time.
 
-On CUDA, each chunk passes through pinned memory on a stream of its own. So a copy neither waits behind the kernels that
-training has queued, nor delays them, and it pins only one chunk.
+On CUDA, each chunk passes through pinned memory on a separate stream. So a copy neither waits behind the kernels that
+training has queued, nor delays them, and only one chunk is pinned.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -16,34 +16,47 @@ from p2pnode.arrays import scratch
 from p2pnode.training.parameters.flat_model import require_finite
 
 CHUNK = 2**18
-"""Numbers that are handled at once, unless one row of a parameter is longer. It bounds temporary memory."""
+"""A transfer handles about this many numbers at once, unless one row of a parameter is longer.
+
+This bounds the temporary memory that a transfer needs.
+"""
 
 
 class Lane:
-    """The way between the CPU and a device. One thread uses it at a time, unless that device is the CPU."""
+    """Copies chunks of parameters between the CPU and one device. This base class uses plain, blocking copies.
+
+    Only one thread may use a lane at a time, unless the device is the CPU.
+    """
 
     def follow(self) -> None:
-        """Let later copies wait for what the calling thread has queued on the device so far."""
+        """Makes the lane's later copies wait for the work that the calling thread has queued on the device so far."""
 
     def precede(self) -> None:
-        """Let what the calling thread queues from now on wait for the copies so far."""
+        """Makes the work that the calling thread queues on the device from now on wait for the lane's copies so far."""
 
     @contextmanager
     def taken(self) -> Iterator[None]:
-        """Operations inside are part of the copies."""
+        """Runs the device operations inside the block in order with the lane's copies: on CUDA, on the lane's
+        stream.
+        """
         yield
 
     def download(self, values: Tensor) -> Tensor:
-        """The values as flat float32 on the CPU, read-only and valid until the next call."""
+        """Returns the values as a flat float32 tensor on the CPU, which is read-only and valid until the next call."""
         return values.to("cpu", torch.float32).flatten()
 
     def upload(self, source: Tensor, values: Tensor) -> None:
-        """Set the values to these flat float32 ones, rounded to their dtype."""
+        """Copies the flat float32 tensor `source` into the device's tensor `values`, rounded to the dtype of
+        `values`.
+        """
         values.copy_(source.view(values.shape))
 
 
 class CudaLane(Lane):
-    """A stream, and a pinned buffer. It leaves the calling thread's current GPU alone; see `devices`."""
+    """Copies chunks between the CPU and one GPU, on its own CUDA stream and through a pinned buffer.
+
+    It does not change the calling thread's current GPU; `p2pnode.training.devices` explains why that matters.
+    """
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
@@ -75,7 +88,8 @@ class CudaLane(Lane):
         values.copy_(staged.view(values.shape).to(values.device, non_blocking=True))
 
     def _buffer(self, length: int) -> Tensor:
-        self._stream.synchronize()  # an upload may still read it
+        # An earlier upload may still be reading the buffer.
+        self._stream.synchronize()
         if len(self._pinned) < length:
             with torch.cuda.device(self._device):
                 self._pinned = torch.empty(max(CHUNK, length), dtype=torch.float32, device="cpu", pin_memory=True)
@@ -83,23 +97,31 @@ class CudaLane(Lane):
 
 
 def lane_to(device: torch.device) -> Lane:
-    """A new lane that suits the device."""
+    """Returns a new `Lane` for copies between the CPU and the device: a `CudaLane` for CUDA, and otherwise a plain
+    one.
+    """
     return CudaLane(device) if device.type == "cuda" else Lane()
 
 
 class Transfers:
-    """Copies tensors whose elements, in order, make up the vector. They may have any devices, dtypes and layouts."""
+    """Copies values between a model's tensors and one flat vector, which holds the elements of all tensors in order.
+
+    The tensors may have any devices, dtypes and memory layouts.
+    """
 
     def __init__(self) -> None:
         self._lanes: dict[torch.device, Lane] = {}
 
     def follow(self, tensors: Iterable[Tensor]) -> None:
-        """The thread that has computed these tensors calls this before any thread reads them by `add_difference`."""
+        """Makes later copies wait for the work that the calling thread has queued on the devices of these tensors.
+
+        The thread that computed the tensors must call this before any thread reads them by `add_difference`.
+        """
         for device in {tensor.device for tensor in tensors}:
             self._lane(device).follow()
 
     def write(self, vector: Tensor, tensors: Sequence[Tensor]) -> None:
-        """Set the tensors to the vector, in the thread that computes with them."""
+        """Copies the flat vector into the tensors. Call it in the thread that computes with these tensors."""
         self.follow(tensors)
 
         def upload(lane: Lane, values: Tensor, place: slice) -> None:
@@ -111,10 +133,12 @@ class Transfers:
             lane.precede()
 
     def add_difference(self, tensors: Sequence[Tensor], base: Tensor, into: Tensor, t: int) -> None:
-        """Add how far the tensors have moved since they were set to `base`. Its rounding is no part of that.
+        """Adds to the flat vector `into` how far the tensors have moved since they were set to the flat vector `base`.
+
+        `base` is first rounded to each tensor's dtype, so that this rounding does not count as movement.
 
         Raises:
-            NonFinite: naming round t, if a tensor has NaN or infinity; `into` is unchanged.
+            NonFinite: A tensor contains NaN or infinity. The message names round `t`, and `into` is unchanged.
         """
 
         def add(lane: Lane, values: Tensor, place: slice) -> None:
@@ -126,7 +150,11 @@ class Transfers:
         self._each_chunk(tensors, add)
 
     def _each_chunk(self, tensors: Sequence[Tensor], use: Callable[[Lane, Tensor, slice], None]) -> None:
-        """Threads share the chunks of a large model on the CPU. A GPU's lane stays with the calling thread."""
+        """Calls `use` for each chunk of the tensors, with its device's lane, its values and its slice of the flat
+        vector.
+
+        Several threads share the chunks of a large model on the CPU. A GPU's lane is used only by the calling thread.
+        """
         parts = ((self._lane(values.device), values, place) for values, place in chunks(tensors))
         inference, tracks = torch.is_inference_mode_enabled(), torch.is_grad_enabled()
 
@@ -142,7 +170,7 @@ class Transfers:
             work(parts)
 
     def _suit_threads(self, tensors: Sequence[Tensor]) -> bool:
-        # Only in torch's own threads does an operation start no further ones.
+        # The work needs torch's own OpenMP threads. In any other thread, each operation would start further threads.
         if sum(each.numel() for each in tensors) < threads.PARTS_MIN * CHUNK or not openmp.available():
             return False
         if not all(type(each.detach()) is Tensor and type(self._lane(each.device)) is Lane for each in tensors):
@@ -156,7 +184,9 @@ class Transfers:
 
 
 def _overlap(tensors: Iterable[Tensor]) -> bool:
-    """Whether two may share memory. The later one must then be written last."""
+    """Returns whether any two of the tensors may share memory. Such tensors must be written in order, not in
+    parallel.
+    """
     extents = sorted((each.data_ptr(), _last_byte(each)) for each in tensors if each.numel())
     return any(first <= last for (_, last), (first, _) in pairwise(extents))
 
@@ -173,7 +203,10 @@ def _touched(*pieces: Tensor) -> None:
 
 
 def chunks(tensors: Iterable[Tensor]) -> Iterator[tuple[Tensor, slice]]:
-    """Views of some rows of each tensor, and their place in the vector."""
+    """Splits the tensors into chunks of whole rows, and yields a view of each chunk with its slice of the flat vector.
+
+    A chunk has at most `CHUNK` elements, unless a single row is longer.
+    """
     begin = 0
     for tensor in tensors:
         whole = tensor.detach() if tensor.ndim else tensor.detach().unsqueeze(0)

@@ -1,13 +1,18 @@
-"""Reads, writes and fingerprints a model's weights by name, as safetensors.
+"""Reads, writes and fingerprints a model's weights by name, in the safetensors format.
 
 The files hold the module's `state_dict`, so they load without p2pnode. Reading them never runs code. A sparse or
-quantized tensor is stored in parts; see `p2pnode.training.parameters.tensors`.
+quantized tensor is stored as several dense tensors, its parts; see `p2pnode.training.parameters.tensors`.
 
-Version 1 holds every weight under each of its names. Version 2 holds tied weights once, and a frozen base as a digest
-only: the reader's own model has that base already. A file has version 2 only if that saves `_SAVING_MIN` bytes. Version
-3 is either of them with tensors in parts. Version 4 is any of them without its public weights; see
-`p2pnode.training.parameters.start_weights`. Only the file has version 3 or 4: readers get the metadata as the writer
-got them.
+The format has four versions:
+
+1. The file holds every weight under each of its names.
+2. The file holds tied weights once. It holds only a digest of the frozen base, that is, of the frozen parameters that
+   the reader's own model has already. A file gets this version only if that saves `_SAVING_MIN` bytes.
+3. The file is like version 1 or 2, but it stores some tensors in parts.
+4. The file is like any earlier version, but it leaves out the public weights, which each site loads from the pretrained
+   model; see `p2pnode.training.parameters.start_weights`.
+
+Versions 3 and 4 appear only on disk. The readers in this module return the metadata as the writer received them.
 """
 
 import json
@@ -39,13 +44,16 @@ from p2pnode.training.parameters.tensors import assign, dtype_name, is_dense, jo
 _DOMAIN = b"p2pnode/weights/v1\0"
 
 _PARALLEL = "module."
-"""Begins the names of weights in torch's wrappers for parallel training."""
+"""Torch's wrappers for parallel training, such as `DistributedDataParallel`, put this prefix before weight names."""
 
 _UNSAVED = "not in the state_dict: "
-"""Begins the names of constants in a file of initial weights."""
+"""In a file of initial weights, this prefix marks the names of constant tensors that the `state_dict` lacks."""
 
 KEPT = "digest of what each site keeps: "
-"""Follows `_UNSAVED` in the names of digests. Each stands for tensors that no file holds."""
+"""This prefix marks an entry in a file of initial weights that is only a digest. It follows `_UNSAVED` in the name.
+
+The digest stands for tensors that no file holds, so each site keeps its own.
+"""
 
 _EXTRA = "_extra_state"
 
@@ -53,33 +61,44 @@ _FORMAT = Format("weights", 4)
 _VERSION, _COMPACT, _IN_PARTS, _WITHOUT_PUBLIC = "weights_version", "2", "3", "4"
 
 _JOINED_VERSION = "weights_version_when_joined"
-"""In a file with tensors in parts: the version that it would state without them, if any."""
+"""A file with tensors in parts uses this metadata key for the version that it would state without parts, if any."""
 
 _COMPLETE_VERSION = "weights_version_when_complete"
-"""In a file without its public weights: the version that it would state with them, if any."""
+"""A file without its public weights uses this metadata key for the version that it would state with them, if any."""
 
 PUBLIC = "public weights"
-"""In the metadata of a file that leaves them out: a `Public`, as JSON."""
+"""A file that leaves out pretrained weights describes them under this metadata key, by a `Public` in JSON."""
 
 BASE = "frozen base"
-"""Names the digest of the weights that a file leaves out: in its metadata, and among the tensors that `read` gives."""
+"""This key names the digest of the frozen weights that a file leaves out.
+
+It appears in the file's metadata, and among the tensors that `read` returns.
+"""
 
 _SAVING_MIN = 2**20
-"""Bytes below which leaving out weights is not worth a file that a strict `load_state_dict` refuses."""
+"""A file leaves out tied or frozen weights only if that saves at least this many bytes.
+
+A smaller saving is not worth a file that a strict `load_state_dict` refuses.
+"""
 
 _HEADER_BYTES = struct.Struct("<Q")
 
 _MAPPED_BYTES = 2**25
-"""After so many bytes of tensors, `Stored` maps its file anew. That frees the pages of those that nobody holds."""
+"""`Stored` maps its file into memory anew after it has returned this many bytes of tensors.
+
+That frees the pages of the tensors that no caller holds any more.
+"""
 
 
 class Public(BaseModel, frozen=True):
-    """The weights that a file leaves out, though they may be trained.
+    """Describes the pretrained weights that a file of initial weights leaves out, because each site loads them itself.
+
+    Unlike a frozen base, these weights may be trained.
 
     Attributes:
-        names: their plain names.
-        digest: their `joint_digest`, in this order.
-        origin: tells people which pretrained model has them.
+        names: The names of the omitted weights, in the form that `plain_name` returns.
+        digest: The `joint_digest` of the omitted weights, in the order of `names`.
+        origin: A text that tells people which pretrained model has these weights.
     """
 
     names: tuple[str, ...]
@@ -89,13 +108,14 @@ class Public(BaseModel, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class Fingerprint:
-    """What all members' models must have in common before the first step.
+    """Summarises a model, so that members can check before the first step that they all have the same one.
 
     Args:
-        parameters: d, the length of the exchanged vector.
-        layout: hex digest of the names, shapes and dtypes of all weights, and of which ones are exchanged.
-        start: hex digest of the initial values, without running statistics, which differ by node.
-        meaning: see `p2pnode.training.parameters.model_settings`.
+        parameters: The number d of exchanged parameters, which is the length of the vector that nodes exchange.
+        layout: The hex digest of the names, shapes and dtypes of all weights, and of which weights are exchanged.
+        start: The hex digest of the initial values. It leaves out running statistics, which differ between nodes.
+        meaning: The settings that decide what the weights and outputs mean, such as the order of the labels, as lines
+            `name = value`; see `p2pnode.training.parameters.model_settings`.
     """
 
     parameters: int
@@ -105,12 +125,23 @@ class Fingerprint:
 
 
 def fingerprint(module: nn.Module, personal: str | None = None) -> Fingerprint:
-    """The fingerprint of a model, of which nodes keep the `personal` part; see `exchanged_parameters`."""
+    """Returns the model's fingerprint: its size, its settings, and digests of its layout and of its present values.
+
+    Args:
+        personal: The comma-separated names of the layers that each site keeps to itself, or None if there are none.
+    """
     return replace(without_values(module, personal), start=start_digest(module))
 
 
 def start_digest(module: nn.Module, *, wrapped: bool = False) -> str:
-    """The `start` of its fingerprint; see `without_values`."""
+    """Returns the hex digest of the values of the module's weights, without running statistics.
+
+    This digest is the field `start` of the model's `Fingerprint`.
+
+    Args:
+        wrapped: True reproduces the digest of earlier releases, which took all weights in a `checkpoint_wrapper` for
+            constants.
+    """
     digest, running = blake3.blake3(_DOMAIN + b"start"), _running(module, wrapped=wrapped)
     for name, tensor in _weights(module).items():
         if name not in running:
@@ -121,11 +152,13 @@ def start_digest(module: nn.Module, *, wrapped: bool = False) -> str:
 def without_values(
     module: nn.Module, personal: str | None = None, *, wrapped: bool = False, trained_as: torch.dtype | None = None
 ) -> Fingerprint:
-    """The fingerprint with an empty `start`, for which no weight is read.
+    """Returns the model's fingerprint without reading the values of any weight, so its field `start` is empty.
 
     Args:
-        wrapped: as in the geneses of earlier releases, which took all weights in a `checkpoint_wrapper` for constants.
-        trained_as: as if the trainable parameters had this dtype.
+        personal: The comma-separated names of the layers that each site keeps to itself, or None if there are none.
+        wrapped: True reproduces the fingerprint in a genesis of earlier releases, which took all weights in a
+            `checkpoint_wrapper` for constants.
+        trained_as: A dtype that the fingerprint assumes for all trainable parameters. None uses their real dtypes.
     """
     exchanged = {_stored_name(name, wrapped): each for name, each in exchanged_parameters(module, personal).items()}
     running = _running(module, wrapped=wrapped)
@@ -136,7 +169,9 @@ def without_values(
             layout.update(f"{plain_name(name)!r} {dtype} {tuple(tensor.shape)} {name in exchanged}\n".encode())
             if tensor.layout != torch.strided:
                 layout.update(f"{tensor.layout}\n".encode())
-    if personal is not None and "," in personal:  # a single name says as much by its parameters
+    # The layout states which running statistics are personal only if `personal` has several names. With a single name,
+    # its parameters already tell as much.
+    if personal is not None and "," in personal:
         kept = sorted(plain_name(name) for name in running if is_personal(name, personal))
         layout.update("".join(f"{name!r} is personal\n" for name in kept).encode())
     parameters = sum(parameter.numel() for parameter in exchanged.values())
@@ -145,10 +180,11 @@ def without_values(
 
 
 def frozen_base(module: nn.Module) -> set[str]:
-    """Names of the frozen parameters, which every member loads by itself.
+    """Returns the names of the frozen parameters that every member loads by itself, so that no file must carry them.
 
-    The base excludes those that are random: the copies that peft keeps of new layers, and what pretrained files lack.
-    It also excludes small pretrained models whose files were not found, since a part of them may be random.
+    This frozen base excludes parameters that are random: the copies that peft keeps of new layers, and the weights that
+    the pretrained files lack. It also excludes small pretrained models whose files were not found, since a part of them
+    may be random.
     """
     missing = unmatched(module)
     travelling = missing.new | missing.unexplained if are_small(missing.unexplained) else missing.new
@@ -156,9 +192,12 @@ def frozen_base(module: nn.Module) -> set[str]:
 
 
 def unexplained_digests(module: nn.Module, base: Collection[str]) -> dict[str, str]:
-    """Returns the digest of each pretrained weight in this base that no file is known to hold, by name.
+    """Returns, by name, the digest of each frozen weight of a pretrained model that no file is known to hold.
 
-    Only a second run of the user's code shows whether it loads such a weight or draws it at random.
+    Only a second run of the user's code shows whether the code loads such a weight or draws it at random.
+
+    Args:
+        base: The names of the frozen base. Weights with other names are skipped.
     """
     tensors, names = untied(module), _names(module, unmatched(module).unexplained)
     return {name: tensor_digest(tensors[name]) for name in sorted(names) if name in base}
@@ -175,26 +214,35 @@ def _frozen(module: nn.Module) -> set[str]:
 
 
 def constants(module: nn.Module) -> dict[str, Tensor]:
-    """What initial weights may set and no round exchanges, by its plain name in their file. Without peft's copies."""
+    """Returns the module's constant tensors, which a file of initial weights may set and which no round exchanges.
+
+    They are the frozen parameters, the buffers other than running statistics, and the tensors outside the `state_dict`.
+    Each key is the tensor's `plain_name` in such a file. The copies that peft keeps of new layers are left out.
+    """
     running, held = _running(module), _weights(module) | _unsaved(module)
     names = [name for name in held if name not in running and ".original_module." not in name]
     return {plain_name(name): held[name] for name in names if not held[name].requires_grad}
 
 
 def frozen_digests(module: nn.Module) -> dict[str, str]:
-    """Returns the digest of each frozen weight that is not known to be random, by name."""
+    """Returns, by name, the digest of each frozen parameter that is not known to be randomly initialised."""
     tensors, names = untied(module), _frozen(module) - _names(module, unmatched(module).new)
     return {name: tensor_digest(tensors[name]) for name in names}
 
 
 def left_out(module: nn.Module, weights: Collection[str]) -> set[str]:
-    """Names of the frozen base that a file with these weights holds as a digest only."""
+    """Returns the names of the module's frozen parameters that a weights file omits and represents by a digest only.
+
+    Args:
+        weights: The names of the tensors in the file, as `read` returns them. If `BASE` is not among them, the file has
+            no such digest, and the result is empty.
+    """
     present = {plain_name(name) for name in weights}
     return {name for name in _frozen(module) if plain_name(name) not in present} if BASE in weights else set()
 
 
 def untied(module: nn.Module) -> dict[str, Tensor]:
-    """The module's weights, tied ones under their first name only."""
+    """Returns the tensors of the module's `state_dict` by name. A tied weight appears only under its first name."""
     first: dict[int, tuple[str, Tensor]] = {}
     for name, tensor in _weights(module).items():
         first.setdefault(id(tensor), (name, tensor))
@@ -204,12 +252,14 @@ def untied(module: nn.Module) -> dict[str, Tensor]:
 def to_safetensors(
     module: nn.Module, about: Mapping[str, str], *, start: bool = False, base: Collection[str] | None = None
 ) -> bytes:
-    """The module's weights as a safetensors file. Equal arguments give equal bytes.
+    """Returns the module's weights as the bytes of a safetensors file. Equal arguments give equal bytes.
 
     Args:
-        start: whether members take their initial model from the file. Then it also holds the constants that the
-            `state_dict` lacks, which may be random.
-        base: names of the weights to leave out, maybe none; see `frozen_base`. None: write the whole `state_dict`.
+        about: Entries for the file's metadata.
+        start: True if members take their initial model from the file. The file then also holds the constant tensors
+            that the `state_dict` lacks, because they may be random.
+        base: The names of the weights to leave out, possibly none; see `frozen_base`. With None, the file holds the
+            whole `state_dict`.
     """
     return b"".join(serialized(*(start_content if start else content)(module, about, base)))
 
@@ -217,18 +267,28 @@ def to_safetensors(
 def start_content(
     module: nn.Module, about: Mapping[str, str], base: Collection[str] | None
 ) -> tuple[dict[str, Tensor], dict[str, str]]:
-    """As `content`, for a file of initial weights."""
+    """Returns the tensors and the metadata for a file of initial weights.
+
+    The tensors are the module's weights, as `content` selects them, and the constant tensors that the `state_dict`
+    lacks.
+    """
     tensors, metadata = content(module, about, base)
     return tensors | _unsaved(module), metadata
 
 
 def write(path: Path, module: nn.Module, about: Mapping[str, str], base: Collection[str] | None = None) -> None:
-    """Write the module's weights to a safetensors file, atomically; see `to_safetensors`."""
+    """Writes the module's weights to a safetensors file, atomically.
+
+    Args:
+        about: Entries for the file's metadata.
+        base: The names of the weights to leave out; see `frozen_base`. With None, the file holds the whole
+            `state_dict`.
+    """
     write_tensors(path, *content(module, about, base))
 
 
 def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> None:
-    """Write a safetensors file atomically, without a copy of it in memory."""
+    """Writes the tensors and metadata to a safetensors file, atomically and without a copy of the file in memory."""
 
     def write_parts(fd: int) -> None:
         for part in serialized(tensors, metadata):
@@ -244,10 +304,20 @@ def in_form_of(
     about: Mapping[str, str],
     source: Path,
 ) -> Iterator[bytes | memoryview]:
-    """A file of initial weights with trained values, piece by piece. It keeps its constants, and its frozen base out.
+    """Returns the bytes of a new file of initial weights, piece by piece: an earlier such file with trained values.
+
+    The new file keeps the earlier file's constants, and leaves out the same frozen base. It includes the public weights
+    that the earlier file left out.
+
+    Args:
+        start: The tensors of the earlier file of initial weights.
+        metadata: The metadata of that earlier file.
+        trained: The trained weights, which replace the initial values of the same names.
+        about: Entries for the new file's metadata.
+        source: The file of the trained weights, which errors name.
 
     Raises:
-        ConfigError: naming `source`, if a trained weight is missing.
+        ConfigError: A trained weight is missing.
     """
     start, trained = plain_names(start), plain_names(trained)
     names = [*start, *public_names(metadata, source)]
@@ -263,7 +333,11 @@ def in_form_of(
 
 
 def public_of(metadata: Mapping[str, str], source: Path) -> Public | None:
-    """None if the file leaves out no public weights. Raises `ConfigError` if its statement of them is damaged."""
+    """Returns the description of the pretrained weights that a file leaves out, or None if it leaves out none.
+
+    Raises:
+        ConfigError: The description in the metadata is damaged. The message names the file `source`.
+    """
     try:
         return Public.model_validate_json(metadata[PUBLIC]) if PUBLIC in metadata else None
     except ValidationError as error:
@@ -273,25 +347,37 @@ def public_of(metadata: Mapping[str, str], source: Path) -> Public | None:
 
 
 def public_names(metadata: Mapping[str, str], source: Path) -> tuple[str, ...]:
+    """Returns the names of the pretrained weights that a file with this metadata leaves for each site to load."""
     return () if (public := public_of(metadata, source)) is None else public.names
 
 
 def is_whole(metadata: Mapping[str, str]) -> bool:
-    """Whether a file with this metadata holds the whole `state_dict`."""
+    """Returns whether a file with this metadata holds the whole `state_dict`, with all tied and frozen weights."""
     return _VERSION not in metadata
 
 
 def as_whole(metadata: Mapping[str, str]) -> dict[str, str]:
-    """The metadata of a file, once it has got the weights that it left out."""
+    """Returns the metadata for a file to which the omitted tied and frozen weights have been added back.
+
+    The result lacks the format version and the digest of the frozen base.
+    """
     return {name: value for name, value in metadata.items() if name not in (_VERSION, BASE)}
 
 
 def content(
     module: nn.Module, about: Mapping[str, str], base: Collection[str] | None
 ) -> tuple[dict[str, Tensor], dict[str, str]]:
-    """The tensors and the metadata of a file; see `to_safetensors`."""
+    """Returns the tensors and the metadata that a weights file of this module holds.
+
+    Args:
+        about: Entries for the file's metadata.
+        base: The names of the frozen weights to leave out, possibly none. The metadata then hold their digest, and tied
+            weights appear once. If `base` is None, or the saving is below `_SAVING_MIN` bytes, the result has the whole
+            `state_dict`.
+    """
     whole, once = _weights(module), untied(module)
-    metadata = {"format": "pt", **about}  # transformers 4 reads no other file
+    # Version 4 of transformers reads only files that state this format.
+    metadata = {"format": "pt", **about}
     kept = whole if base is None else {name: tensor for name, tensor in once.items() if name not in base}
     if sum(part.nbytes for name in whole.keys() - kept.keys() for part in parts(whole[name]).values()) < _SAVING_MIN:
         return whole, metadata
@@ -301,14 +387,18 @@ def content(
 
 
 def serialized(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> Iterator[bytes | memoryview]:
-    """A safetensors file in parts. The library's writer refuses tied weights, and orders the metadata at random."""
+    """Yields the bytes of a safetensors file with these tensors and metadata: first the header, then the tensors' data.
+
+    The library's own writer is not used, because it refuses tied weights and orders the metadata at random.
+    """
     if (stored := split(tensors)).keys() != tensors.keys():
         metadata = {_JOINED_VERSION if name == _VERSION else name: value for name, value in metadata.items()}
         tensors, metadata = stored, metadata | {_VERSION: _IN_PARTS}
     if PUBLIC in metadata:
         metadata = {_COMPLETE_VERSION if name == _VERSION else name: value for name, value in metadata.items()}
         metadata |= {_VERSION: _WITHOUT_PUBLIC}
-    names = sorted(tensors, key=lambda name: (-tensors[name].dtype.itemsize, name))  # so each one is aligned
+    # The widest dtypes come first, so that each tensor is aligned to the size of its elements.
+    names = sorted(tensors, key=lambda name: (-tensors[name].dtype.itemsize, name))
     entries: dict[str, object] = {"__metadata__": dict(metadata)}
     end = 0
     for name in names:
@@ -322,17 +412,17 @@ def serialized(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> It
 
 
 def tensor_digest(tensor: Tensor) -> str:
-    """The digest of a weight's dtype, shape and values."""
+    """Returns the hex digest of one tensor's dtype, shape and values."""
     return joint_digest([tensor])
 
 
 def plain_names(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """The weights by the names that they have where no part of the module is compiled."""
+    """Returns the same tensors, with names that lack what `torch.compile` and `checkpoint_wrapper` insert into them."""
     return {plain_name(name): tensor for name, tensor in tensors.items()}
 
 
 def joint_digest(tensors: Iterable[Tensor]) -> str:
-    """The digest of these weights' dtypes, shapes and values."""
+    """Returns one hex digest of the dtypes, shapes and values of all these tensors, in their order."""
     digest = blake3.blake3(_DOMAIN + b"base")
     for tensor in tensors:
         _feed(digest.update(f"{tensor.dtype} {tuple(tensor.shape)}\n".encode()), tensor)
@@ -340,7 +430,10 @@ def joint_digest(tensors: Iterable[Tensor]) -> str:
 
 
 def _feed(digest: blake3.blake3, tensor: Tensor) -> None:
-    """Add a tensor's values. Of one in parts, also how they are to be read."""
+    """Adds a tensor's values to the running digest.
+
+    If the tensor is sparse or quantized, it first adds the layout and the names, dtypes and shapes of its dense parts.
+    """
     if tensor.layout != torch.strided or tensor.is_quantized:
         form = [(name, str(part.dtype), tuple(part.shape)) for name, part in parts(tensor).items()]
         digest.update(f"{tensor.layout} {form}\n".encode())
@@ -349,10 +442,14 @@ def _feed(digest: blake3.blake3, tensor: Tensor) -> None:
 
 
 def read(path: Path, *, as_stored: bool = False) -> tuple[dict[str, Tensor], dict[str, str]]:
-    """The tensors of a safetensors file by name, and its metadata. Unless `as_stored`, `BASE` is among the tensors.
+    """Reads a safetensors file, and returns its tensors by name and its metadata.
+
+    If the file leaves out frozen weights, their digest is added to the tensors under the name `BASE`, unless
+    `as_stored`
+    is true.
 
     Raises:
-        ConfigError: if the file is missing, damaged, or of a newer release.
+        ConfigError: The file is missing or damaged, or a newer release wrote it.
     """
     file, metadata, in_parts = _opened(path)
     with _reading(path):
@@ -362,18 +459,22 @@ def read(path: Path, *, as_stored: bool = False) -> tuple[dict[str, Tensor], dic
 
 
 def read_metadata(path: Path) -> dict[str, str]:
-    """As `read`, without the tensors."""
+    """Returns the metadata of a safetensors file, without reading its tensors.
+
+    Raises:
+        ConfigError: The file is missing or damaged, or a newer release wrote it.
+    """
     return _opened(path)[1]
 
 
 class Stored(Mapping[str, Tensor]):
-    """As the tensors of `read`, by their plain names, for a file that must not stay in memory.
+    """Maps names to the tensors of a safetensors file, and reads each on demand, so the file need not stay in memory.
 
-    A caller that drops each tensor after its use needs memory for the largest one and `_MAPPED_BYTES`. Only a file with
-    tensors in parts stays mapped as a whole.
+    It has the same tensors as `read` returns, under their `plain_name`. A caller that drops each tensor after use needs
+    memory only for the largest tensor plus `_MAPPED_BYTES`. Only a file with tensors in parts stays mapped as a whole.
 
     Raises:
-        ConfigError: as `read`, also when a tensor is taken.
+        ConfigError: The file is missing or damaged, or a newer release wrote it. A lookup may raise this error, too.
     """
 
     def __init__(self, path: Path) -> None:
@@ -415,10 +516,14 @@ def _tensor(file: Any, key: str) -> Tensor:  # noqa: ANN401  of safetensors
 
 
 def _opened(path: Path) -> tuple[Any, dict[str, str], bool]:
-    """The file, its metadata, and whether it has tensors in parts. It stays mapped while it or a tensor of it lives."""
+    """Opens a safetensors file, and returns its handle, its metadata, and whether it stores any tensor in parts.
+
+    The file stays mapped into memory as long as the handle or one of its tensors lives.
+    """
     with _reading(path):
         with path.open("rb"):
-            pass  # safe_open does not report why a file cannot be opened
+            # Python opens the file first, because `safe_open` does not report why a file cannot be opened.
+            pass
         file: Any = safe_open(path, framework="pt")
         metadata = file.metadata() or {}
         _FORMAT.refuse_newer(int(metadata.get(_VERSION, 1)), path)
@@ -449,7 +554,7 @@ def _reading(path: Path) -> Iterator[None]:
 
 
 def lacks_running_statistics(module: nn.Module, weights: Mapping[str, Tensor]) -> bool:
-    """Whether some running statistics of the module are not among these weights."""
+    """Returns whether `weights` lacks any of the module's running statistics, such as the means of BatchNorm."""
     return not {plain_name(name) for name in _running(module)} <= {plain_name(name) for name in weights}
 
 
@@ -461,18 +566,20 @@ def load_weights(
     brought: Collection[str] = (),
     check_base: bool = True,
 ) -> nn.Module:
-    """Copy weights into a module, converted to its dtypes, and return the module.
+    """Copies the given weights into the module, converted to the module's dtypes, and returns the module.
 
-    A tied weight may be given by any of its names, and all names may begin as those of a `DistributedDataParallel` do.
-    Running statistics may be missing, and so may constants that the `state_dict` lacks. The module must already have
-    a frozen base of which the weights hold the digest.
+    A tied weight may be given under any of its names. All names may have the prefix of `DistributedDataParallel`.
+    Running statistics may be missing, and so may constants that the `state_dict` lacks. If `weights` holds only the
+    digest of a frozen base, the module must already have those frozen weights.
 
     Args:
-        brought: plain names of further weights that may be missing. The module then keeps its own.
-        check_base: whether to compare that digest.
+        source: The origin of the weights, such as their file, which errors name.
+        brought: The plain names of further weights that may be missing. The module keeps its own values for them.
+        check_base: False skips comparing the module's frozen weights with the digest.
 
     Raises:
-        ConfigError: naming `source`, if a weight is missing, unknown, of another shape, or cannot be converted.
+        ConfigError: A weight is missing, is unknown, has another shape or cannot be converted, or the module's frozen
+            weights do not match the digest.
     """
     unsaved = {plain_name(name): tensor for name, tensor in _unsaved(module).items()}
     constants = {plain_name(key): key for key in weights if key.startswith(_UNSAVED)}
@@ -522,7 +629,10 @@ def load_weights(
 
 
 def _load_extra_state(module: nn.Module, name: str, own: Tensor, given: Tensor) -> None:
-    """The tensor of `get_extra_state` may be a copy, so the layer must take it back."""
+    """Loads the tensor `given` as the extra state of the layer that the `state_dict` key `name` belongs to.
+
+    The tensor `own` came from `get_extra_state` and may be a copy, so the layer must take it back by `set_extra_state`.
+    """
     if not same(own, given):
         assign(own, given)
         for path, layer in module.named_modules():
@@ -532,7 +642,11 @@ def _load_extra_state(module: nn.Module, name: str, own: Tensor, given: Tensor) 
 
 
 def _weights(module: nn.Module) -> dict[str, Tensor]:
-    """The tensors of the `state_dict`. Raises `ConfigError` if no file can hold one."""
+    """Returns the tensors of the module's `state_dict`, by name.
+
+    Raises:
+        ConfigError: One of the tensors is of a kind that no weights file can hold.
+    """
     named = {name: each for name, each in module.state_dict(keep_vars=True).items() if isinstance(each, Tensor)}
     for name, tensor in named.items():
         if found := obstacle(tensor):
@@ -541,9 +655,10 @@ def _weights(module: nn.Module) -> dict[str, Tensor]:
 
 
 def _unsaved(module: nn.Module) -> dict[str, Tensor]:
-    """The tensors and arrays that the layers hold and the `state_dict` lacks, as tensors that share their memory.
+    """Returns the tensors and NumPy arrays that the layers hold outside the `state_dict`, by their names in a file.
 
-    Those that are not dense stay at their site, as do tensors inside other state. They appear as digests: see `KEPT`.
+    The returned tensors share their memory with the originals. Tensors that are not dense stay at their site, as do
+    tensors inside other state. The result has only digests of those, under names that contain `KEPT`.
     """
     found = {}
     kept = {name: each for name, each in module.state_dict(keep_vars=True).items() if not isinstance(each, Tensor)}
@@ -551,7 +666,8 @@ def _unsaved(module: nn.Module) -> dict[str, Tensor]:
         buffers = {name: each for name, each in layer._buffers.items() if name in layer._non_persistent_buffers_set}
         for name, value in {**vars(layer), **buffers}.items():
             if isinstance(value, np.ndarray) and value.dtype.kind in "bif" and value.flags.writeable:
-                if min(value.strides, default=0) < 0:  # no tensor can share its memory
+                # No tensor can share the memory of an array with negative strides.
+                if min(value.strides, default=0) < 0:
                     kept[f"{layer_name}.{name}"] = torch.from_numpy(value.copy())
                     continue
                 value = torch.from_numpy(value)
@@ -567,7 +683,7 @@ def _unsaved(module: nn.Module) -> dict[str, Tensor]:
 
 
 def _readable(value: object) -> Iterator[Tensor]:
-    """The tensors in a value that have a digest."""
+    """Yields each tensor in the value whose digest can be computed here, also inside mappings, lists and tuples."""
     if isinstance(value, Tensor) and obstacle(value) is None and not is_sharded(value):
         yield value
     elif isinstance(value, Tensor) and value.is_nested:
@@ -578,17 +694,20 @@ def _readable(value: object) -> Iterator[Tensor]:
 
 
 def plain_name(name: str) -> str:
-    """The name of a weight without those that torch.compile and `checkpoint_wrapper` give to parts of the module."""
+    """Returns a weight's name without the segments that `torch.compile` and `checkpoint_wrapper` insert into it."""
     return _stored_name(name).replace("_orig_mod.", "")
 
 
 def _stored_name(name: str, wrapped: bool = False) -> str:
-    """The name that the `state_dict` gives to the weight at this path."""
+    """Returns the `state_dict` key of the weight with this path, which lacks the segments of `checkpoint_wrapper`.
+
+    If `wrapped` is true, the path is returned unchanged, as earlier releases used it.
+    """
     return name if wrapped else name.replace(CHECKPOINTED, "")
 
 
 def _running(module: nn.Module, *, wrapped: bool = False) -> set[str]:
-    """Names of the buffers that hold running statistics."""
+    """Returns the names of the module's buffers that hold running statistics which change in training."""
     layers = norm_layers(module).items()
     paths = (f"{name}.{buffer}".lstrip(".") for name, layer in layers for buffer, _ in layer.named_buffers())
     return {_stored_name(path, wrapped) for path in paths}

@@ -1,7 +1,7 @@
-"""Loads, checks and normalises the data of built-in tasks.
+"""Loads, checks and normalises the data of the built-in tasks.
 
-IDX files may be damaged. So memory follows what a file holds, not what its header declares, and every defect is a
-ConfigError that names the file and a remedy.
+The IDX files of MNIST and Fashion-MNIST may be damaged. So the memory that is used follows what a file really holds,
+not what its header declares. Every defect raises a ConfigError that names the file and a remedy.
 """
 
 import gzip
@@ -20,31 +20,37 @@ from p2pnode.errors import ConfigError
 from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.tasks.registry import TASKS
 
-LABELS = 10  # of every set here: classes 0 to 9
-IDX_ITEMS_MAX = 1_000_000  # sixteen times MNIST; bounds the pixels of one file at 784 MB
+LABELS = 10
+"""Every built-in data set has this many classes, numbered from 0 to 9."""
+
+IDX_ITEMS_MAX = 1_000_000
+"""An IDX file may hold at most this many items, sixteen times as many as MNIST. That bounds its pixels at 784 MB."""
 
 _PIECE_BYTES = 1 << 20
 
-# Mean and standard deviation of the training pixels in [0, 1].
+# These are the mean and the standard deviation of the training pixels, scaled to [0, 1]. CIFAR-10 has one of each for
+# red, green and blue.
 _DIGITS_NORMALISATION = (0.3053, 0.3764)
 _IDX_NORMALISATION = {"mnist": (0.1307, 0.3081), "fashion-mnist": (0.2860, 0.3530)}
-_CIFAR_NORMALISATION = (0.4914, 0.4822, 0.4465), (0.2470, 0.2435, 0.2616)  # red, green, blue
+_CIFAR_NORMALISATION = (0.4914, 0.4822, 0.4465), (0.2470, 0.2435, 0.2616)
 
 _CIFAR_SHAPE = (3, 32, 32)
 _CIFAR_IMAGES = 10_000
-"""Images in each file of CIFAR-10's binary version."""
+"""Each file of CIFAR-10's binary version holds this many images."""
 
 
 def load(task_name: str, data_dir: Path | None) -> tuple[Samples, Samples]:
-    """The training and the test set of a task, float32 and int64, the same on every machine.
+    """Returns the training set and the test set of a built-in task, which are the same on every machine.
+
+    The features are normalised float32, and the labels are int64.
 
     Args:
-        task_name: `digits`, `mnist`, `fashion-mnist` or `cifar10`.
-        data_dir: the folder of the four IDX files, each plain or with `.gz`, which takes precedence; or of the six
-            files of CIFAR-10's binary version. `digits` needs none.
+        task_name: The data set to load: `digits`, `mnist`, `fashion-mnist` or `cifar10`.
+        data_dir: The folder with the four IDX files, or with the six files of CIFAR-10's binary version. An IDX file
+            may be plain or end in `.gz`, which takes precedence. The task `digits` needs no folder.
 
     Raises:
-        ConfigError: if the task is unknown, or the folder or a file is missing or damaged.
+        ConfigError: The task is unknown, or the folder or a file is missing or damaged.
     """
     if task_name == "digits":
         return _digits()
@@ -69,24 +75,31 @@ def load(task_name: str, data_dir: Path | None) -> tuple[Samples, Samples]:
 
 
 def _digits() -> tuple[Samples, Samples]:
-    """1,437 training and 360 test images of (64,) features. Every fifth sample of the label-sorted set is a test
-    sample."""
-    # As `sklearn.datasets.load_digits` reads it; importing sklearn costs a node 80 MiB.
+    """Returns scikit-learn's 8x8 digits as a training set of 1,437 images and a test set of 360 images.
+
+    Each image has (64,) normalised features. After sorting by label, every fifth sample goes to the test set.
+    """
+    # This reads the file as `sklearn.datasets.load_digits` does, because importing sklearn costs a node 80 MiB.
     file = distribution("scikit-learn").locate_file("sklearn/datasets/data/digits.csv.gz")
     samples = np.loadtxt(str(file), delimiter=",", encoding="utf-8")
     pixels, labels = samples[:, :-1], samples[:, -1]
     is_test = np.zeros(len(labels), dtype=bool)
     is_test[np.argsort(labels, kind="stable")[::5]] = True
     mean, deviation = _DIGITS_NORMALISATION
-    x = torch.from_numpy(((pixels / 16 - mean) / deviation).astype(np.float32))  # pixels count 0 to 16
+    # The pixel values range from 0 to 16.
+    x = torch.from_numpy(((pixels / 16 - mean) / deviation).astype(np.float32))
     y = torch.from_numpy(labels.astype(np.int64))
     test = torch.from_numpy(is_test)
     return Samples((x[~test], y[~test])), Samples((x[test], y[test]))
 
 
 def _cifar_samples(folder: Path, names: list[str]) -> Samples:
-    """The images of these files: records of a label and 3,072 pixels, the red ones first."""
-    inner = folder / "cifar-10-batches-bin"  # as the archive has it
+    """Reads the named binary files of CIFAR-10, and returns their normalised images with their labels.
+
+    Each record in a file has one label and 3,072 pixel values, the red ones first.
+    """
+    # The published archive unpacks into this subfolder.
+    inner = folder / "cifar-10-batches-bin"
     paths = [(inner if inner.is_dir() else folder) / name for name in names]
     size = 1 + math.prod(_CIFAR_SHAPE)
     images, labels = torch.empty(len(paths) * _CIFAR_IMAGES, *_CIFAR_SHAPE), []
@@ -122,7 +135,8 @@ def _idx_samples(folder: Path, prefix: str, task_name: str) -> Samples:
     if len(wrong):
         first = int(wrong[0])
         raise _damaged(labels_path, f"label {first} is {int(labels[first])}, not 0 to {LABELS - 1}")
-    return Samples((images.unsqueeze(1).float().div_(255).sub_(mean).div_(deviation), labels.long()))  # one channel
+    # The images get a dimension for their single channel.
+    return Samples((images.unsqueeze(1).float().div_(255).sub_(mean).div_(deviation), labels.long()))
 
 
 def _existing_file(folder: Path, name: str, remedy: str) -> Path:
@@ -135,7 +149,7 @@ def _existing_file(folder: Path, name: str, remedy: str) -> Path:
 
 
 def _read_idx(path: Path, item_shape: tuple[int, ...]) -> Tensor:
-    """The items of one IDX file, (count, *item_shape) uint8."""
+    """Reads one IDX file, plain or gzipped, and returns its items as a (count, *item_shape) uint8 tensor."""
     try:
         with gzip.open(path, "rb") if path.suffix == ".gz" else path.open("rb") as stream:
             count = _read_header(stream, path, item_shape)
@@ -151,13 +165,14 @@ def _read_idx(path: Path, item_shape: tuple[int, ...]) -> Tensor:
 
 
 def _read_header(stream: io.BufferedIOBase, path: Path, item_shape: tuple[int, ...]) -> int:
-    """Check the header, and return the number of items."""
+    """Reads and checks the header of an IDX file, and returns the number of items that it declares."""
     layout = struct.Struct(f">{2 + len(item_shape)}I")
     header = stream.read(layout.size)
     if len(header) < layout.size:
         raise _damaged(path, f"ends within its {layout.size}-byte header")
     found_magic, count, *shape = layout.unpack(header)
-    magic = 0x0801 + len(item_shape)  # unsigned bytes, and the number of dimensions
+    # The magic number states the type, 0x08 for unsigned bytes, and then the number of dimensions.
+    magic = 0x0801 + len(item_shape)
     if found_magic != magic:
         raise _damaged(path, f"begins with magic {found_magic:#010x}, not {magic:#010x}: another format")
     if tuple(shape) != item_shape:
@@ -168,7 +183,10 @@ def _read_header(stream: io.BufferedIOBase, path: Path, item_shape: tuple[int, .
 
 
 def _read_at_most(stream: io.BufferedIOBase, limit: int) -> bytearray:
-    """Read in pieces, so that memory grows with the content and not with the declared size."""
+    """Returns at most `limit` bytes from the stream.
+
+    It reads in pieces, so that memory grows with the real content and not with the size that a header declares.
+    """
     content = bytearray()
     while len(content) < limit and (piece := stream.read(min(_PIECE_BYTES, limit - len(content)))):
         content += piece

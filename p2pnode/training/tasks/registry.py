@@ -1,7 +1,10 @@
-"""Names and default settings of all tasks. Standard library only, so that the command line can check settings quickly.
+"""Lists the names and default settings of all built-in and plug-in tasks.
 
-A built-in task is a row here and a builder in `p2pnode.training.tasks.task.BUILDERS`. A plug-in is an entry point to an
-object with `defaults`, a `TaskDefaults`, and `build`, which maps the data folder (or None) to a `Task`.
+It does not import torch, so that the command line can check settings quickly.
+
+A built-in task has an entry in `TASKS` and a builder in `p2pnode.training.tasks.task.BUILDERS`. A plug-in is an entry
+point to an object with two attributes: `defaults` is a `TaskDefaults`, and `build` is a function that takes the data
+folder (or None) and returns a `Task`.
 """
 
 from collections.abc import Mapping
@@ -15,22 +18,25 @@ from p2pnode.errors import ConfigError
 from p2pnode.extensions.plugins import discover, distribution_of, load
 
 GROUP = "p2pnode.tasks"
-"""Entry point group of plug-in tasks. An entry point has its task's name."""
+"""Packages register plug-in tasks in this entry point group. Each entry point has the name of its task."""
 
 
 @dataclass(frozen=True)
 class TaskDefaults:
-    """Settings that train the task well.
+    """Holds a task's name and description, and the default settings that train it well.
 
     Attributes:
-        needs_data_dir: whether the user must provide data files.
-        download: where these are published, for error messages.
-        steps: of a whole run.
-        local_batch: samples in a mini-batch of one node.
-        momentum: Polyak β in [0, 1).
-        lr: first learning rate > 0, as of `torch.optim.SGD`.
-        lr_decay_every: steps; step t has the rate lr / (1 + ⌊t / lr_decay_every⌋). 0 keeps it constant.
-        parameters: d, for listings; None if unknown.
+        name: The name by which users choose the task.
+        summary: A description of one line, for listings.
+        needs_data_dir: True if the user must provide data files.
+        download: The place where the data files are published, which error messages show.
+        steps: The number of steps in a whole run.
+        local_batch: The number of samples in one node's mini-batch.
+        momentum: The coefficient β of Polyak momentum, in [0, 1).
+        lr: The initial learning rate, > 0, with the same meaning as in `torch.optim.SGD`.
+        lr_decay_every: The number of steps between two decays of the learning rate. Step t has the rate lr / (1 + ⌊t /
+            lr_decay_every⌋). The value 0 keeps the rate constant.
+        parameters: The number d of the model's parameters, for listings, or None if it is unknown.
     """
 
     name: str
@@ -46,13 +52,17 @@ class TaskDefaults:
 
     @property
     def remedy(self) -> str:
-        """What to do where the data files are missing."""
+        """Returns the advice for a user whose data files are missing: where to get them, and how to name their
+        folder.
+        """
         return f"{f'download them from {self.download}, and ' if self.download else ''}name their folder by --data-dir"
 
     def schedule(self, recipe: RecipeTemplate | None, chosen: Mapping[str, float | None]) -> dict[str, Any]:
-        """Training settings: the chosen ones, then the recipe's, then the task's.
+        """Returns the training settings of a run by name: steps, local_batch, momentum, lr and lr_decay_every.
 
-        The default lr follows the momentum, so that a constant gradient moves the model as far at any momentum.
+        A value in `chosen` wins unless it is None. Then comes the recipe's value, and last the task's default. The
+        default
+        lr is scaled with the momentum, so that a constant gradient moves the model equally far at any momentum.
         """
         values = {name: getattr(self, name) for name in ("steps", "local_batch", "momentum", "lr_decay_every")}
         if recipe is not None and recipe.momentum is not None:
@@ -67,11 +77,11 @@ class TaskDefaults:
 
 
 # digits: the accuracy of 7 nodes with a trimmed mean, f = 1, is 0.96 at step 100 and 0.967 to 0.981 at step 200.
-# mnist, fashion-mnist: settings of MoNNA's experiments (arXiv 2209.10931), which run 600 steps with 26 nodes. MoNNA's
-# momentum m ← βm + (1−β)g is 1−β times torch's, so its lr of 0.75 is 0.0075 here.
+# mnist, fashion-mnist: the settings are those of MoNNA's experiments (arXiv 2209.10931), which run 600 steps with 26
+# nodes. MoNNA's momentum m ← βm + (1−β)g is 1−β times torch's, so its lr of 0.75 is 0.0075 here.
 # cifar10: with 224 samples a step over all nodes, the accuracy is 0.52 at step 400.
-# mnist-mlp: settings of arXiv 2003.00010.
-# regression: the benchmark's step size 1.5/(t+1) applies to a sum of five gradients, ours to their mean.
+# mnist-mlp: the settings are those of arXiv 2003.00010.
+# regression: the benchmark's step size 1.5/(t+1) applies to a sum of five gradients, while ours applies to their mean.
 _MNIST = TaskDefaults(
     name="mnist",
     summary="28x28 handwritten digits, a convolutional network of 431,080 parameters",
@@ -144,10 +154,10 @@ TASKS: dict[str, TaskDefaults] = {
 
 
 def find(name: str) -> TaskDefaults:
-    """The defaults of a built-in or plug-in task.
+    """Returns the default settings of the built-in or plug-in task with this name.
 
     Raises:
-        ConfigError: if there is none, with the nearest name, or the plug-in is invalid.
+        ConfigError: No task has this name, or the plug-in is invalid. The message suggests the most similar name.
     """
     if name in TASKS:
         return TASKS[name]
@@ -164,14 +174,15 @@ def find(name: str) -> TaskDefaults:
 
 
 def known() -> list[str]:
+    """Returns the names of all built-in tasks, followed by the names of the installed plug-in tasks."""
     return [*TASKS, *plugged()]
 
 
 def plugged() -> list[str]:
-    """Names of the installed plug-in tasks, without importing them.
+    """Returns the names of the installed plug-in tasks, without importing them.
 
     Raises:
-        ConfigError: if one has the name of a built-in task.
+        ConfigError: A plug-in has the name of a built-in task.
     """
     names = discover(GROUP)
     for name in names:
@@ -185,10 +196,10 @@ def plugged() -> list[str]:
 
 
 def plugin(name: str) -> Any:  # noqa: ANN401  checked here
-    """The plug-in task of that name: an object with `defaults` and `build`.
+    """Imports the plug-in task with this name, and returns its object, which has `defaults` and `build`.
 
     Raises:
-        ConfigError: if there is none, or it lacks one of them.
+        ConfigError: No such plug-in exists, or it lacks one of the two attributes, or its defaults state another name.
     """
     found = load(GROUP, name)
     if not isinstance(getattr(found, "defaults", None), TaskDefaults) or not callable(getattr(found, "build", None)):

@@ -1,7 +1,8 @@
-"""A linear regression of six agents with a known solution; the last agent is the faulty one.
+"""Defines the built-in task `regression`: a linear regression of six agents, whose solution is known.
 
-Agent i holds one observation (a_i, b_i) and the cost (b_i − a_i·x)². The costs are nearly 2f-redundant: the minimiser
-of any four of any five of them lies within `EPSILON` of that of the five.
+The last agent is the Byzantine one. Agent i holds one observation (a_i, b_i) and has the cost (b_i − a_i·x)². The costs
+are nearly 2f-redundant: for any five agents, the minimiser of any four of them lies within `EPSILON` of the minimiser
+of all five.
 
 Source: the benchmark of arXiv 2101.09337 (n = 6, f = 1). Minimiser, ε, L = 2 and μ = 0.712 were checked by enumeration.
 """
@@ -12,7 +13,7 @@ from torch import Tensor, nn
 from p2pnode.training.datasets.samples import Samples
 
 EPSILON = 0.0890
-"""How far the minimiser may move when one honest agent is left out."""
+"""The least-squares solution moves by at most this Euclidean distance when one honest agent is left out."""
 
 _START = (-0.0085, -0.5643)
 _HONEST = (
@@ -26,8 +27,11 @@ _FAULTY = ((1.0, 0.0), 0.9108)
 
 
 def regression_data() -> tuple[Samples, Samples]:
-    """A training and a test set: the observations, the faulty agent's last, and a set on which the loss is ‖x − x_H‖²/2
-    for the honest minimiser x_H."""
+    """Returns the training set and the test set of the regression benchmark.
+
+    The training set has one observation for each of the six agents, and the Byzantine agent's comes last. The test set
+    is built so that the loss of a model x on it is ‖x − x_H‖²/2, where x_H minimises the honest agents' costs.
+    """
     rows = (*_HONEST, _FAULTY)
     features = torch.tensor([a for a, _ in rows])
     observed = torch.tensor([[b] for _, b in rows])
@@ -37,7 +41,7 @@ def regression_data() -> tuple[Samples, Samples]:
 
 
 def linear() -> nn.Module:
-    """x ↦ a·x with 2 parameters, at the benchmark's starting point."""
+    """Returns the benchmark's linear model, which has 2 weights and no bias, set to the benchmark's starting point."""
     module = nn.Linear(2, 1, bias=False)
     with torch.no_grad():
         module.weight.copy_(torch.tensor([_START]))
@@ -45,6 +49,9 @@ def linear() -> nn.Module:
 
 
 def within_epsilon(outputs: Tensor, minimiser: Tensor) -> Tensor:
-    """1 if the model is within `EPSILON` of the honest minimiser, else 0."""
+    """Returns 1 if the model's weights are within `EPSILON` of the honest agents' minimiser, and otherwise 0.
+
+    This is the task's metric. The test inputs are the identity matrix, so `outputs` holds the model's weights.
+    """
     distance: Tensor = torch.linalg.vector_norm(outputs - minimiser)
     return (distance < EPSILON).double()

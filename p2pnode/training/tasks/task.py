@@ -1,4 +1,7 @@
-"""A task: a model with its data, loss and metric. Built-in tasks have a row in `registry.TASKS` and a builder here."""
+"""Defines `Task`, a model with its data, loss and metric, and builds the built-in and plug-in tasks.
+
+Each built-in task has an entry in `registry.TASKS` and a builder in this module.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
@@ -28,24 +31,31 @@ Tamper: TypeAlias = Callable[[nn.Module, Batch, Batch], tuple[Batch, Batch]]
 
 @dataclass(frozen=True, eq=False)
 class Task:
-    """What a node trains. Every member of a network builds the same task.
+    """Holds what a node trains: a model with its data, loss and metric. Every member of a network builds the same task.
 
     Attributes:
-        factory: makes the module on the CPU, initialised from the global randomness.
-        loss: (outputs, labels) → the mean loss over the batch, a differentiable scalar.
-        metric: (outputs, labels) of the test samples → the quality, a number. None: the accuracy; see `scoring`.
-        in_order: whether node i holds the i-th of equal consecutive parts; else `partition` splits the training set.
-        shared: whether all nodes have this training set and hold a part each; else the data are this node's own.
-        channels_last: whether the features are images that may lie channels last. On a CPU, convolutions then take two
-            thirds of the time. A module that calls `view` on a convolution's output cannot take them.
-        optimiser: makes the optimiser of the local steps; see `MakeOptimiser`. None: SGD with Polyak momentum.
-        tamper: (module, features, labels) → the batch that the node trains on instead, for attacks on its data. The
-            module holds the present parameters. None: the batch as it is.
-        personal: the part of the model that each node keeps to itself; see `exchanged_parameters`. None: no part.
-        penalty: θ, (d,) → the gradient of a penalty on the weights, which is added after clipping. None: there is none.
-        class_shares: returns the network's counts of the classes, if its members agree on them; see `balance`.
-        may_balance: False for an attacker that ignores the genesis' `balance`.
-        adds_noise: False for an attacker that ignores the noise of the genesis' `privacy`.
+        factory: A function that makes the module on the CPU, initialised from the global random generators.
+        loss: A function of (outputs, labels) that returns the mean loss over the batch, a differentiable scalar.
+        metric: A function of the test samples' (outputs, labels) that returns the model's quality as a number. None
+            means the accuracy; see `scoring`.
+        in_order: True if node i holds the i-th of equal, consecutive parts of the training set. Otherwise `partition`
+            splits the training set.
+        shared: True if all nodes have this training set, and each trains on a part of it. False if the data are this
+            node's own.
+        channels_last: True if the features are images that may be stored in torch's channels-last format. On a CPU,
+            convolutions then take two thirds of the time. A module that calls `view` on a convolution's output cannot
+            take this format.
+        optimiser: A function that makes the optimizer for the local steps; see `MakeOptimiser`. None means SGD with
+            Polyak momentum.
+        tamper: A function of (module, features, labels) that returns the batch on which the node trains instead.
+            Attacks on a node's data use it. The module holds the present parameters. None leaves each batch as it is.
+        personal: The comma-separated names of the layers that each site keeps to itself, or None if there are none.
+        penalty: A function that takes the (d,) parameter vector θ and returns the gradient of a penalty on it. That
+            gradient is added after clipping. None means no penalty.
+        class_shares: A function that returns how many samples of each class the network has, if the members agree on
+            these counts; see `balance`.
+        may_balance: False for a Byzantine node that ignores the genesis' setting `balance`.
+        adds_noise: False for a Byzantine node that omits the noise which the genesis' setting `privacy` requires.
     """
 
     name: str
@@ -66,10 +76,16 @@ class Task:
     adds_noise: bool = True
 
     def part(self, node: int, nodes: int, seed: int, alpha: float | None) -> Tensor:
-        """The indices of one node's training samples; see `partition`.
+        """Returns the indices of the training samples on which one node trains.
+
+        If the data are the node's own, these are all samples. Otherwise they are the node's part of the shared set.
+
+        Args:
+            node: The node's index, from 0 to `nodes` − 1.
+            alpha: The Dirichlet concentration for a non-IID split by labels, or None; see `partition`.
 
         Raises:
-            ConfigError: if a number is out of range.
+            ConfigError: A number is out of range, or `alpha` is given for a task whose split is fixed.
         """
         if self.shared and not self.in_order:
             labels = range(len(self.train)) if alpha is None else self.train.labels
@@ -86,36 +102,48 @@ class Task:
         return torch.arange(node * size, (node + 1) * size)
 
     def model(self, seed: int) -> nn.Module:
-        """The common initial model; see `initial`."""
+        """Returns a new module with the initial weights for this seed, which are the same at every node."""
         return initial(self.factory, seed)
 
     def starting(self, given: Mapping[str, Tensor], source: str | Path) -> "Task":
-        """The same task, with these initial weights; see `weights.load_weights`."""
+        """Returns a copy of the task whose model starts from the weights `given`.
+
+        The weights are loaded each time a model is made. If they do not fit, that error names `source` as their origin.
+        """
         return replace(self, factory=lambda: weights.load_weights(self.factory(), given, source))
 
     @cached_property
     def dimension(self) -> int:
-        """d, the number of exchanged parameters."""
+        """Returns d, the number of scalar parameters that nodes exchange. Frozen and personal parameters do not
+        count.
+        """
         return sum(parameter.numel() for parameter in exchanged_parameters(self.model(seed=0), self.personal).values())
 
 
 def initial(factory: Callable[[], nn.Module], seed: int) -> nn.Module:
-    """Make a module on the CPU, bit for bit the same in every process. Global randomness is unchanged."""
+    """Calls the factory with seeded randomness, and returns its module, which is bit for bit the same in every process.
+
+    The module is made on the CPU. The global random generators are unchanged afterwards.
+    """
     with seeded(seed_sequence(seed, Stream.INITIALISATION), torch.device("cpu")):
         return factory()
 
 
 def digits_network() -> nn.Module:
-    """A 64-64-10 perceptron with ReLU: 4,810 parameters, (batch, 64) → (batch, 10) logits."""
+    """Returns the model of the task `digits`: a 64-64-10 MLP with ReLU and 4,810 parameters.
+
+    It maps (batch, 64) features to (batch, 10) logits.
+    """
     return nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, LABELS))
 
 
 def lenet() -> nn.Module:
-    """The convolutional network of MoNNA's MNIST experiments: 431,080 parameters, (batch, 1, 28, 28) → (batch, 10)
-    logits.
+    """Returns the convolutional network of MoNNA's MNIST experiments, which has 431,080 parameters.
 
-    The published code has a log-softmax and the negative log-likelihood; cross-entropy of the logits is the same
-    number. It also applies ReLU before pooling. The order does not change outputs or gradients, and ours needs a
+    It maps (batch, 1, 28, 28) images to (batch, 10) logits.
+
+    The published code has a log-softmax and the negative log-likelihood; the cross-entropy of the logits is the same
+    number. That code also applies ReLU before pooling. The order does not change outputs or gradients, and ours needs a
     quarter of the ReLUs.
 
     Source: MoNNA (arXiv 2209.10931), released experiments.
@@ -135,8 +163,10 @@ def lenet() -> nn.Module:
 
 
 def colour_lenet() -> nn.Module:
-    """LeNet-5 for colour images, as in PyTorch's tutorial on CIFAR-10: 62,006 parameters, (batch, 3, 32, 32) →
-    (batch, 10) logits."""
+    """Returns a LeNet-5 for colour images with 62,006 parameters, as in PyTorch's tutorial on CIFAR-10.
+
+    It maps (batch, 3, 32, 32) images to (batch, 10) logits.
+    """
     return nn.Sequential(
         nn.Conv2d(3, 6, kernel_size=5),  # 32x32 → 28x28
         nn.MaxPool2d(2),
@@ -154,8 +184,10 @@ def colour_lenet() -> nn.Module:
 
 
 def perceptron() -> nn.Module:
-    """The 784-100-10 perceptron of arXiv 2003.00010's experiments: 79,510 parameters, (batch, 1, 28, 28) → (batch, 10)
-    logits."""
+    """Returns the 784-100-10 MLP of the experiments in arXiv 2003.00010, which has 79,510 parameters.
+
+    It maps (batch, 1, 28, 28) images to (batch, 10) logits.
+    """
     return nn.Sequential(nn.Flatten(), nn.Linear(784, 100), nn.ReLU(), nn.Linear(100, LABELS))
 
 
@@ -185,10 +217,12 @@ BUILDERS: dict[str, Callable[[Path | None], Task]] = {
 
 @cache
 def build(name: str, data_dir: Path | None) -> Task:
-    """Build a built-in or plug-in task with its data, once per process, so that forked nodes share the data.
+    """Returns the built-in or plug-in task with this name, with its data loaded from `data_dir`.
+
+    Each process builds a task only once and caches it, so that forked nodes share the data.
 
     Raises:
-        ConfigError: if the task is unknown, or its data are missing or damaged.
+        ConfigError: The task is unknown, its plug-in is invalid, or its data are missing or damaged.
     """
     if name in BUILDERS:
         return BUILDERS[name](data_dir)

@@ -1,6 +1,6 @@
-"""Makes a task of a user's own model, data and loss, all of them unchanged.
+"""Makes a task from a user's own model, data and loss, none of which the user has to adapt.
 
-`p2pnode.training.datasets.samples` describes the forms of data.
+`p2pnode.training.datasets.samples` describes the accepted forms of data.
 """
 
 import inspect
@@ -28,17 +28,25 @@ from p2pnode.training.tasks.registry import TASKS, TaskDefaults, find
 from p2pnode.training.tasks.task import Task, build
 
 _VAGUE = re.compile("((make|build|create|get|load)-)?(model|base)")
-"""Names of functions that say nothing about their model."""
+"""This pattern matches function names that say nothing about the model, such as `make_model`, in kebab case."""
 
 
 @dataclass(frozen=True, eq=False)
 class UserTask:
-    """A user's task as plug-ins have it, with `defaults` and `build`; or a model alone, without loss and training data.
+    """Holds a user's definition of a task, before its data are loaded. Like a plug-in, it has `defaults` and `build`.
+
+    It may also hold a model alone, without loss and training data.
 
     Args:
-        factory: makes the module, initialised from the global randomness.
-        loss, metric, shared, optimiser, personal: as in `Task`. No metric: the accuracy.
-        train, test: as in `task`. No test data: the training data.
+        defaults: The task's name and default training settings.
+        factory: A function that makes the module, initialised from the global random generators.
+        loss: A function of (outputs, labels) that returns the mean loss over the batch, or None for a model alone.
+        metric: A function of (outputs, labels) that returns the model's quality. None means the accuracy.
+        train: The training data, or a function that returns them, in any form that `task` accepts.
+        test: The test data, in the same forms. None means that the training data serve as test data.
+        shared: True if all nodes have these training data, and each trains on a part of them.
+        optimiser: A function that makes the optimizer for the local steps. None means SGD with momentum.
+        personal: The comma-separated names of the layers that each site keeps to itself, or None if there are none.
     """
 
     defaults: TaskDefaults
@@ -52,10 +60,10 @@ class UserTask:
     personal: str | None = None
 
     def build(self, data_dir: Path | None) -> Task:
-        """Load the data.
+        """Loads the training and test data, and returns the `Task` that a node can train.
 
         Raises:
-            ConfigError: if this is a model alone, or a node cannot train on the data.
+            ConfigError: This object holds only a model, or a node cannot train on the data.
         """
         if self.loss is None or self.train is None:
             raise ConfigError(
@@ -90,10 +98,13 @@ def make_task(
     optimiser: MakeOptimiser | None = None,
     personal: Personal = None,
 ) -> Task:
-    """Make a `Task` from its parts, which are as in `task`, but no functions of the data folder.
+    """Returns a `Task` made of a user's model factory, data and loss.
+
+    The arguments mean the same as those of `task`. But `data` and `test` must be the data themselves, not functions
+    that load them.
 
     Raises:
-        ConfigError: if a node cannot train on the data, or the loss is a class.
+        ConfigError: A node cannot train on the data, or the loss is a class instead of a function or an instance.
     """
     if isinstance(loss, type):
         raise ConfigError("loss: a class, not a function", remedy=f"write {loss.__name__}()", code="loss.is-a-class")
@@ -121,28 +132,33 @@ def task(
     lr: float = 0.01,
     lr_decay_every: int = 0,
 ) -> UserTask:
-    """Define your own task, for `--task FILE.py:NAME`.
+    """Defines your own task from a model, data and a loss. Commands use the result through `--task FILE.py:NAME`.
 
     Args:
-        model: a module, its class, or a function that makes one.
-        data: training data: a `DataLoader`, a data set with a length, or a pair of tensors, arrays or data frames
-            (features, labels). Or a function that returns one, with no argument or with the data folder (None without
-            `--data-dir`).
-        loss: (outputs, labels) → the mean loss over the batch, a differentiable scalar. If a batch is a mapping, the
-            model takes it as keyword arguments, and the loss gets it as labels.
-        test: test data, in the same forms. None: the training data.
-        metric: (outputs, labels) of all test data → the quality, a number; higher is better. None: the accuracy, if the
-            loss calls one of torch's for classes. For several, and for streaming ones, see `fit`.
-        name: its name in the genesis. None: the model's, after its file's if it is as vague as `model`.
-        shared: whether all nodes have this data set and train on a part each. False: each node has its own data.
-        optimizer: module → a `torch.optim.Optimizer` for the local steps, or a pair of one and its `lr_scheduler`,
-            as in `fit`. None: SGD with these momentum, lr and lr_decay_every.
-        optimiser: another spelling of `optimizer`.
-        personal: the name of a layer, such as "head", or a list of names. Each site trains these for itself.
-        steps, local_batch, momentum, lr, lr_decay_every: defaults, which the command line overrides.
+        model: A module, its class, or a function that makes one.
+        data: The training data: a `DataLoader`, a data set with a length, or a pair (features, labels) of tensors,
+            arrays or data frames. It may also be a function that returns one of these. That function takes no argument,
+            or the data folder, which is None without `--data-dir`.
+        loss: A function of (outputs, labels) that returns the mean loss over the batch, a differentiable scalar. If a
+            batch is a mapping, the model takes it as keyword arguments, and the loss gets it as labels.
+        test: The test data, in the same forms as `data`. None means that the training data serve as test data.
+        metric: A function of the (outputs, labels) of all test data that returns the quality as a number; higher is
+            better. None means the accuracy, if the loss calls one of torch's classification losses. See `fit` for
+            several metrics and for streaming metrics.
+        name: The task's name in the genesis. None takes the name of the model's class or function. If a function's name
+            is as vague as `model`, the name of its file is put before it.
+        shared: True if all nodes have this data set, and each trains on a part of it. False if each node has its own
+            data.
+        optimizer: A function that takes the module and returns a `torch.optim.Optimizer` for the local steps, or a pair
+            of an optimizer and its `lr_scheduler`, as in `fit`. None means SGD with the arguments momentum, lr and
+            lr_decay_every.
+        optimiser: Another spelling of `optimizer`.
+        personal: The name of a layer, such as "head", or a list of names. Each site trains these layers for itself.
+        steps, local_batch, momentum, lr, lr_decay_every: The task's default training settings, which the command line
+            overrides.
 
     Raises:
-        ConfigError: if the name is invalid or that of a built-in task, or lr or momentum is given with an optimiser.
+        ConfigError: The name is invalid or belongs to a built-in task, or lr or momentum is given with an optimizer.
     """
     optimiser = either_spelling(optimizer, optimiser)
     if name is None:
@@ -168,10 +184,10 @@ def task(
 
 
 def either_spelling(optimizer: MakeOptimiser | None, optimiser: MakeOptimiser | None) -> MakeOptimiser | None:
-    """The one that is given.
+    """Returns whichever of the two spellings of the optimizer argument was given, or None if neither was.
 
     Raises:
-        ConfigError: if both are.
+        ConfigError: Both were given.
     """
     if optimizer is not None and optimiser is not None:
         raise ConfigError(
@@ -183,16 +199,23 @@ def either_spelling(optimizer: MakeOptimiser | None, optimiser: MakeOptimiser | 
 
 
 def same_task(name: str, other: str) -> bool:
-    """Whether two names are of one task. The file before a vague name does not count: members may rename it."""
+    """Returns whether two task names refer to the same task.
+
+    A vague name such as `model` has its file's name as a prefix, as in `train.model`. That prefix is ignored, because
+    members may rename the file.
+    """
     function = name.rpartition(".")[2]
     return name == other or (function == other.rpartition(".")[2] and bool(_VAGUE.fullmatch(function)))
 
 
 def own(text: str) -> UserTask:
-    """Run the user's code, and return the task or the model alone that it defines under this name.
+    """Runs the user's code that `text` names, such as `FILE.py:NAME`, and returns the task that it defines there.
+
+    If the name refers to a model or to a function that makes one, the result holds that model alone, without data and
+    loss.
 
     Raises:
-        ConfigError: if the code fails, or defines neither.
+        ConfigError: The code fails, or the name refers to neither a task nor a model.
     """
     with _same_draws():
         defined = import_object(text)
@@ -209,42 +232,52 @@ def own(text: str) -> UserTask:
 
 @cache
 def built_own(text: str, data_dir: Path | None) -> Task:
-    """Run the user's code, and build the task that it defines under this name, once per process.
+    """Runs the user's code that `text` names, such as `FILE.py:NAME`, and returns its task with the data loaded.
+
+    Each process builds the task only once, and caches it.
 
     Raises:
-        ConfigError: if the code fails, defines no task, or its data cannot be loaded.
+        ConfigError: The code fails or defines no task, or its data cannot be loaded.
     """
     return own(text).build(data_dir)
 
 
 def defaults_of(text: str) -> TaskDefaults:
-    """The default settings of a task: of the catalogue, or of the user's own code.
+    """Returns the default settings of the task that `text` names.
+
+    The text is the name of a built-in or plug-in task, or a reference to the user's code, such as `FILE.py:NAME`.
 
     Raises:
-        ConfigError: if there is no such task, or the code fails.
+        ConfigError: No such task exists, or the user's code fails.
     """
     return own(text).defaults if is_code_reference(text) else find(text)
 
 
 def load_task(text: str, data_dir: Path | None) -> Task:
-    """Build a task: of the catalogue, or of the user's own code.
+    """Returns the task that `text` names, with its data loaded.
+
+    The text is the name of a built-in or plug-in task, or a reference to the user's code, such as `FILE.py:NAME`.
 
     Raises:
-        ConfigError: as in `task.build` and `built_own`.
+        ConfigError: No such task exists, the user's code fails, or the data cannot be loaded.
     """
     return built_own(text, data_dir) if is_code_reference(text) else build(text, data_dir)
 
 
 def _same_draws() -> AbstractContextManager[None]:
-    """Seed the global randomness, so that all members' code splits its data and draws its constants alike."""
+    """Returns a context in which the global random generators have a fixed seed.
+
+    The user's code runs inside it, so that the code splits its data and draws its constants alike at all members.
+    """
     return seeded(seed_sequence(0, Stream.CODE), torch.device("cpu"))
 
 
 def unwrapped(module: nn.Module) -> nn.Module:
-    """The user's module without the wrappers of torch.compile and of torch's parallel training.
+    """Returns the user's module without the wrappers of `torch.compile`, `DataParallel` and `DistributedDataParallel`.
 
     Raises:
-        ConfigError: if the wrapper promises what this training would not keep.
+        ConfigError: Opacus or FSDP has wrapped the model. The built-in trainer would keep neither the privacy nor the
+            sharding that these wrappers promise.
     """
     while True:
         if any(hasattr(parameter, "grad_sample") for parameter in module.parameters()):
@@ -268,7 +301,10 @@ def unwrapped(module: nn.Module) -> nn.Module:
 
 
 def _loaded(given: object, data_dir: Path | None) -> object:
-    """The data, or what their function returns. Functions for training and test data make the same random split."""
+    """Returns the user's data: `given` itself, or its result if it is a function, which may take the data folder.
+
+    Every call has the same seed, so the functions for training and test data make the same random split.
+    """
     if not callable(given):
         return given
     with _same_draws():
@@ -306,5 +342,5 @@ def _factory(model: object) -> Callable[[], nn.Module]:
 
 
 def _kebab(name: str) -> str:
-    """LeNet5 → le-net5"""
+    """Returns the name in kebab case. For example, `LeNet5` becomes `le-net5`."""
     return re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "-", name).lower().replace("_", "-").strip("-")
