@@ -36,8 +36,8 @@ def rehearse(trainer: Trainer) -> None:
         require_no_memory(trainer, 0)
         trainer.require_mean_loss()
     # A metric that fails on one batch may only need more samples, as the area under a curve needs all classes.
-    if trainer.measure(EVALUATION_BATCH).failure and (failure := trainer.measure().failure):
-        raise ConfigError(failure, code="metric.unusable")
+    if trainer.measure(EVALUATION_BATCH).error and (error := trainer.measure().error):
+        raise error
 
 
 def require_no_memory(trainer: Trainer, t: int) -> None:

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from p2pnode.errors import UserCodeError
+from p2pnode.errors import ConfigError, UserCodeError
 from p2pnode.extensions.user_code import describe_error, user_code_errors
 from p2pnode.training.datasets.batches import Batch, call, is_finite, tensors_in
 from p2pnode.training.evaluation.metrics import Metric as Metric
@@ -30,11 +30,6 @@ BatchLoss: TypeAlias = Callable[[Any, Any], Tensor]
 _CLASSES = {functional.cross_entropy, functional.nll_loss, functional.multi_margin_loss}
 _BINARY = {functional.binary_cross_entropy_with_logits: 0.0, functional.binary_cross_entropy: 0.5}
 """Losses of two classes with one output, and the output between them."""
-
-_NO_METRIC = (
-    "metric is missing: the loss does not say which outputs are right. Remedy: add metric=, a function of (outputs, "
-    "labels) that returns a number, higher if better, such as lambda outputs, labels: -(outputs - labels).abs().mean()"
-)
 
 
 @dataclass(frozen=True)
@@ -58,6 +53,8 @@ class Evaluation:
     metrics: Mapping[str, float] = field(default_factory=dict)
     averaged: bool = False
     metric_only: bool = False
+    error: ConfigError | None = field(default=None, compare=False, repr=False)
+    """This error has `failure` as its message, for a caller that refuses the task. It is None without a failure."""
 
 
 class Scorer:
@@ -75,7 +72,7 @@ class Scorer:
         self._right: Tensor | int = 0
         self._samples = self._counted = self._tokens = 0
         self._surprise = 0.0
-        self._failure = ""
+        self._failure: ConfigError | None = None
         self._metrics: Metrics | None = None
         self._metric_only = metric is not None
         if metric is not None:
@@ -112,12 +109,12 @@ class Scorer:
                 found = self._metrics.result()
         elif self._counted and not self._failure:
             found = {"accuracy": int(self._right) / self._counted}
-        quality, failure = next(iter(found.values()), math.nan), "" if found else self._failure or _NO_METRIC
+        quality, error = next(iter(found.values()), math.nan), None if found else self._failure or _missing_metric()
         if self._tokens:
             found.setdefault("perplexity", torch.tensor(self._surprise / self._tokens).exp().item())
         averaged = self._metrics is not None and self._metrics.parts > 1
         loss = float(self._total) / self._samples
-        return Evaluation(quality, loss, self._samples, failure, found, averaged, self._metric_only)
+        return Evaluation(quality, loss, self._samples, str(error or ""), found, averaged, self._metric_only, error)
 
     def _add_tokens(self, function: Callable[..., Tensor], outputs: Tensor, labels: Tensor, counted: Tensor) -> None:
         """Each token counts alike, without the loss's weights and smoothing."""
@@ -132,9 +129,21 @@ class Scorer:
                 yield
         except Exception as error:  # of the user's code
             why = str(error) if isinstance(error, UserCodeError) else describe_error(error)
-            self._failure = (
-                f"metric: it fails: {why}. Remedy: return one number for (outputs, labels), or a dict of them"
+            self._failure = ConfigError(
+                f"metric: it fails: {why}",
+                remedy="return one number for (outputs, labels), or a dict of them",
+                code="metric.failed",
             )
+
+
+def _missing_metric() -> ConfigError:
+    """Returns the error for a task that has no metric, and whose loss does not show how to compute an accuracy."""
+    return ConfigError(
+        "metric is missing: the loss does not say which outputs are right",
+        remedy="add metric=, a function of (outputs, labels) that returns a number, higher if better, such as lambda "
+        "outputs, labels: -(outputs - labels).abs().mean()",
+        code="metric.missing",
+    )
 
 
 def vocabulary(module: nn.Module) -> int:
