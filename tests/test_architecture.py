@@ -3,6 +3,7 @@
 import ast
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
@@ -54,6 +55,12 @@ def test_torch_load_reads_only_optimisers_and_only_data():
     calls = [(file.name, line) for file in sources("p2pnode") for line in file.open() if "torch.load" in line]
     assert [name for name, line in calls if "weights_only=True" in line] == ["rollback.py"]
     assert len(calls) == 1
+
+
+def test_no_folder_has_more_than_twenty_modules():
+    """A larger folder needs rooms: subpackages that are named by their job."""
+    sizes = Counter(str(file.parent.relative_to(ROOT)) for file in sources("p2pnode", "protocols"))
+    assert {folder: size for folder, size in sizes.items() if size > 20} == {}
 
 
 def test_every_test_file_mirrors_a_module_or_a_package():

@@ -5,6 +5,7 @@ from functools import cache
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
+import grimp
 import pytest
 
 ROOT = Path(__file__).parents[1]
@@ -64,6 +65,13 @@ def require_no_circle(sources):
 
 def test_no_imports_form_a_circle():
     require_no_circle(modules())
+
+
+def test_no_circle_hides_in_functions_or_behind_type_checking():
+    """The root is exempt: it only lists the public names, and every module is below it."""
+    graph = grimp.build_graph("p2pnode", cache_dir=None)
+    imports = {name: graph.find_modules_directly_imported_by(name) for name in graph.modules - {"p2pnode"}}
+    TopologicalSorter(imports).prepare()
 
 
 @pytest.mark.parametrize(
