@@ -31,7 +31,11 @@ def load(group: str, name: str) -> Any:  # noqa: ANN401
     offered = discover(group)
     if name not in offered:
         known = ", ".join(offered) or "none is installed"
-        raise ConfigError(f"{group}: no plug-in {name!r}", remedy=f"install it, or choose one of: {known}")
+        raise ConfigError(
+            f"{group}: no plug-in {name!r}",
+            remedy=f"install it, or choose one of: {known}",
+            code="plugin.not-installed",
+        )
     point = offered[name]
     try:
         return point.load()
@@ -39,6 +43,7 @@ def load(group: str, name: str) -> Any:  # noqa: ANN401
         raise ConfigError(
             f"{group}: the plug-in {name!r} ({point.value}, of {distribution_of(point)}) does not load: {error!r}",
             remedy=f"mend or uninstall {distribution_of(point)}",
+            code="plugin.import-failed",
         ) from error
 
 

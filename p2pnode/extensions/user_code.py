@@ -134,7 +134,11 @@ def import_object(text: str, what: str = "task") -> Any:  # noqa: ANN401  any ob
     """
     place, _, name = text.rpartition(":")
     if not place or not name.isidentifier():
-        raise ConfigError(f"{what} = {text!r}: not a code reference", remedy="write FILE.py:NAME or MODULE:NAME")
+        raise ConfigError(
+            f"{what} = {text!r}: not a code reference",
+            remedy="write FILE.py:NAME or MODULE:NAME",
+            code="user-code.invalid-reference",
+        )
     if place.endswith(_FILE) and os.path.isfile(place):  # noqa: PTH113  never raises
         require_size(Path(place), CODE_BYTES_MAX, "name a Python file")
     try:
@@ -142,9 +146,17 @@ def import_object(text: str, what: str = "task") -> Any:  # noqa: ANN401  any ob
             module = _run(Path(place).resolve()) if place.endswith(_FILE) else importlib.import_module(place)
     except Exception as error:
         remedy = f"install {error.name}" if isinstance(error, ModuleNotFoundError) else "fix it"
-        raise ConfigError(f"{what} = {text!r}: {place} fails: {describe_error(error)}", remedy=f"{remedy}") from error
+        raise ConfigError(
+            f"{what} = {text!r}: {place} fails: {describe_error(error)}",
+            remedy=remedy,
+            code="user-code.import-failed",
+        ) from error
     if not hasattr(module, name):
-        raise ConfigError(f"{what} = {text!r}: {place} has no {name}", remedy="name an object that it defines")
+        raise ConfigError(
+            f"{what} = {text!r}: {place} has no {name}",
+            remedy="name an object that it defines",
+            code="user-code.name-not-found",
+        )
     return getattr(module, name)
 
 

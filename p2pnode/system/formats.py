@@ -15,6 +15,8 @@ from p2pnode.errors import ConfigError
 class NewerFormat(ConfigError):
     """A later release wrote the file. It is not damaged, so it must be neither skipped nor replaced."""
 
+    code = "file.newer-format"
+
 
 @dataclass(frozen=True, slots=True)
 class Format:

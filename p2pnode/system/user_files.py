@@ -84,7 +84,11 @@ def read_text(path: Path, limit: int, remedy: str) -> str:
         return data.decode(encoding).replace("\r\n", "\n").replace("\r", "\n")
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
-        raise ConfigError(f"{path}: line {line} is not {error.encoding.upper()}", remedy="save it as UTF-8") from error
+        raise ConfigError(
+            f"{path}: line {line} is not {error.encoding.upper()}",
+            remedy="save it as UTF-8",
+            code="file.wrong-encoding",
+        ) from error
 
 
 def read_json(path: Path, limit: int, remedy: str, damaged: str = "mend it, or copy it again") -> dict[str, Any]:
@@ -93,15 +97,17 @@ def read_json(path: Path, limit: int, remedy: str, damaged: str = "mend it, or c
     def table(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         if len(values := dict(pairs)) < len(pairs):
             key, count = Counter(key for key, _ in pairs).most_common(1)[0]
-            raise ConfigError(f"{path}: the key {key[:80]!r} appears {count} times", remedy="keep one")
+            raise ConfigError(
+                f"{path}: the key {key[:80]!r} appears {count} times", remedy="keep one", code="file.repeated-key"
+            )
         return values
 
     try:
         value = json.loads(read_bytes(path, limit, remedy), object_pairs_hook=table)
     except (ValueError, RecursionError) as error:
-        raise ConfigError(f"{path}: not JSON ({error})", remedy=f"{damaged}") from error
+        raise ConfigError(f"{path}: not JSON ({error})", remedy=damaged, code="file.not-json") from error
     if not isinstance(value, dict):
-        raise ConfigError(f"{path}: not a JSON object", remedy=f"{damaged}")
+        raise ConfigError(f"{path}: not a JSON object", remedy=damaged, code="file.not-a-json-object")
     return value
 
 
@@ -109,11 +115,15 @@ def read_toml(path: Path, limit: int, remedy: str) -> dict[str, Any]:
     """The table in a TOML file."""
     text = read_text(path, limit, remedy)
     if _LONG_KEY.search(_STRING_OR_COMMENT.sub("_", text)):
-        raise ConfigError(f"{path}: a key has more than {KEY_PARTS_MAX} parts", remedy="mend that line")
+        raise ConfigError(
+            f"{path}: a key has more than {KEY_PARTS_MAX} parts", remedy="mend that line", code="file.key-too-long"
+        )
     try:
         return tomllib.loads(text)
     except (ValueError, RecursionError) as error:
-        raise ConfigError(f"{path}: not TOML ({str(error)[-500:]})", remedy="mend that line") from error
+        raise ConfigError(
+            f"{path}: not TOML ({str(error)[-500:]})", remedy="mend that line", code="file.not-toml"
+        ) from error
 
 
 @contextmanager
@@ -121,8 +131,12 @@ def _reading(path: Path, remedy: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror}", remedy=f"{remedy}") from error
+        raise ConfigError(f"{path}: {error.strerror}", remedy=remedy, code="file.unreadable") from error
 
 
 def _too_large(what: str | Path, limit: int) -> ConfigError:
-    return ConfigError(f"{what}: larger than the limit of {limit:,} bytes", remedy="check that it is the right file")
+    return ConfigError(
+        f"{what}: larger than the limit of {limit:,} bytes",
+        remedy="check that it is the right file",
+        code="file.too-large",
+    )

@@ -58,6 +58,7 @@ def samples_in(batch: Batch) -> int:
         "micro_batches, device: a batch cannot be split, because not all of its parts are tensors with one row per "
         "sample",
         remedy="choose micro_batches = 1 and one device, or let collate_fn make such tensors",
+        code="data.batch-not-splittable",
     )
 
 

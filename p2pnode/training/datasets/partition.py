@@ -115,9 +115,14 @@ def part_size(samples: int, node: int, nodes: int) -> int:
         ConfigError: if there are fewer samples than nodes, or no such node.
     """
     if not 1 <= nodes <= samples:
-        raise ConfigError(f"nodes: {nodes} nodes cannot share {samples} training samples; use 1 to {samples} nodes")
+        raise ConfigError(
+            f"nodes: {nodes} nodes cannot share {samples} training samples; use 1 to {samples} nodes",
+            code="data.fewer-samples-than-nodes",
+        )
     if not 0 <= node < nodes:
-        raise ConfigError(f"node: {node} is not an index among {nodes} nodes; use 0 to {nodes - 1}")
+        raise ConfigError(
+            f"node: {node} is not an index among {nodes} nodes; use 0 to {nodes - 1}", code="node.index-out-of-range"
+        )
     return samples // nodes
 
 
@@ -129,12 +134,15 @@ def _partition_generator(seed: int) -> np.random.Generator:
 def _dirichlet_parts(labels: Tensor | range, nodes: int, seed: int, alpha: float) -> list[npt.NDArray[np.int64]]:
     """The samples of every node."""
     if not (alpha > 0 and math.isfinite(alpha)):
-        raise ConfigError(f"alpha: {alpha} is not a Dirichlet concentration; use a number above 0, or none for i.i.d.")
+        raise ConfigError(
+            f"alpha: {alpha} is not a Dirichlet concentration; use a number above 0, or none for i.i.d.",
+            code="option.alpha-out-of-range",
+        )
     found, rng = np.asarray(labels), _partition_generator(seed)
     if found.shape[1:] == (1,):
         found = found[:, 0]
     if found.ndim != 1 or not np.issubdtype(found.dtype, np.integer):
-        raise ConfigError("alpha: the labels are not classes", remedy="leave it out")
+        raise ConfigError("alpha: the labels are not classes", remedy="leave it out", code="data.labels-not-classes")
     classes, counts = np.unique(found, return_counts=True)
     shares = rng.dirichlet(np.full(len(classes), alpha), size=nodes) + _SHARE_MIN
     for _ in range(_SCALINGS):  # Sinkhorn: alternately as many samples for each node, and all samples of each label

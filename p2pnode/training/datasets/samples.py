@@ -66,6 +66,7 @@ def _numbers(part: Any) -> npt.NDArray[Any]:  # noqa: ANN401  an array, a series
         raise ConfigError(
             f"data: {f'column {part.name!r}' if hasattr(part, 'name') else 'an array'} is not of numbers ({error})",
             remedy="encode it by one list of categories for all sites, or train on the file by --table",
+            code="data.not-numeric",
         ) from error
 
 
@@ -104,6 +105,7 @@ class Samples:
                 f"{what}: a {type(given).__name__} cannot be indexed, and a restarted node must draw the same samples "
                 "again",
                 remedy="give list(data) if it fits in memory, or a data set with __getitem__ and __len__",
+                code="data.not-indexable",
             )
         self._dataset: Any = given
         self._tensors = _tensors(given) if self._collate is default_collate else None
@@ -111,9 +113,10 @@ class Samples:
             raise ConfigError(
                 f"{what}: a {type(given).__name__} of {', '.join(map(str, given))} has no numbered samples",
                 remedy="give one data set, or tensors with one row per sample",
+                code="data.mapping-without-samples",
             )
         if not len(self):
-            raise ConfigError(f"{what}: no samples", remedy="give at least one")
+            raise ConfigError(f"{what}: no samples", remedy="give at least one", code="data.empty")
 
     def __len__(self) -> int:
         return len(self._dataset) if self._tensors is None else samples_in(self._tensors)
@@ -233,6 +236,7 @@ class Samples:
         raise ConfigError(
             f"{self._what}: the labels in a {type(labels).__name__} are not known, but alpha and label-flip need them",
             remedy=f"leave these out, or let collate_fn return (features, labels), or a mapping with {_LABELS!r}",
+            code="data.labels-not-found",
         )
 
     def _sampled(self, loader: "DataLoader[Any]") -> object:
@@ -245,6 +249,7 @@ class Samples:
             raise ConfigError(
                 f"{self._what}: its DataLoader joins no samples, because of batch_size=None",
                 remedy="give the data set alone, or a batch size",
+                code="data.loader-without-batches",
             )
         if type(loader.batch_sampler) is BatchSampler:
             sampler = loader.batch_sampler.sampler
@@ -262,6 +267,7 @@ class Samples:
         raise ConfigError(
             f"{self._what}: its DataLoader has a {type(sampler).__name__}, but the genesis seed draws the batches",
             remedy="give the data set alone, or a WeightedRandomSampler with replacement and a weight for each sample",
+            code="data.unsupported-sampler",
         )
 
 

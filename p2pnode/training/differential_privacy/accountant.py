@@ -132,6 +132,7 @@ def require_budget_left(budget: float, delta: float, before: Sequence[Spending])
         raise ConfigError(
             f"privacy = {budget:g}: earlier runs on this node's data have spent {spent:.4g}",
             remedy="choose a larger budget, or a new home with other data",
+            code="privacy.spent",
         )
 
 

@@ -52,6 +52,7 @@ class Snapshot:
             raise ConfigError(
                 "privacy: training changes a large buffer or frozen parameter, which no noise covers",
                 remedy="leave it unchanged in training",
+                code="privacy.large-tensor-changed",
             )
 
 
@@ -67,4 +68,5 @@ def withheld_errors() -> Iterator[None]:
             f"your code failed on private data: {type(error).__name__}{place_of(error)}. Its message is withheld, "
             "because it may quote a record",
             remedy="run that code on your data outside the node to see it",
+            code="user-code.failed-on-private-data",
         ) from None

@@ -7,7 +7,7 @@ steps that the node has not paid for. Its steps and its batch can only fall, so 
 """
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
@@ -119,6 +119,7 @@ class Ledger:
                     f"privacy: this run began with {run.sample_rate:.4g} of the node's data in a batch, and now it "
                     f"would be {rate:.4g}",
                     remedy="restore the node's data and its local_batch",
+                    code="privacy.sample-rate-changed",
                 )
             return run
         if continued is None:
@@ -141,7 +142,7 @@ class Ledger:
                 require_budget_left(budget, delta, before)
             except ConfigError as error:
                 remedy = f"take part only in a network with a larger budget, or {_NEW_HOME}"
-                yield replace(Finding.of("privacy.spent", "bad", error), remedy=remedy)
+                yield Finding("privacy.spent", "bad", error.text, remedy)
         elif (whole := epsilon([*before, begun.whole], delta, budget)) > (1 + _ROUNDING) * budget:
             text = "other runs have used this node's data since this one began, so its end would spend"
             yield Finding("privacy.spent", "bad", f"privacy = {budget:g}: {text} {whole:.4g}", _NEW_HOME)

@@ -116,6 +116,7 @@ def plan_budget(training: Training, sums: int, samples: int, before: Sequence[Sp
                 f"privacy = {training.privacy:g}: with the noise multiplier {training.noise_multiplier:g}, this node "
                 "could not draw one sample a round",
                 remedy="choose a larger --noise-multiplier, or fewer --steps",
+                code="privacy.noise-too-low",
             )
     return Budget(training.privacy, training.delta, each, training.local_batch, tuple(before))
 
@@ -126,6 +127,7 @@ def require_small_delta(training: Training, samples: int) -> None:
         raise ConfigError(
             f"delta = {training.delta:g}: it allows to publish one of this node's {samples} samples",
             remedy=f"choose less than {1 / samples:.1g}",
+            code="privacy.delta-too-large",
         )
 
 
@@ -230,28 +232,43 @@ def require_private(task: Task, model: FlatModel, recipe: Recipe) -> None:
         ConfigError: naming what does.
     """
     if recipe.batch_grows:
-        raise ConfigError(f"privacy: the batches of {recipe.name} grow, beyond their noise", remedy="choose trimmed")
+        raise ConfigError(
+            f"privacy: the batches of {recipe.name} grow, beyond their noise",
+            remedy="choose trimmed",
+            code="privacy.growing-batches",
+        )
     trained, tested = task.train.identities(), task.test.identities()
+    if np.isin(tested, trained).any():
+        raise _not_covered(
+            "the model is tested on the training data",
+            remedy="give test data, with test=, that share no sample with them",
+            code="privacy.tested-on-training-data",
+        )
+    if len(np.unique(trained)) < len(trained):
+        raise _not_covered(
+            "the data hold a sample several times", remedy="give each sample once", code="privacy.repeated-sample"
+        )
     embeddings = [each for each in model.module.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag)]
-    for found, remedy in (
-        (
-            bool(np.isin(tested, trained).any()) and "the model is tested on the training data",
-            "give test data, with test=, that share no sample with them",
-        ),
-        (len(np.unique(trained)) < len(trained) and "the data hold a sample several times", "give each sample once"),
-        (
-            any(each.max_norm is not None for each in embeddings)
-            and "an embedding with max_norm rescales the rows of the tokens in the data",
-            "leave max_norm out, and normalise the embedding's output instead",
-        ),
-        (
-            task.train.weights is not None and "its sampler draws some samples more often than others",
-            "give the data set alone",
-        ),
-        (
-            bool(model.norm_layers) and "a layer keeps running statistics of the data",
-            "use GroupNorm or LayerNorm, or keep the layer in evaluation mode",
-        ),
-    ):
-        if found:
-            raise ConfigError(f"privacy: {found}, which no noise covers", remedy=f"{remedy}")
+    if any(each.max_norm is not None for each in embeddings):
+        raise _not_covered(
+            "an embedding with max_norm rescales the rows of the tokens in the data",
+            remedy="leave max_norm out, and normalise the embedding's output instead",
+            code="privacy.embedding-max-norm",
+        )
+    if task.train.weights is not None:
+        raise _not_covered(
+            "its sampler draws some samples more often than others",
+            remedy="give the data set alone",
+            code="privacy.weighted-sampler",
+        )
+    if model.norm_layers:
+        raise _not_covered(
+            "a layer keeps running statistics of the data",
+            remedy="use GroupNorm or LayerNorm, or keep the layer in evaluation mode",
+            code="privacy.running-statistics",
+        )
+
+
+def _not_covered(leak: str, *, remedy: str, code: str) -> ConfigError:
+    """Return the error for a way in which a task would reveal its training data in spite of the noise."""
+    return ConfigError(f"privacy: {leak}, which no noise covers", remedy=remedy, code=code)

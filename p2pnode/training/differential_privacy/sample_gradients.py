@@ -72,6 +72,7 @@ class SampleGradients:
             raise ConfigError(
                 f"clip_samples = {norm:g}: float32 cannot clip a private gradient to so small a norm",
                 remedy=f"choose {_PRIVATE_NORM_MIN:g} or more",
+                code="clipping.norm-too-small",
             )
         self._autocast = autocast
         self._model = model
@@ -153,6 +154,7 @@ class SampleGradients:
                 "average",
                 remedy="return the plain mean over samples that do not depend on each other. Weights must multiply "
                 "each sample's loss",
+                code="clipping.loss-not-a-mean",
             )
 
     def _together(self, batch: Batch, surround: _Surround) -> Tensor:
@@ -246,4 +248,5 @@ def _require_independent_samples(model: FlatModel) -> None:
                 f"clip_samples: layer {name or 'BatchNorm'} normalises each sample by the others of its batch, so no "
                 "gradient belongs to one sample",
                 remedy="use GroupNorm or LayerNorm, or keep the layer in evaluation mode",
+                code="clipping.batch-norm",
             )

@@ -260,12 +260,14 @@ class OwnOptimiser:
                 f"optimiser: {name} cannot take {steps} gradient steps here, or its state cannot be saved ({why})",
                 remedy="choose an optimiser and a schedule that last for the run, whose step() needs no argument, "
                 "and whose state_dict() holds plain values",
+                code="optimizer.trial-failed",
             ) from error
         if stepped != repeated:
             raise ConfigError(
                 f"optimiser: {name} draws random numbers, or its state_dict() lacks a part of its state, so a "
                 "restarted node would step elsewhere",
                 remedy="choose another, or complete its state_dict()",
+                code="optimizer.not-reproducible",
             )
         self._load(self._fresh.read)
         for text in (*copies, *schedules.surprises(self._schedules, rates)):
@@ -293,10 +295,12 @@ def _require_all_parameters(optimiser: Optimizer, module: nn.Module) -> None:
         raise ConfigError(
             "optimiser: it holds parameters that are not the module's",
             remedy="take them from the module that your function is given",
+            code="optimizer.foreign-parameters",
         )
     left_out = [name for name, parameter in trainable_parameters(module).items() if id(parameter) not in held]
     if left_out:
         raise ConfigError(
             f"optimiser: it leaves out {len(left_out)} trainable parameters, such as {left_out[0]}",
             remedy="give it these too, or freeze them by requires_grad_(False), so that nodes do not exchange them",
+            code="optimizer.missing-parameters",
         )

@@ -62,7 +62,11 @@ def parse(made: object, epoch: int) -> tuple[Optimizer, list[Schedule]]:
         case [only]:
             return parse(only, epoch)
         case [Optimizer(), Optimizer(), *_] | [[_, _, *_], _]:
-            raise ConfigError("optimiser: there are several", remedy="make one, with a group of parameters for each")
+            raise ConfigError(
+                "optimiser: there are several",
+                remedy="make one, with a group of parameters for each",
+                code="optimizer.more-than-one",
+            )
         case [Optimizer() as optimizer, given]:
             interval = "step"
         case [[Optimizer() as optimizer], given]:
@@ -72,7 +76,11 @@ def parse(made: object, epoch: int) -> tuple[Optimizer, list[Schedule]]:
             if given is not None and not isinstance(given, Mapping):
                 given = {"scheduler": given, **rest}
             if unknown := rest.keys() - {"monitor"}:
-                raise ConfigError(f"optimiser: unknown key {unknown.pop()!r}", remedy="use optimizer and lr_scheduler")
+                raise ConfigError(
+                    f"optimiser: unknown key {unknown.pop()!r}",
+                    remedy="use optimizer and lr_scheduler",
+                    code="optimizer.unknown-key",
+                )
         case _:
             raise not_a_function(made)
     several = [] if given is None else given if isinstance(given, Sequence) else [given]
@@ -84,6 +92,7 @@ def not_a_function(given: object) -> ConfigError:
         f"optimiser: a {type(given).__name__}, not a function that returns a torch.optim.Optimizer or a pair "
         "(optimiser, schedule)",
         remedy="write lambda module: torch.optim.AdamW(module.parameters(), lr=0.001)",
+        code="optimizer.wrong-type",
     )
 
 
@@ -95,11 +104,13 @@ def _schedule(given: object, optimizer: Optimizer, interval: str, epoch: int) ->
         raise ConfigError(
             f"optimiser: a {type(scheduler).__name__} is no schedule of this optimizer",
             remedy="make both in your function, and return (optimizer, schedule)",
+            code="optimizer.foreign-schedule",
         )
     if interval not in ("step", "epoch") or not isinstance(frequency, int) or frequency < 1:
         raise ConfigError(
             f"optimiser: interval = {interval!r}, frequency = {frequency!r}",
             remedy="choose 'step' or 'epoch', and a whole number from 1",
+            code="optimizer.invalid-interval",
         )
     return Schedule(scheduler, frequency * (epoch if interval == "epoch" else 1), settings.get("monitor") or "")
 
