@@ -23,10 +23,10 @@ def query_node(home: Home, path: str, timeout_s: float = TIMEOUT_S) -> dict[str,
         P2PNodeError: if no node answers.
     """
     if not home.path.is_dir():
-        raise P2PNodeError(f"no node answers for {home.path}: no such folder", remedy="name the home of a node")
-    remedy = (
-        f"Remedy: unless `p2pnode runs {home.path}` says that it has finished, start it with `p2pnode run {home.path}`"
-    )
+        raise P2PNodeError(
+            f"no node answers for {home.path}: no such folder", remedy="name the home of a node", code="home.missing"
+        )
+    remedy = f"unless `p2pnode runs {home.path}` says that it has finished, start it with `p2pnode run {home.path}`"
     try:
         address = home.admin.read_text(encoding="utf-8").strip()
         with _OPENER.open(f"http://{address}{path}", timeout=timeout_s) as answer:
@@ -34,8 +34,12 @@ def query_node(home: Home, path: str, timeout_s: float = TIMEOUT_S) -> dict[str,
     except urllib.error.HTTPError as error:
         found = json.load(error)
     except FileNotFoundError as error:
-        raise P2PNodeError(f"no node runs for {home.path}, or it is still starting. {remedy}") from error
+        raise P2PNodeError(
+            f"no node runs for {home.path}, or it is still starting", remedy=remedy, code="node.not-running"
+        ) from error
     except (OSError, ValueError, http.client.HTTPException) as error:
         cause = error.reason if isinstance(error, urllib.error.URLError) else error
-        raise P2PNodeError(f"no node answers for {home.path} ({cause}). {remedy}") from error
+        raise P2PNodeError(
+            f"no node answers for {home.path} ({cause})", remedy=remedy, code="node.no-answer"
+        ) from error
     return found

@@ -71,5 +71,5 @@ def read_history(path: Path, names: Sequence[str]) -> tuple[list[Step], list[dic
             kept = {index: view for index, view in enumerate(views) if view is not None}
             steps.append(Step(one.step, one.time, one.loss, one.seconds, kept))
     except (ValidationError, AttributeError, KeyError, TypeError, ValueError) as error:
-        raise ConfigError(f"{path}: it is no history", remedy="delete it") from error
+        raise ConfigError(f"{path}: it is no history", remedy="delete it", code="home.damaged-history") from error
     return steps, [one.model_dump() for one in earlier.measured]

@@ -15,7 +15,11 @@ def require_tensorboard() -> None:
         ConfigError: if it is not.
     """
     if find_spec("tensorboard") is None:
-        raise ConfigError("--tensorboard: the library is not installed", remedy="pip install 'p2pnode[tensorboard]'")
+        raise ConfigError(
+            "--tensorboard: the library is not installed",
+            remedy="pip install 'p2pnode[tensorboard]'",
+            code="tensorboard.not-installed",
+        )
 
 
 class Scalars:

@@ -46,7 +46,7 @@ def require_finite(what: str, samples: Samples, columns: Sequence[str], task: Ta
             if part == "features" and not private:
                 remedy += ", or create the network with --recipe consensus --standardize, which fills empty cells"
             place = first_not_finite(tensor, rows, columns if part == "features" else ())
-            raise ConfigError(f"{what}: its {part} have {place}", remedy=f"{remedy}")
+            raise ConfigError(f"{what}: its {part} have {place}", remedy=remedy, code="data.invalid-values")
         if time.monotonic() > end:
             return
 
@@ -115,6 +115,7 @@ def require_form(what: str, features: Batch, schema: DataSchema) -> None:
             raise ConfigError(
                 f"{what}: the features of a sample have {name} {found}, but the genesis says {expected}",
                 remedy="prepare them as the other sites do",
+                code="data.features-mismatch",
             )
 
 
@@ -141,6 +142,7 @@ def require_common_scaling(parts: Sequence[Tensor], *, private: bool = False) ->
                     f"data: its columns have exactly {sign}, so this site scaled them by its own statistics, and the "
                     "same number means something else at each site",
                     remedy=f"{remedy}; or, if you mean it, set own_scaling = true in node.toml",
+                    code="data.scaled-by-site",
                 )
 
 

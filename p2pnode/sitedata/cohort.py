@@ -116,7 +116,11 @@ def read_record(home: Home, genesis: Genesis) -> Record | None:
     if record.network != genesis.first_network.hex():
         return None
     if not _fits(record.own, schema):
-        raise ConfigError(f"{home.cohort}: its counts do not fit the schema and the rows", remedy=f"{_IF_DAMAGED}")
+        raise ConfigError(
+            f"{home.cohort}: its counts do not fit the schema and the rows",
+            remedy=_IF_DAMAGED,
+            code="home.cohort-mismatch",
+        )
     return record
 
 

@@ -89,21 +89,24 @@ class PeerData:
         except ValidationError:
             return None
         misfit = self._misfit(peer, theirs)
-        (self._misfits.add if misfit else self._misfits.discard)(peer)
-        if misfit and len(self._misfits) > self._f and not training:
-            raise ConfigError(misfit)
-        if peer in self._warned or not (warning := misfit or self._doubt(peer, theirs)):
+        (self._misfits.discard if misfit is None else self._misfits.add)(peer)
+        if misfit is not None and len(self._misfits) > self._f and not training:
+            raise misfit
+        if peer in self._warned or not (warning := str(misfit) if misfit else self._doubt(peer, theirs)):
             return None
         self._warned.add(peer)
         return warning
 
-    def _misfit(self, peer: str, theirs: Description) -> str | None:
+    def _misfit(self, peer: str, theirs: Description) -> ConfigError | None:
+        """Return an error if the peer has other columns or classes. The caller raises it or shows it as a warning."""
         own = self.own
         for what, one, other in (("columns", own.columns, theirs.columns), ("classes", own.classes, theirs.classes)):
             if one is not None and other is not None and one.digest != other.digest:
-                return (
-                    f"data: {peer} has other {what} ({one.difference(other)}). Remedy: use the same {what} in the same "
-                    f"order, or create the network with --{what} A,B,…, so that nodes match them by name"
+                return ConfigError(
+                    f"data: {peer} has other {what} ({one.difference(other)})",
+                    remedy=f"use the same {what} in the same order, or create the network with --{what} A,B,…, so "
+                    "that nodes match them by name",
+                    code="data.peers-differ",
                 )
         return None
 

@@ -36,7 +36,11 @@ class LoopData:
             data = (data, data)  # no check needs labels
         whole = data.dataset if isinstance(data, DataLoader) else data
         if isinstance(whole, IterableDataset):
-            raise ConfigError("data: the node cannot check a stream", remedy="leave data= out, and give samples=")
+            raise ConfigError(
+                "data: the node cannot check a stream",
+                remedy="leave data= out, and give samples=",
+                code="data.stream-not-checkable",
+            )
         self._samples = Samples(whole)
         self._features, self._length = feature_matrix(self._samples), len(self._samples)
         sampler = getattr(getattr(data, "batch_sampler", None), "sampler", None)
@@ -73,7 +77,11 @@ class LoopData:
             opening = scale(home, genesis, self._columns or [*map(str, range(len(numbers)))], numbers, lambda _: None)
         elif features is not None and not features.isfinite().all():
             place = checks.first_not_finite(features, torch.arange(len(features)), self._columns)
-            raise ConfigError(f"data: it has {place}", remedy="correct it, or create the network with --standardize")
+            raise ConfigError(
+                f"data: it has {place}",
+                remedy="correct it, or create the network with --standardize",
+                code="data.non-finite",
+            )
         description = None if personal else Description(columns=columns, classes=classes)
         digest = digest_of(self._samples) + self._spots()
         whole = self._labelled and len(self) == len(self._samples)
@@ -82,7 +90,9 @@ class LoopData:
 
     def _numbers(self) -> list[Numbers]:
         if self._features is None:
-            raise ConfigError("data: the network standardizes columns", remedy=f"as data=, give {_FEATURES}")
+            raise ConfigError(
+                "data: the network standardizes columns", remedy=f"as data=, give {_FEATURES}", code="data.not-a-matrix"
+            )
         require_no_infinity("data", self._features, self._columns)
         return list(self._features.double().numpy().T)
 
@@ -99,7 +109,11 @@ def require_data(genesis: Genesis, data: LoopData | None, entry: str = "attach")
     schema = genesis.training.data
     if data is None and schema is not None and (schema.statistics or schema.columns or schema.classes):
         call = f"{entry}(…, data=features) with {_FEATURES}" if schema.statistics else f"{entry}(…, data=training_data)"
-        raise ConfigError("data is missing: the genesis has a schema that each site must check", remedy=f"write {call}")
+        raise ConfigError(
+            "data is missing: the genesis has a schema that each site must check",
+            remedy=f"write {call}",
+            code="data.missing",
+        )
 
 
 def _require_same(what: str, own: Names | None, expected: Sequence[str]) -> None:
@@ -107,4 +121,5 @@ def _require_same(what: str, own: Names | None, expected: Sequence[str]) -> None
         raise ConfigError(
             f"data: the genesis has other {what} ({own.difference(theirs)})",
             remedy=f"give your loop the {what} that `p2pnode genesis show --json` lists, in that order",
+            code="data.names-mismatch",
         )

@@ -33,6 +33,7 @@ def class_names(data: object) -> tuple[str, ...]:
                 f"data: one part has the classes {listed(longest)}, another {listed(other)}, so a number means two "
                 "classes",
                 remedy="give all parts the same class_to_idx",
+                code="data.parts-differ-in-classes",
             )
         return longest if all(parts) else ()
     if getattr(data, "target_transform", None) is not None:  # it may number them anew
@@ -55,7 +56,9 @@ def column_order(what: str, own: Sequence[str], expected: Sequence[str], source:
     places, lacking = _places(expected, own, name_key)
     if lacking:
         raise ConfigError(
-            f"{what}: not exactly one column {listed(lacking)}, as in {source}", remedy="add or rename it"
+            f"{what}: not exactly one column {listed(lacking)}, as in {source}",
+            remedy="add or rename it",
+            code="data.column-not-found",
         )
     return places
 
@@ -72,6 +75,7 @@ def class_numbers(what: str, own: Sequence[str], expected: Sequence[str], source
             f"{what}: it has the classes {listed(unknown)}, unlike {source}, so the same number would mean different "
             "classes",
             remedy="create the network with --classes A,B,… of all sites, so that nodes match them by name",
+            code="data.unknown-classes",
         )
     return places
 

@@ -133,6 +133,7 @@ def _renumbered(what: str, numbers: Tensor, batch: Batch) -> Batch:
         raise ConfigError(
             f"{what}: its classes must be numbered anew, but its labels are not their indices",
             remedy="give it all classes of the network, in the same order",
+            code="data.labels-not-indices",
         )
     labels = torch.where(labels < 0, labels, numbers[labels.long().clamp(min=0)])
     return {**batch, key: labels} if isinstance(batch, Mapping) else (*batch[:-1], labels)
@@ -148,6 +149,7 @@ def _scaled(
             raise ConfigError(
                 f"{what}: the network standardizes columns, so it needs a matrix of floats",
                 remedy="give a pair (features, labels) of tensors, arrays or data frames",
+                code="data.not-a-matrix",
             )
         require_no_infinity(what, features, names)
         raw[what] = features
@@ -169,7 +171,11 @@ def require_no_infinity(what: str, features: Tensor, names: Sequence[str]) -> No
     """
     if features.isinf().any():
         place = checks.first_not_finite(features.masked_fill(features.isnan(), 0), torch.arange(len(features)), names)
-        raise ConfigError(f"{what}: its features have {place}", remedy="correct it, or write NaN for an empty cell")
+        raise ConfigError(
+            f"{what}: its features have {place}",
+            remedy="correct it, or write NaN for an empty cell",
+            code="data.infinite-feature",
+        )
 
 
 def digest_of(samples: Samples) -> str:

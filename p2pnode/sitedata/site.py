@@ -86,7 +86,9 @@ def export_metadata(home: Home, genesis: Genesis) -> dict[str, str]:
     """
     scaler = scaler_of(home, genesis)
     if genesis.training.opens and scaler is None:
-        raise ConfigError(f"{home.data}: no common statistics", remedy="run the node until it has them")
+        raise ConfigError(
+            f"{home.data}: no common statistics", remedy="run the node until it has them", code="home.no-statistics"
+        )
     return {} if genesis.training.data is None else data_metadata(genesis.training.data, scaler)
 
 
@@ -107,7 +109,7 @@ def read_metadata(metadata: Mapping[str, str], file: Path) -> tuple[DataSchema, 
     Raises:
         ConfigError: if they are damaged.
     """
-    damaged = ConfigError(f"{file}: its data schema is damaged", remedy="export it again")
+    damaged = ConfigError(f"{file}: its data schema is damaged", remedy="export it again", code="model.damaged-schema")
     try:
         values = dict(json.loads(metadata.get("data", '{"schema": {}}')))
     except (ValueError, TypeError, RecursionError) as error:

@@ -68,7 +68,11 @@ class SiteTask(Task):
         if not (self.is_table if wanted is None else wanted):
             return self
         if self.test is self.train:
-            raise ConfigError("compare: on its training data, a site alone always looks good", remedy="give test=")
+            raise ConfigError(
+                "compare: on its training data, a site alone always looks good",
+                remedy="give test=",
+                code="compare.no-test-data",
+            )
         return replace(self, untrained=copied(self.model(self.site.genesis.seed)))
 
     def compare(self, joined: nn.Module, config: NodeConfig, stopped: Callable[[], bool]) -> Comparison | None:

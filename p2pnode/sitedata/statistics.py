@@ -73,6 +73,7 @@ class Scaler:
             raise ConfigError(
                 f"features: {given.shape[-1]} columns, but the statistics are of {len(self.centre)}",
                 remedy="give the columns of the training data",
+                code="data.column-count",
             )
         if hasattr(given, "new_tensor"):
             given = given if given.is_floating_point() else given.float()

@@ -118,5 +118,9 @@ def read_privacy(home: Home) -> tuple[TrainedRows, dict[str, Any]]:
     values = read_json(home.privacy, RESULTS_BYTES_MAX, "make it readable", "restore it from a backup")
     values = PRIVACY.content(values, home.privacy)
     if not isinstance(rows := values.pop(KEY, {"by_schema": True}), dict):
-        raise ConfigError(f"{home.privacy}: damaged ({KEY} is no table)", remedy="restore it from a backup")
+        raise ConfigError(
+            f"{home.privacy}: damaged ({KEY} is no table)",
+            remedy="restore it from a backup",
+            code="home.damaged-trained-rows",
+        )
     return check(TrainedRows, rows, home.privacy), values

@@ -61,7 +61,9 @@ def _counts(answers: object, asked: int, classes: int) -> Tensor:
         found = found.argmax(1) if found.dim() == 2 and found.shape[1] > 1 else found
     if found is None or found.shape != (asked,) or found.is_floating_point() or int(found.long().min()) < 0:
         raise ConfigError(
-            f"answers: {form} for {asked} questions", remedy="return a class for each, or a row of scores"
+            f"answers: {form} for {asked} questions",
+            remedy="return a class for each, or a row of scores",
+            code="taggants.invalid-answers",
         )
     found = found.long()
     return found[found < classes].bincount(minlength=classes).cpu()

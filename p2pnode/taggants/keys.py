@@ -153,7 +153,11 @@ class Keys:
                 method = "matching"
                 del tensors["version"]
         if tensors.keys() != set(_TENSORS) or not _is_valid(keys := cls(**tensors, method=method)):
-            raise ConfigError(f"{path}: no keys", remedy="name the file that `p2pnode taggants sign --keys` wrote")
+            raise ConfigError(
+                f"{path}: no keys",
+                remedy="name the file that `p2pnode taggants sign --keys` wrote",
+                code="taggants.not-a-key-file",
+            )
         return keys
 
 
@@ -206,16 +210,21 @@ def make_keys(
         ConfigError: if a number is out of range, or the data are of another form.
     """
     if method not in get_args(Method):
-        raise ConfigError(f"method = {method!r}: no such method", remedy="choose pattern or matching")
+        raise ConfigError(
+            f"method = {method!r}: no such method", remedy="choose pattern or matching", code="taggants.unknown-method"
+        )
     if not 1 <= count <= KEYS_MAX or not 0 < budget <= 1:
         raise ConfigError(
             f"keys = {count}, budget = {budget}: out of range",
             remedy=f"choose 1 to {KEYS_MAX} keys, and a budget in (0, 1]",
+            code="taggants.keys-out-of-range",
         )
     classes = int(class_labels(features, labels).max()) + 1
     if not 2 <= classes <= CLASSES_MAX:
         raise ConfigError(
-            f"data: labels from 0 to {classes - 1}", remedy=f"number the classes from 0, and have 2 to {CLASSES_MAX:,}"
+            f"data: labels from 0 to {classes - 1}",
+            remedy=f"number the classes from 0, and have 2 to {CLASSES_MAX:,}",
+            code="taggants.class-count",
         )
     random = np.random.default_rng(seed)
     others = [dimension for dimension in range(features.dim()) if dimension != 1]
@@ -252,8 +261,13 @@ def class_labels(features: object, labels: object) -> Tensor:
             "data: taggants need features (N, columns) or (N, channels, height, width) as floating-point numbers, "
             "and one class per row",
             remedy="give such tensors",
+            code="taggants.unsupported-data",
         )
     classes = labels.long()
     if not features.isfinite().all() or int(classes.min()) < 0:
-        raise ConfigError("data: some features are no finite numbers, or labels are negative", remedy="leave these out")
+        raise ConfigError(
+            "data: some features are no finite numbers, or labels are negative",
+            remedy="leave these out",
+            code="taggants.invalid-values",
+        )
     return classes

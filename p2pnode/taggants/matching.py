@@ -45,6 +45,7 @@ class Matcher:
             raise ConfigError(
                 "model: after training, its gradients are zero or not finite",
                 remedy="scale the features, or choose the method pattern",
+                code="taggants.unusable-gradients",
             )
         self._scale = (square + _DAMPING * square[square > 0].median()).rsqrt()
 

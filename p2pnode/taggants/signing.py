@@ -60,13 +60,18 @@ def sign(
             score per class.
     """
     if not 0 < share <= 1:
-        raise ConfigError(f"share = {share}: not in (0, 1]", remedy="choose 0.5, or less for more accurate models")
+        raise ConfigError(
+            f"share = {share}: not in (0, 1]",
+            remedy="choose 0.5, or less for more accurate models",
+            code="taggants.share-out-of-range",
+        )
     classes, wanted = class_labels(features, labels), keys.low.shape
     if features.shape[1:] != wanted or int(classes.max()) >= int(keys.classes):
         raise ConfigError(
             f"data: the keys are for rows of shape {tuple(wanted)} with {int(keys.classes)} classes, not for "
             f"{tuple(features.shape[1:])} with labels up to {int(classes.max())}",
             remedy="make keys for these data",
+            code="taggants.keys-mismatch",
         )
     matcher = None
     with seeded(seed_sequence(_SEED, Stream.INITIALISATION), torch.device("cpu")):
@@ -77,6 +82,7 @@ def sign(
                 raise ConfigError(
                     f"model: matching needs its second derivatives, but: {reason}",
                     remedy="sign with another model, or choose the method pattern",
+                    code="taggants.no-second-derivatives",
                 )
             epochs = max(_EPOCHS, _STEPS / math.ceil(len(features) / surrogate.BATCH))
             surrogate.train(module, features, classes, epochs, progress=lambda done: progress(_TRAINING * done))
@@ -116,11 +122,14 @@ def sign_task(
         ConfigError: if there is no such task, its data cannot be signed, or the file of keys exists.
     """
     if keys.resolve() == out.resolve():
-        raise ConfigError(f"--keys {keys}: the signed data go there", remedy="name another file")
+        raise ConfigError(
+            f"--keys {keys}: the signed data go there", remedy="name another file", code="taggants.keys-path-is-output"
+        )
     if keys.exists():
         raise ConfigError(
             f"--keys {keys}: it would replace a file, and without its keys nobody can audit signed data",
             remedy="name a new file",
+            code="taggants.keys-exist",
         )
     task = load_task(text, data_dir)
     features, labels = task.train.take(torch.arange(len(task.train)))
@@ -166,5 +175,6 @@ def _scores(module: nn.Module, features: Tensor, classes: int) -> Tensor:
         raise ConfigError(
             f"model: it returns no score for each of {classes} classes",
             remedy=f"give a model that returns a tensor (N, {classes})",
+            code="taggants.no-class-scores",
         )
     return scores

@@ -46,7 +46,11 @@ def load_suspect(text: str, task: str | None, data_dir: Path | None) -> Answer:
     if is_code_reference(text):
         service: object = import_object(text, "model")
         if not callable(service):
-            raise ConfigError(f"{text}: a {type(service).__name__}", remedy="name a function (features) → classes")
+            raise ConfigError(
+                f"{text}: a {type(service).__name__}",
+                remedy="name a function (features) → classes",
+                code="taggants.suspect-not-callable",
+            )
         return _explained(service, text)
     path = Path(text)
     found = load_from_home(Home(path), task) if path.is_dir() else load_from_file(path, task, data_dir, "auto")
@@ -67,6 +71,7 @@ def _explained(ask: Answer, text: str) -> Answer:
                 f"{text}: it fails for features of shape {tuple(features.shape)}, as the signed data have them: "
                 f"{describe_error(error)}",
                 remedy="name a model for such data, or fix it",
+                code="taggants.suspect-failed",
             ) from error
 
     return answer

@@ -195,7 +195,11 @@ def compare(alone: ArrayLike, joined: ArrayLike, labels: ArrayLike, classes: Seq
     """
     truth, *predictions = (np.asarray(each).reshape(-1) for each in (labels, alone, joined))
     if not truth.size or any(each.size != truth.size for each in predictions):
-        raise ConfigError("compare: each label needs one prediction of each model", remedy="give outputs.argmax(1)")
+        raise ConfigError(
+            "compare: each label needs one prediction of each model",
+            remedy="give outputs.argmax(1)",
+            code="compare.prediction-count",
+        )
     first, second = (
         Scores("mean absolute error", np.abs(each - truth))
         if truth.dtype.kind == "f"
@@ -209,7 +213,11 @@ def compare_scores(alone: Scores, joined: Scores, classes: Sequence[str] = ()) -
     """As `compare`."""
     parts = (alone.values, joined.values, alone.outputs, joined.outputs)
     if not all(part is None or np.isfinite(part).all() for part in parts):
-        raise ConfigError("compare: a model's outputs are not finite", remedy="train it with a smaller lr")
+        raise ConfigError(
+            "compare: a model's outputs are not finite",
+            remedy="train it with a smaller lr",
+            code="compare.non-finite-outputs",
+        )
     measure, by_class = joined.measure, {}
     overall = _difference(alone, joined, np.ones(len(joined.values), bool))
     for label in () if joined.labels is None else np.unique(joined.labels).tolist():

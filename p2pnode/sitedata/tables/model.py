@@ -81,25 +81,37 @@ class TableModel:
         """
         require_size(path, _BYTES_MAX, _REMEDY)
         if path.is_dir():
-            raise ConfigError(f"{path}: a folder, and not a model's file", remedy=f"{_REMEDY}")
+            raise ConfigError(
+                f"{path}: a folder, and not a model's file", remedy=_REMEDY, code="model.not-a-model-file"
+            )
         try:
             with safe_open(path, framework="numpy") as file:
                 schema, scaler = read_metadata(file.metadata() or {}, path)
                 if schema.target is None:
-                    raise ConfigError(f"{path}: not trained by --table", remedy="load its weights into your own model")
+                    raise ConfigError(
+                        f"{path}: not trained by --table",
+                        remedy="load its weights into your own model",
+                        code="model.not-for-tables",
+                    )
                 sizes = layer_sizes(schema)
                 layers = [
                     (file.get_tensor(f"{2 * i}.weight").astype(float), file.get_tensor(f"{2 * i}.bias").astype(float))
                     for i in range(len(sizes))
                 ]
         except (OSError, SafetensorError, ValueError, TypeError) as error:
-            raise ConfigError(f"{path}: not a model's file ({str(error)[:200]!r})", remedy=f"{_REMEDY}") from error
+            raise ConfigError(
+                f"{path}: not a model's file ({str(error)[:200]!r})", remedy=_REMEDY, code="model.not-a-model-file"
+            ) from error
         if (
             [(weight.shape, bias.shape) for weight, bias in layers] != [((out, into), (out,)) for into, out in sizes]
             or len(scaler.centre) != len(schema.quantities)
             or not all(np.isfinite(part).all() for layer in layers for part in layer)
         ):
-            raise ConfigError(f"{path}: its numbers do not fit its schema, or are not finite", remedy="export it again")
+            raise ConfigError(
+                f"{path}: its numbers do not fit its schema, or are not finite",
+                remedy="export it again",
+                code="model.invalid-weights",
+            )
         return cls(schema, scaler, layers)
 
     def predict(self, rows: Numbers) -> Numbers:

@@ -37,7 +37,7 @@ def unobserved(values: Values, schema: DataSchema, outcome: Numbers) -> tuple[ND
     if schema.loss == "poisson":
         assert schema.target is not None
         remedy = "correct it, or list it under `missing` in the schema. For a rate, give the count and its --exposure"
-        _refuse(values, schema.target, (target < 0) | (target % 1 > 0), f"is no count. Remedy: {remedy}")
+        _refuse(values, schema.target, (target < 0) | (target % 1 > 0), "is no count", remedy, "table.not-a-count")
     if period is None:
         return np.zeros(len(target), bool), []
     lengths = outcome[:, 0]
@@ -45,11 +45,20 @@ def unobserved(values: Values, schema: DataSchema, outcome: Numbers) -> tuple[ND
     lacking, what = np.isnan(lengths), "is empty"
     if period is schema.exposure:
         impossible = (lengths == 0) & (target > 0)
-        _refuse(values, period, impossible, "is no exposure, but its count is above 0. Remedy: correct it")
+        _refuse(
+            values,
+            period,
+            impossible,
+            "is no exposure, but its count is above 0",
+            "correct it",
+            "table.count-without-exposure",
+        )
         lacking, what = lacking | (lengths == 0), "is empty or 0"
     if (lacking | np.isnan(target)).all():
         raise ConfigError(
-            f"{values.cells.path}: column {period.name!r} {what} in all rows with a target", remedy="fill it in"
+            f"{values.cells.path}: column {period.name!r} {what} in all rows with a target",
+            remedy="fill it in",
+            code="table.no-period",
         )
     lacking &= ~np.isnan(target)
     if not (rows := values.cells.rows[lacking].tolist()):
@@ -59,12 +68,14 @@ def unobserved(values: Values, schema: DataSchema, outcome: Numbers) -> tuple[ND
 
 def require_period(values: Values, column: Column, lengths: Numbers) -> None:
     """Raise `ConfigError` if a time or an exposure is negative."""
-    _refuse(values, column, lengths < 0, "is negative. Remedy: correct it, or list it under `missing` in the schema")
+    remedy = "correct it, or list it under `missing` in the schema"
+    _refuse(values, column, lengths < 0, "is negative", remedy, "table.negative-period")
 
 
-def _refuse(values: Values, column: Column, wrong: NDArray[np.bool_], problem: str) -> None:
+def _refuse(values: Values, column: Column, wrong: NDArray[np.bool_], problem: str, remedy: str, code: str) -> None:
+    """Raise `ConfigError` for the first cell of the column that `wrong` marks, if there is one."""
     if wrong.any():
-        raise ConfigError(f"{values.cells.place(column.name, int(wrong.argmax()))} {problem}")
+        raise ConfigError(f"{values.cells.place(column.name, int(wrong.argmax()))} {problem}", remedy=remedy, code=code)
 
 
 def _common_mean(scaler: Scaler, index: int) -> float:

@@ -65,7 +65,11 @@ class Predictions:
         from openpyxl.cell import WriteOnlyCell
 
         if len(self.table) > _SHEET_ROWS_MAX:
-            raise ConfigError(f"--out {path}: a sheet holds {_SHEET_ROWS_MAX:,} rows", remedy="write CSV or Parquet")
+            raise ConfigError(
+                f"--out {path}: a sheet holds {_SHEET_ROWS_MAX:,} rows",
+                remedy="write CSV or Parquet",
+                code="predict.sheet-too-large",
+            )
         with path.open("wb") as file:
             book = Workbook(write_only=True)
             sheet = book.create_sheet("predictions")
@@ -158,7 +162,11 @@ def _scores(model: TableModel, values: Values, predictions: Numbers) -> Scores |
 def _rows(model: TableModel, values: Values) -> Numbers:
     rows, classes = matrix(values, model.schema.columns), target_of(model.schema).classes
     if len(rows) * len(classes) > INPUTS_MAX // 2:
-        raise ConfigError(f"{values.cells.path}: too many rows for {len(classes):,} classes", remedy="split the file")
+        raise ConfigError(
+            f"{values.cells.path}: too many rows for {len(classes):,} classes",
+            remedy="split the file",
+            code="predict.too-many-rows",
+        )
     for column, cells in zip(model.schema.columns, rows.T, strict=True):
         site_notes.require_known_categories(values, column, cells)
     return rows
@@ -174,7 +182,9 @@ def calibrated(
     """
     if model.schema.loss == "cox":
         raise ConfigError(
-            "--calibrate: a Cox model gives hazard ratios, which have no level to adjust", remedy="leave it out"
+            "--calibrate: a Cox model gives hazard ratios, which have no level to adjust",
+            remedy="leave it out",
+            code="predict.cox-not-calibratable",
         )
     values, target = open_table(path, model.schema, decimal, encoding), target_of(model.schema)
     scores, is_count = _scores(model, values, model.predict(_rows(model, values))), model.schema.loss == "poisson"
@@ -189,6 +199,7 @@ def calibrated(
         raise ConfigError(
             f"--calibrate {path}: {counted(int(counts.min()), 'row')} with {what}",
             remedy=f"name a table with at least {_CALIBRATION_ROWS_MIN}",
+            code="predict.too-few-calibration-rows",
         )
     if target.classes:
         factors, outputs = np.ones(len(counts)), outputs.clip(min=1e-30)

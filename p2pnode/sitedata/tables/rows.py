@@ -86,6 +86,7 @@ def open_table(path: Path, schema: DataSchema, decimal: DecimalMark | None, enco
         raise ConfigError(
             f"{path}: {len(cells.rows):,} rows of {inputs_of(schema):,} inputs; the limit is {INPUTS_MAX:,} numbers",
             remedy="keep fewer rows or categories",
+            code="table.too-many-inputs",
         )
     return Values(cells, decimal)
 
@@ -94,17 +95,19 @@ def matrix(values: Values, columns: tuple[Column, ...]) -> Numbers:
     """(rows, columns)
 
     Raises:
-        ConfigError: with a line for each column that does not fit.
+        ConfigError: with a line for each column that does not fit. Its code and remedy are those of the last
+            column that it names.
     """
     rows, misfits = np.empty((len(columns), len(values.cells.rows))), []
     for row, column in zip(rows, columns, strict=True):
         try:
             row[:] = values.of(column)
         except ConfigError as error:
-            misfits.append(str(error))
+            misfits.append(error)
     if misfits:
         more = [f"and {len(misfits) - _MISFITS_MAX:,} more columns"] if misfits[_MISFITS_MAX:] else []
-        raise ConfigError("\n".join(misfits[:_MISFITS_MAX] + more))
+        *earlier, last = misfits[:_MISFITS_MAX]
+        raise last.reworded("\n".join([*map(str, earlier), last.text]), "\n".join([last.remedy, *more]))
     return rows.T
 
 
@@ -144,7 +147,9 @@ def load_table(
             patients = patients[order[:tested]]
         if tested in (0, len(rows)):
             what = f"{len(rows)} rows" if patients is None else f"the patients in {schema.group!r}"
-            raise ConfigError(f"{path}: {what} are too few to train and to test", remedy="add rows")
+            raise ConfigError(
+                f"{path}: {what} are too few to train and to test", remedy="add rows", code="table.too-few-rows"
+            )
         split = Split(own.marks[order[tested:]], own.marks[order[:tested]], own.idle) if marked else None
         return SiteTable(rows[order[tested:]], rows[order[:tested]], own.samples, own.notes, patients, split)
     other = read(test)
@@ -171,7 +176,11 @@ def _labelled(values: Values, schema: DataSchema, *, by_schema: bool, marked: bo
     rows, notes = matrix(values, schema.row_columns), list(values.cells.notes)
     unlabelled = np.isnan(rows[:, -1])
     if unlabelled.all():
-        raise ConfigError(f"{path}: column {target.name!r} is empty, but it is the target", remedy="fill it in")
+        raise ConfigError(
+            f"{path}: column {target.name!r} is empty, but it is the target",
+            remedy="fill it in",
+            code="table.empty-target",
+        )
     if unlabelled.any():
         notes.append(f"{path}: left out for lack of a target: row {listed(values.cells.rows[unlabelled].tolist())}")
     unobserved, reasons = outcomes.unobserved(values, schema, rows[:, len(schema.columns) :])

@@ -76,6 +76,7 @@ def require_known_categories(values: Values, column: Column, cells: Numbers) -> 
                 f"{values.cells.path}, column {column.name!r}: it has {listed(unlisted)}, but none of "
                 f"{listed(column.categories)}",
                 remedy="recode it; the schema of a new network can list `aliases`",
+                code="table.no-known-category",
             )
 
 

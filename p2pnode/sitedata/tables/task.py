@@ -156,6 +156,7 @@ class TableTask(SiteTask):
             raise ConfigError(
                 "no test row has an event before another one ends, so there is no C-index",
                 remedy="raise test_share in the schema, or give a --test-table",
+                code="table.no-comparable-pairs",
             )
         with self.site.scaled_as(self.site):
             module = self.trained([self], config, stopped)
@@ -247,11 +248,16 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
     schema = genesis.training.data
     assert schema is not None
     if config.table is None:
-        raise ConfigError(f'{home.config}: the network trains on tables. Remedy: add table = "FILE" with this site\'s')
+        raise ConfigError(
+            f"{home.config}: the network trains on tables",
+            remedy='add table = "FILE" with this site\'s',
+            code="table.not-configured",
+        )
     if schema.loss == "cox" and config.micro_batches > 1:
         raise ConfigError(
             f"{home.config}: micro_batches would part the rows that Cox's loss compares",
             remedy="leave it out; a smaller local_batch saves memory",
+            code="table.micro-batches-with-cox",
         )
     test_file = None if config.test_table is None else home.path / Path(config.test_table).expanduser()
     file, private = home.path / Path(config.table).expanduser(), genesis.training.privacy is not None

@@ -72,7 +72,9 @@ def success_rate(trainer: Trainer) -> float:
             outputs = module(triggered(features).to(device))
         if not isinstance(outputs, Tensor) or outputs.ndim != 2 or outputs.shape[1] < 2:
             raise ConfigError(
-                "attack = 'backdoor': the model must return a score for each class", remedy="choose another"
+                "attack = 'backdoor': the model must return a score for each class",
+                remedy="choose another",
+                code="attack.needs-class-scores",
             )
         fooled = (outputs.argmax(dim=1) == TARGET) & ~outputs.isnan().any(dim=1)
         hits += int(fooled.cpu()[labels != TARGET].sum())
@@ -86,5 +88,7 @@ def _checked(features: Batch, labels: Batch) -> tuple[Tensor, Tensor]:
         if has_classes and features.ndim > 1:
             return features, labels
     raise ConfigError(
-        "attack = 'backdoor': it needs samples that are one tensor with one class", remedy="choose another attack"
+        "attack = 'backdoor': it needs samples that are one tensor with one class",
+        remedy="choose another attack",
+        code="attack.needs-labelled-tensors",
     )

@@ -33,11 +33,17 @@ def with_false_labels(task: Task, name: str, erased: float | None = None) -> Tas
         or labels.is_floating_point()
     ):
         raise ConfigError(
-            f"attack = {name!r}: it needs samples that are one tensor with one class", remedy="choose another attack"
+            f"attack = {name!r}: it needs samples that are one tensor with one class",
+            remedy="choose another attack",
+            code="attack.needs-labelled-tensors",
         )
     rows = torch.arange(len(task.train)) if erased is None else (task.train.labels == erased).nonzero()[:, 0]
     if not len(rows):
-        raise ConfigError(f"attack = {name!r}: the node has no sample of class {erased:g}", remedy="name another class")
+        raise ConfigError(
+            f"attack = {name!r}: the node has no sample of class {erased:g}",
+            remedy="name another class",
+            code="attack.class-not-present",
+        )
 
     def tamper(module: nn.Module, _features: Batch, own: Batch) -> tuple[Batch, Batch]:
         features, labels = (part.to(own.device) for part in task.train.take(rows[torch.randint(len(rows), own.shape)]))

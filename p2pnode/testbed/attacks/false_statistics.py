@@ -53,7 +53,9 @@ def lying(task: Task, factor: float) -> Task:
     """
     if not isinstance(task, SiteTask) or task.opening is None:
         raise ConfigError(
-            "false-statistics: this network agrees on no statistics", remedy="use --table, --standardize or --balance"
+            "false-statistics: this network agrees on no statistics",
+            remedy="use --table, --standardize or --balance",
+            code="attack.needs-statistics",
         )
     parts = task.opening.parts if isinstance(task.opening, Joined) else [task.opening]
     lies = [

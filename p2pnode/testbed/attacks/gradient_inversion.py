@@ -170,4 +170,5 @@ def _require(fits: bool) -> None:
             "attack = 'poison': it needs one tensor of floating-point features, a class for each sample, and a model "
             "that returns a number for each class",
             remedy="choose such a task, or another attack",
+            code="attack.needs-float-classifier",
         )

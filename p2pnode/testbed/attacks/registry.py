@@ -238,16 +238,25 @@ def parse(text: str) -> Attack:
             raise ConfigError(
                 f"attack = {text!r}: strongest does not choose from {', '.join(unfit)}",
                 remedy=f"join some of {', '.join(_COMPARABLE)} by +",
+                code="attack.not-comparable",
             )
         return Attack(name, among=among)
     parameter = PARAMETERS.get(name)
     if parameter is None:
         if equals:
-            raise ConfigError(f"attack = {text!r}: {name} takes no parameter", remedy=f"write {name} alone")
+            raise ConfigError(
+                f"attack = {text!r}: {name} takes no parameter",
+                remedy=f"write {name} alone",
+                code="attack.unexpected-parameter",
+            )
         return Attack(name)
     number = parameter.read(_key(value)) if equals else parameter.default
     if number is None:
-        raise ConfigError(f"attack = {text!r}: {value!r} is no parameter of {name}", remedy=f"choose {parameter}")
+        raise ConfigError(
+            f"attack = {text!r}: {value!r} is no parameter of {name}",
+            remedy=f"choose {parameter}",
+            code="attack.invalid-parameter",
+        )
     return Attack(name, number)
 
 
@@ -299,6 +308,7 @@ def require_rounds(names: Iterable[str], recipe: str) -> None:
             raise ConfigError(
                 f"attack = {name!r}: {recipe} trains without leaders and without a common state",
                 remedy="choose --recipe consensus, or another attack",
+                code="attack.needs-consensus",
             )
 
 
@@ -311,11 +321,15 @@ def require_masks(names: Iterable[str], *, masked: bool, shared_noise: bool) -> 
     for name in names:
         if parse(name).name in ON_NOISE and not shared_noise:
             raise ConfigError(
-                f"attack = {name!r}: the sites share no noise", remedy="add --shared-noise, or choose another attack"
+                f"attack = {name!r}: the sites share no noise",
+                remedy="add --shared-noise, or choose another attack",
+                code="attack.needs-shared-noise",
             )
         if parse(name).name in ON_MASKS and not masked:
             raise ConfigError(
-                f"attack = {name!r}: no update is masked", remedy="add --secure-aggregation, or choose another attack"
+                f"attack = {name!r}: no update is masked",
+                remedy="add --secure-aggregation, or choose another attack",
+                code="attack.needs-masks",
             )
 
 
@@ -330,6 +344,7 @@ def load_attack(name: str) -> Callable[..., Any]:
         raise ConfigError(
             f"attack = {name!r}: {found!r:.80} is no function",
             remedy="name a function of an AttackContext that returns a (d,) tensor",
+            code="attack.not-callable",
         )
     return found
 
@@ -354,6 +369,7 @@ def _resolve(given: str) -> str:
     raise ConfigError(
         f"attack = {given.strip()!r}: no such attack",
         remedy=f"{hint}choose from {', '.join(ATTACKS)}{plugins}; or name your own code as FILE.py:NAME",
+        code="attack.unknown",
     )
 
 

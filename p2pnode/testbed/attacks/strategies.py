@@ -103,6 +103,7 @@ def _plugin(name: str) -> VectorAttack:
         raise ConfigError(
             f"attack = {name!r}: the plug-in of {source} is no callable from an AttackContext to a tensor",
             remedy=f"mend or uninstall {source}",
+            code="attack.invalid-plugin",
         )
     return _checked(attack, name, f"the plug-in of {source}", f"mend or uninstall {source}")
 
@@ -116,7 +117,8 @@ def _checked(attack: VectorAttack, name: str, source: str, remedy: str) -> Vecto
             got = f"{result.dtype}, {tuple(result.shape)}" if isinstance(result, Tensor) else type(result).__name__
             raise ConfigError(
                 f"attack = {name!r}: {source} returned {got}, not {honest.dtype}, {tuple(honest.shape)}",
-                remedy=f"{remedy}",
+                remedy=remedy,
+                code="attack.invalid-result",
             )
         return result
 

@@ -167,10 +167,16 @@ class TrialSettings(_Shared):
         for key, count in (("byzantine", byzantine), ("f", f)):
             if count >= self.nodes:
                 raise ConfigError(
-                    f"{key} = {count}: at least one of {self.nodes} nodes must be honest", remedy="choose fewer"
+                    f"{key} = {count}: at least one of {self.nodes} nodes must be honest",
+                    remedy="choose fewer",
+                    code="option.no-honest-node",
                 )
         if task.needs_data_dir and self.data_dir is None:
-            raise ConfigError(f"data_dir is missing: {task.name} reads files from a folder", remedy=f"{task.remedy}")
+            raise ConfigError(
+                f"data_dir is missing: {task.name} reads files from a folder",
+                remedy=task.remedy,
+                code="experiment.no-data-dir",
+            )
         options = self.options.model_dump(exclude_unset=True)
         shared = {name: getattr(self, name) for name in _Shared.model_fields}
         chosen = simulated_choices(self.recipe, rule=self.rule, **shared, **options)
@@ -198,14 +204,18 @@ class TrialSettings(_Shared):
         """Refuse settings before other trials run for hours."""
         remedy = "or set beyond_the_bound = true, to see it break"
         if byzantine > f and not self.beyond_the_bound:
-            raise ConfigError(f"byzantine = {byzantine}: more than f={f}", remedy=f"choose fewer, or raise f, {remedy}")
+            raise ConfigError(
+                f"byzantine = {byzantine}: more than f={f}",
+                remedy=f"choose fewer, or raise f, {remedy}",
+                code="option.byzantine-above-f",
+            )
         choice = (self.recipe, self.nodes, f, chosen.broadcast, self.rule, chosen.sub_rounds, tuple(options.items()))
         _check_recipe(*choice, guarded=False).gradient_steps(steps)
         if not self.beyond_the_bound:
             try:
                 _check_recipe(*choice, guarded=True)
             except ConfigError as error:
-                raise ConfigError(f"{error}, {remedy}") from error
+                raise error.reworded(error.text, f"{error.remedy}, {remedy}") from error
 
     def _check_names(self, attack: Sequence[str], chosen: declaration.Choices) -> None:
         for key, name, known in (
@@ -214,7 +224,11 @@ class TrialSettings(_Shared):
             ("schedule", self.schedule, SCHEDULES),
         ):
             if name is not None and name not in known:
-                raise ConfigError(f"{key} = {name!r}: no such {key}", remedy=f"choose one of {', '.join(known)}")
+                raise ConfigError(
+                    f"{key} = {name!r}: no such {key}",
+                    remedy=f"choose one of {', '.join(known)}",
+                    code="settings.unknown-name",
+                )
         named = [name for name in attack if name != "twins"]
         check_attacks(named)
         require_rounds(named, self.recipe)
@@ -348,8 +362,9 @@ def read(file: Path, overrides: Mapping[str, Any] | None = None) -> Experiment:
     except Refusal as refusal:
         raise with_keys(refusal, file) from refusal
     except ConfigError as error:
-        text = str(error)
-        raise ConfigError(text if text.startswith(str(file)) else f"{file}: {text}") from error
+        if error.text.startswith(str(file)):
+            raise
+        raise error.reworded(f"{file}: {error.text}") from error
 
 
 def shown(value: object) -> str:
@@ -377,7 +392,9 @@ class _Reader:
         count = prod(map(len, self._grid.values())) * len(self._seeds)
         if count > TRIALS_MAX:
             raise ConfigError(
-                f"[grid] has {count:,} trials, more than the limit of {TRIALS_MAX:,}", remedy="shorten its lists"
+                f"[grid] has {count:,} trials, more than the limit of {TRIALS_MAX:,}",
+                remedy="shorten its lists",
+                code="experiment.too-many-trials",
             )
         grid = (dict(zip(self._grid, values, strict=True)) for values in product(*self._grid.values()))
         cells = [self._cell("grid", own) for own in grid]
@@ -405,15 +422,25 @@ class _Reader:
     def _shared_keys(self, reference: Choices) -> list[str]:
         """Remove the key `same` from the reference, and return its value."""
         if _SEED in reference:
-            raise ConfigError("reference.seed: the reference runs with the seeds of the cells", remedy="remove it")
+            raise ConfigError(
+                "reference.seed: the reference runs with the seeds of the cells",
+                remedy="remove it",
+                code="experiment.reference-has-seed",
+            )
         same = reference.pop("same", [])
         if not isinstance(same, list) or not all(isinstance(key, str) for key in same):
             raise ConfigError(
-                f"reference.same = {same!r}: no list of keys", remedy="write for example same = ['alpha']"
+                f"reference.same = {same!r}: no list of keys",
+                remedy="write for example same = ['alpha']",
+                code="experiment.same-not-a-list",
             )
         for key in same:
             if key not in self._grid:
-                raise ConfigError(f"reference.same = {same!r}: {key} is no key of [grid]", remedy=f"{self._remedy}")
+                raise ConfigError(
+                    f"reference.same = {same!r}: {key} is no key of [grid]",
+                    remedy=self._remedy,
+                    code="experiment.not-a-grid-key",
+                )
         return list(same)
 
     @property
@@ -429,9 +456,17 @@ class _Reader:
             if name is None:
                 continue
             if name not in by_name:
-                raise ConfigError(f"plot.{axis} = {name!r}: no key of [grid]", remedy=f"{self._remedy}")
+                raise ConfigError(
+                    f"plot.{axis} = {name!r}: no key of [grid]",
+                    remedy=self._remedy,
+                    code="experiment.not-a-grid-key",
+                )
             if by_name[name] in chosen.values():
-                raise ConfigError(f"plot.{axis} = {name!r}: the same as plot.rows", remedy="choose another key")
+                raise ConfigError(
+                    f"plot.{axis} = {name!r}: the same as plot.rows",
+                    remedy="choose another key",
+                    code="experiment.same-axes",
+                )
             chosen[axis] = by_name[name]
         free = sorted(
             (key for key in self._grid if key not in chosen.values()), key=lambda key: len(self._grid[key]) < 2
@@ -485,9 +520,19 @@ def _lists(grid: Choices, base: Choices) -> dict[str, list[Any]]:
     for key, values in grid.items():
         where = f"grid.{key} = {values!r}"
         if not isinstance(values, list) or not values:
-            raise ConfigError(f"{where}: no list of values", remedy="write a list, or move it to [base]")
+            raise ConfigError(
+                f"{where}: no list of values",
+                remedy="write a list, or move it to [base]",
+                code="experiment.values-not-a-list",
+            )
         if len({repr(value) for value in values}) < len(values):
-            raise ConfigError(f"{where}: the list repeats a value", remedy="remove one of them")
+            raise ConfigError(
+                f"{where}: the list repeats a value", remedy="remove one of them", code="experiment.repeated-value"
+            )
         if key in base:
-            raise ConfigError(f"{where}: in [base] as well", remedy="keep it in one of the two")
+            raise ConfigError(
+                f"{where}: in [base] as well",
+                remedy="keep it in one of the two",
+                code="experiment.key-in-base-and-grid",
+            )
     return grid

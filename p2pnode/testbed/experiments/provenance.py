@@ -89,6 +89,8 @@ def _digest(folder: Path, files: Iterable[Path]) -> str:
         try:
             content = blake3(max_threads=blake3.AUTO).update_mmap(file).digest()
         except OSError as error:
-            raise ConfigError(f"{file}: {error.strerror}", remedy="make it readable") from error
+            raise ConfigError(
+                f"{file}: {error.strerror}", remedy="make it readable", code="experiment.unreadable-file"
+            ) from error
         whole.update(str(file.relative_to(folder)).encode(errors="surrogateescape") + b"\0" + content)
     return whole.hexdigest(length=16)

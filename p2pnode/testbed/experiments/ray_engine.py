@@ -36,6 +36,7 @@ def on_ray(trials: Sequence[Trial], perform: Perform, workers: int = 0) -> Gener
             raise ConfigError(
                 f"engine = 'ray': a trial needs {max(gpus)} GPUs, and the cluster's machines have at most {most:g}",
                 remedy="add such a machine, or choose the device cpu",
+                code="experiment.too-few-gpus",
             )
         reports = Queue(actor_options={"num_cpus": 0})
         task = ray.remote(num_cpus=1, max_retries=0)(_perform)
@@ -60,7 +61,9 @@ def _start(workers: int) -> Any:  # noqa: ANN401  an optional library
         import ray
     except ImportError as error:
         raise ConfigError(
-            "engine = 'ray': Ray is not installed", remedy="install p2pnode[ray], or choose --engine local"
+            "engine = 'ray': Ray is not installed",
+            remedy="install p2pnode[ray], or choose --engine local",
+            code="experiment.ray-not-installed",
         ) from error
     # Without an address, Ray would join a cluster that `ray start` left on this machine.
     cluster = {} if os.environ.get("RAY_ADDRESS") else {"address": "local", "num_cpus": workers or usable_cores()}
@@ -69,7 +72,9 @@ def _start(workers: int) -> Any:  # noqa: ANN401  an optional library
         ray.init(**cluster, include_dashboard=False, log_to_driver=False, logging_level="error")
     except Exception as error:  # Ray has no common class for these errors
         raise ConfigError(
-            f"engine = 'ray': Ray does not start: {error}", remedy="set RAY_ADDRESS to a running cluster, or unset it"
+            f"engine = 'ray': Ray does not start: {error}",
+            remedy="set RAY_ADDRESS to a running cluster, or unset it",
+            code="experiment.ray-not-started",
         ) from error
     return ray
 

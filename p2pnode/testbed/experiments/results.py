@@ -77,13 +77,17 @@ class Store:
             folder.mkdir(parents=True, exist_ok=True)
             self._file = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o644)
         except OSError as error:
-            raise ConfigError(f"{error.filename}: {error.strerror}", remedy="choose another folder") from error
+            raise ConfigError(
+                f"{error.filename}: {error.strerror}", remedy="choose another folder", code="experiment.unusable-folder"
+            ) from error
         try:
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             os.close(self._file)
             raise ConfigError(
-                f"{self.path}: another experiment writes to it", remedy="wait for it, or choose another folder"
+                f"{self.path}: another experiment writes to it",
+                remedy="wait for it, or choose another folder",
+                code="experiment.folder-in-use",
             ) from error
         try:
             self.records = self._read()
@@ -111,7 +115,11 @@ class Store:
                 raise OSError(0, "incomplete write")  # noqa: TRY301  handled like any other disk error
             flush(self._file)
         except OSError as error:
-            raise ConfigError(f"{self.path}: {error.strerror}", remedy="free some space, and run it again") from error
+            raise ConfigError(
+                f"{self.path}: {error.strerror}",
+                remedy="free some space, and run it again",
+                code="experiment.write-failed",
+            ) from error
         self.records[record.key] = record
 
     def _read(self) -> dict[str, Record]:

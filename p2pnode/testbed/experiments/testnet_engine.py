@@ -42,6 +42,7 @@ def on_testnet(trial: Trial, progress: Callable[[int, int], None] | None = None)
         raise ConfigError(
             "beyond_the_bound = true: real nodes refuse settings beyond the bound",
             remedy="omit it, or choose f = 0 to see a network without a defence",
+            code="experiment.testnet-beyond-bound",
         )
     began = time.monotonic()
     with TemporaryDirectory(prefix="p2pnode-") as folder:

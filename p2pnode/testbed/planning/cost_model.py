@@ -310,5 +310,9 @@ def bits_per_second(text: str) -> float:
     """
     match = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?)([kMG])bit", text)
     if match is None or float(match[1]) == 0:
-        raise ConfigError(f"link = {text!r}: no bandwidth", remedy="write 100Mbit or 1Gbit, in bits per second")
+        raise ConfigError(
+            f"link = {text!r}: no bandwidth",
+            remedy="write 100Mbit or 1Gbit, in bits per second",
+            code="plan.invalid-bandwidth",
+        )
     return float(match[1]) * {"k": 1e3, "M": 1e6, "G": 1e9}[match[2]]

@@ -61,9 +61,14 @@ def plan(
         raise ConfigError(
             f"byzantine = {f}, nodes = {nodes}: at least one node must be honest, and {MEMBERS_MAX} is the limit",
             remedy="choose fewer",
+            code="plan.nodes-out-of-range",
         )
     if values["vectors"] not in ("tls", "plain"):
-        raise ConfigError(f"vectors = {values['vectors']!r}: no such transport", remedy="choose tls or plain")
+        raise ConfigError(
+            f"vectors = {values['vectors']!r}: no such transport",
+            remedy="choose tls or plain",
+            code="settings.unknown-name",
+        )
     training = check(Training, values["training"], "settings")
     committee = Committee(nodes, f)
     recipe = check(RecipeSettings, values["recipe"], "settings").for_new_network().recipe(committee)

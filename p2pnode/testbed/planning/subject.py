@@ -65,6 +65,10 @@ def of_script(script: Description, recipe: Recipe) -> Subject:
         ConfigError: if it took no step.
     """
     if script.step_seconds is None:
-        raise ConfigError("the script took no optimizer step", remedy="let it train inside `with p2pnode.attach(…)`")
+        raise ConfigError(
+            "the script took no optimizer step",
+            remedy="let it train inside `with p2pnode.attach(…)`",
+            code="plan.no-optimizer-step",
+        )
     seconds = {"gradient": recipe.local_steps * script.step_seconds, "evaluation": 0.0}
     return Subject(script.model["parameters"], script.peak_bytes, seconds=seconds)

@@ -29,6 +29,10 @@ _IN_RANGE = frozenset({"trimmed-mean", "median"})
 
 
 class Violation(P2PNodeError):
+    """A simulated run broke a guarantee of the protocol. The attribute `guarantee` names which one."""
+
+    code = "simulation.guarantee-violated"
+
     def __init__(self, guarantee: str, detail: str) -> None:
         super().__init__(f"{guarantee}: {detail}")
         self.guarantee = guarantee

@@ -201,34 +201,52 @@ class Sweep:
             ConfigError: for an unknown name, or a choice that no theorem covers.
         """
         if self.nodes > MEMBERS_MAX:
-            raise ConfigError(f"nodes = {self.nodes}: too many nodes", remedy=f"choose at most {MEMBERS_MAX}")
+            raise ConfigError(
+                f"nodes = {self.nodes}: too many nodes",
+                remedy=f"choose at most {MEMBERS_MAX}",
+                code="simulation.too-many-nodes",
+            )
         if self.byzantine >= self.nodes:
             raise ConfigError(
-                f"byzantine = {self.byzantine}: of {self.nodes} nodes one at least is honest", remedy="choose fewer"
+                f"byzantine = {self.byzantine}: of {self.nodes} nodes one at least is honest",
+                remedy="choose fewer",
+                code="option.no-honest-node",
             )
         if not 0 <= self.f < self.nodes:
             raise ConfigError(
-                f"f = {self.f}: of {self.nodes} nodes one at least is honest", remedy="choose a smaller f"
+                f"f = {self.f}: of {self.nodes} nodes one at least is honest",
+                remedy="choose a smaller f",
+                code="simulation.f-out-of-range",
             )
         named = [name for attacks in self.attacks for name in attacks if name not in SIMULATED_ATTACKS]
         try:
             check_attacks(named)
         except ConfigError as error:
-            raise ConfigError(f"{error}; or twins, or {ALL} of them in turn") from error
+            further = f"; or twins, or {ALL} of them in turn"
+            if not error.remedy:  # The user's own attack may raise an error without a remedy.
+                raise error.reworded(error.text + further) from error
+            raise error.reworded(error.text, error.remedy + further) from error
         for schedule in self.schedules:
             if schedule not in (*SCHEDULES, TIMELY_SCHEDULE):
                 known = ", ".join([ALL, *SCHEDULES, TIMELY_SCHEDULE])
-                raise ConfigError(f"schedule = {schedule!r}: no such schedule", remedy=f"choose one of {known}")
+                raise ConfigError(
+                    f"schedule = {schedule!r}: no such schedule",
+                    remedy=f"choose one of {known}",
+                    code="settings.unknown-name",
+                )
         for placement in self.placements:
             require_known("colluders", placement, (ALL, *PLACEMENTS))
         if self.byzantine > self.f and not self.beyond_the_bound:
             raise ConfigError(
                 f"byzantine = {self.byzantine}: more than f={self.f}",
                 remedy="choose fewer, or raise f, or add --beyond-the-bound to see it fail",
+                code="option.byzantine-above-f",
             )
         if self.sub_rounds is not None and not 1 <= self.sub_rounds <= SUB_ROUNDS_MAX:
             raise ConfigError(
-                f"sub-rounds = {self.sub_rounds}: out of bounds", remedy=f"choose from 1 to {SUB_ROUNDS_MAX}"
+                f"sub-rounds = {self.sub_rounds}: out of bounds",
+                remedy=f"choose from 1 to {SUB_ROUNDS_MAX}",
+                code="simulation.sub-rounds-out-of-range",
             )
         self._check_settings()
         self.scenario(0).recipe.gradient_steps(self.steps)  # raises if there are none
@@ -246,6 +264,7 @@ class Sweep:
                 raise ConfigError(
                     f"{OPTIONS[given[0]].flag}: a single broadcast aggregates nothing",
                     remedy="leave it out, or choose a recipe",
+                    code="simulation.needs-recipe",
                 )
         elif require_known("recipe", self.recipe, (*RECIPES, *BROADCASTS)) in RECIPES:
             training = {name: value for name, value in self.train or () if name in OPTIONS}
@@ -264,17 +283,28 @@ class Sweep:
         option = f"--schedule {TIMELY_SCHEDULE}" if TIMELY_SCHEDULE in self.schedules else nominal
         if option and self.recipe != "consensus":
             raise ConfigError(
-                f"{option}: {self.recipe} has no rounds", remedy="add --recipe consensus, or leave it out"
+                f"{option}: {self.recipe} has no rounds",
+                remedy="add --recipe consensus, or leave it out",
+                code="simulation.needs-consensus",
             )
         if any(RESTORED in attacks for attacks in self.attacks) and self.recipe != "consensus":
             raise ConfigError(
                 f"--attack {RESTORED}: only the disks of consensus can go back to a backup",
                 remedy="add --recipe consensus, or choose another attack",
+                code="attack.needs-consensus",
             )
         if nominal and self.train is not None:
-            raise ConfigError(f"{nominal}: it needs the simulator's own small model", remedy="leave out --train")
+            raise ConfigError(
+                f"{nominal}: it needs the simulator's own small model",
+                remedy="leave out --train",
+                code="simulation.needs-own-model",
+            )
         if self.changes and any(TWINS in attacks for attacks in self.attacks):
-            raise ConfigError("--change: twins cannot move to the next network", remedy="choose another attack")
+            raise ConfigError(
+                "--change: twins cannot move to the next network",
+                remedy="choose another attack",
+                code="simulation.twins-with-change",
+            )
         if self.changes:
             self._check_changes()
 
@@ -282,13 +312,14 @@ class Sweep:
         plan = self.plan()
         possible = possible_changes(self.nodes, self.byzantine, self.f, plan.collusion, shared_noise=plan.shares_noise)
         no_new_keys = ", where shared noise allows no new key" * plan.shares_noise
+        alternatives = f"one of {', '.join(possible)}, or " if possible else ""
         for change in self.changes:
             if require_known("change", change, (ALL, *CHANGES)) not in possible:
                 raise ConfigError(
                     f"--change {change}: the members cannot decide it with {self.nodes} nodes, {self.byzantine} "
-                    f"Byzantine and f = {self.f}{no_new_keys}. Remedy: choose "
-                    + (f"one of {', '.join(possible)}, or " * bool(possible))
-                    + "other numbers of nodes"
+                    f"Byzantine and f = {self.f}{no_new_keys}",
+                    remedy=f"choose {alternatives}other numbers of nodes",
+                    code="simulation.impossible-change",
                 )
 
     def machine(self, workers: int = 1) -> ComputeConfig:
@@ -314,6 +345,7 @@ class Sweep:
                 f"f = {self.f}: {self.recipe} broadcast needs {bound}",
                 remedy=f"use n ≥ {least} nodes, or choose f={bound.tolerated(self.nodes)}, or add --beyond-the-bound "
                 "to see it fail",
+                code="simulation.too-few-nodes",
             )
         return one_broadcast(self.recipe)
 

@@ -54,6 +54,7 @@ class ContainerProvider(Provider):
             raise ConfigError(
                 f"--image {image}: {self._tool} has no such image",
                 remedy=f"{self._tool} build -t {image} FOLDER, where FOLDER has p2pnode's Dockerfile",
+                code="testnet.no-image",
             ) from error
         self._image = image
         self._network, self._label = f"{_PREFIX}{os.getpid()}", f"{_LABEL}={os.getpid()}"
@@ -135,6 +136,7 @@ def _find_engine() -> tuple[str, str]:
     raise ConfigError(
         f"--engine containers: {'; '.join(errors)}",
         remedy=f"install {' or '.join(TOOLS)}, and start it; or use --engine processes",
+        code="testnet.no-container-engine",
     )
 
 

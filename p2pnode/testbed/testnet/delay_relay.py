@@ -56,6 +56,7 @@ def open_tap(name: str) -> int:
         raise ConfigError(
             f"--link-delay needs {_TUN} or the kernel's netem: {error.strerror}",
             remedy="load the module tun or sch_netem, or leave --link-delay out",
+            code="testnet.no-delay-support",
         ) from error
     return fd
 

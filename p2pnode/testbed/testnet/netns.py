@@ -60,16 +60,27 @@ class NetnsProvider(ProcessProvider):
 
     def __init__(self, count: int, megabits: float | None = None, delay_s: float = 0.0) -> None:
         if count > HOSTS_MAX:
-            raise ConfigError(f"{count} hosts: a network has room for {HOSTS_MAX}", remedy="use fewer nodes")
+            raise ConfigError(
+                f"{count} hosts: a network has room for {HOSTS_MAX}",
+                remedy="use fewer nodes",
+                code="testnet.too-many-hosts",
+            )
         if delay_s > LINK_DELAY_S_MAX:
             raise ConfigError(
                 f"--link-delay {delay_s * 1000:g}: the maximum is {LINK_DELAY_S_MAX * 1000:g} ms",
                 remedy="choose a shorter delay",
+                code="testnet.delay-too-long",
             )
         if shutil.which("ip") is None or shutil.which("tc") is None:
-            raise ConfigError("--engine netns needs Linux and iproute2", remedy="install it, or use --engine processes")
+            raise ConfigError(
+                "--engine netns needs Linux and iproute2",
+                remedy="install it, or use --engine processes",
+                code="testnet.no-iproute2",
+            )
         if os.geteuid() != 0:
-            raise ConfigError("--engine netns needs root", remedy="use sudo, or --engine processes")
+            raise ConfigError(
+                "--engine netns needs root", remedy="use sudo, or --engine processes", code="testnet.needs-root"
+            )
         self._count = count
         self._megabits = megabits
         self._delay_s = delay_s

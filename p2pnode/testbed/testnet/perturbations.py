@@ -101,8 +101,8 @@ class Perturbations(Settings):
         """
         byzantine = set(net.byzantine)
         for number, one in enumerate(self.perturbation):
-            for key, mistake in _mistakes(one, net, byzantine):
-                raise ConfigError(f"{source}: perturbation.{number}.{key}: {mistake}")
+            for mistake in _mistakes(one, net, byzantine):
+                raise mistake.reworded(f"{source}: perturbation.{number}.{mistake.text}")
             if one.kind == "liar":
                 byzantine.update(one.nodes)
         return self
@@ -168,31 +168,68 @@ def _possible(kind: Kind, nodes: int, spare: int) -> bool:
     return spare > 0 if kind == "liar" else nodes > 1 or kind not in ("disconnect", "partition", "slow")
 
 
-def _mistakes(one: Perturbation, net: TestnetTopology, byzantine: set[str]) -> Iterator[tuple[str, str]]:
-    """Yield each wrong key with cause and remedy. `byzantine` lists the nodes that are Byzantine at the start."""
+def _mistakes(one: Perturbation, net: TestnetTopology, byzantine: set[str]) -> Iterator[ConfigError]:
+    """Yield an error for each mistake in a perturbation. The text of each error begins with the wrong key.
+
+    `byzantine` lists the nodes that are Byzantine when the perturbation starts.
+    """
     for name in one.nodes:
         if name not in net.names:
-            yield "nodes", f"no node is called {name!r}. Remedy: choose among {', '.join(net.names)}"
+            yield ConfigError(
+                f"nodes: no node is called {name!r}",
+                remedy=f"choose among {', '.join(net.names)}",
+                code="perturbation.unknown-node",
+            )
         elif one.kind == "liar" and name in byzantine:
-            yield "nodes", f"{name} is Byzantine already. Remedy: choose an honest node"
+            yield ConfigError(
+                f"nodes: {name} is Byzantine already",
+                remedy="choose an honest node",
+                code="perturbation.already-byzantine",
+            )
     if len(set(one.nodes)) < len(one.nodes):
-        yield "nodes", "a name appears twice. Remedy: list each node once"
+        yield ConfigError(
+            "nodes: a name appears twice", remedy="list each node once", code="perturbation.repeated-node"
+        )
     if (one.at_step is None) == (one.at_s is None):
-        yield "at_step", "it needs one start. Remedy: write either at_step or at_s"
+        yield ConfigError(
+            "at_step: it needs one start", remedy="write either at_step or at_s", code="perturbation.needs-one-start"
+        )
     if (one.at_step or 0) >= net.steps:
-        yield "at_step", f"{one.at_step} is not before the last step, {net.steps}. Remedy: choose an earlier one"
+        yield ConfigError(
+            f"at_step: {one.at_step} is not before the last step, {net.steps}",
+            remedy="choose an earlier one",
+            code="perturbation.starts-too-late",
+        )
     if one.kind != "liar" and one.for_s is None:
-        yield "for_s", "it is missing. Remedy: choose how many seconds it lasts"
+        yield ConfigError(
+            "for_s: it is missing", remedy="choose how many seconds it lasts", code="perturbation.no-duration"
+        )
     if one.kind == "liar" and one.for_s is not None:
-        yield "for_s", "a Byzantine node stays one. Remedy: leave it out"
+        yield ConfigError(
+            "for_s: a Byzantine node stays one", remedy="leave it out", code="perturbation.unexpected-duration"
+        )
     if (one.kind == "slow") != (one.megabits is not None):
-        yield "megabits", "only kind slow has a rate, and it needs one. Remedy: write it there, or leave it out here"
+        yield ConfigError(
+            "megabits: only kind slow has a rate, and it needs one",
+            remedy="write it there, or leave it out here",
+            code="perturbation.misplaced-rate",
+        )
     if one.kind not in net.faults:
-        yield "kind", f"--engine {net.engine} cannot inject {one.kind}. Remedy: use --engine netns"
+        yield ConfigError(
+            f"kind: --engine {net.engine} cannot inject {one.kind}",
+            remedy="use --engine netns",
+            code="perturbation.unsupported-by-engine",
+        )
     if one.kind == "partition" and len(one.nodes) == len(net.names):
-        yield "nodes", "the other side is empty. Remedy: list the nodes of one side only"
+        yield ConfigError(
+            "nodes: the other side is empty", remedy="list the nodes of one side only", code="perturbation.empty-side"
+        )
     if one.kind == "liar" and (count := len(byzantine | set(one.nodes))) > net.f:
-        yield "nodes", f"{count} nodes would be Byzantine, and f = {net.f}. Remedy: choose a larger --f, or fewer nodes"
+        yield ConfigError(
+            f"nodes: {count} nodes would be Byzantine, and f = {net.f}",
+            remedy="choose a larger --f, or fewer nodes",
+            code="perturbation.byzantine-above-f",
+        )
 
 
 @dataclass(frozen=True, slots=True)

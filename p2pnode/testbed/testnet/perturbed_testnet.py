@@ -81,7 +81,10 @@ class PerturbedTestnet(Testnet):
         for node in self.honest:
             judged = (node.result or {}).get("failure")  # by the summary
             if node.exit not in (None, EXIT_GOOD) and node.name not in self._down and not judged:
-                raise TestnetFailed(f"{node.name} ended by itself, with exit code {node.exit}: see {node.home.path}")
+                raise TestnetFailed(
+                    f"{node.name} ended by itself, with exit code {node.exit}: see {node.home.path}",
+                    code="testnet.node-failed",
+                )
         if self._active:
             self._moved = (-1, time.monotonic())  # a fault may stop all nodes: that is no stall
             self._check_fork_server()
@@ -183,7 +186,8 @@ class PerturbedTestnet(Testnet):
             finished = node.exit in (EXIT_GOOD, EXIT_FAILED) and node.home.result.exists()  # before the fault came
             if not finished and (EXIT_GOOD if stopped else node.exit) != _EXITS[one.kind]:
                 raise TestnetFailed(
-                    f"{node.name} ended with exit code {node.exit}, not {_EXITS[one.kind]}: see {node.home.path}"
+                    f"{node.name} ended with exit code {node.exit}, not {_EXITS[one.kind]}: see {node.home.path}",
+                    code="testnet.unexpected-exit-code",
                 )
         stored = {node.name: StoredState.of(node.home, self.genesis.network) for node in nodes}
         for node in nodes if one.kind == "power-cut" else ():
@@ -222,7 +226,10 @@ class PerturbedTestnet(Testnet):
         deadline = time.monotonic() + self.plan.stall_s
         while not condition():
             if time.monotonic() > deadline:
-                raise TestnetFailed(f"{event} took over {self.plan.stall_s:g} s: {self._why_stalled()}")
+                raise TestnetFailed(
+                    f"{event} took over {self.plan.stall_s:g} s: {self._why_stalled()}",
+                    code="testnet.perturbation-timed-out",
+                )
             await asyncio.sleep(POLL_S)
 
     def _sum_up(self) -> dict[str, Any]:

@@ -48,5 +48,5 @@ class ProcessProvider(Provider):
 
 def _pid(node: NodeView) -> int:
     if node.pid is None:
-        raise TestnetFailed(f"{node.name} does not run: see {node.home.path}")
+        raise TestnetFailed(f"{node.name} does not run: see {node.home.path}", code="testnet.node-not-running")
     return node.pid

@@ -27,6 +27,8 @@ PORTS = range(20000, 32000)
 class TestnetFailed(P2PNodeError):
     """The testnet did not reach its end, or a tool of the system failed; the message gives the cause. Exit code 1."""
 
+    code = "testnet.failed"
+
 
 @dataclass(slots=True)
 class NodeView:
@@ -164,7 +166,10 @@ def free_ports(count: int) -> list[int]:
         free.append(port)
         if len(free) == count:
             return free
-    raise TestnetFailed(f"fewer than {count} free ports between {PORTS.start} and {PORTS.stop}. Stop other servers")
+    raise TestnetFailed(
+        f"fewer than {count} free ports between {PORTS.start} and {PORTS.stop}. Stop other servers",
+        code="testnet.no-free-ports",
+    )
 
 
 @cache
@@ -182,7 +187,7 @@ def run_tool(command: Sequence[str], *, check: bool = True) -> str:
     """
     done = subprocess.run(command, capture_output=True, encoding="utf-8", errors="replace", check=False)
     if check and done.returncode != 0:
-        raise TestnetFailed(f"{' '.join(command)}: {done.stderr.strip()}")
+        raise TestnetFailed(f"{' '.join(command)}: {done.stderr.strip()}", code="testnet.tool-failed")
     return done.stdout
 
 

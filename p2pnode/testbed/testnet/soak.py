@@ -194,9 +194,11 @@ class Network:
                 testnet.terminate()  # it stops its nodes, and removes their namespaces
                 raise
         if testnet.returncode == EXIT_SETTINGS:
-            raise ConfigError("p2pnode testnet refused the options: see above")
+            raise ConfigError("p2pnode testnet refused the options: see above", code="soak.options-refused")
         if not answer.result():
-            raise TestnetFailed(last_line.result() or f"the testnet ended with exit code {testnet.returncode}")
+            raise TestnetFailed(
+                last_line.result() or f"the testnet ended with exit code {testnet.returncode}", code="soak.no-summary"
+            )
         summary: dict[str, Any] = json.loads(answer.result())
         return summary
 
@@ -226,7 +228,10 @@ def soak(undisturbed: Network, networks: Sequence[Network], faults: int | None, 
     """
     summary = replace(undisturbed, out=undisturbed.out.with_name("undisturbed")).run(report)
     if summary["failures"] or summary["accuracy_min"] is None:
-        raise TestnetFailed(f"without faults: {'; '.join(summary['failures']) or 'no accuracy to compare with'}")
+        raise TestnetFailed(
+            f"without faults: {'; '.join(summary['failures']) or 'no accuracy to compare with'}",
+            code="soak.baseline-failed",
+        )
     soaked = SoakReport(summary["engine"], summary["accuracy_min"])
     report(f"accuracy {soaked.undisturbed:.4f} after {summary['steps']} steps without faults; now on {soaked.engine}")
     for network in networks:
@@ -243,7 +248,7 @@ def soak(undisturbed: Network, networks: Sequence[Network], faults: int | None, 
 def _refuse(options: Sequence[str], reason: str, *refused: str) -> None:
     for word in options:
         if (option := word.partition("=")[0]) in refused:
-            raise ConfigError(f"{option}: {reason}", remedy="leave it out")
+            raise ConfigError(f"{option}: {reason}", remedy="leave it out", code="soak.reserved-option")
 
 
 app = typer.Typer(add_completion=False)

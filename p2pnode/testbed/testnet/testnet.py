@@ -260,10 +260,10 @@ class Testnet:
             self._watch(self.nodes)
             await asyncio.wait([loading], timeout=self.plan.poll_s)
         if not loading.result():
-            raise TestnetFailed("the fork server ended; its error is above")
+            raise TestnetFailed("the fork server ended; its error is above", code="testnet.fork-server-ended")
         report = json.loads(loading.result())
         if "refused" in report:
-            raise ConfigError(report["refused"])
+            raise ConfigError(report["refused"], code="testnet.task-refused")
 
     def _start(self, node: NodeView) -> None:
         folder, share = self.plan.tensorboard, self.plan.poisoned_share
@@ -330,9 +330,12 @@ class Testnet:
         """Raise `TestnetFailed` if an honest node failed, or no honest node has stepped for too long."""
         for node in self.honest:
             if node.exit is not None and node.exit > 0 and not (node.result or {}).get("failure"):
-                raise TestnetFailed(f"{node.name} failed with exit code {node.exit}: {_why_failed(node.home)}")
+                raise TestnetFailed(
+                    f"{node.name} failed with exit code {node.exit}: {_why_failed(node.home)}",
+                    code="testnet.node-failed",
+                )
         if all(node.exit is not None and node.result is None for node in self.honest):
-            raise TestnetFailed("every honest node was killed")
+            raise TestnetFailed("every honest node was killed", code="testnet.all-nodes-killed")
         self._check_fork_server()
         progress = sum(node.step + 1 for node in self.honest if node.status) + sum(n.over for n in self.honest)
         progress += sum(node.status.get("gradients", 0) for node in self.honest)
@@ -345,8 +348,10 @@ class Testnet:
             return
         for since, seconds in ((max(self._moved[1], self._busy_at), limit), (self._moved[1], BUSY_STALLS * limit)):
             if now - since > seconds:
-                remedy = "Remedy: if the nodes only need more time, raise --stall"
-                raise TestnetFailed(f"no step in {seconds:g} s: {self._why_stalled()}. {remedy}")
+                remedy = "if the nodes only need more time, raise --stall"
+                raise TestnetFailed(
+                    f"no step in {seconds:g} s: {self._why_stalled()}", remedy=remedy, code="testnet.stalled"
+                )
 
     def _is_awaited(self, node: NodeView) -> bool:
         return any(node.name in other.status.get("waiting_for", ()) for other in self.honest)
@@ -354,7 +359,7 @@ class Testnet:
     def _check_fork_server(self) -> None:
         assert self._fork_server is not None
         if self._fork_server.returncode is not None:
-            raise TestnetFailed("the process that starts the nodes was killed")
+            raise TestnetFailed("the process that starts the nodes was killed", code="testnet.fork-server-ended")
 
     def _why_stalled(self) -> str:
         causes = [
@@ -373,7 +378,7 @@ class Testnet:
         assert self.genesis is not None
         finished = [node for node in self.honest if node.result is not None]
         if not finished:
-            raise TestnetFailed("no honest node finished")
+            raise TestnetFailed("no honest node finished", code="testnet.no-node-finished")
         results = [node.result for node in finished if node.result is not None]
         accuracies = [result["accuracy"] for result in results]
         measured = None not in accuracies  # a model that diverged has none
@@ -460,7 +465,11 @@ def archive_previous_run(folder: Path) -> None:
         if not folder.exists() or (folder.is_dir() and not any(folder.iterdir())):
             return
         if not NetworkFolder(folder).genesis.exists():
-            raise ConfigError(f"--out {folder}: it holds something else than a testnet", remedy="choose another folder")
+            raise ConfigError(
+                f"--out {folder}: it holds something else than a testnet",
+                remedy="choose another folder",
+                code="testnet.folder-not-empty",
+            )
         for pid_file in sorted(folder.glob("*/pid")):
             with Home(pid_file.parent).lock():
                 pass  # raises if the node runs
@@ -469,7 +478,9 @@ def archive_previous_run(folder: Path) -> None:
             number += 1
         folder.rename(archive)
     except OSError as error:
-        raise ConfigError(f"--out {folder}: {error.strerror}", remedy="choose another folder") from error
+        raise ConfigError(
+            f"--out {folder}: {error.strerror}", remedy="choose another folder", code="testnet.unusable-folder"
+        ) from error
 
 
 def _why_failed(home: Home) -> str:

@@ -28,7 +28,7 @@ WORKBOOK_CELLS_MAX = 5_000_000
 HEAD_ROWS = 50
 """The header is among the first rows."""
 
-_SMALLER = "Remedy: keep fewer rows or columns, or train by p2pnode.fit on a data set that reads in parts"
+_SMALLER = "keep fewer rows or columns, or train by p2pnode.fit on a data set that reads in parts"
 NUMBER = re.compile(r"\s*[-+]?[0-9.,]+\s*")
 
 MISSING = frozenset({"", "?", "na", "n/a", "n.a.", "#n/a", "<na>", "nan", "null", "\\n"})
@@ -58,7 +58,7 @@ class Cells:
     rows: NDArray[np.int64]
     delimiter: str = ""
     notes: tuple[str, ...] = ()
-    faults: Mapping[str, str] = field(default_factory=dict)
+    faults: Mapping[str, ConfigError] = field(default_factory=dict)
     opaque: Mapping[str, str] = field(default_factory=dict)
 
     @cached_property
@@ -76,16 +76,29 @@ class Cells:
         """
         key = name_key(name)
         if (count := self.keys.count(key)) > 1:
-            raise ConfigError(f"{self.path}: {count} columns are named {name!r}", remedy="rename or remove all but one")
+            raise ConfigError(
+                f"{self.path}: {count} columns are named {name!r}",
+                remedy="rename or remove all but one",
+                code="table.duplicate-column",
+            )
         if not count:
             near = get_close_matches(name, self.names, n=1)
             remedy = "add it; its cells may be empty" + (f". Or rename {near[0]!r}, if that is it" if near else "")
-            raise ConfigError(f"{self.path}: no column {name!r} among {listed(self.names)}", remedy=f"{remedy}")
+            raise ConfigError(
+                f"{self.path}: no column {name!r} among {listed(self.names)}",
+                remedy=remedy,
+                code="table.missing-column",
+            )
         if key in self.faults:
-            raise ConfigError(f"{self.path}, column {name!r}: {self.faults[key]}, or leave the column out")
+            fault = self.faults[key]
+            raise fault.reworded(
+                f"{self.path}, column {name!r}: {fault.text}", f"{fault.remedy}, or leave the column out"
+            )
         if key in self.opaque:
             raise ConfigError(
-                f"{self.path}, column {name!r}: it holds {self.opaque[key]}", remedy="store numbers or text in it"
+                f"{self.path}, column {name!r}: it holds {self.opaque[key]}",
+                remedy="store numbers or text in it",
+                code="table.unsupported-column-type",
             )
         return self.columns[self.keys.index(key)]
 
@@ -96,16 +109,26 @@ class Cells:
 
 
 def damaged(path: Path, error: Exception) -> ConfigError:
-    return ConfigError(f"{path}: damaged ({tidy(str(error)[:200])})", remedy="save it again as CSV, xlsx or Parquet")
+    return ConfigError(
+        f"{path}: damaged ({tidy(str(error)[:200])})",
+        remedy="save it again as CSV, xlsx or Parquet",
+        code="table.damaged",
+    )
 
 
 def unsupported(path: Path, what: str) -> ConfigError:
-    return ConfigError(f"{path}: p2pnode cannot read {what}", remedy="save the table as plain CSV, xlsx or Parquet")
+    return ConfigError(
+        f"{path}: p2pnode cannot read {what}",
+        remedy="save the table as plain CSV, xlsx or Parquet",
+        code="table.unsupported-format",
+    )
 
 
 def require_at_most(path: Path, count: int, limit: int, unit: str) -> None:
     if count > limit:
-        raise ConfigError(f"{path}: at least {count:,} {unit}; the limit is {limit:,}. {_SMALLER}")
+        raise ConfigError(
+            f"{path}: at least {count:,} {unit}; the limit is {limit:,}", remedy=_SMALLER, code="table.too-large"
+        )
 
 
 class HeaderSearch:
@@ -127,7 +150,9 @@ class HeaderSearch:
         """The columns' names, and how many rows precede the data."""
         scores = [self.score(row) for row in head]
         if not any(filled for _, filled in scores):
-            raise ConfigError(f"{self._path}: no rows", remedy="name a table with a header and data")
+            raise ConfigError(
+                f"{self._path}: no rows", remedy="name a table with a header and data", code="table.no-rows"
+            )
         best = scores.index(max(scores))
         if scores[best][0]:
             # Above an index, the header has no name. It must not lose to a row whose class is named like the target.
@@ -149,7 +174,8 @@ class HeaderSearch:
             remedy = "use the same names in the file and in the schema or options"
         raise ConfigError(
             f"{self._path}: no header names {listed(self._wanted)}; row {first + 1} has {listed(shown)}",
-            remedy=f"{remedy}",
+            remedy=remedy,
+            code="table.no-header",
         )
 
 

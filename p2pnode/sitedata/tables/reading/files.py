@@ -71,7 +71,9 @@ def read_cells(
         require_at_most(path, path.stat().st_size, BYTES_MAX, "bytes")
         refuse_pictures(path, NO_TABLE)
         if not path.is_file():
-            raise ConfigError(f"{path}: not a file", remedy="name a CSV, TSV, xlsx or Parquet file")
+            raise ConfigError(
+                f"{path}: not a file", remedy="name a CSV, TSV, xlsx or Parquet file", code="table.not-a-file"
+            )
         with path.open("rb") as file:
             magic = file.read(16)
         if other := next((what for mark, what in _OTHER_FORMATS.items() if magic.startswith(mark)), None):
@@ -88,7 +90,9 @@ def read_cells(
     except pa.ArrowNotImplementedError as error:
         raise unsupported(path, f"a feature of this file ({str(error)[:200]!r})") from error
     except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror or 'damaged'}", remedy="name a table that you can read") from error
+        raise ConfigError(
+            f"{path}: {error.strerror or 'damaged'}", remedy="name a table that you can read", code="table.unreadable"
+        ) from error
     except (pa.ArrowException, UnicodeError) as error:
         raise damaged(path, error) from error
 
@@ -105,6 +109,7 @@ def _utf8(path: Path, encoding: str | None) -> tuple[bytes, tuple[str, ...]]:
         raise ConfigError(
             f"{path}: neither xlsx, Parquet nor text: line {line} has a zero byte",
             remedy="save it as CSV or xlsx; for UTF-16 without a byte order mark, add --encoding utf-16-le",
+            code="table.not-text",
         )
     if not _is_utf8(data):
         data = _recoded(path, data, "cp1252")
@@ -127,7 +132,9 @@ def _is_plain_utf8(data: bytes, encoding: str) -> bool:
     try:
         "".encode(encoding)
     except (LookupError, ValueError) as error:
-        raise ConfigError(f"encoding = {encoding!r}: no such encoding", remedy=f"{_NAME_ENCODING}") from error
+        raise ConfigError(
+            f"encoding = {encoding!r}: no such encoding", remedy=_NAME_ENCODING, code="table.unknown-encoding"
+        ) from error
     return b"\0" not in data and b"\x1b" not in data and _is_utf8(data)
 
 
@@ -137,7 +144,9 @@ def _recoded(path: Path, data: bytes, encoding: str) -> bytes:
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise ConfigError(
-            f"{path}: neither UTF-8 nor {encoding}, see line {line}", remedy=f"{_NAME_ENCODING}"
+            f"{path}: neither UTF-8 nor {encoding}, see line {line}",
+            remedy=_NAME_ENCODING,
+            code="table.wrong-encoding",
         ) from error
 
 
@@ -169,14 +178,14 @@ def _delimited(path: Path, search: HeaderSearch, encoding: str | None) -> Cells:
     try:
         names, skipped = search.find(head)
     except ConfigError as error:  # garbled names are a likely cause
-        raise ConfigError(". ".join((str(error), *notes))) from error
+        raise error.reworded(error.text, ". ".join((error.remedy, *notes))) from error
     width, body = usual_width(head[skipped:]), pa.py_buffer(data).slice(starts[skipped])
     if any(names[width:]) or any(any(row[len(names) :]) for row in head[skipped:]):
         width = len(names)  # only a delimiter at the end of the lines may set them apart from the header
     require_at_most(path, width, COLUMNS_MAX, "columns")
     require_at_most(path, width * data.count(b"\n", starts[skipped]), CELLS_MAX, "cells")
     if not body.size:
-        raise ConfigError(f"{path}: no rows below the header", remedy="name a table with data")
+        raise ConfigError(f"{path}: no rows below the header", remedy="name a table with data", code="table.no-rows")
     irregular = _IrregularRows(path, delimiter, skipped)
     places = list(map(str, range(width)))
     try:
@@ -221,7 +230,11 @@ def _require_closed_quotes(
         # A second stray mark in the same column ends the cell within a row.
         two_parts = first.count(delimiter) == width - 1 - place and is_data(f"{first} {lines[-1]}", width - 1)
         if two_parts or any(is_data(line, width - 1) for line in lines):
-            raise ConfigError(f"{path}, row {rows[index]}: a quotation mark encloses further rows", remedy="close it")
+            raise ConfigError(
+                f"{path}, row {rows[index]}: a quotation mark encloses further rows",
+                remedy="close it",
+                code="table.unclosed-quote",
+            )
 
 
 class _IrregularRows:
@@ -245,6 +258,7 @@ class _IrregularRows:
         self.refusal = ConfigError(
             f"{self._path}, row {number}: {row.actual_columns} cells, but the table has {row.expected_columns} columns",
             remedy=f"give every column a cell, and put quotation marks around cells with {self._delimiter!r}",
+            code="table.wrong-cell-count",
         )
         return "error"
 
@@ -276,11 +290,17 @@ def _only_records(cells: Cells) -> Cells:
         remarks[index] = _is_prose(str(columns[0][index].as_py()))
     keep = (filled > 0) & ~remarks
     if not keep.any():
-        raise ConfigError(f"{cells.path}: no rows below the header", remedy="name a table with data")
+        raise ConfigError(
+            f"{cells.path}: no rows below the header", remedy="name a table with data", code="table.no-rows"
+        )
     if not keep.all():
         columns = [column.filter(keep) for column in columns]
     rows, last = cells.rows[keep], str(columns[0][-1].as_py())
     if _SUMMARY.fullmatch(last) and 0 < pc.index(columns[0], last).as_py() == len(rows) - 1:
-        raise ConfigError(f"{cells.path}, row {rows[-1]}: {last!r} sums up other rows", remedy="remove this row")
+        raise ConfigError(
+            f"{cells.path}, row {rows[-1]}: {last!r} sums up other rows",
+            remedy="remove this row",
+            code="table.summary-row",
+        )
     notes = cells.notes + _remarks(cells.path, cells.rows[remarks].tolist())
     return replace(cells, names=names, columns=columns, rows=rows, notes=notes)

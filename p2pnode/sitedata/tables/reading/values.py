@@ -79,7 +79,11 @@ class Values:
         numbers[np.isin(numbers, numbers_among(column.missing))] = np.nan
         if (huge := np.abs(numbers) > MAGNITUDE_MAX).any():
             place = self.cells.place(column.name, int(huge.argmax()))
-            raise ConfigError(f"{place} is beyond ±{MAGNITUDE_MAX:g}", remedy="correct it, or empty the cell")
+            raise ConfigError(
+                f"{place} is beyond ±{MAGNITUDE_MAX:g}",
+                remedy="correct it, or empty the cell",
+                code="table.number-too-large",
+            )
         return numbers if column.above is None else np.where(np.isnan(numbers), np.nan, numbers > column.above)
 
     def _zeros(self, column: Column) -> NDArray[np.bool_]:
@@ -101,6 +105,7 @@ class Values:
                 f"{listed(column.categories)}{others}",
                 remedy="correct it or empty the cell; the schema of a new network can list it under `categories` or "
                 "`aliases`",
+                code="table.unknown-category",
             )
         return indices[rows]
 
@@ -144,6 +149,7 @@ class Values:
             f"{self.cells.place(name, index)} is not a number with a decimal "
             f"{decimal}{f'; nor are {listed(further)}' if further else ''}",
             remedy=f"{remedy}. If the column holds codes, add --categories {name!r}",
+            code="table.not-a-number",
         )
 
     def _mark_of_file(self, name: str, index: int) -> DecimalMark:
@@ -156,8 +162,10 @@ class Values:
 
     def _ambiguous(self, name: str, index: int) -> ConfigError:
         return ConfigError(
-            f"{self.cells.place(name, index)} may have decimals or thousands. Remedy: name the file's decimal mark by "
-            '--decimal point or --decimal comma (in node.toml: decimal = "comma")'
+            f"{self.cells.place(name, index)} may have decimals or thousands",
+            remedy="name the file's decimal mark by --decimal point or --decimal comma "
+            '(in node.toml: decimal = "comma")',
+            code="table.ambiguous-decimal-mark",
         )
 
     @cached_property

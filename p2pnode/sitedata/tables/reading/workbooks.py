@@ -64,7 +64,7 @@ def read_workbook(path: Path, search: HeaderSearch) -> Cells:
         raise damaged(path, error) from error
     width = max(map(len, rows), default=0)
     names, skipped = search.find([row + [""] * (width - len(row)) for row in rows[:HEAD_ROWS]])
-    faults: dict[str, str] = {}
+    faults: dict[str, ConfigError] = {}
     for places, fault in _hidden_values(markup, skipped):
         for name in names[places]:
             faults.setdefault(name_key(name), fault)
@@ -118,22 +118,30 @@ def _number_formats(styles: bytes) -> bytes:
     return bytes(ElementTree.tostring(root))
 
 
-def _hidden_values(markup: bytes, header: int) -> Iterator[tuple[slice, str]]:
+def _hidden_values(markup: bytes, header: int) -> Iterator[tuple[slice, ConfigError]]:
     """The columns with cells that show a value in a spreadsheet but would be read as empty, with cause and remedy."""
     for merged in _MERGED.finditer(markup):
         cells, left, top, right, bottom = (part.decode() for part in merged.groups())
         if header < int(top) < int(bottom):
             places = slice(column_index_from_string(left) - 1, column_index_from_string(right))
-            yield places, f"the cells {cells} are merged. Remedy: give each row its value"
+            cause = f"the cells {cells} are merged"
+            yield places, ConfigError(cause, remedy="give each row its value", code="table.merged-cells")
     for formula in _FORMULA.finditer(markup):
         if formula[2] and re.search(rb"""\bt=["']str""", formula[1]):  # its result is the empty text
             continue
-        remedy = "has no result. Remedy: open and save the file in a spreadsheet"
         if (at := re.search(rb"""\br=["'](([A-Z]{1,3})([0-9]{1,7}))""", formula[1])) is None:
-            yield slice(None), f"a formula {remedy}"
+            yield slice(None), _no_result("a formula")
         elif int(at[3]) > header:
             number = column_index_from_string(at[2].decode())
-            yield slice(number - 1, number), f"the formula in {at[1].decode()} {remedy}"
+            yield slice(number - 1, number), _no_result(f"the formula in {at[1].decode()}")
+
+
+def _no_result(formula: str) -> ConfigError:
+    return ConfigError(
+        f"{formula} has no result",
+        remedy="open and save the file in a spreadsheet",
+        code="table.formula-without-result",
+    )
 
 
 def _sheet_of_table(path: Path, sheets: Sequence[Any], search: HeaderSearch) -> Any:  # noqa: ANN401
@@ -142,7 +150,11 @@ def _sheet_of_table(path: Path, sheets: Sequence[Any], search: HeaderSearch) -> 
     best = [sheet for sheet, score in zip(sheets, scores, strict=True) if score == max(scores)]
     if len(best) > 1 and max(scores)[1]:
         titles = listed([sheet.title for sheet in best])
-        raise ConfigError(f"{path}: each of the sheets {titles} could be the table", remedy="hide or remove the others")
+        raise ConfigError(
+            f"{path}: each of the sheets {titles} could be the table",
+            remedy="hide or remove the others",
+            code="table.ambiguous-sheet",
+        )
     return best[0]
 
 

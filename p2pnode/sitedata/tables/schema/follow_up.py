@@ -32,6 +32,7 @@ def refuse_intervals(survey: Survey, time: Column, times: Numbers, patients: Sur
             "Cox model follows each row from time 0",
             remedy="keep one row for each patient, with the values at the start. Or add a column with each "
             "interval's length, and give it as --exposure in place of --time, which assumes a constant hazard",
+            code="table.interval-rows",
         )
 
 

@@ -87,7 +87,11 @@ def infer_schema(paths: Sequence[Path], hints: Hints) -> tuple[DataSchema, list[
     hints = replace(hints, ignore=ignore, categories=categories)
     for name in (*hints.ignore, *hints.categories):
         if name_key(name) not in names:
-            raise ConfigError(f"no table has a column {name!r}", remedy=f"choose among {listed([*names.values()])}")
+            raise ConfigError(
+                f"no table has a column {name!r}",
+                remedy=f"choose among {listed([*names.values()])}",
+                code="schema.unknown-column",
+            )
     of_target = Survey(files, names.pop(name_key(named.name)))
     outcome = _outcome(files, hints, named, names)
     guess = _Guess(files, hints, names)
@@ -99,7 +103,9 @@ def infer_schema(paths: Sequence[Path], hints: Hints) -> tuple[DataSchema, list[
     if not columns:
         reasons = "".join(f"{note}\n" for note in guess.notes[: 2 * FEW])
         raise ConfigError(
-            f"{reasons}{paths[0]}: no column to learn from", remedy="add columns of numbers or categories"
+            f"{reasons}{paths[0]}: no column to learn from",
+            remedy="add columns of numbers or categories",
+            code="schema.no-features",
         )
     values = {"target": target, "columns": columns, "header": hints.header, "group": guess.group, **outcome}
     if not outcome:
@@ -125,16 +131,23 @@ def _outcome(files: Sequence[Values], hints: Hints, target: NamedTarget, names: 
         raise ConfigError(
             "--time is for the time to an event, but the target is a count",
             remedy="give either --time, or --counts with any time at risk as --exposure",
+            code="schema.time-with-counts",
         )
     if is_count and (target.above is not None or name_key(target.name) in map(name_key, hints.categories)):
-        raise ConfigError(f"--target {hints.target}: a count has no classes", remedy="leave out `>` and --categories")
+        raise ConfigError(
+            f"--target {hints.target}: a count has no classes",
+            remedy="leave out `>` and --categories",
+            code="schema.classes-with-counts",
+        )
     entries: dict[str, Any] = {"loss": "poisson"} if is_count else {} if hints.time is None else {"loss": "cox"}
     for entry, name in (("time", hints.time), ("exposure", hints.exposure)):
         if name is None:
             continue
         if name_key(name) in map(name_key, (target.name, *hints.ignore, *hints.categories)):
             raise ConfigError(
-                f"--{entry} {name}: --target, --ignore or --categories names it, too", remedy="give it one role"
+                f"--{entry} {name}: --target, --ignore or --categories names it, too",
+                remedy="give it one role",
+                code="schema.column-has-two-roles",
             )
         survey = Survey(files, name)
         entries[entry] = period_column(survey, f"--{entry}").model_copy(update={"name": names.pop(name_key(name))})
@@ -218,6 +231,7 @@ class _Guess:
                 f"--target {name}: its only value is {listed(column.categories)}",
                 remedy="if an empty cell is the other class, fill it in. Else add a table with other classes, or "
                 "list them all in a file for --schema",
+                code="schema.single-class",
             )
         self._target, self._truth = column, survey.read(column)
         if not is_count and (differ := pitfalls.differing_codes(survey, column, self._truth)):
@@ -245,6 +259,7 @@ class _Guess:
                     f"{file.cells.path}: no column {name!r}, which {survey.files[0].cells.path} has",
                     remedy="give it the same name in all files, add it with empty cells, or leave it out by --ignore "
                     f"{name!r}",
+                    code="schema.column-not-in-all-tables",
                 )
         column = self._numbers(survey) if survey.are_numbers and key not in self._chosen else self._categories(survey)
         cells = survey.read(column)
@@ -329,7 +344,11 @@ class _Guess:
     def _categories(self, survey: Survey, missing: Sequence[str] = ()) -> Column:
         name = survey.name
         if survey.different > CLASSES_MAX:
-            raise ConfigError(f"column {name!r}: more than {CLASSES_MAX:,} categories", remedy="group them")
+            raise ConfigError(
+                f"column {name!r}: more than {CLASSES_MAX:,} categories",
+                remedy="group them",
+                code="schema.too-many-categories",
+            )
         found = {key: text for key, text in survey.categories.items() if key not in set(map(value_key, missing))}
         allowed = sharing.shared_values(survey, self._patients)
         shared = {key: text for key, text in found.items() if key in allowed}
@@ -338,6 +357,7 @@ class _Guess:
                 f"column {name!r}: {'no value may' if found else 'it is empty, so no value can'} enter the schema, "
                 f"which all members see. It lists only short values that at least {PATIENTS_MIN} patients have",
                 remedy="add rows, recode the column as a few categories, or list them in a file for --schema",
+                code="schema.no-shareable-values",
             )
         if withheld := [text[:60] for key, text in found.items() if key not in shared]:
             self.notes.append(

@@ -23,6 +23,15 @@ _MAY_BE_REVERSED = re.compile(r"cens|cnsr|zens|aliv|surviv|living|free|leb(t|end
 """Names of columns in which 1 may stand for no event."""
 
 
+class _AmbiguousEvent(ConfigError):
+    """The user must say which value of the target is the event. The cause is a question, so no full stop follows it."""
+
+    code = "schema.ambiguous-event"
+
+    def __str__(self) -> str:
+        return f"{self.text} Remedy: {self.remedy}"
+
+
 @dataclass(frozen=True)
 class NamedTarget:
     """What `--target` says: `NAME`, `NAME>NUMBER`, or for the event of a Cox model also `NAME=VALUE`."""
@@ -64,12 +73,13 @@ def event_column(survey: Survey, named: NamedTarget, patients: Survey | None) ->
     name, missing = survey.name, tuple(survey.words(NO_OUTCOME))
     found = {key: text for key, text in survey.categories.items() if key not in set(map(value_key, missing))}
     if not found:
-        raise ConfigError(f"--target {name}: the column is empty", remedy="fill it in")
+        raise ConfigError(f"--target {name}: the column is empty", remedy="fill it in", code="table.empty-target")
     if len(found) > FEW:
         raise ConfigError(
             f"--target {name}: it has {len(found):,} different values, but with --time, the target says whether a row "
             "ends in the event",
             remedy="name that column by --target, and the length of follow-up by --time",
+            code="schema.target-not-an-event",
         )
     allowed = sharing.shared_values(survey, patients)
     if rare := [text[:60] for key, text in found.items() if key not in allowed]:
@@ -77,6 +87,7 @@ def event_column(survey: Survey, named: NamedTarget, patients: Survey | None) ->
             f"--target {name}: fewer than {sharing.PATIENTS_MIN} patients have {listed(rare)}, or it is personal, so "
             "it may not enter the schema",
             remedy="correct any typing errors, or write 1 for the event and 0 for censoring",
+            code="schema.status-not-shareable",
         )
     usual = next((coding for coding in _CODINGS if found.keys() <= set(coding)), None)
     categories = tuple(found.values()) if usual is None else tuple(found.get(key, key) for key in usual)
@@ -85,6 +96,7 @@ def event_column(survey: Survey, named: NamedTarget, patients: Survey | None) ->
         raise ConfigError(
             f"--target {name}: each cell is an event or empty",
             remedy="fill in the censored rows, as with 0, and remove the rows whose outcome is unknown",
+            code="schema.no-censored-rows",
         )
     return Column(name=name, categories=categories, missing=missing, events=events)
 
@@ -94,9 +106,15 @@ def _events(name: str, named: NamedTarget, categories: tuple[str, ...], *, is_us
     if named.above is None and named.value is None:
         if is_usual and not _MAY_BE_REVERSED.search(name):
             return categories[1:]
-        raise ConfigError(f"--target {name}: which of {listed(categories)} is the event? Remedy: name it, {example}")
+        raise _AmbiguousEvent(
+            f"--target {name}: which of {listed(categories)} is the event?", remedy=f"name it, {example}"
+        )
     if not (events := named.events_among(categories)):
-        raise ConfigError(f"--target {name}: it has only {listed(categories)}", remedy=f"name one of these, {example}")
+        raise ConfigError(
+            f"--target {name}: it has only {listed(categories)}",
+            remedy=f"name one of these, {example}",
+            code="schema.unknown-event",
+        )
     return events
 
 
@@ -121,6 +139,7 @@ def refuse_codes_as_counts(name: str, counts: Numbers) -> None:
             f"--target {name}: it has only {listed([*map(written, values)])}, which look like codes and not like "
             "counts",
             remedy="write 1 for the event and 0 for none. If they are counts, give a --schema",
+            code="schema.codes-as-counts",
         )
 
 
@@ -134,6 +153,7 @@ def period_column(survey: Survey, option: str) -> Column:
         raise ConfigError(
             f"{option} {survey.name}: it has no numbers",
             remedy="name a column with a length of time, such as the days from the start to the end of follow-up",
+            code="schema.period-not-numeric",
         )
     numbers = survey.numbers
     codes = [written(code) for code in find_codes(numbers[~np.isnan(numbers)])[0] if code < 0]

@@ -190,3 +190,20 @@ def test_float32_in_parquet_meets_thresholds_and_codes_as_its_text_does(tmp_path
     x, y = Column(name="x", missing=("-99.9",)), Column(name="y", above=6.4)
     found = matrix(open_table(path, DataSchema(columns=(x,), target=y), None), (x, y))
     np.testing.assert_array_equal(found, [[np.nan, 0], [0.1, 1], [np.nan, 0]])
+
+
+def test_refusal_of_several_columns_has_a_line_for_each_and_the_fields_of_the_last(tmp_path):
+    with pytest.raises(ConfigError) as refusal:
+        read(tmp_path / "a.csv", CLEAN.replace("1.5", "much").replace("Bern", "Rome"))
+    first, last = str(refusal.value).split("\n")
+    assert "'much' is not a number with a decimal point. Remedy: write the number alone" in first
+    assert last.endswith(f"'Rome' is none of 'Bern', 'Zürich'. Remedy: {refusal.value.remedy}")
+    assert refusal.value.code == "table.unknown-category"
+
+
+def test_note_on_a_guessed_encoding_follows_the_remedy_for_a_missing_header(tmp_path):
+    with pytest.raises(ConfigError) as refusal:
+        read(tmp_path / "a.csv", "Größe,Maß\n1,2\n".encode("cp1252"))
+    assert refusal.value.code == "table.no-header"
+    assert refusal.value.text.endswith("row 1 has 'Größe', 'Maß'")
+    assert "read as Windows-1252" in refusal.value.remedy
