@@ -1,1 +1,3 @@
-"""Measures how good a model is on a site's data, and whether joining was worth it."""
+"""Measures how good a model is on a site's data, and whether the network's model beats one that the site trains
+alone.
+"""

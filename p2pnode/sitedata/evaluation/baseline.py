@@ -1,4 +1,7 @@
-"""Trains a model without the network, and scores models sample by sample, for `comparison`."""
+"""Trains a baseline model on a site's own data without the network, and scores models on each test sample.
+
+The module `comparison` uses these scores to tell whether joining the network helped.
+"""
 
 from collections.abc import Callable
 from contextlib import closing
@@ -16,16 +19,25 @@ from p2pnode.training.tasks.task import Task
 from p2pnode.training.trainer import EVALUATION_BATCH, LOCAL_SGD, Trainer
 
 _LOSSES_MAX = 2000
-"""Test samples of a task without classes. Each takes a call of the model."""
+"""The loss is computed for at most this many test samples of a task without classes, because each sample takes its own
+call of the model.
+"""
 
 
 def train_alone(
     task: Task, rows: Tensor, genesis: Genesis, config: NodeConfig, stopped: Callable[[], bool], sites: int = 1
 ) -> nn.Module:
-    """The model after as many gradient steps as a member takes, with its optimizer and the batches of so many sites.
+    """Trains a baseline model on the given rows without any peer, and returns it for comparison with the network's
+    model.
 
-    The model stays at the site, so it gets no noise in a private network. A rate that was chosen for clipped
-    gradients keeps the clipping.
+    The model takes as many gradient steps as a member of the network does, with the same optimizer. It stays at the
+    site, so it gets no privacy noise even in a private network. If the learning rate was chosen for clipped gradients,
+    the clipping is kept.
+
+    Args:
+        rows: the indices of the task's training samples to train on.
+        stopped: a function that is called before each step, and ends the training early by returning True.
+        sites: the number of sites whose data the rows pool. The batch is this many times as large as a member's.
     """
     training, recipe = genesis.training, genesis.resolved_recipe
     batch = min(len(rows), sites * (config.local_batch or training.local_batch))
@@ -54,7 +66,11 @@ def train_alone(
 
 @torch.no_grad()
 def score(module: nn.Module, task: Task) -> Scores:
-    """Whether each test sample is classified rightly; else its loss."""
+    """Evaluates a model on the task's test set, and returns a score for each test sample.
+
+    If each sample has one class, the score is 1 for a correct prediction and 0 for a wrong one. Otherwise it is the
+    sample's loss, and a large test set is thinned out to at most 2,000 samples. The model is left in evaluation mode.
+    """
     device, values, classes = next(module.eval().parameters()).device, [], []
     for rows in task.test.batches(EVALUATION_BATCH):
         features, labels = moved(task.test.take(rows), device)
@@ -69,6 +85,9 @@ def score(module: nn.Module, task: Task) -> Scores:
 
 
 def _losses(module: nn.Module, task: Task, device: torch.device) -> Scores:
+    """Returns the model's loss on each of at most `_LOSSES_MAX` test samples, which are evenly spaced over the test
+    set.
+    """
     rows = torch.arange(0, len(task.test), -(-len(task.test) // _LOSSES_MAX))
     samples = (moved(task.test.take(row), device) for row in rows[:, None])
     losses = [float(task.loss(call(module, features), labels)) for features, labels in samples]

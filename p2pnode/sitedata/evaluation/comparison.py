@@ -1,6 +1,7 @@
-"""Was it worth joining? Compares two models on the same test samples, with a 95 % interval of the difference.
+"""Compares the network's model with a model that a site trained alone, to tell whether joining the network helped.
 
-The interval covers the choice of test samples, not the randomness of training.
+Both models are scored on the same test samples, and their difference gets a 95 % confidence interval. The interval
+covers the choice of test samples, but not the randomness of training.
 """
 
 import math
@@ -19,19 +20,25 @@ from p2pnode.sitedata.wording import listed
 Measure: TypeAlias = Literal["accuracy", "mean absolute error", "loss", "deviance", "C-index"]
 
 REFERENCE = "a patient with the fill value of each number, and the first category of each other column"
-"""Who has the hazard ratio 1 in the predictions of a Cox model."""
+"""This text describes the reference patient, who has the hazard ratio 1 in the predictions of a Cox model."""
 
 _Z = 1.959964
 
 
 @dataclass(frozen=True, eq=False)
 class Scores:
-    """How a model did on each test sample: 1 or 0 for the accuracy, else its error.
+    """Holds one model's score on each test sample, from which two models can be compared sample by sample.
 
     Args:
-        labels: the true classes.
-        outputs, truth: of a table: (samples, classes) risks or (samples, 1) numbers, and what they predict.
-        patients: a number that the samples of one patient share.
+        measure: the name of the measure that the mean of `values` gives.
+        values: the score of each sample. For the accuracy it is 1 if the prediction is right and 0 if not. For an error
+            or a loss it is that of the sample.
+        labels: the true class of each sample, or None if the task has no classes.
+        outputs: the model's predictions, as probabilities of shape (samples, classes) or numbers of shape (samples, 1).
+            Only a model that was trained on tables has them.
+        truth: the true class or number of each sample. It is given together with `outputs`.
+        patients: a number for each sample that is equal for the samples of one patient, or None if all samples are
+            independent.
     """
 
     measure: Measure
@@ -45,6 +52,11 @@ class Scores:
     def of_outputs(
         cls, outputs: NDArray[np.float64], truth: NDArray[np.float64], patients: NDArray[np.float64] | None
     ) -> "Scores":
+        """Scores a table model's predictions against the truth.
+
+        Outputs of shape (samples, 1) are numbers, and are scored by their absolute error. Outputs of shape (samples,
+        classes) are probabilities, and are scored by whether the likeliest class is right.
+        """
         if outputs.shape[1] == 1:
             return cls("mean absolute error", np.abs(outputs[:, 0] - truth), None, outputs, truth, patients)
         right = (outputs.argmax(1) == truth).astype(np.float64)
@@ -52,41 +64,72 @@ class Scores:
 
     @property
     def estimates(self) -> dict[str, Estimate]:
-        """The further measures of a table by name."""
+        """Returns the further measures of a table model by name: the AUC and the Brier score for classes, or R² for
+        numbers.
+
+        The result is empty if the scores do not include the model's outputs.
+        """
         return {} if self.outputs is None or self.truth is None else measures.of_outputs(self.outputs, self.truth)
 
     @property
     def error(self) -> Estimate:
-        """Of a table: the Brier score or the mean absolute error."""
+        """Returns the error of a table model, where lower is better: the Brier score for classes, and else the mean of
+        the samples' errors.
+        """
         return self.estimates.get("Brier score") or Estimate.mean(self.values)
 
     @property
     def guessing(self) -> float | None:
-        """Of a table: the measure of a guess that knows no feature; see `measures.guessing`."""
+        """Returns the score of a trivial guess that uses no feature, or None if the scores do not include the model's
+        outputs.
+
+        The score is the accuracy of always guessing the commonest class, or the mean absolute error of guessing the
+        median.
+        """
         return None if self.outputs is None or self.truth is None else measures.guessing(self.outputs, self.truth)
 
     def calibration(self, classes: tuple[str, ...]) -> Calibration | None:
-        """Of a table, whose target has these classes."""
+        """Returns how well the model's predictions agree with the observed outcomes, or None if the scores do not
+        include its outputs.
+
+        Args:
+            classes: the names of the target's classes. It is empty for a target of numbers.
+        """
         if self.outputs is None or self.truth is None:
             return None
         return measures.calibration(self.outputs, self.truth, classes, self.patients)
 
     @classmethod
     def together(cls, sites: Sequence[Self]) -> "Scores":
-        """The scores on the test rows of all these sites' tables."""
+        """Pools the scores of a table model at several sites, and returns its scores on the test rows of all these
+        sites.
+        """
         outputs, truth = (np.concatenate([getattr(site, name) for site in sites]) for name in ("outputs", "truth"))
         return cls.of_outputs(outputs, truth, cls.patients_of(sites))
 
     @staticmethod
     def patients_of(sites: Sequence["Scores"]) -> NDArray[np.float64] | None:
-        """The same identifier at two sites stands for two patients."""
+        """Returns the patient number of each test row of all these sites, or None if no site groups its rows by
+        patient.
+
+        The numbers are shifted for each site, because the same identifier at two sites stands for two different
+        patients.
+        """
         patients = [site.patients + 2 * i for i, site in enumerate(sites) if site.patients is not None]
         return np.concatenate(patients) if patients else None
 
 
 @dataclass(frozen=True)
 class Difference:
-    """Both models' measure on some samples, and the interval of joined − alone; None for a single error."""
+    """Holds one measure of two models on the same test samples: the model that a site trained alone, and the network's
+    model.
+
+    Args:
+        samples: the number of test samples.
+        alone: the measure of the model that the site trained alone.
+        joined: the measure of the network's model.
+        interval: the 95 % confidence interval of joined − alone. It is None if the samples are too few to give one.
+    """
 
     samples: int
     alone: float
@@ -96,15 +139,20 @@ class Difference:
 
 @dataclass(frozen=True)
 class Coefficient:
-    """What a term adds to a linear model's number, log-hazard, log-rate, or log-odds against the first class.
+    """Describes one term of a linear model that was trained on tables.
 
     Args:
-        odds_ratio, hazard_ratio, rate_ratio: e to the power of the value, under the name that suits the outcome.
-        column: the term's column; None for the intercept.
-        clip: of a term per unit, the bounds to which the model clips the column's numbers, in the column's unit.
-        fill: of a term per unit, the number that the model takes for a missing value.
-        missing, zero: the schema's texts that mean a missing value, or 0. One term of each column has them. An empty
-            cell is a missing value, unless `zero` has "".
+        term: the term's name for people, such as "intercept" or "age, per unit".
+        of: the class whose log-odds the term adds to, or the target's name if the target has no classes.
+        value: what the term adds to the predicted number, log-hazard, log-rate, or log-odds against the first class.
+        odds_ratio, hazard_ratio, rate_ratio: e to the power of `value`. Only the one that suits the kind of model is
+            set, and the intercept has none.
+        column: the name of the term's column, or None for the intercept.
+        clip: the bounds to which the model clips the column's numbers, in the column's unit. Only a term per unit has
+            them.
+        fill: the number that the model uses in place of a missing value. Only a term per unit has it.
+        missing, zero: the texts that the schema lists as meaning a missing value, and as meaning 0. One term of each
+            column has them. An empty cell is a missing value, unless `zero` contains "".
     """
 
     term: str
@@ -122,10 +170,14 @@ class Coefficient:
 
 @dataclass(frozen=True)
 class Models:
-    """The linear model beside the MLP on the same test rows, by a `measure` that people know.
+    """Compares a linear model with a multilayer perceptron (MLP) on the same test rows of a table.
 
     Args:
-        better: by the rule of a `Comparison`'s verdict; None if that is unclear.
+        measure: the name of the familiar measure that is shown, such as the AUC or R².
+        linear: the linear model's value of this measure.
+        mlp: the MLP's value of this measure.
+        better: the model that is measurably better, or None if that is unclear. It is decided like the verdict of a
+            `Comparison`.
     """
 
     measure: str
@@ -135,6 +187,7 @@ class Models:
 
     @classmethod
     def of(cls, linear: Scores, mlp: Scores) -> "Models":
+        """Compares the scores that a linear model and an MLP have on the same test rows."""
         verdict = compare_scores(linear, mlp).verdict
         ones, others = (scores.estimates or {scores.measure: Estimate.mean(scores.values)} for scores in (linear, mlp))
         name = next(iter(ones))
@@ -142,7 +195,13 @@ class Models:
         return cls(name, ones[name].value, others[name].value, better.get(verdict))
 
     def advice(self, used: str, where: str) -> list[str]:
-        """A sentence if the network has the worse model."""
+        """Returns a list with one sentence that recommends the other kind of model if that is measurably better, and
+        else an empty list.
+
+        Args:
+            used: the kind of model that the network trains, "linear" or "mlp".
+            where: the opening words of the sentence, which say on what data the models were compared.
+        """
         if self.better in (None, used):
             return []
         winner = "the MLP beats the linear model" if self.better == "mlp" else "the linear model beats the MLP"
@@ -154,19 +213,26 @@ class Models:
 
 @dataclass(frozen=True)
 class Comparison:
-    """The network's model beside the one that a site trained alone.
+    """Holds the result of comparing the network's model with a model that a site trained alone, on the same test
+    samples.
 
     Args:
-        verdict: "unclear" if the interval contains 0. For the classes of a table it follows the intervals of the AUC
-            and the Brier score instead, and is also unclear if they disagree.
-        summary: the verdict as a sentence.
-        classes: the recall of each class that the test samples have.
-        measures: of a table, the AUC and the Brier score, or R². The further fields are for tables only, too.
-        guessing: the accuracy of always guessing the commonest class, the error of guessing the median, or the
-            deviance of guessing the mean rate.
-        calibration, coefficients: of the network's model. Only a linear one has coefficients.
-        models: the network's kind of model beside the other kind, which this site trained alone.
-        advice: what to do about these results.
+        measure: the name of the main measure, such as the accuracy.
+        verdict: whether joining the network "helped" or "hurt". It is "unclear" if the 95 % interval of the difference
+            contains 0. For the classes of a table, the intervals of the AUC and the Brier score decide instead, and the
+            verdict is also unclear if they disagree.
+        summary: the verdict and its figures as a sentence.
+        overall: both models' main measure on all test samples.
+        classes: both models' recall for each class that occurs in the test samples.
+        measures: both models' AUC and Brier score, or their R². This field and all later ones are filled only for
+            tables.
+        guessing: the score of a guess that uses no feature: the accuracy of always guessing the commonest class, the
+            error of guessing the median, or the deviance of guessing the mean rate.
+        calibration: how well the predictions of the network's model agree with the observed outcomes.
+        coefficients: the terms of the network's model, if it is linear.
+        models: a comparison of the linear model with the MLP. The kind that the network does not train was trained by
+            this site alone.
+        advice: sentences that say what to do about these results.
     """
 
     measure: Measure
@@ -183,15 +249,19 @@ class Comparison:
 
 
 def compare(alone: ArrayLike, joined: ArrayLike, labels: ArrayLike, classes: Sequence[str] = ()) -> Comparison:
-    """Compare the predictions of a model that you trained alone with those of the network's model.
+    """Compares the predictions of a model that you trained alone with those of the network's model.
+
+    The result says whether joining the network helped, by a 95 % confidence interval of the difference in accuracy or
+    in mean absolute error.
 
     Args:
-        alone, joined: one prediction for each test sample, on the CPU.
+        alone, joined: the predictions of your own model and of the network's model, one for each test sample, on the
+            CPU.
         labels: the true classes as integers, or the true numbers of a regression as floats.
-        classes: their names.
+        classes: the names of the classes.
 
     Raises:
-        ConfigError: if the lengths differ, or a number is not finite.
+        ConfigError: if the lengths differ, or if a number is not finite.
     """
     truth, *predictions = (np.asarray(each).reshape(-1) for each in (labels, alone, joined))
     if not truth.size or any(each.size != truth.size for each in predictions):
@@ -210,7 +280,16 @@ def compare(alone: ArrayLike, joined: ArrayLike, labels: ArrayLike, classes: Seq
 
 
 def compare_scores(alone: Scores, joined: Scores, classes: Sequence[str] = ()) -> Comparison:
-    """As `compare`."""
+    """Compares two models by their scores on the same test samples, and returns whether joining the network helped.
+
+    Args:
+        alone: the scores of the model that a site trained alone.
+        joined: the scores of the network's model.
+        classes: the names of the classes.
+
+    Raises:
+        ConfigError: if a score or an output is not finite.
+    """
     parts = (alone.values, joined.values, alone.outputs, joined.outputs)
     if not all(part is None or np.isfinite(part).all() for part in parts):
         raise ConfigError(
@@ -244,7 +323,7 @@ def compare_scores(alone: Scores, joined: Scores, classes: Sequence[str] = ()) -
 
 
 def format_of(measure: str) -> str:
-    """The format in which people see the values of a measure."""
+    """Returns the format specification with which the named measure is printed, such as ".1%" for the accuracy."""
     return {"accuracy": ".1%", "AUC": ".3f", "Brier score": ".3f", "R²": ".3f", "C-index": ".3f"}.get(measure, ".4g")
 
 
@@ -254,20 +333,29 @@ def _figures(measure: str, difference: Difference) -> str:
 
 
 def _sign(measure: str, difference: Difference) -> int:
-    """1 if the joined model is better, −1 if it is worse, and 0 if the interval contains 0."""
+    """Returns 1 if the network's model is measurably better by this measure, and −1 if the model that was trained alone
+    is.
+
+    It returns 0 if the confidence interval of their difference contains 0, or if there is no interval.
+    """
     low, high = difference.interval or (0, 0)
     return 0 if low <= 0 <= high else 1 if (low > 0) == (measure in ("accuracy", "AUC", "C-index")) else -1
 
 
 def _difference(alone: Scores, joined: Scores, rows: NDArray[np.bool_]) -> Difference:
+    """Returns both models' mean score on the selected test rows, with the paired 95 % confidence interval of joined −
+    alone.
+    """
     gains, n = joined.values[rows] - alone.values[rows], int(rows.sum())
     interval = None
     if joined.measure != "accuracy" or joined.patients is not None:
         interval = Estimate.mean(gains).interval(None if joined.patients is None else joined.patients[rows])
     if joined.measure == "accuracy":
-        # Wald's interval for paired proportions, with half a sample added to each of the four outcomes (Agresti–Min).
+        # This is Wald's interval for paired proportions, with half a sample added to each of the four outcomes
+        # (Agresti–Min).
         won, lost, total = int((gains > 0).sum()) + 0.5, int((gains < 0).sum()) + 0.5, n + 2
         middle, half = (won - lost) / total, _Z * math.sqrt(won + lost - (won - lost) ** 2 / total) / total
-        ends = middle - half, middle + half, *(interval or ())  # the rows of one patient may widen it
+        # The rows of one patient are not independent, so the interval over patients may widen the result.
+        ends = middle - half, middle + half, *(interval or ())
         interval = max(-1.0, min(ends)), min(1.0, max(ends))
     return Difference(n, float(alone.values[rows].mean()), float(joined.values[rows].mean()), interval)

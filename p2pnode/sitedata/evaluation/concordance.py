@@ -1,7 +1,8 @@
-"""Harrell's C-index: of two patients, how often the model gives the higher risk to the one whose event comes first.
+"""Computes Harrell's C-index: how often a survival model gives the higher risk to that patient of a pair whose event
+comes first.
 
 A pair is comparable if the earlier time ends in an event. At equal times, an event comes before censoring, and two
-events are not comparable. Equal risks count half. The work is O(n log² n), and the memory O(n).
+events are not comparable. Equal risks count half. For n rows, the time is O(n log² n) and the memory is O(n).
 
 Source: Harrell et al., JAMA 247 (1982).
 """
@@ -21,13 +22,22 @@ _Ranks = NDArray[np.int64]
 
 @dataclass(frozen=True, eq=False)
 class Pairs:
-    """For each row, the comparable pairs that it belongs to, and how many of these are concordant."""
+    """Holds, for each row of survival data, the counts of pairs of rows from which Harrell's C-index is computed.
+
+    Args:
+        comparable: the number of pairs that contain the row and in which the earlier time ends in an event.
+        concordant: the number of these pairs in which the row with the earlier event has the higher predicted risk.
+            Equal risks count half.
+    """
 
     comparable: Numbers
     concordant: Numbers
 
     @classmethod
     def of(cls, risks: Numbers, times: Numbers, events: NDArray[np.bool_]) -> "Pairs":
+        """Counts the comparable and the concordant pairs of each row, from its predicted risk, its time, and whether it
+        ends in an event.
+        """
         order, risk = 2 * _dense_ranks(times) + ~events, _dense_ranks(risks)
         reverse_order, reverse_risk = order.max() - order, risk.max() - risk
         later, safer = _before(reverse_order, risk, reverse_order[events], risk[events])
@@ -38,13 +48,18 @@ class Pairs:
 
     @classmethod
     def of_strata(cls, strata: Sequence["Pairs"]) -> "Pairs":
-        """The pairs of several sites, without any pair across two sites."""
+        """Concatenates the counts of pairs from several sites. Rows of different sites never form a pair."""
         return cls(
             np.concatenate([one.comparable for one in strata]), np.concatenate([one.concordant for one in strata])
         )
 
     def c_index(self) -> Estimate:
-        """With the influence of Hájek's projection of a ratio of U-statistics. It is NaN if no pair is comparable."""
+        """Returns the C-index, which is the share of comparable pairs that are concordant, or NaN if no pair is
+        comparable.
+
+        The estimate includes each row's influence, for confidence intervals. It comes from Hájek's projection of a
+        ratio of U-statistics.
+        """
         if not self.comparable.any():
             return Estimate(math.nan, np.zeros(len(self.comparable)))
         value = float(self.concordant.sum() / self.comparable.sum())
@@ -52,11 +67,16 @@ class Pairs:
 
 
 def _dense_ranks(values: Numbers) -> _Ranks:
+    """Returns for each value the number of distinct values that are smaller."""
     return np.unique(values, return_inverse=True)[1]
 
 
 def _before(places: _Ranks, values: _Ranks, own_places: _Ranks, own_values: _Ranks) -> tuple[Numbers, Numbers]:
-    """For each own point: the points at a smaller place, and those of them with a smaller value, equal ones as halves.
+    """Counts, for each query point, the reference points that precede it, and those of them that also have a smaller
+    value.
+
+    The reference points are given by `places` and `values`, and the query points by `own_places` and `own_values`. A
+    point precedes another if its place is smaller. In the second count, an equal value counts half.
 
     As in a Fenwick tree, the places below p form one block of 2^k places for each bit k that is set in p.
     """

@@ -1,7 +1,7 @@
-"""Measures of predicted risks and numbers: AUC, Brier score, R² and calibration.
+"""Computes how good predicted probabilities and numbers are: the AUC, the Brier score, R² and the calibration.
 
-An `Estimate` carries each test row's influence on it. So the difference of two models gets a paired interval, which
-for the AUC is DeLong's (Biometrics 44, 1988), and the rows of one patient can count as one observation.
+An `Estimate` carries each test row's influence on its value. So the difference of two models gets a paired confidence
+interval, which for the AUC is DeLong's (Biometrics 44, 1988), and the rows of one patient can count as one observation.
 """
 
 import math
@@ -12,7 +12,9 @@ import numpy as np
 from p2pnode.sitedata.statistics import Numbers
 
 _CLASS_ROWS_MIN = 5
-"""With fewer test rows of a class, an AUC has no interval."""
+"""Each class needs at least this many test rows. With fewer, the AUC gets no confidence interval, and the calibration
+gets no slope.
+"""
 
 _GROUPS_MAX, _GROUP_ROWS = 10, 20
 _LOGIT_MAX = 12.0
@@ -23,22 +25,37 @@ _TARGET = "the target"
 
 @dataclass(frozen=True, eq=False)
 class Estimate:
-    """A measure on test rows. Its error is about the mean of `influence`; None if that is unknown."""
+    """Holds the value of a measure on test rows, together with what is needed for its confidence interval.
+
+    Args:
+        value: the value of the measure.
+        influence: each row's contribution to the sampling error, which is about the mean of these numbers. It is None
+            if it is unknown.
+    """
 
     value: float
     influence: Numbers | None
 
     @classmethod
     def mean(cls, values: Numbers) -> "Estimate":
+        """Returns the estimate of the mean of these values, of which there is one for each test row."""
         return cls(float(values.mean()), values - values.mean())
 
     def __sub__(self, other: "Estimate") -> "Estimate":
+        """Returns the paired difference of two estimates that were computed on the same test rows."""
         if self.influence is None or other.influence is None:
             return Estimate(self.value - other.value, None)
         return Estimate(self.value - other.value, self.influence - other.influence)
 
     def interval(self, patients: Numbers | None = None) -> tuple[float, float] | None:
-        """At 95 %; None for a single row or patient."""
+        """Returns the 95 % confidence interval of the value, by Student's t-distribution.
+
+        It returns None if the rows' influence is unknown, or if there is only one row or one patient.
+
+        Args:
+            patients: a number for each row that is equal for the rows of one patient. These rows then count as one
+                observation.
+        """
         from scipy.special import stdtrit
 
         if self.influence is None:
@@ -53,15 +70,21 @@ class Estimate:
 
 
 def ranks(values: Numbers) -> Numbers:
-    """For each value how many are smaller, with equal ones as halves."""
+    """Returns the mid-rank of each value: the number of smaller values, plus half the number of equal values, including
+    itself.
+    """
     _, places, counts = np.unique(values, return_inverse=True, return_counts=True)
     return np.asarray((np.cumsum(counts) - counts / 2)[places])
 
 
 def auc(risks: Numbers, labels: Numbers) -> Estimate | None:
-    """The area under the ROC curve of (rows, classes) risks; None if the rows are of one class.
+    """Returns the area under the ROC curve (AUC), or None if all rows are of one class.
 
-    With more than two classes it is the mean over those present, each against the rest.
+    With more than two classes, it is the mean of the one-against-the-rest AUCs of the classes that occur.
+
+    Args:
+        risks: the predicted probabilities, of shape (rows, classes).
+        labels: the index of each row's true class.
     """
     present, counts = np.unique(labels, return_counts=True)
     if len(present) < 2:
@@ -80,17 +103,27 @@ def auc(risks: Numbers, labels: Numbers) -> Estimate | None:
 
 
 def brier(risks: Numbers, labels: Numbers) -> Estimate:
-    """The mean squared error of the risks, from 0 to 1. It punishes bad ranking and bad calibration alike."""
+    """Returns the Brier score of predicted probabilities of shape (rows, classes), from 0 for the best to 1 for the
+    worst.
+
+    It is half the squared error, summed over the classes and averaged over the rows. It punishes bad ranking and bad
+    calibration alike.
+    """
     return Estimate.mean(((risks**2).sum(1) - 2 * risks[np.arange(len(labels)), labels.astype(int)] + 1) / 2)
 
 
 def explained(predicted: Numbers, truth: Numbers) -> Estimate | None:
-    """R²; None if the truth is constant."""
+    """Returns R², the share of the true values' variance that the predictions explain, or None if the true values are
+    constant.
+    """
     return Estimate.mean(1 - (predicted - truth) ** 2 / truth.var()) if np.ptp(truth) else None
 
 
 def of_outputs(outputs: Numbers, truth: Numbers) -> dict[str, Estimate]:
-    """The measures of (rows, classes) risks or (rows, 1) numbers by name, as far as they exist."""
+    """Returns the measures of a model's predictions by name, and leaves out any that is undefined for these rows.
+
+    Probabilities of shape (rows, classes) get the AUC and the Brier score. Numbers of shape (rows, 1) get R².
+    """
     if outputs.shape[1] == 1:
         found = {"R²": explained(outputs[:, 0], truth)}
     else:
@@ -99,7 +132,11 @@ def of_outputs(outputs: Numbers, truth: Numbers) -> dict[str, Estimate]:
 
 
 def guessing(outputs: Numbers, truth: Numbers) -> float:
-    """The accuracy of always guessing the commonest class, or the mean absolute error of guessing the median."""
+    """Returns the score of a trivial guess that uses no feature, as a baseline for a model.
+
+    For classes, it is the accuracy of always guessing the commonest class. For numbers, it is the mean absolute error
+    of guessing the median. Only the shape of `outputs` is used: one column means numbers.
+    """
     if outputs.shape[1] == 1:
         return float(np.abs(truth - np.median(truth)).mean())
     return float(np.bincount(truth.astype(int)).max() / len(truth))
@@ -107,7 +144,9 @@ def guessing(outputs: Numbers, truth: Numbers) -> float:
 
 @dataclass(frozen=True)
 class Agreement:
-    """The mean prediction for some test rows, beside what was observed."""
+    """Holds the mean prediction and the mean observed outcome of a group of test rows, and the number of rows in the
+    group.
+    """
 
     samples: int
     predicted: float
@@ -116,14 +155,18 @@ class Agreement:
 
 @dataclass(frozen=True)
 class Calibration:
-    """Whether the predictions can be taken at face value.
+    """Describes how well a model's predictions agree with the observed outcomes, and so whether they can be taken at
+    face value.
 
     Args:
-        of: what is predicted.
-        biased: whether the 95 % interval of observed − predicted excludes 0, and they differ by a tenth or more: of the
-            rarer outcome's share, of the mean count, or of another target's deviation.
-        slope: of the outcome on the predicted log-odds or number. 1 is right; below 1 the predictions are too extreme.
-        groups: of about equal size, from the lowest prediction to the highest.
+        of: a phrase that names what is predicted, such as "the risk of 'ill'".
+        overall: the mean prediction and the mean outcome of all test rows.
+        biased: whether the predictions are too high or too low on average. The 95 % interval of observed − predicted
+            must exclude 0. The difference must also reach a tenth of the rarer outcome's share, of the mean count, or
+            of the standard deviation of any other target.
+        slope: the slope of a regression of the outcome on the predicted log-odds or number, or None if it cannot be
+            estimated. A slope of 1 is ideal, and one below 1 means that the predictions are too extreme.
+        groups: the same means for groups of rows of about equal size, from the lowest predictions to the highest.
     """
 
     of: str
@@ -141,7 +184,19 @@ def calibration(
     *,
     of_counts: bool = False,
 ) -> Calibration:
-    """Of the second of two classes, of the likeliest of more, or of a number."""
+    """Measures how well a model's predictions agree with the observed outcomes, overall and in up to ten groups of
+    rows.
+
+    With two classes, it judges the probability of the second class. With more, it judges the probability of the
+    likeliest class. Without classes, it judges the predicted number.
+
+    Args:
+        outputs: the predicted probabilities of shape (rows, classes), or numbers of shape (rows, 1).
+        truth: the index of each row's true class, or its true number.
+        classes: the names of the classes. It is empty for a target of numbers.
+        patients: a number for each row that is equal for the rows of one patient, or None if all rows are independent.
+        of_counts: whether the numbers are the counts of a Poisson model.
+    """
     if not classes:
         what, predicted, observed = _TARGET, outputs[:, 0], truth
     elif len(classes) == 2:
@@ -154,11 +209,14 @@ def calibration(
         return Agreement(len(rows), float(predicted[rows].mean()), float(observed[rows].mean()))
 
     count = min(_GROUPS_MAX, max(1, len(truth) // _GROUP_ROWS))
-    group = (ranks(predicted) * count / len(truth)).astype(int)  # equal predictions stay together
+    # Equal predictions have equal ranks, so they stay in one group.
+    group = (ranks(predicted) * count / len(truth)).astype(int)
     error = Estimate.mean(observed - predicted)
     low, high = error.interval(patients) or (0, 0)
     usual = observed.std()
-    if classes or of_counts:  # rows of one outcome have no spread of their own
+    # If all rows have the same outcome, their own spread says nothing. So the interval is widened to at least the
+    # spread that the predictions imply.
+    if classes or of_counts:
         spread = 1.96 * math.sqrt((predicted * (1 - predicted) if classes else predicted).sum()) / len(truth)
         low, high = min(low, error.value - spread), max(high, error.value + spread)
         usual = min(observed.mean(), 1 - observed.mean()) if classes else observed.mean()
@@ -172,23 +230,37 @@ def calibration(
 
 
 def number_format(of: str) -> str:
-    """Returns the format of the means of a `Calibration`: shares are in percent."""
+    """Returns the format specification for printing the means of a `Calibration` whose field `of` has this value.
+
+    Probabilities are printed in percent, and other numbers with four significant digits.
+    """
     return ".4g" if of == _TARGET else ".1%"
 
 
 def remedy(of: str) -> str:
-    """For a biased `Calibration`. `--calibrate` shifts the shares of the classes, which mends no wrong confidence."""
+    """Returns the advice, beginning with "Remedy:", for a biased `Calibration` whose field `of` has this value.
+
+    The advice is to use `--calibrate`, unless the bias is in the confidence of the likeliest class. That option only
+    shifts the shares of the classes, which does not correct a wrong confidence.
+    """
     if of == _CONFIDENCE:
         return "Remedy: use the predicted classes, but do not take their probabilities at face value"
     return "Remedy: adjust it to a site's patients by `p2pnode predict --calibrate TABLE`"
 
 
 def _linear_slope(predicted: Numbers, observed: Numbers) -> float | None:
+    """Returns the least-squares slope of the observed numbers on the predicted ones, or None if the predictions are
+    constant.
+    """
     return float(np.cov(predicted, observed)[0, 1] / predicted.var(ddof=1)) if np.ptp(predicted) else None
 
 
 def _logistic_slope(risks: Numbers, observed: Numbers) -> float | None:
-    """By Newton's method. None if a threshold separates the outcomes: then there is no finite one."""
+    """Returns the calibration slope: the slope of a logistic regression of the 0/1 outcomes on the predicted log-odds.
+
+    It is fitted by Newton's method. The result is None if an outcome has too few rows, if the fit does not converge, or
+    if a threshold separates the outcomes, in which case no finite slope exists.
+    """
     with np.errstate(divide="ignore"):
         logits = (np.log(risks) - np.log1p(-risks)).clip(-_LOGIT_MAX, _LOGIT_MAX)
     ill, well = logits[observed == 1], logits[observed == 0]

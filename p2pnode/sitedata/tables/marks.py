@@ -1,4 +1,7 @@
-"""Hashes a table's rows, to split them and to recognise them in a later run."""
+"""Computes a 64-bit hash, called a mark, for each row of a table.
+
+The marks decide which rows are for training and which are for testing, and they identify the rows in a later run.
+"""
 
 from collections import Counter
 
@@ -12,9 +15,10 @@ from p2pnode.sitedata.tables.reading.values import are_among, are_numbers, disti
 
 
 def row_marks(cells: Cells) -> NDArray[np.uint64]:
-    """A hash of each row from all its cells, so no schema changes it.
+    """Returns a 64-bit hash for each row of the table, computed from all of the row's cells and their columns' names.
 
-    Nor do the order of rows and columns, the file's format, or an empty column.
+    The hashes do not depend on a schema, on the order of rows and columns, on the file's format, or on a column that is
+    empty. Identical rows get different hashes.
     """
     hashes, seen = np.zeros(len(cells.rows), np.uint64), Counter[str]()
     for key, column in zip(cells.keys, cells.columns, strict=True):
@@ -25,12 +29,16 @@ def row_marks(cells: Cells) -> NDArray[np.uint64]:
 
 
 def _of_numbers(numbers: NDArray[np.float64]) -> NDArray[np.uint64]:
-    """0 for an empty cell."""
+    """Returns a 64-bit hash for each number, and 0 for each NaN, which stands for an empty cell."""
     return np.where(np.isnan(numbers), np.uint64(0), mixed((numbers + 0.0).view(np.uint64)))
 
 
 def _of_texts(column: pa.Array) -> NDArray[np.uint64]:
-    """Each cell counts by itself, so that a new row changes no other's mark."""
+    """Returns a 64-bit hash for each cell of a text column, and 0 for each empty cell.
+
+    A text that spells a number gets the hash of that number, with a decimal point if that fits and else with a decimal
+    comma. Each cell is interpreted by itself, so adding a row never changes the hash of another row.
+    """
     texts, rows = distinct(column)
     bits, left = np.zeros(len(texts), np.uint64), ~are_among(texts, MISSING)
     for decimal in ("point", "comma"):
@@ -41,11 +49,16 @@ def _of_texts(column: pa.Array) -> NDArray[np.uint64]:
 
 
 def _of_text(text: str) -> int:
+    """Returns a 64-bit BLAKE3 hash of the text that ignores letter case."""
     return int.from_bytes(blake3.blake3(text.casefold().encode()).digest(8))
 
 
 def told_apart(hashes: NDArray[np.uint64]) -> NDArray[np.uint64]:
-    """New hashes, in which equal rows differ by their number among each other."""
+    """Returns a new hash for each of the given row hashes, so that duplicate rows get different hashes.
+
+    The duplicates of a hash are numbered 0, 1, 2 and so on. Each number is added to its hash, and all sums are
+    scrambled.
+    """
     order = np.argsort(hashes)
     ordered, numbered = hashes[order], hashes.copy()
     numbered[order] += (np.arange(len(hashes)) - np.searchsorted(ordered, ordered)).astype(np.uint64)
@@ -53,7 +66,7 @@ def told_apart(hashes: NDArray[np.uint64]) -> NDArray[np.uint64]:
 
 
 def mixed(bits: NDArray[np.uint64]) -> NDArray[np.uint64]:
-    """One step of the generator SplitMix64."""
+    """Scrambles each 64-bit integer by one step of the random generator SplitMix64, and returns the results."""
     bits = bits + np.uint64(0x9E3779B97F4A7C15)
     for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, 1)):
         bits ^= bits >> np.uint64(shift)

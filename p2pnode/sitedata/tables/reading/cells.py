@@ -1,4 +1,6 @@
-"""What the readers of all formats share: a table's cells, the search for its header, and the limits."""
+"""Defines what the readers of all file formats share: the cells of a table, the search for its header, and the limits
+on its size.
+"""
 
 import re
 from collections import Counter
@@ -19,37 +21,47 @@ from p2pnode.errors import ConfigError
 from p2pnode.sitedata.wording import listed
 
 BYTES_MAX = 512 * 2**20
-"""Of a file, and of its unpacked content."""
+"""A table's file may have at most this many bytes. The same limit applies to its content after decompression."""
 
 CELLS_MAX = 50_000_000
+"""A text file or a Parquet file may have at most this many cells, counted as rows times columns."""
 WORKBOOK_CELLS_MAX = 5_000_000
-"""A workbook's cells take a hundred times as long to read as those of a CSV file."""
+"""A sheet of an xlsx workbook may have at most this many cells. The limit is lower than for other formats, because a
+workbook's cells take a hundred times as long to read as those of a CSV file.
+"""
 
 HEAD_ROWS = 50
-"""The header is among the first rows."""
+"""The search for a table's header looks at this many rows from the top of the file."""
 
 _SMALLER = "keep fewer rows or columns, or train by p2pnode.fit on a data set that reads in parts"
 NUMBER = re.compile(r"\s*[-+]?[0-9.,]+\s*")
 
 MISSING = frozenset({"", "?", "na", "n/a", "n.a.", "#n/a", "<na>", "nan", "null", "\\n"})
-"""Texts that stand for an empty cell, in any letter case."""
+"""These texts stand for an empty cell in any column, whatever their letter case."""
 
 NO_NUMBER = MISSING | {"-", "--", "–", "—", ".", "none", "missing", "unknown"}
-"""The same among numbers. Among categories, these others may have a meaning."""
+"""These texts stand for an empty cell in a column of numbers, whatever their letter case.
+
+The set adds texts such as "-" and "none" to `MISSING`. In a column of categories, the added texts may be real values.
+"""
 
 
 @dataclass(frozen=True)
 class Cells:
-    """The rows below a table's header.
+    """Holds the data rows of a table file column by column, before they are interpreted as numbers or categories.
 
     Args:
-        names: of the columns; empty for a column without one.
-        columns: Arrow arrays of trimmed text, or of float64 where the file has types.
-        rows: the number of each row in the file.
-        delimiter: of a text file.
-        notes: what was skipped or assumed, for the owner.
-        faults: by a column's `name_key`, why its cells would be read wrongly, and the remedy. Only its use is an error.
-        opaque: by the same key, what a column holds that is neither numbers nor text.
+        path: the file from which the table was read.
+        names: the name of each column. A column without a name has the empty string.
+        columns: an Arrow array for each column. It holds trimmed text, or float64 if the file stores floating-point or
+            decimal numbers as such.
+        rows: the number that each data row has in the file, counted from 1.
+        delimiter: the character between the cells of a text file. It is empty for other formats.
+        notes: messages that tell the table's owner what the reader skipped or assumed.
+        faults: an error for each column whose cells would be read wrongly, by the column's `name_key`. It is raised
+            only if the column is used.
+        opaque: a description of the content of each column that holds neither numbers nor text, by the column's
+            `name_key`.
     """
 
     path: Path
@@ -63,16 +75,19 @@ class Cells:
 
     @cached_property
     def keys(self) -> list[str]:
+        """Returns the names of the columns in a normal form, which ignores letter case, spaces and underscores."""
         return [name_key(name) for name in self.names]
 
     def has(self, name: str) -> bool:
+        """Returns whether the table has a column of this name, ignoring letter case, spaces and underscores."""
         return name_key(name) in self.keys
 
     def column(self, name: str) -> Any:  # noqa: ANN401  Arrow has no types
-        """The cells under this name, in any spelling.
+        """Returns the cells of the named column as an Arrow array. Letter case, spaces and underscores in the name are
+        ignored.
 
         Raises:
-            ConfigError: unless exactly one column has it, and its cells can be read.
+            ConfigError: if no column or several columns have this name, or if the column's cells cannot be read.
         """
         key = name_key(name)
         if (count := self.keys.count(key)) > 1:
@@ -103,12 +118,19 @@ class Cells:
         return self.columns[self.keys.index(key)]
 
     def place(self, name: str, index: int) -> str:
-        """File, row, column and value of a cell, for a message."""
+        """Returns a text for error messages that names a cell's file, row and column, and quotes the start of its
+        value.
+
+        Args:
+            name: the name of the cell's column.
+            index: the position of the cell among the data rows, counted from 0.
+        """
         value = str(self.column(name)[index].as_py())[:60]
         return f"{self.path}, row {self.rows[index]}, column {name!r}: {value!r}"
 
 
 def damaged(path: Path, error: Exception) -> ConfigError:
+    """Returns the error that reports a corrupt table file. It quotes the start of the reading library's `error`."""
     return ConfigError(
         f"{path}: damaged ({tidy(str(error)[:200])})",
         remedy="save it again as CSV, xlsx or Parquet",
@@ -117,6 +139,7 @@ def damaged(path: Path, error: Exception) -> ConfigError:
 
 
 def unsupported(path: Path, what: str) -> ConfigError:
+    """Returns the error that reports a file format or feature that p2pnode cannot read, which `what` describes."""
     return ConfigError(
         f"{path}: p2pnode cannot read {what}",
         remedy="save the table as plain CSV, xlsx or Parquet",
@@ -125,6 +148,7 @@ def unsupported(path: Path, what: str) -> ConfigError:
 
 
 def require_at_most(path: Path, count: int, limit: int, unit: str) -> None:
+    """Raises `ConfigError` if a table has more than `limit` of a `unit`, such as bytes, columns or cells."""
     if count > limit:
         raise ConfigError(
             f"{path}: at least {count:,} {unit}; the limit is {limit:,}", remedy=_SMALLER, code="table.too-large"
@@ -132,22 +156,36 @@ def require_at_most(path: Path, count: int, limit: int, unit: str) -> None:
 
 
 class HeaderSearch:
-    """Finds the header among the first rows of a file, below any title."""
+    """Finds the header among the first rows of a table file, where a title may precede it.
+
+    Args:
+        path: the file, which error messages name.
+        wanted: the column names by which the header row is recognised.
+        headers: lists of column names for a file without a header row. The list that has the file's width is used.
+    """
 
     def __init__(self, path: Path, wanted: Sequence[str], headers: Sequence[Sequence[str]]) -> None:
         self._path, self._wanted, self._headers = path, wanted, headers
         self._keys = set(map(name_key, wanted))
 
     def score(self, row: Sequence[str]) -> tuple[int, int]:
-        """The wanted names in a row, and its filled cells."""
+        """Returns how many of the wanted column names occur in the row, and how many of its cells are not blank."""
         filled = [cell[:LABEL_MAX] for cell in row[: COLUMNS_MAX + 1] if cell.strip()]
         return len(self._keys.intersection(map(name_key, filled))), len(filled)
 
     def matches(self, head: Sequence[Sequence[str]]) -> int:
+        """Returns the largest number of wanted column names that occur together in one of the file's first rows."""
         return max((self.score(row)[0] for row in head), default=0)
 
     def find(self, head: Sequence[Sequence[str]]) -> tuple[list[str], int]:
-        """The columns' names, and how many rows precede the data."""
+        """Returns the names of the table's columns, and the number of rows that precede the data.
+
+        The header is the row of `head`, the file's first rows, that has the most wanted names. If no row has any, the
+        names come from the given header that has the table's width.
+
+        Raises:
+            ConfigError: if all rows are blank, or if neither a row nor a given header supplies the names.
+        """
         scores = [self.score(row) for row in head]
         if not any(filled for _, filled in scores):
             raise ConfigError(
@@ -155,14 +193,16 @@ class HeaderSearch:
             )
         best = scores.index(max(scores))
         if scores[best][0]:
-            # Above an index, the header has no name. It must not lose to a row whose class is named like the target.
+            # A header has no name above an index column, and so one filled cell less than a data row. It must still win
+            # against a data row in which a class has the same name as the target.
             one_less = scores[best][0], scores[best][1] - 1
             best = next((i for i in range(best) if scores[i] == one_less and not head[i][0].strip()), best)
             return [tidy(cell[:LABEL_MAX]) for cell in head[best]], best + 1
         width = usual_width(head)
         first = next((i for i, (_, filled) in enumerate(scores) if filled > 1 and len(head[i]) == width), best)
         for header in self._headers:
-            # Else a schema could read any column of a file with a header, by its place and under another name.
+            # The given names apply only to a file without a header of its own. Otherwise a schema could read any column
+            # of a site's file by its position, under another name.
             if len(header) == width and not _is_header(head[first], head[first + 1 :]):
                 return list(header), first
         shown = [tidy(cell[:40]) for cell in head[first]]
@@ -180,7 +220,11 @@ class HeaderSearch:
 
 
 def _is_header(row: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
-    """Whether a row has no number, and different words above two columns of numbers. One such word may be a code."""
+    """Returns whether a row looks like a header when it is compared with the rows below it.
+
+    A header contains no number, and has different words above at least two columns of numbers. One such word is not
+    enough, because it may be a code in a data row.
+    """
     words = set()
     for cell, *column in zip(row, *(one for one in below if len(one) == len(row)), strict=True):
         if NUMBER.fullmatch(name := cell.strip().lower()):
@@ -192,10 +236,14 @@ def _is_header(row: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
 
 
 def usual_width(rows: Sequence[Sequence[str]]) -> int:
+    """Returns the most common number of cells among the rows that have more than one cell, or 1 if there is no such
+    row.
+    """
     widths = Counter(len(row) for row in rows if len(row) > 1)
     return max(widths, key=widths.__getitem__, default=1)
 
 
 def trimmed(column: pa.Array) -> pa.Array:
+    """Returns the column's texts without white space and zero-width spaces at either end, as one contiguous array."""
     bare = pc.utf8_trim(column, " \t\n\r\xa0\u200b\u202f\u3000\ufeff")
     return bare.combine_chunks() if isinstance(bare, pa.ChunkedArray) else bare

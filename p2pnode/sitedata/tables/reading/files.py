@@ -1,6 +1,6 @@
-"""Reads the cells of a CSV, TSV, xlsx or Parquet file, and finds its header. `values` interprets the cells.
+"""Reads the cells of a CSV, TSV, xlsx or Parquet file, and finds its header. The module `values` interprets the cells.
 
-The content decides the format, not the file's name. Rows count from 1, as a spreadsheet shows them.
+The file's content decides the format, and its name does not matter. Rows count from 1, as a spreadsheet shows them.
 """
 
 import codecs
@@ -56,15 +56,17 @@ _NAME_ENCODING = (
 def read_cells(
     path: Path, wanted: Sequence[str], headers: Sequence[Sequence[str]] = (), encoding: str | None = None
 ) -> Cells:
-    """Read a table.
+    """Reads a CSV, TSV, xlsx or Parquet file, and returns its column names and its data rows.
+
+    Blank rows, remarks and repeated headers are left out.
 
     Args:
-        wanted: names of columns, by which the header row and the sheet are recognised.
-        headers: the names for a file without a header row. The one of the file's width is used.
-        encoding: of a text file that is not UTF-8 and has no byte order mark.
+        wanted: the column names by which the header row, and the sheet of a workbook, are recognised.
+        headers: lists of column names for a file without a header row. The list that has the file's width is used.
+        encoding: the encoding of a text file that is not UTF-8 and has no byte order mark.
 
     Raises:
-        ConfigError: if the file is unreadable, too large, no table, or ambiguous.
+        ConfigError: if the file is unreadable, too large, ambiguous, or not a table.
     """
     search = HeaderSearch(path, wanted, headers)
     try:
@@ -78,7 +80,8 @@ def read_cells(
             magic = file.read(16)
         if other := next((what for mark, what in _OTHER_FORMATS.items() if magic.startswith(mark)), None):
             raise unsupported(path, other)
-        if magic.startswith(b"PAR1"):  # these libraries take time to load
+        # The libraries for Parquet and xlsx take time to load, so they are imported only when needed.
+        if magic.startswith(b"PAR1"):
             from p2pnode.sitedata.tables.reading.parquet_files import read_parquet
 
             return _only_records(read_parquet(path))
@@ -98,7 +101,14 @@ def read_cells(
 
 
 def _utf8(path: Path, encoding: str | None) -> tuple[bytes, tuple[str, ...]]:
-    """The text in UTF-8 with Unix line ends, and a note if its encoding is a guess."""
+    """Reads a text file, and returns its content in UTF-8 with Unix line ends, together with notes for the user.
+
+    A byte order mark takes precedence over `encoding`. A file that is not UTF-8 and has no known encoding is read as
+    Windows-1252, and a note reports this guess.
+
+    Raises:
+        ConfigError: if the file is not text, or cannot be decoded.
+    """
     data, notes = path.read_bytes(), []
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         data = data.decode("utf-32" if data.startswith(codecs.BOM_UTF32_LE) else "utf-16").encode()
@@ -128,7 +138,14 @@ def _is_utf8(data: bytes) -> bool:
 
 
 def _is_plain_utf8(data: bytes, encoding: str) -> bool:
-    """One option serves several files, of which some may be UTF-8. UTF-16 and ISO 2022 can look like it."""
+    """Returns whether the data should be read as UTF-8 although the user has named another `encoding`.
+
+    One `--encoding` option applies to several files, some of which may be UTF-8. Data with a zero byte or an escape
+    character do not count as UTF-8, because text in UTF-16 or ISO 2022 can also be valid UTF-8.
+
+    Raises:
+        ConfigError: if the encoding is unknown.
+    """
     try:
         "".encode(encoding)
     except (LookupError, ValueError) as error:
@@ -139,6 +156,7 @@ def _is_plain_utf8(data: bytes, encoding: str) -> bool:
 
 
 def _recoded(path: Path, data: bytes, encoding: str) -> bytes:
+    """Converts the data from `encoding` to UTF-8. Raises `ConfigError` with the first line that cannot be decoded."""
     try:
         return data.decode(encoding).encode()
     except UnicodeDecodeError as error:
@@ -151,10 +169,14 @@ def _recoded(path: Path, data: bytes, encoding: str) -> bytes:
 
 
 def _head(data: bytes, delimiter: str) -> tuple[list[list[str]], list[int]]:
-    """The first rows, and the byte at which each begins, and the last one ends."""
+    """Splits the first rows of a text file into cells at this delimiter, and returns these rows and their byte offsets.
+
+    The offsets give the start of each row, followed by the end of the last row.
+    """
     stream, rows, starts = io.BytesIO(data[:_HEAD_BYTES]), [], [0]
     lines = (line.decode(errors="replace") for line in stream)
-    with suppress(csv.Error):  # a cell of 128 KiB: this is not the delimiter, or Arrow finds the row
+    # The csv module fails on a cell above 128 KiB. Either the delimiter is wrong, or Arrow will find this row later.
+    with suppress(csv.Error):
         for row in islice(csv.reader(lines, delimiter=delimiter), HEAD_ROWS):
             rows.append([cell.strip().strip('"') for cell in row])
             starts.append(stream.tell())
@@ -162,10 +184,12 @@ def _head(data: bytes, delimiter: str) -> tuple[list[list[str]], list[int]]:
 
 
 def _delimited(path: Path, search: HeaderSearch, encoding: str | None) -> Cells:
+    """Reads a text table such as CSV or TSV, after detecting its encoding, its delimiter and its header."""
     data, notes = _utf8(path, encoding)
     heads = {delimiter: _head(data, delimiter) for delimiter in _DELIMITERS}
 
     def fit(delimiter: str) -> tuple[bool, int, int, bool]:
+        """Returns a sort key that is larger the better this delimiter splits the file's first rows into a table."""
         rows = heads[delimiter][0]
         width = usual_width(rows)
         regular = sum(len(row) == width > 1 for row in rows)
@@ -177,11 +201,13 @@ def _delimited(path: Path, search: HeaderSearch, encoding: str | None) -> Cells:
     head, starts = heads[delimiter]
     try:
         names, skipped = search.find(head)
-    except ConfigError as error:  # garbled names are a likely cause
+    except ConfigError as error:
+        # A wrongly guessed encoding may have garbled the names, so the error includes the note on that guess.
         raise error.reworded(error.text, ". ".join((error.remedy, *notes))) from error
     width, body = usual_width(head[skipped:]), pa.py_buffer(data).slice(starts[skipped])
     if any(names[width:]) or any(any(row[len(names) :]) for row in head[skipped:]):
-        width = len(names)  # only a delimiter at the end of the lines may set them apart from the header
+        # The rows may differ in width from the header only by delimiters at the ends of lines.
+        width = len(names)
     require_at_most(path, width, COLUMNS_MAX, "columns")
     require_at_most(path, width * data.count(b"\n", starts[skipped]), CELLS_MAX, "cells")
     if not body.size:
@@ -207,7 +233,8 @@ def _delimited(path: Path, search: HeaderSearch, encoding: str | None) -> Cells:
         columns[i] = trimmed(column)
         if quoted:
             _require_closed_quotes(path, columns[i], rows, delimiter, i, width)
-            columns[i] = pc.replace_substring_regex(columns[i], '^"(.*)"$', r"\1")  # quoted after a space
+            # Arrow keeps the quotation marks of a cell that begins with a space, so they are removed here.
+            columns[i] = pc.replace_substring_regex(columns[i], '^"(.*)"$', r"\1")
     names = (names + [""] * width)[:width]
     return Cells(path, names, columns, rows, delimiter, notes + _remarks(path, irregular.remarks))
 
@@ -215,7 +242,16 @@ def _delimited(path: Path, search: HeaderSearch, encoding: str | None) -> Cells:
 def _require_closed_quotes(
     path: Path, column: pa.Array, rows: NDArray[np.int64], delimiter: str, place: int, width: int
 ) -> None:
-    """A stray quotation mark makes one cell of the rows that follow it. A note may have several lines, too."""
+    """Raises `ConfigError` if a stray quotation mark has merged several rows of a text file into one cell of this
+    column.
+
+    A cell may also hold a genuine note of several lines. So a cell is refused only if its lines look like data rows.
+
+    Args:
+        rows: the number that each row has in the file.
+        place: the position of the column in the table, counted from 0.
+        width: the number of columns in the table.
+    """
 
     def is_data(line: str, delimiters: int) -> bool:
         cells = line.split(delimiter)
@@ -238,7 +274,15 @@ def _require_closed_quotes(
 
 
 class _IrregularRows:
-    """Decides for Arrow about rows of another width: it skips blank ones and remarks, and refuses all others."""
+    """Handles each row in which Arrow's CSV reader finds another number of cells than the table has columns.
+
+    It lets Arrow skip blank rows and remarks, and makes Arrow stop at any other such row.
+
+    Attributes:
+        skipped: the positions of the skipped rows below the header, counted from 0.
+        remarks: the numbers that the skipped remarks have in the file.
+        refusal: the error for the row at which Arrow stopped, or None.
+    """
 
     _SKIPPED_MAX = 100_000
 
@@ -264,16 +308,26 @@ class _IrregularRows:
 
 
 def _is_prose(text: str) -> bool:
-    """Whether a lone cell is a remark. It may also be a value, or a row with another delimiter."""
+    """Returns whether the only text in a row looks like a remark, and not like a value or a row with another delimiter.
+
+    A remark begins with "#" or contains a space, and has no comma, semicolon, tab or bar more than once.
+    """
     return (text.startswith("#") or " " in text) and max(map(text.count, ",;\t|")) < 2
 
 
 def _remarks(path: Path, rows: Sequence[int]) -> tuple[str, ...]:
+    """Returns a note that lists the rows that were skipped as remarks or repeated headers, or no note if there are
+    none.
+    """
     return (f"{path}: skipped as a remark or a repeated header: row {listed(rows)}",) if rows else ()
 
 
 def _only_records(cells: Cells) -> Cells:
-    """Drop blank rows, blank columns without a name, remarks and repeated headers. Refuse a row of totals."""
+    """Returns the table without blank rows, remarks, repeated headers, and blank columns that have no name.
+
+    Raises:
+        ConfigError: if no row is left, or if the last row holds totals or means of the other rows.
+    """
     filled, as_header = np.zeros((2, len(cells.rows)), np.int16)
     names, columns = [], []
     for name, column in zip(cells.names, cells.columns, strict=True):

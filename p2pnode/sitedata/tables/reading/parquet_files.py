@@ -1,4 +1,7 @@
-"""Reads the cells of a Parquet file column by column, so that a column of another type spoils no other one."""
+"""Reads the cells of a Parquet file.
+
+It reads one column at a time, so that a column of an unsupported type does not keep the others from being read.
+"""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,9 +18,17 @@ _BATCH_ROWS_MAX = 2**16
 
 
 def read_parquet(path: Path) -> Cells:
+    """Reads a Parquet file, and returns its columns as trimmed text or float64.
+
+    A column that cannot be converted, such as one of lists, gets empty cells and an entry in `Cells.opaque`.
+
+    Raises:
+        ConfigError: if the file has too many columns or cells, or too many bytes after decompression.
+    """
     about = parquet.read_metadata(path)
     fields = about.schema.to_arrow_schema()
-    rows = sum(about.row_group(i).num_rows for i in range(about.num_row_groups))  # some writers state a wrong total
+    # Some programs write a wrong total into the metadata, so the rows are counted by row group.
+    rows = sum(about.row_group(i).num_rows for i in range(about.num_row_groups))
     require_at_most(path, len(fields), COLUMNS_MAX, "columns")
     require_at_most(path, len(fields) * rows, CELLS_MAX, "cells")
     leaves = iter(range(about.num_columns))
@@ -45,25 +56,33 @@ def read_parquet(path: Path) -> Cells:
 
 
 def _stored(kind: pa.DataType) -> pa.DataType:
+    """Returns the underlying storage type of an Arrow extension type, and any other type unchanged."""
     return kind.storage_type if isinstance(kind, pa.BaseExtensionType) else kind
 
 
 def _leaves_of(kind: pa.DataType) -> int:
-    """How many of the file's columns store a field of this type."""
+    """Returns how many physical columns a Parquet file uses to store one field of this Arrow type."""
     kind = _stored(kind)
     return sum(_leaves_of(kind.field(i).type) for i in range(kind.num_fields)) if pa.types.is_nested(kind) else 1
 
 
 def _parts(path: Path, about: parquet.FileMetaData, leaf: int) -> Iterator[tuple[pa.Array, int]]:
-    """A column in parts that fit into memory, each with the bytes that its texts will take.
+    """Yields one physical column of a Parquet file in parts that fit into memory, each with its size in bytes once its
+    texts are expanded.
 
-    Repeated texts may unpack to any size. So they are read as dictionaries, or in few rows if their encoding has none.
+    Repeated texts may expand to any size. So they are read as dictionaries, or a few rows at a time if their encoding
+    has no dictionary.
+
+    Args:
+        about: the file's metadata.
+        leaf: the index of the physical column.
     """
     chunks = [about.row_group(i).column(leaf) for i in range(about.num_row_groups)]
     require_at_most(path, sum(chunk.total_uncompressed_size for chunk in chunks), BYTES_MAX, "unpacked bytes")
     encodings = {name for chunk in chunks for name in chunk.encodings}
     column, rows = about.schema.column(leaf), _BATCH_ROWS_MAX
-    if "DELTA_BYTE_ARRAY" in encodings:  # no text is longer than its chunk
+    # No text is longer than its chunk, so the largest chunk bounds the size of a row.
+    if "DELTA_BYTE_ARRAY" in encodings:
         rows = BYTES_MAX // max(1, *(chunk.total_uncompressed_size for chunk in chunks))
     elif column.physical_type == "FIXED_LEN_BYTE_ARRAY":
         rows = BYTES_MAX // max(1, column.length)
@@ -80,14 +99,18 @@ def _parts(path: Path, about: parquet.FileMetaData, leaf: int) -> Iterator[tuple
 
 
 def _in_hexadecimal(identifiers: pa.Array) -> pa.Array:
-    """They may be the patients'."""
+    """Converts binary UUIDs to hexadecimal texts that begin with "0x". They are kept because they may identify
+    patients.
+    """
     return pa.array([one and f"0x{one.hex()}" for one in identifiers.to_pylist()], pa.string())
 
 
 def _as_cells(part: pa.Array) -> pa.Array:
-    """Text, or the float64 of each number as it is printed.
+    """Converts a part of a Parquet column to float64 if it holds floating-point or decimal numbers, and else to trimmed
+    text.
 
-    By its bits, the float32 6.4 would be above a threshold of 6.4.
+    A float32 or a decimal number is converted by way of its printed form. Converted by its bits, the float32 6.4 would
+    lie above a threshold of 6.4.
     """
     if pa.types.is_float32(part.type) or pa.types.is_decimal(part.type):
         return part.cast(pa.string()).cast(pa.float64())

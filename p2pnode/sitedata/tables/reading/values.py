@@ -1,6 +1,6 @@
-"""Interprets a table's cells as numbers and categories. An ambiguous cell is refused, never guessed.
+"""Interprets a table's cells as numbers and categories. It refuses an ambiguous cell, and never guesses its value.
 
-Each distinct text of a column is interpreted once.
+Each distinct text of a column is interpreted only once.
 """
 
 from collections.abc import Sequence
@@ -21,41 +21,52 @@ DecimalMark: TypeAlias = Literal["point", "comma"]
 
 _SPACES = " '’\xa0\u202f\u2009"
 _MARKS: dict[DecimalMark, tuple[str, str]] = {"point": (".", ","), "comma": (",", ".")}
-"""The decimal mark, and the one between thousands."""
+"""This table gives, for each way of writing numbers, the decimal mark and the separator between thousands."""
 
 _EITHER = r"^[-+−]?[1-9][0-9]{0,2}[.,][0-9]{3}$"
-"""Numbers whose value depends on the decimal mark."""
+"""This pattern matches numbers such as 1.234 and 1,234, whose value depends on which decimal mark the file uses."""
 
 _LIMIT = r"^([<>]=?|[≤≥]) *[-+−]?[.,]?[0-9]"
-"""Results beyond what an instrument can measure, such as <0.5."""
+"""This pattern matches results such as <0.5, which lie beyond the range that an instrument can measure."""
 
 
 def matching(texts: pa.Array, pattern: str) -> NDArray[np.bool_]:
+    """Returns for each text whether the regular expression, in RE2 syntax, matches anywhere in it."""
     return np.asarray(pc.match_substring_regex(texts, pattern))
 
 
 def are_numbers(texts: pa.Array, decimal: DecimalMark) -> NDArray[np.bool_]:
+    """Returns for each text whether it spells a number with this decimal mark.
+
+    A number may have a sign, separators between thousands, and an exponent.
+    """
     mark, thousands = _MARKS[decimal]
-    # One kind of separator between all thousands: the comma of `1 000,000` is a decimal mark.
+    # A number uses one kind of separator between all its thousands, so the comma of `1 000,000` is a decimal mark.
     whole = f"([0-9]+|[1-9][0-9]{{0,2}}(([{thousands}][0-9]{{3}})+|([{_SPACES}][0-9]{{3}})+))"
     return matching(texts, f"^[-+−]?({whole}([{mark}][0-9]*)?|[{mark}][0-9]+)([eE][-+]?[0-9]{{1,3}})?$")
 
 
 def are_among(texts: pa.Array, words: frozenset[str]) -> NDArray[np.bool_]:
+    """Returns for each text whether its lower-case form is one of the `words`, which must be in lower case."""
     return np.asarray(pc.is_in(pc.utf8_lower(texts), pa.array(sorted(words))))
 
 
 def distinct(column: pa.Array) -> tuple[pa.Array, NDArray[np.int32]]:
-    """The different texts in order of appearance, and for each row the index of its text."""
+    """Returns the distinct texts of a column in order of appearance, and for each row the index of its text among them.
+
+    Numbers are converted to text, and a null becomes the empty text.
+    """
     encoded = column.cast(pa.string()).fill_null("").dictionary_encode()
     return encoded.dictionary, np.asarray(encoded.indices)
 
 
 class Values:
-    """The values of one file. NaN stands for an empty cell.
+    """Converts the cells of one table file to numbers, as the columns of a schema prescribe. NaN stands for an empty
+    cell.
 
     Args:
-        decimal: the file's decimal mark; None to find it out.
+        cells: the table as it was read from the file.
+        decimal: the file's decimal mark. With None, the mark is inferred from the cells.
     """
 
     def __init__(self, cells: Cells, decimal: DecimalMark | None = None) -> None:
@@ -63,10 +74,14 @@ class Values:
         self._decimal = decimal
 
     def of(self, column: Column) -> NDArray[np.float64]:
-        """For each row its number, the index of its category or class, or 1 for an event and 0 for censoring.
+        """Returns one number for each row of the file, by interpreting its cell as the schema's `column` prescribes.
+
+        A column of numbers gives the cell's number, and a column of categories or classes gives the index of the cell's
+        category or class. A column of events gives 1 for an event and 0 for censoring. A missing value gives NaN.
 
         Raises:
-            ConfigError: with file, row and column of the first cell that is neither.
+            ConfigError: if a cell does not fit the column. The message names the file, row and column of the first such
+                cell.
         """
         if column.events:
             indices, events = self._categories(column), [*map(column.categories.index, column.events)]
@@ -87,11 +102,17 @@ class Values:
         return numbers if column.above is None else np.where(np.isnan(numbers), np.nan, numbers > column.above)
 
     def _zeros(self, column: Column) -> NDArray[np.bool_]:
+        """Returns for each row whether its cell is one of the texts that the schema's column lists as meaning 0."""
         texts, rows = distinct(self.cells.column(column.name))
         words = frozenset(map(str.lower, column.zero))
         return are_among(texts, words | MISSING if "" in words else words)[rows]
 
     def _categories(self, column: Column) -> NDArray[np.float64]:
+        """Returns for each row the index of its category, or NaN for a missing value.
+
+        An unlisted value gets the index after the last category if the column allows other values, and raises
+        `ConfigError` otherwise.
+        """
         known = dict.fromkeys((*NO_NUMBER, *map(value_key, column.missing)), np.nan)
         known |= {value_key(category): index for index, category in enumerate(column.categories)}
         known |= {value_key(alias): known[value_key(category)] for alias, category in column.aliases.items()}
@@ -110,6 +131,12 @@ class Values:
         return indices[rows]
 
     def _numbers(self, column: Column) -> NDArray[np.float64]:
+        """Parses the column's cells as numbers. Empty cells, and texts that the schema lists as missing or zero, give
+        NaN.
+
+        Raises:
+            ConfigError: if a cell is not a number, or if its value depends on a decimal mark that is unknown.
+        """
         cells = self.cells.column(column.name)
         if pa.types.is_floating(cells.type):
             return np.array(cells)
@@ -135,7 +162,14 @@ class Values:
         return numbers[rows]
 
     def _no_number(self, name: str, index: int, texts: pa.Array, decimal: DecimalMark) -> ConfigError:
-        """`texts` are all that do not fit, beginning with that of the cell at this index."""
+        """Returns the error that reports the cells of a column of numbers that are not numbers.
+
+        Args:
+            name: the name of the column.
+            index: the position of the first such cell among the data rows.
+            texts: all distinct texts that are not numbers, beginning with the text of that first cell.
+            decimal: the decimal mark with which the texts were read.
+        """
         further = [text[:60] for text in texts[1:].to_pylist()]
         remedy = "write the number alone, empty the cell, or list it under `missing` in the schema"
         if len(limits := texts.filter(matching(texts, _LIMIT))):
@@ -153,7 +187,16 @@ class Values:
         )
 
     def _mark_of_file(self, name: str, index: int) -> DecimalMark:
-        """The decimal mark of a column that fits both, as the cell at this index does."""
+        """Returns the decimal mark for a column whose numbers fit both marks, judging by the file's other columns and
+        its delimiter.
+
+        Args:
+            name: the name of the column.
+            index: the position of a cell, such as 1.234, whose value depends on the mark.
+
+        Raises:
+            ConfigError: if the rest of the file does not settle the mark.
+        """
         if self._marks_in_use == ["comma"] or (self._marks_in_use == ["point"] and self.cells.delimiter):
             return self._marks_in_use[0]
         if not self._marks_in_use and self.cells.delimiter == "," and "." in self.cells.column(name)[index].as_py():
@@ -170,7 +213,9 @@ class Values:
 
     @cached_property
     def _marks_in_use(self) -> list[DecimalMark]:
-        """The decimal marks of the columns that fit only one."""
+        """Returns the decimal marks that the file is known to use, because one of its text columns fits only that
+        mark.
+        """
         found = set()
         for cells in self.cells.columns:
             if pa.types.is_string(cells.type):
@@ -182,12 +227,19 @@ class Values:
 
 
 def parsed(texts: pa.Array, decimal: DecimalMark) -> NDArray[np.float64]:
+    """Converts texts that spell numbers with this decimal mark to floats. `are_numbers` must have accepted each
+    text.
+    """
     mark, thousands = _MARKS[decimal]
     plain = pc.replace_substring_regex(texts, f"[+{thousands}{_SPACES}]", "")
     return np.asarray(pc.replace_substring(pc.replace_substring(plain, mark, "."), "−", "-").cast(pa.float64()))
 
 
 def numbers_among(codes: Sequence[str]) -> list[float]:
-    """The values of those codes of a schema that are numbers. A cell with such a value matches in any spelling."""
+    """Returns the values of those texts that spell a number with a decimal point, and ignores the other texts.
+
+    The texts are a schema's codes for a missing value or for 0. Comparing by value lets the code "-999" match the cell
+    "-999.0".
+    """
     texts = pa.array(codes, pa.string())
     return [*map(float, parsed(texts.filter(are_numbers(texts, "point")), "point"))]

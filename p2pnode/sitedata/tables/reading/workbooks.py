@@ -1,4 +1,8 @@
-"""Reads the cells of an xlsx workbook, and finds those that a spreadsheet shows but the file does not hold."""
+"""Reads the cells of an xlsx workbook.
+
+It also detects cells in which a spreadsheet program shows a value that the file does not store: merged cells, and
+formulas without a saved result.
+"""
 
 import io
 import re
@@ -35,17 +39,23 @@ _STRICT = {
     b"http://purl.oclc.org/ooxml/spreadsheetml/main": b"http://schemas.openxmlformats.org/spreadsheetml/2006/main",
     b"http://purl.oclc.org/ooxml/officeDocument/": b"http://schemas.openxmlformats.org/officeDocument/2006/",
 }
-"""The namespaces of Strict Open XML, and the usual ones."""
+"""This table maps the XML namespaces of the format Strict Open XML to those of an ordinary xlsx workbook."""
 
 _MERGED = re.compile(rb"""mergeCell\s+ref=["'](([A-Z]{1,3})([0-9]{1,7}):([A-Z]{1,3})([0-9]{1,7}))["']""")
 _FORMULA = re.compile(
     rb"<(?:\w+:)?c\b([^<>]*)>\s*<(?:\w+:)?f\b[^<>]*(?:/>|(?<!/)>[^<]*</[\w:]+>)\s*"
     rb"(<(?:\w+:)?v\s*/>|<(?:\w+:)?v></[\w:]+>)?\s*</(?:\w+:)?c>"
 )
-"""A cell with a formula, and with an empty value or none."""
+"""This pattern matches the XML of a cell that has a formula, but whose saved result is empty or absent."""
 
 
 def read_workbook(path: Path, search: HeaderSearch) -> Cells:
+    """Reads the table in an xlsx workbook, from the visible sheet that has the most of the wanted column names.
+
+    Raises:
+        ConfigError: if the workbook is damaged, unsupported or too large, or if its sheet or header cannot be
+            identified.
+    """
     try:
         with zipfile.ZipFile(path) as archive:
             _require_workbook(path, archive)
@@ -54,7 +64,8 @@ def read_workbook(path: Path, search: HeaderSearch) -> Cells:
                     rows, markup = _table_sheet(path, file, search)
             except ConfigError:
                 raise
-            except Exception:  # openpyxl refuses styles and properties that spreadsheets accept
+            except Exception:
+                # openpyxl refuses some styles and properties that spreadsheet programs accept.
                 rows, markup = _table_sheet(path, _plain_copy(archive), search)
     except ConfigError:
         raise
@@ -73,20 +84,23 @@ def read_workbook(path: Path, search: HeaderSearch) -> Cells:
 
 
 def _require_workbook(path: Path, archive: zipfile.ZipFile) -> None:
+    """Raises `ConfigError` if the zip archive is too large after decompression, or is not an xlsx workbook."""
     require_at_most(path, sum(part.file_size for part in archive.infolist()), BYTES_MAX, "unpacked bytes")
     if not any(re.search(r"(?i)workbook\w*\.xml$", name) for name in archive.namelist()):
         raise unsupported(path, "an archive that is no xlsx workbook, such as zip, ods or xlsb")
 
 
 def _is_strict(archive: zipfile.ZipFile) -> bool:
+    """Returns whether the workbook was saved in the format Strict Open XML."""
     books = (archive.read(name) for name in archive.namelist() if name.endswith("workbook.xml"))
     return any(namespace in book for book in books for namespace in _STRICT)
 
 
 def _table_sheet(path: Path, file: IO[bytes], search: HeaderSearch) -> tuple[list[list[str]], bytes]:
-    """The rows and the XML of the sheet that holds the table."""
+    """Finds the visible sheet that holds the table, and returns its rows as texts together with its raw XML."""
     with (
-        warnings.catch_warnings(action="ignore"),  # of styles and extensions, which a table does not need
+        # openpyxl warns of styles and extensions, which a table does not need.
+        warnings.catch_warnings(action="ignore"),
         closing(openpyxl.load_workbook(file, read_only=True, data_only=True, keep_links=False)) as book,
     ):
         sheet = _sheet_of_table(path, [sheet for sheet in book.worksheets if sheet.sheet_state == "visible"], search)
@@ -95,7 +109,11 @@ def _table_sheet(path: Path, file: IO[bytes], search: HeaderSearch) -> tuple[lis
 
 
 def _plain_copy(archive: zipfile.ZipFile) -> IO[bytes]:
-    """The workbook in the usual namespaces, without properties and charts, and with only the formats of numbers."""
+    """Returns a simplified copy of the workbook in memory, for files that openpyxl cannot read as they are.
+
+    The copy uses the ordinary XML namespaces, and has no document properties and no chart sheets. Its styles keep only
+    the number formats.
+    """
     with zipfile.ZipFile(copy := io.BytesIO(), "w") as plain:
         for name in dict.fromkeys(archive.namelist()):
             if name.startswith("docProps/") or "chartsheets/" in name:
@@ -108,7 +126,10 @@ def _plain_copy(archive: zipfile.ZipFile) -> IO[bytes]:
 
 
 def _number_formats(styles: bytes) -> bytes:
-    """They tell dates from numbers."""
+    """Returns the XML of a workbook's styles with everything but the number formats removed.
+
+    The number formats must stay, because only they distinguish dates from numbers.
+    """
     root = ElementTree.fromstring(styles)
     root[:] = [*root.findall("{*}numFmts"), *root.findall("{*}cellXfs")]
     for style in root.iterfind("{*}cellXfs/*"):
@@ -119,7 +140,15 @@ def _number_formats(styles: bytes) -> bytes:
 
 
 def _hidden_values(markup: bytes, header: int) -> Iterator[tuple[slice, ConfigError]]:
-    """The columns with cells that show a value in a spreadsheet but would be read as empty, with cause and remedy."""
+    """Finds the cells that show a value in a spreadsheet program but would be read as empty.
+
+    These are cells that are merged across rows, and formulas without a saved result. For each, the function yields the
+    positions of the affected columns, and an error with cause and remedy.
+
+    Args:
+        markup: the XML of the sheet.
+        header: the number of rows that precede the data. Cells in these rows are ignored.
+    """
     for merged in _MERGED.finditer(markup):
         cells, left, top, right, bottom = (part.decode() for part in merged.groups())
         if header < int(top) < int(bottom):
@@ -127,7 +156,8 @@ def _hidden_values(markup: bytes, header: int) -> Iterator[tuple[slice, ConfigEr
             cause = f"the cells {cells} are merged"
             yield places, ConfigError(cause, remedy="give each row its value", code="table.merged-cells")
     for formula in _FORMULA.finditer(markup):
-        if formula[2] and re.search(rb"""\bt=["']str""", formula[1]):  # its result is the empty text
+        # A formula of the type "str" with an empty value has a result, which is the empty text.
+        if formula[2] and re.search(rb"""\bt=["']str""", formula[1]):
             continue
         if (at := re.search(rb"""\br=["'](([A-Z]{1,3})([0-9]{1,7}))""", formula[1])) is None:
             yield slice(None), _no_result("a formula")
@@ -145,6 +175,9 @@ def _no_result(formula: str) -> ConfigError:
 
 
 def _sheet_of_table(path: Path, sheets: Sequence[Any], search: HeaderSearch) -> Any:  # noqa: ANN401
+    """Returns the sheet that has the most wanted column names in one row. Raises `ConfigError` if sheets with content
+    tie.
+    """
     heads = [list(islice(_sheet_rows(path, sheet), HEAD_ROWS)) for sheet in sheets]
     scores = [(search.matches(head), any(head)) for head in heads]
     best = [sheet for sheet, score in zip(sheets, scores, strict=True) if score == max(scores)]
@@ -159,7 +192,11 @@ def _sheet_of_table(path: Path, sheets: Sequence[Any], search: HeaderSearch) -> 
 
 
 def _sheet_rows(path: Path, sheet: Any) -> Iterator[list[str]]:  # noqa: ANN401
-    sheet.reset_dimensions()  # some programs write wrong ones
+    """Yields each row of the sheet as texts, without its trailing empty cells. Raises `ConfigError` if the sheet is too
+    large.
+    """
+    # Some programs write wrong dimensions into a sheet.
+    sheet.reset_dimensions()
     width = 1
     for number, values in enumerate(sheet.iter_rows(values_only=True), 1):
         row = [_cell_text(value) for value in values]
@@ -172,6 +209,10 @@ def _sheet_rows(path: Path, sheet: Any) -> Iterator[list[str]]:  # noqa: ANN401
 
 
 def _cell_text(value: object) -> str:
-    """A fourth decimal keeps the number 1.234 apart from a typed 1.234, which may mean 1234."""
+    """Returns the value of a workbook's cell as text, and the empty text for an empty cell.
+
+    A float with exactly three decimals gets a trailing 0. This distinguishes the number 1.234 from the typed text
+    "1.234", which may mean 1234.
+    """
     text = "" if value is None else str(value)
     return text + "0" if isinstance(value, float) and re.search(r"\.[0-9]{3}$", text) else text

@@ -11,14 +11,25 @@ from p2pnode.sitedata.tables.schema.survey import FEW, Survey
 _MOST = 0.9
 _OFTEN = 0.1
 _RELATED = 0.6
-"""Spearman's correlation. That of a measurement with the observed time is lower, as chance and censoring blur it."""
+"""A feature may be a second follow-up time if its Spearman correlation with the follow-up time exceeds this value, and
+it always lies on the same side of that time.
+
+A true measurement correlates less with the observed time, because chance and censoring blur the relation.
+"""
 
 
 def refuse_intervals(survey: Survey, time: Column, times: Numbers, patients: Survey) -> None:
-    """Check that the column does not hold the starts of intervals into which a patient's follow-up was cut.
+    """Refuses a table that cuts each patient's follow-up into intervals, whose start times are in the column `survey`.
+
+    Such a table does not suit this Cox model, which follows each row from time 0.
+
+    Args:
+        time: the schema's column of the follow-up time.
+        times: the follow-up time of each row.
+        patients: the column that identifies patients.
 
     Raises:
-        ConfigError: if a patient's later rows start at the time at which the previous one ends.
+        ConfigError: if nearly all of the patients' later rows start at the time at which the previous row ends.
     """
     if not survey.are_numbers or len(survey.rows) != len(times):
         return
@@ -37,7 +48,15 @@ def refuse_intervals(survey: Survey, time: Column, times: Numbers, patients: Sur
 
 
 def other_time(column: Column, cells: Numbers, time: Column, times: Numbers) -> str | None:
-    """If a feature is the time in another unit, that of another event, or that of a delayed entry."""
+    """Returns a warning if a feature of a Cox model is so closely tied to the follow-up time that it may be a time
+    itself, and else None.
+
+    Such a feature may be the follow-up time in another unit, the time of another event, or the time of a delayed entry.
+
+    Args:
+        cells: the feature's value for each row.
+        times: the follow-up time of each row.
+    """
     known = ~np.isnan(cells) & ~np.isnan(times)
     cells, times = cells[known], times[known]
     if column.classes or len(np.unique(cells)) <= FEW:
@@ -54,7 +73,10 @@ def other_time(column: Column, cells: Numbers, time: Column, times: Numbers) -> 
 
 
 def same_within_sites(survey: Survey, cells: Numbers) -> str | None:
-    """If a feature differs only between sites."""
+    """Returns a warning if a feature is constant within each site's table but differs between sites, and else None.
+
+    A Cox model compares patients only within a site, so it cannot learn the effect of such a feature.
+    """
     sites = survey.sites
     if len(np.unique(cells)) < 2 or any(len(np.unique(cells[sites == site])) > 1 for site in range(len(survey.files))):
         return None

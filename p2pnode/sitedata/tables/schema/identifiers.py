@@ -1,4 +1,7 @@
-"""Finds the columns that name or number rows instead of describing them, and the one that identifies a patient."""
+"""Detects columns that identify rows instead of describing them, such as identifiers, names and dates.
+
+It also finds the column that says which rows belong to the same patient.
+"""
 
 import re
 from collections.abc import Collection, Sequence
@@ -15,7 +18,7 @@ from p2pnode.sitedata.tables.schema.survey import DATE, FEW, Survey
 _PERSON = "patient(en)?|pat|pt|u?subj(ect)?|participant|proband|person|client|customer|member|user|student|employee"
 _NUMBER = "id|ident(ifier)?|nr|no|num|numm?[be]?er|code|key"
 
-# The patterns are for `_words`.
+# The patterns for names match a column's name in the form that `_words` returns.
 _PATIENT = re.compile(
     rf"(unique )?({_PERSON})( ?({_NUMBER}|name))?|(record|study|case|child|animal) ?({_NUMBER})|id|pid|(full ?)?name"
     r"|pseudonym|(.* )?(mrn|ssn|nhs|medical record)( .*)?"
@@ -40,10 +43,12 @@ _DATES = (
 )
 
 _DAYS = (10_000, 50_000)
-"""The days since 1900 (Excel), 1960 (SAS, Stata) or 1970 (R) of recent dates."""
+"""Recent dates lie in this range if they are stored as days since 1900 (Excel), 1960 (SAS, Stata) or 1970 (R)."""
 
 _SECONDS = ((9e8, 2.5e9), (1.3e10, 1.45e10), (9e11, 2.5e12))
-"""Recent times in seconds since 1960 or 1970, in seconds since 1582 (SPSS), and in milliseconds."""
+"""Recent times lie in these ranges if they are stored as seconds since 1960 or 1970, as seconds since 1582 (SPSS), or
+as milliseconds.
+"""
 
 _DAY = 86_400
 
@@ -54,25 +59,41 @@ _CODED = re.compile(
 
 _MANY = 20
 _SURE_ROWS = 50
-"""From so many rows on, a counter is left out. A shorter one gets a note."""
+"""A column that looks like a row counter is left out of the features if it has at least this many rows in one file, and
+this many distinct values. A shorter one stays, and gets at most a note.
+"""
 
 _PAIRS_MAX = 300
 
 
 def _words(name: str) -> str:
+    """Returns a column's name as lower-case words with single spaces between them, so that "patientID" becomes "patient
+    id".
+    """
     return " ".join(re.findall(r"[^\W_]+|#", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()))
 
 
 def names_patients(name: str) -> bool:
+    """Returns whether a column's name suggests that it identifies a person, as "patient_id" and "MRN" do."""
     return _PATIENT.fullmatch(_words(name)) is not None
 
 
 def _names_rows(name: str) -> bool:
+    """Returns whether a column's name suggests an identifier of any kind, such as a patient's number, an index or a
+    postcode.
+    """
     return names_patients(name) or _IDENTIFIER.fullmatch(_words(name)) is not None
 
 
 def why_no_feature(survey: Survey, *, is_group: bool) -> str | None:
-    """Why a model should not see this column; None if it may."""
+    """Returns the reason why a column should not be an input of the model, as a phrase for a note, or None if it may be
+    one.
+
+    It recognises identifiers, row counters, dates, people's names and free text.
+
+    Args:
+        is_group: whether this is the column that groups the rows by patient.
+    """
     many, words = survey.different > FEW, _words(survey.name)
     if is_group and (not survey.are_numbers or _names_rows(survey.name) or _is_dense(survey.numbers)):
         return "it groups the rows of a patient"
@@ -101,7 +122,11 @@ def why_no_feature(survey: Survey, *, is_group: bool) -> str | None:
 
 
 def _counts_time(survey: Survey) -> bool:
-    """Whether the numbers lie close together where programs store recent dates. Few measurements do."""
+    """Returns whether a column's numbers look like recent dates that are stored as days, seconds or milliseconds since
+    an epoch.
+
+    Such numbers lie close together within one of a few known ranges, which is true of few measurements.
+    """
     numbers = survey.numbers[~np.isnan(survey.numbers)]
     if survey.different <= FEW or not len(numbers):
         return False
@@ -110,7 +135,10 @@ def _counts_time(survey: Survey) -> bool:
 
 
 def _are_stored_dates(survey: Survey) -> bool:
-    """Whether the numbers are whole days in seconds, or both their range and their name suggest dates."""
+    """Returns whether a column's numbers are almost certainly dates.
+
+    That is so if all are whole days counted in seconds, or if both their range and the column's name suggest dates.
+    """
     if survey.different <= FEW:
         return False
     numbers = survey.numbers[~np.isnan(survey.numbers)]
@@ -119,7 +147,13 @@ def _are_stored_dates(survey: Survey) -> bool:
 
 
 def may_be_codes(survey: Survey, found: Numbers) -> bool:
-    """Whether these different numbers of a column may stand for categories without an order."""
+    """Returns whether a column's numbers may be codes of unordered categories, and not a quantity.
+
+    Codes are at least three whole numbers. Either they are few and small, or the column has a name such as "region".
+
+    Args:
+        found: the column's distinct numbers, in rising order.
+    """
     if len(found) < 3 or (found % 1).any():
         return False
     few = len(found) <= FEW and found[0] >= 0 and found[-1] <= FEW + 2
@@ -127,14 +161,20 @@ def may_be_codes(survey: Survey, found: Numbers) -> bool:
 
 
 def is_count(survey: Survey, cells: Numbers) -> bool:
-    """Whether a column looks like a count: it has 0, 1, 2 and so on, each in fewer rows, and no name of a code."""
+    """Returns whether a column of numbers looks like a count.
+
+    A count has the values 0, 1, 2 and so on, each in fewer rows than the one before, and its name does not suggest a
+    code.
+    """
     values, rows = np.unique(cells[~np.isnan(cells)], return_counts=True)
     falls = np.array_equal(values, np.arange(len(values))) and bool((np.diff(rows) < 0).all())
     return falls and not _CODED.fullmatch(_words(survey.name))
 
 
 def doubt(survey: Survey) -> str | None:
-    """A note on a column of numbers that stays a feature, but may be none."""
+    """Returns a warning if a column of numbers that stays a feature looks like a date, a code or an identifier, and
+    else None.
+    """
     numbers = survey.numbers[~np.isnan(survey.numbers)]
     dated = _counts_time(survey)
     if survey.different <= FEW or not len(numbers) or ((numbers % 1).any() and not dated):
@@ -156,7 +196,11 @@ def doubt(survey: Survey) -> str | None:
 
 
 def _numbers_patients(survey: Survey) -> bool:
-    """Whether consecutive numbers come in blocks of rows, or equally often."""
+    """Returns whether a column looks like the serial numbers of patients who have several rows each.
+
+    The numbers must be mostly consecutive, or long and of equal length. Equal numbers must stand in adjacent rows, or
+    all numbers must occur equally often.
+    """
     units = survey.units
     counts = np.unique(units, return_counts=True)[1]
     if len(units) < 1.2 * len(counts) or not _is_dense(survey.numbers) or re.search("year|time|day|week", survey.name):
@@ -166,7 +210,11 @@ def _numbers_patients(survey: Survey) -> bool:
 
 
 def _numbering(survey: Survey) -> str | None:
-    """What whole numbers are if no measurement would give them."""
+    """Returns a phrase such as "a row counter or an identifier" if the column's numbers cannot be measurements, and
+    else None.
+
+    This applies only to whole numbers that hardly ever repeat within a file.
+    """
     known = ~np.isnan(survey.numbers)
     numbers, sites = survey.numbers[known], survey.sites[known]
     if not len(numbers) or (numbers % 1).any():
@@ -176,7 +224,7 @@ def _numbering(survey: Survey) -> str | None:
         return None
     if _have_digits(numbers, 8):
         return "an identifier, a phone number or a time stamp"
-    # Measurements in so narrow a range would have so many equal pairs.
+    # `pairs` estimates how many equal pairs true measurements would have in so narrow a range.
     pairs = sum(len(part) ** 2 / (4 * np.subtract(*np.percentile(part, [75, 25])) + 2) for part in parts)
     repeats = sum(len(part) - len(np.unique(part)) for part in parts)
     if pairs > 8 + 10 * repeats or all((np.diff(part) > 0).all() and _is_even(part) for part in parts):
@@ -185,31 +233,37 @@ def _numbering(survey: Survey) -> str | None:
 
 
 def _have_digits(numbers: Numbers, least: int) -> bool:
-    """Whether all are equally long, and have at least so many digits."""
+    """Returns whether all numbers have the same number of digits, and at least `least` digits."""
     return bool(numbers.min() >= 10 ** (least - 1) and len(f"{numbers.min():.0f}") == len(f"{numbers.max():.0f}"))
 
 
 def _is_even(numbers: Numbers) -> bool:
-    """Whether they spread evenly over their range, as drawn identifiers do and measurements hardly ever."""
+    """Returns whether the numbers are spread uniformly over their range, as random identifiers are and measurements
+    hardly ever are.
+    """
     ordered = np.sort(numbers)
     even = np.linspace(ordered[0], ordered[-1], len(ordered))
     return bool(np.abs(ordered - even).max() <= (ordered[-1] - ordered[0]) * 1.7 / len(ordered) ** 0.5)
 
 
 def _is_dense(numbers: Numbers) -> bool:
-    """Whether they are whole numbers that fill most of their range, or long ones."""
+    """Returns whether a column's values look like serial numbers.
+
+    They must be whole numbers that are mostly consecutive, or that all have the same length of six or more digits.
+    """
     found = np.unique(numbers[~np.isnan(numbers)])
     return len(found) > 1 and not (found % 1).any() and bool(np.median(np.diff(found)) == 1 or _have_digits(found, 6))
 
 
 def find_patients(surveys: Sequence[Survey], categorical: Collection[str]) -> Survey | None:
-    """The column whose repeated values stand for one patient each.
+    """Returns the column that identifies patients who have several rows, or None if no column seems to do so.
 
-    Its name tells, or other columns never change while it stays the same.
+    A column qualifies by its name, or because other columns stay constant among the rows that share one of its values.
 
     Args:
-        surveys: of the same files.
-        categorical: the `name_key` of columns that only their name can make the patients'.
+        surveys: the candidate columns, which must all come from the same files.
+        categorical: the `name_key` of each column that the user has declared as categories. Such a column qualifies
+            only by its name.
     """
     found = []
     for survey in surveys:
@@ -229,15 +283,20 @@ def find_patients(surveys: Sequence[Survey], categorical: Collection[str]) -> Su
             found.append((1 + (not survey.are_numbers or _is_dense(survey.numbers)), count, survey))
         elif _names_rows(survey.name) and _MANY * count >= rows >= 1.1 * count and _words(survey.name).endswith("id"):
             found.append((0, count, survey))
-    # Of two named ones, the coarser keeps the other's rows together, too.
+    # If two columns are named like a patient's identifier, the one with fewer groups wins, because it also keeps the
+    # other's groups together.
     return max(found, key=lambda one: (one[0], -one[1] if one[0] == 3 else one[1]))[2] if found else None
 
 
 def _determined(key: Survey, surveys: Sequence[Survey]) -> int:
-    """How many columns are constant where this one is, and are no mere recoding of it.
+    """Counts the columns that are constant within each group of rows that share a value of the column `key`.
 
-    Labels alone count as one: a diagnosis also determines its chapter and its specialty. For a column of text, one
-    measurement counts as two, as the text may be names.
+    A high count suggests that `key` identifies patients, whose sex and birth year never change. Columns that hardly
+    vary or merely recode `key` do not count.
+
+    If all counted columns hold labels, they count as one, because a diagnosis also determines its chapter and its
+    specialty. This does not apply if `key` holds serial numbers. If `key` holds text, which may be names, one constant
+    measurement counts as two.
     """
     units = key.units
     order = np.argsort(units, kind="stable")
@@ -249,7 +308,8 @@ def _determined(key: Survey, surveys: Sequence[Survey]) -> int:
         if survey is key or (survey.rows[ones] != survey.rows[others]).mean() > 0.02:
             continue
         by_site = [np.bincount(survey.rows[survey.sites == site]) for site in range(len(survey.files))]
-        if min((counts**2).sum() / counts.sum() ** 2 for counts in by_site) > 0.7:  # it hardly varies anyway
+        # A column that hardly varies is constant within any group, and so proves nothing.
+        if min((counts**2).sum() / counts.sum() ** 2 for counts in by_site) > 0.7:
             continue
         if not (key.are_numbers and _follows(key.numbers[firsts], survey, firsts)):
             found.append(survey.are_numbers and survey.different > FEW)
@@ -259,7 +319,14 @@ def _determined(key: Survey, surveys: Sequence[Survey]) -> int:
 
 
 def _follows(numbers: Numbers, survey: Survey, rows: np.ndarray) -> bool:
-    """Whether a column rises, falls or changes in few steps with these numbers, as an age group does with the age."""
+    """Returns whether the column `survey` is a mere recoding of `numbers`, as an age group is of the age.
+
+    When the rows are sorted by `numbers`, such a column nearly always moves in one direction, or changes its label only
+    a few times.
+
+    Args:
+        rows: the index of the row to which each of the numbers belongs.
+    """
     order = rows[np.argsort(numbers, kind="stable")]
     if not survey.are_numbers:
         return bool((np.diff(survey.rows[order]) != 0).sum() <= 2 * survey.different < len(order))
@@ -268,7 +335,10 @@ def _follows(numbers: Numbers, survey: Survey, rows: np.ndarray) -> bool:
 
 
 def repeated_patients(name: str, column: pa.Array) -> bool:
-    """Whether a column is named like a patient's identifier, and has some of many values twice."""
+    """Returns whether a column seems to identify patients of whom some have several rows.
+
+    The column must be named like a patient's identifier, and have many distinct values, at least two of which repeat.
+    """
     if not names_patients(name):
         return False
     counts = column.filter(np.asarray(column.cast(pa.string()).fill_null("")) != "").value_counts().field("counts")

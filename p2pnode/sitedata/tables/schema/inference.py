@@ -1,4 +1,4 @@
-"""Infers a schema from tables, for its owner to read and edit."""
+"""Infers a data schema from table files, as a draft that the tables' owner reads and edits."""
 
 import re
 from collections import Counter
@@ -33,24 +33,33 @@ from p2pnode.sitedata.tables.schema.survey import FEW, Survey
 from p2pnode.sitedata.wording import counted, listed
 
 CATEGORIES_MAX = 50
-"""A column with more texts holds names or free text."""
+"""A text column with more distinct values than this is taken for names or free text, and is left out of the
+features.
+"""
 
 _CODES_MAX = 5
-"""So few one-digit numbers may be codes, which the schema then lists."""
+"""If a column of numbers has only one-digit values, and at most this many distinct ones, the schema lists them as its
+`codes`.
+"""
 
 
 @dataclass(frozen=True)
 class Hints:
-    """What the owner knows of the tables.
+    """Holds what the owner of the tables has stated about them, to guide the inference of a schema.
 
     Args:
-        target: the column to predict; `NAME>NUMBER` makes two classes of a column of numbers.
-        header: the columns of files without a header row.
-        ignore: columns to leave out.
-        categories: columns of categories, whatever they look like.
-        group: the column that identifies a patient; "none" for none, and None to find it.
-        time: the follow-up time of a Cox model. The target is then its event, which `NAME=VALUE` can name.
-        counts, exposure: whether the target is a count, for a Poisson model; and its exposure, which implies that.
+        target: the column to predict. `NAME>NUMBER` splits a column of numbers into two classes at this threshold.
+        header: the column names for files that have no header row.
+        ignore: the columns to leave out.
+        categories: the columns to treat as categories, whatever their cells look like.
+        decimal: the decimal mark of the files. With None, it is inferred.
+        encoding: the encoding of text files that are not UTF-8.
+        group: the column that identifies a patient. "none" says that there is no such column, and None lets the
+            inference look for one.
+        time: the column with the follow-up time, for a Cox model. The target is then the column of the event, and
+            `NAME=VALUE` can say which value is the event.
+        counts: whether the target is a count, for a Poisson model.
+        exposure: the column with the exposure of a count, such as the time at risk. It implies `counts`.
     """
 
     target: str
@@ -66,12 +75,14 @@ class Hints:
 
 
 def infer_schema(paths: Sequence[Path], hints: Hints) -> tuple[DataSchema, list[str]]:
-    """The schema that fits all these files, and notes on its guesses. It has no statistics.
+    """Infers one schema that fits all these table files, and returns it together with notes that explain its guesses.
 
-    It holds only such values of the tables as `sharing` allows. The notes may quote any, and are for the owner alone.
+    The schema has no centres or scales. All members will see it, so it lists only those values of the tables that the
+    module `sharing` allows. The notes may quote any value, and are meant for the tables' owner alone.
 
     Raises:
-        ConfigError: if a file cannot be read, or lacks a column that another one has.
+        ConfigError: if a file cannot be read or lacks a column that another file has, or if the hints do not fit the
+            files.
     """
     named = NamedTarget.parse(hints.target, is_event=hints.time is not None)
     wanted = list(dict.fromkeys((named.name, hints.target)))
@@ -121,10 +132,13 @@ def infer_schema(paths: Sequence[Path], hints: Hints) -> tuple[DataSchema, list[
 
 
 def _outcome(files: Sequence[Values], hints: Hints, target: NamedTarget, names: dict[str, str]) -> dict[str, Any]:
-    """The schema's entries for Cox's or Poisson's loss. It takes their column out of the `names` of the features.
+    """Returns the schema's entries `loss`, and `time` or `exposure`, for a Cox or Poisson model. Other models get no
+    entries.
+
+    It removes the column of the time or exposure from `names`, which holds the candidates for features.
 
     Raises:
-        ConfigError: if the hints contradict each other, or a file lacks that column.
+        ConfigError: if the hints contradict each other, or if a file lacks the column of the time or exposure.
     """
     is_count = hints.counts or hints.exposure is not None
     if is_count and hints.time is not None:
@@ -155,7 +169,16 @@ def _outcome(files: Sequence[Values], hints: Hints, target: NamedTarget, names: 
 
 
 class _Guess:
-    """Decides on the patients' column, then on the target, then on each feature."""
+    """Infers the columns of a schema one by one, and collects notes on its guesses.
+
+    The constructor finds the column that identifies patients. The caller then asks for the target, and after it for
+    each feature, because the checks of a feature need the target's values.
+
+    Attributes:
+        notes: the messages for the tables' owner.
+        coded: the names of the features that count as quantities, but whose whole numbers may be codes.
+        group: the name of the column that identifies patients, or None.
+    """
 
     def __init__(self, files: Sequence[Values], hints: Hints, names: dict[str, str]) -> None:
         self._files = files
@@ -175,9 +198,15 @@ class _Guess:
         self._truth, self._target = np.empty(0), Column(name="-")
 
     def _opaque(self, key: str) -> str | None:
+        """Returns a description of the column's content if it is neither numbers nor text in some file, and else
+        None.
+        """
         return next((file.cells.opaque[key] for file in self._files if key in file.cells.opaque), None)
 
     def _find_patients(self, named: str | None) -> Survey | None:
+        """Returns the column that identifies patients, or None. It is detected from the data unless the user has
+        `named` it.
+        """
         if named is not None:
             return None if named == "none" and named not in self._surveys else Survey(self._files, named)
         everywhere = [survey for survey in self._surveys.values() if len(survey.files) == len(self._files)]
@@ -190,6 +219,9 @@ class _Guess:
         return found
 
     def event(self, survey: Survey, named: NamedTarget) -> Column:
+        """Returns the schema's target column for a Cox model, which says whether a row ends in the event, and notes
+        doubtful codes.
+        """
         column = event_column(survey, named, self._patients)
         self._target, self._truth = Column(name=column.name, categories=("censored", "event")), survey.read(column)
         codes = column.model_copy(update={"events": ()})
@@ -198,9 +230,16 @@ class _Guess:
         return column
 
     def check_follow_up(self, time: Column) -> None:
+        """Checks that the other columns suit a Cox model with this follow-up time, and adds a note for each doubtful
+        feature.
+
+        Raises:
+            ConfigError: if the rows of a patient are consecutive intervals of one follow-up.
+        """
         times = Survey(self._files, time.name).read(time)
         if self._patients is not None:
-            for survey in self._surveys.values():  # ignoring the starts of intervals would not mend them
+            # Ignored columns are checked too, because rows remain intervals even if their start times are ignored.
+            for survey in self._surveys.values():
                 follow_up.refuse_intervals(survey, time, times, self._patients)
         for column, cells in self._features:
             survey = self._surveys[name_key(column.name)]
@@ -208,10 +247,22 @@ class _Guess:
             self.notes += filter(None, [doubt])
 
     def suggest_outcome(self) -> None:
+        """Adds a note if the tables look like survival data or counts, for which the user has chosen no Cox or Poisson
+        model.
+        """
         note = likely_outcomes.survival_note(self._target, self._truth, self._features)
         self.notes += filter(None, [note or likely_outcomes.count_note(self._target, self._truth)])
 
     def target(self, survey: Survey, above: float | None, *, is_count: bool) -> Column:
+        """Returns the schema's target column, after deciding whether it holds a count, a quantity or classes.
+
+        Args:
+            above: the threshold that splits a target of numbers into two classes, or None.
+            is_count: whether the user has declared the target a count.
+
+        Raises:
+            ConfigError: if the target has only one class, or if its values do not suit their role.
+        """
         name, chosen = survey.name, name_key(survey.name) in self._chosen
         entries = self._readings(survey) if survey.are_numbers and not (chosen and above is None) else {}
         if is_count:
@@ -245,6 +296,12 @@ class _Guess:
         return column
 
     def feature(self, name: str) -> Column | None:
+        """Returns the schema's column for this feature, or None if the column is left out. It adds a note for each
+        doubt.
+
+        Raises:
+            ConfigError: if some file lacks the column, or if its categories cannot enter a schema.
+        """
         if (key := name_key(name)) in self._ignored:
             return None
         if (survey := self._surveys.get(key)) is None:
@@ -263,7 +320,7 @@ class _Guess:
                 )
         column = self._numbers(survey) if survey.are_numbers and key not in self._chosen else self._categories(survey)
         cells = survey.read(column)
-        # A lone category is its own indicator.
+        # A column with a single category already shows where it is empty, so it needs no indicator.
         if len(column.classes) != 1 and np.isnan(cells[~np.isnan(self._truth)]).any():
             column = column.model_copy(update={"indicator": True})
         doubts = (
@@ -278,6 +335,9 @@ class _Guess:
         return column
 
     def _why_useless(self, survey: Survey) -> str | None:
+        """Returns the reason to leave a column out of the features, as a phrase for a note, or None to keep the
+        column.
+        """
         if are_among(survey.texts, NO_NUMBER).all():
             return "it is empty"
         if reason := identifiers.why_no_feature(survey, is_group=survey.name == self.group):
@@ -299,6 +359,9 @@ class _Guess:
         return None
 
     def _numbers(self, survey: Survey) -> Column:
+        """Returns the schema's column for a feature of numbers, and records its name if the numbers may be codes of
+        categories.
+        """
         entries = self._readings(survey)
         cells = survey.read(Column(name=survey.name, **entries))
         found = np.unique(cells[~np.isnan(cells)])
@@ -311,7 +374,12 @@ class _Guess:
         return Column(name=survey.name, **entries)
 
     def _readings(self, survey: Survey) -> dict[str, Any]:
-        """The entries `missing` and `zero` of a column of numbers. They hold words of fixed lists only."""
+        """Infers which texts in a column of numbers mean a missing value and which mean 0, and adds a note for each
+        guess.
+
+        It returns them as the schema's entries `missing` and `zero`. All members see the schema, so these entries hold
+        only words and codes from fixed lists.
+        """
         name, numbers = survey.name, survey.numbers
         codes = find_codes(numbers)[0]
         found = np.unique(numbers[~np.isnan(numbers) & ~np.isin(numbers, codes)])
@@ -342,6 +410,14 @@ class _Guess:
         return {"missing": tuple(missing), "zero": tuple(zero)}
 
     def _categories(self, survey: Survey, missing: Sequence[str] = ()) -> Column:
+        """Returns the schema's column for a column of categories, in which the values in `missing` count as empty
+        cells.
+
+        The column lists only the values that all members may see. Rare or personal values become one further category.
+
+        Raises:
+            ConfigError: if the column has too many categories, or none that may be listed.
+        """
         name = survey.name
         if survey.different > CLASSES_MAX:
             raise ConfigError(
@@ -377,9 +453,15 @@ class _Guess:
 
 
 def _meaning(key: str) -> str:
+    """Returns the word that a common abbreviation or synonym stands for, such as "yes" for "y". Other keys stay
+    unchanged.
+    """
     return {"y": "yes", "true": "yes", "n": "no", "false": "no", "m": "male", "f": "female"}.get(key, key)
 
 
 def _is_quantity(cells: np.ndarray) -> bool:
+    """Returns whether a target's numbers are a quantity and not classes: they have many distinct values, or
+    fractions.
+    """
     found = np.unique(cells[~np.isnan(cells)])
     return len(found) > FEW or bool((found % 1).any())

@@ -1,7 +1,9 @@
-"""Notes on tables that seem to hold the time to an event or a count, but get another loss. They change no schema.
+"""Suggests a Cox or Poisson model if a table seems to hold survival data or counts, but the user has chosen another
+loss.
 
-A follow-up time is known by its name, or else by its numbers. If censoring and event have the same distribution of
-times, no number tells the time from a measurement. But then the time does not give the event away, either.
+The suggestions are notes, and never change the schema. A follow-up time is recognised by its column's name, or else by
+the distribution of its values. If censored rows and events have the same distribution of times, the values cannot
+distinguish the time from a measurement. But then the time does not give the event away, either.
 """
 
 import re
@@ -23,25 +25,46 @@ _TIME = re.compile(
 _EVENT = re.compile(r"event|status|fstat|cens|cnsr|dea(d|th)|died|deceased|relapse|recur|fail|^(e|d|delta)$")
 
 _ROWS_MIN = 10
-"""Of events, and of censored rows."""
+"""A table needs at least this many events, and this many censored rows, before its times are examined for the shape of
+survival data.
+"""
 
 _EARLY, _LATE = 0.15, 0.5
-"""Events begin soon after the start, and go on for long. These are shares of the median censored time."""
+"""In survival data, events begin soon after the start and go on for long. The first event must come by `_EARLY` times
+the median censored time, and the last event no sooner than `_LATE` times that median.
+"""
 
 _TAIL_MAX = 0.9
-"""A study ends, so censored times have no tail. From their third quartile to their 99th percentile, it is at most so
-many interquartile ranges. It is 0.5 for a uniform distribution, and 1.2 for a normal one."""
+"""The upper tail of censored follow-up times is at most this many interquartile ranges long, because a study ends.
+
+The tail reaches from the third quartile to the 99th percentile. Its length is 0.5 for a uniform distribution, and 1.2
+for a normal one.
+"""
 
 _ONSET_MAX, _BEFORE_ANY_CENSORING = 0.6, 0.25
-"""If a study follows all patients for a minimum time, censoring sets in abruptly, within so many interquartile ranges,
-and this share of the events comes earlier. That allows for the longer tail of a study in which most have the event."""
+"""These two limits recognise a study that follows all patients for a minimum time.
+
+Censoring then sets in abruptly: the 1st percentile of the censored times lies within `_ONSET_MAX` interquartile ranges
+of their first quartile. At least the share `_BEFORE_ANY_CENSORING` of the events comes before that percentile. Such a
+study may have a longer tail of censored times, as it does if most patients have the event.
+"""
 
 _ZEROS_MAX = 0.05
-"""Few patients are followed for no time at all, but many measurements are 0."""
+"""At most this share of a column's values may be 0 if it is to look like a follow-up time. Few patients are followed
+for no time at all, but many measurements are 0.
+"""
 
 
 def survival_note(target: Column, truth: Numbers, features: Sequence[tuple[Column, Numbers]]) -> str | None:
-    """If the target and a feature look like an event and its time, in either order."""
+    """Returns a note that suggests a Cox model if the target and a feature look like an event and its follow-up time,
+    and else None.
+
+    The target may be either the event or the time.
+
+    Args:
+        truth: the target's value for each row.
+        features: each feature's column, with its value for each row.
+    """
     pairs = [(column, cells, target, truth) for column, cells in features]
     pairs += [(target, truth, column, cells) for column, cells in features]
     evidence = [_evidence(*pair) for pair in pairs]
@@ -61,7 +84,11 @@ def survival_note(target: Column, truth: Numbers, features: Sequence[tuple[Colum
 
 
 def _evidence(time: Column, times: Numbers, event: Column, codes: Numbers) -> float:
-    """0 unless these columns may be a follow-up time and its event; higher for likelier pairs."""
+    """Returns a score for how much two columns look like a follow-up time and its event indicator.
+
+    The score is 0 if they do not look like such a pair, and is higher for likelier pairs. Both their values and their
+    names count.
+    """
     if time.classes:
         return 0.0
     known = ~np.isnan(times) & ~np.isnan(codes)
@@ -76,7 +103,16 @@ def _evidence(time: Column, times: Numbers, event: Column, codes: Numbers) -> fl
 
 
 def _earlier_ends(times: Numbers, censored: np.ndarray, *, is_named: bool) -> float:
-    """The share of pairs in which the event comes before the censoring; 0 if the times do not behave like that."""
+    """Measures how much earlier the events come than the censored times, as evidence that `times` are follow-up times.
+
+    It returns the share of all pairs of an event and a censored row in which the event has the earlier time. It returns
+    0 if that share is not clearly above one half, or if neither the distribution of the times nor their name suggests a
+    follow-up.
+
+    Args:
+        censored: whether each row is assumed to be censored.
+        is_named: whether the column's name suggests a follow-up time.
+    """
     if min(censored.sum(), (~censored).sum()) < _ROWS_MIN:
         return 0.0
     events = times[~censored]
@@ -98,7 +134,11 @@ def _earlier_ends(times: Numbers, censored: np.ndarray, *, is_named: bool) -> fl
 
 
 def count_note(target: Column, truth: Numbers) -> str | None:
-    """If the target of a regression has whole numbers that crowd towards 0."""
+    """Returns a note that suggests a Poisson model if the target of a regression looks like a count, and else None.
+
+    A count consists of whole numbers that are not negative and crowd towards 0. `truth` holds the target's value for
+    each row.
+    """
     counts = truth[~np.isnan(truth)]
     if target.classes or not len(counts) or counts.min() < 0 or (counts % 1).any():
         return None

@@ -1,4 +1,6 @@
-"""Finds the columns that an option lists. The list is split at commas, but a name such as `weight, kg` has one, too."""
+"""Recovers the column names in an option's comma-separated list, although a name such as `weight, kg` contains a comma
+itself.
+"""
 
 from collections.abc import Collection, Sequence
 
@@ -6,9 +8,11 @@ from p2pnode.config.data_schema import name_key
 
 
 def whole_names(parts: Sequence[str], columns: Collection[str]) -> list[str]:
-    """Returns the parts of a list without the empty ones, and joins neighbours that together name a column.
+    """Returns the column names in a list that was split at commas, by rejoining adjacent `parts` that together name one
+    of the `columns`.
 
-    Neighbours that are all columns themselves stay apart. An unknown name stays, so that the caller can refuse it.
+    Adjacent parts stay separate if each of them is a column itself. Empty parts are dropped. An unknown name stays in
+    the result, so that the caller can refuse it.
     """
     known = {name_key(name) for name in columns}
     split = [(name, [name_key(part) for part in name.split(",")]) for name in columns if "," in name]

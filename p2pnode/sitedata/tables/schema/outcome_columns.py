@@ -1,4 +1,9 @@
-"""Makes the schema's columns for the time to an event, from what the owner names. It never guesses an unclear event."""
+"""Builds and checks the schema's outcome columns for Cox and Poisson models: the event, the follow-up time and the
+exposure.
+
+The tables' owner names these columns. If it is unclear which value is the event, the module raises an error and never
+guesses.
+"""
 
 import re
 import shlex
@@ -17,10 +22,13 @@ from p2pnode.sitedata.tables.schema.survey import FEW, Survey
 from p2pnode.sitedata.wording import listed
 
 _CODINGS = (("0", "1"), ("no", "yes"), ("n", "y"), ("false", "true"))
-"""The value for censoring and that for the event, where a column's name leaves no doubt."""
+"""These pairs are the usual codings of an event column: the value for censoring, and then the value for the event.
+
+They apply without a question to the user only if the column's name does not suggest the reverse.
+"""
 
 _MAY_BE_REVERSED = re.compile(r"cens|cnsr|zens|aliv|surviv|living|free|leb(t|end)", re.IGNORECASE)
-"""Names of columns in which 1 may stand for no event."""
+"""This pattern matches column names such as "censored" and "alive", in which 1 may mean that no event occurred."""
 
 
 class _AmbiguousEvent(ConfigError):
@@ -34,7 +42,14 @@ class _AmbiguousEvent(ConfigError):
 
 @dataclass(frozen=True)
 class NamedTarget:
-    """What `--target` says: `NAME`, `NAME>NUMBER`, or for the event of a Cox model also `NAME=VALUE`."""
+    """Holds the parsed value of the option `--target`: `NAME`, `NAME>NUMBER`, or for the event of a Cox model also
+    `NAME=VALUE`.
+
+    Args:
+        name: the name of the target column.
+        above: the threshold in `NAME>NUMBER`, or None.
+        value: the event's value in `NAME=VALUE`, or None.
+    """
 
     name: str
     above: float | None = None
@@ -42,7 +57,11 @@ class NamedTarget:
 
     @classmethod
     def parse(cls, text: str, *, is_event: bool) -> Self:
-        """The caller must check whether the whole text is the name of a column."""
+        """Parses the text of `--target`. The form `NAME=VALUE` is recognised only if `is_event` says that the model is
+        a Cox model.
+
+        A column's name may itself contain ">" or "=". So the caller must check whether the whole text names a column.
+        """
         if threshold := re.fullmatch(r"(.+?)\s*>\s*(-?[0-9]+(?:\.[0-9]+)?)", text):
             return cls(threshold[1], above=float(threshold[2]))
         if is_event and (equation := re.fullmatch(r"(.+?)\s*=\s*(.+)", text)):
@@ -50,7 +69,11 @@ class NamedTarget:
         return cls(text)
 
     def events_among(self, categories: tuple[str, ...]) -> tuple[str, ...]:
-        """The categories that it names as the event. `NAME=A,B` names two, unless `A,B` is one category."""
+        """Returns those of the target column's categories that `--target` names as the event of a Cox model.
+
+        `NAME>NUMBER` names all numbers above the threshold. `NAME=A,B` names two categories, unless `A,B` is itself a
+        category. The result is empty if a named value is not among the categories.
+        """
         if self.above is not None:
             return tuple(one for one in categories if _is_number(one) and float(value_key(one)) > self.above)
         by_key, value = {value_key(one): one for one in categories}, self.value or ""
@@ -65,10 +88,17 @@ def _is_number(text: str) -> bool:
 
 
 def event_column(survey: Survey, named: NamedTarget, patients: Survey | None) -> Column:
-    """The target of a Cox model.
+    """Returns the schema's target column for a Cox model, which lists the column's categories and says which of them
+    are the event.
+
+    Args:
+        survey: the cells of the target column.
+        named: the parsed option `--target`.
+        patients: the column that identifies patients, or None.
 
     Raises:
-        ConfigError: if the column has many values, or it is unclear which of them is the event.
+        ConfigError: if the column is empty, has many values or has a rare or personal one, if it is unclear which value
+            is the event, or if censored rows seem to be left empty.
     """
     name, missing = survey.name, tuple(survey.words(NO_OUTCOME))
     found = {key: text for key, text in survey.categories.items() if key not in set(map(value_key, missing))}
@@ -102,6 +132,12 @@ def event_column(survey: Survey, named: NamedTarget, patients: Survey | None) ->
 
 
 def _events(name: str, named: NamedTarget, categories: tuple[str, ...], *, is_usual: bool) -> tuple[str, ...]:
+    """Returns the categories that are the event: those that `--target` names, or else the second value of a usual
+    coding such as 0/1.
+
+    Raises:
+        ConfigError: if the event is unclear, or if the named value does not occur.
+    """
     example = f"as in --target {shlex.quote(f'{name}=VALUE')}. Rows with any other value are censored"
     if named.above is None and named.value is None:
         if is_usual and not _MAY_BE_REVERSED.search(name):
@@ -119,7 +155,11 @@ def _events(name: str, named: NamedTarget, categories: tuple[str, ...], *, is_us
 
 
 def censored_codes(survey: Survey, event: Column) -> str | None:
-    """A note on censored values such as 9 or -1. They may be a competing cause, so they stay in the table."""
+    """Returns a warning if the event column counts values such as 9 or -1 as censored, although they may mean
+    "unknown", and else None.
+
+    Such a value may also stand for a competing cause, so its rows stay in the table.
+    """
     if not survey.are_numbers:
         return None
     censored = {value_key(one) for one in event.categories if one not in event.events}
@@ -132,7 +172,11 @@ def censored_codes(survey: Survey, event: Column) -> str | None:
 
 
 def refuse_codes_as_counts(name: str, counts: Numbers) -> None:
-    """Raise `ConfigError` if a count's many rows have only two values and no 0, as a status coded 1 and 2 has."""
+    """Raises `ConfigError` if a target that was declared a count looks like a status that is coded as, for example, 1
+    and 2.
+
+    That is the case if it has at least 50 filled rows, but only two distinct values, both of which are above 0.
+    """
     known = counts[~np.isnan(counts)]
     if len(known) >= 5 * FEW and len(values := np.unique(known)) == 2 and values[0] > 0:
         raise ConfigError(
@@ -144,10 +188,16 @@ def refuse_codes_as_counts(name: str, counts: Numbers) -> None:
 
 
 def period_column(survey: Survey, option: str) -> Column:
-    """The time or the exposure. A high code such as 999 stays a number: it may be the end of a study.
+    """Returns the schema's column for a follow-up time or an exposure, with the codes and words that mean a missing
+    value.
+
+    Only negative codes count as missing. A high code such as 999 stays a number, because it may be the end of a study.
+
+    Args:
+        option: the command-line option that named the column, for the error message.
 
     Raises:
-        ConfigError: if the column has no numbers.
+        ConfigError: if the column does not hold numbers.
     """
     if not survey.are_numbers:
         raise ConfigError(

@@ -1,4 +1,4 @@
-"""Tells people's names from the labels of categories, as far as their spelling allows."""
+"""Distinguishes people's names from the labels of categories, as far as their spelling allows."""
 
 import re
 from collections.abc import Collection
@@ -12,8 +12,8 @@ from p2pnode.sitedata.tables.schema.survey import FEW, Survey
 _WORD = r"(\p{Lu}'|Ma?c)?\p{Lu}\p{Ll}+(-\p{Lu}\p{Ll}+)?"
 _FULL_NAME = (
     r"^(\p{Lu}\p{Ll}+(-\p{Lu}\p{Ll}+)?|(\p{Lu}\.)+),? (\p{Lu}\. |(van|von|de[nlr]?|da|di) )*\p{Lu}[\pL'-]*\p{Ll}$"
-    rf"|^{_WORD}(, ?\p{{Lu}}{{1,2}}|,? (\p{{Lu}}\. ?)+)$"  # Okafor, C.
-    r"|^[\p{Lu}'-]{3,}(, ?|\^)\p{Lu}[\pL.]*( \p{Lu}\.?)?$"  # OKAFOR, CHIDI
+    rf"|^{_WORD}(, ?\p{{Lu}}{{1,2}}|,? (\p{{Lu}}\. ?)+)$"  # This matches "Okafor, C."
+    r"|^[\p{Lu}'-]{3,}(, ?|\^)\p{Lu}[\pL.]*( \p{Lu}\.?)?$"  # This matches "OKAFOR, CHIDI".
 )
 
 _LABEL_WORD = re.compile(
@@ -28,10 +28,10 @@ _LABEL_WORD = re.compile(
     r"|\w{4,}((?<![mfde])(?<![fd]r)ed|tion|sion|ment|ness|ity|ance|ency|ology|itis|osis|oma|[ae]mia|[eo]c?tomy|therapy|ive|ous|ical|ican)"
     r"|asian|caucasian"
 )
-"""Words of categories that are hardly anybody's name."""
+"""This pattern matches words that are common in the labels of categories, and are hardly ever a person's name."""
 
 _NOBODY = frozenset({"other", "others", "unknown", "none", "missing", "not recorded"})
-"""Keys that a column of names may have, too."""
+"""These lower-case values name no person, but may also occur in a column of names. The checks for names ignore them."""
 
 _PLACES_AND_THINGS = re.compile(
     r"(?i)city|town|country|county|region|state|site|cent(er|re)|hospital|ward|place|drug|medic|treat|diagnos|type"
@@ -41,22 +41,32 @@ _SEVERAL = 5
 
 
 def _is_label(text: str) -> bool:
+    """Returns whether the text contains a word that is typical of a category's label, such as "former" or "severe"."""
     return any(_LABEL_WORD.fullmatch(word) for word in re.findall(r"\w+", text.lower()))
 
 
 def _look_like(pattern: str, texts: Collection[str]) -> bool:
-    """Whether nearly all are spelt so, and at most half have a word of a label."""
+    """Returns whether the texts look like people's names of the form that the regular expression describes.
+
+    At least 80 % of the texts must match, and at most half may contain a word that is typical of a category's label.
+    """
     if not texts or matching(pa.array([*texts], pa.string()), pattern).mean() < 0.8:
         return False
     return 2 * sum(map(_is_label, texts)) <= len(texts)
 
 
 def _candidates(texts: Collection[str]) -> list[str]:
+    """Returns the texts that could be names, by dropping placeholders such as "unknown" and "other"."""
     return [text for text in texts if text.lower() not in _NOBODY]
 
 
 def are_full_names(survey: Survey) -> bool:
-    """Categories of two capitalised words, such as "North East", mostly share some."""
+    """Returns whether the values of a column look like people's full names. It judges only columns with 5 to 50
+    distinct values.
+
+    Labels such as "North East" also consist of two capitalised words. Unlike names, they mostly share words with each
+    other.
+    """
     if not _SEVERAL <= survey.different <= 5 * FEW:
         return False
     texts = _candidates(survey.categories.values())
@@ -66,7 +76,11 @@ def are_full_names(survey: Survey) -> bool:
 
 
 def mentions_somebody(text: str) -> bool:
-    """Whether a phrase has two capitalised words in a row that are no label, as "consent via Maria Lopez" has."""
+    """Returns whether a phrase seems to contain a person's full name, as "consent via Maria Lopez" does.
+
+    It looks for two adjacent capitalised words that are neither a category's label nor part of the name of a disease or
+    test.
+    """
     words = re.findall(r"\w+(?:['-]\w+)*|[^\w\s]", text)
     if not any(word.islower() and len(word) > 2 and word not in {"and", "the", "for"} for word in words):
         return False  # A heading capitalises all other words.
@@ -78,11 +92,18 @@ def mentions_somebody(text: str) -> bool:
 
 
 def _is_eponym(following: list[str]) -> bool:
+    """Returns whether the words that follow a name begin with one such as "disease" or "score", so that the name
+    denotes a thing.
+    """
     return bool(following and re.fullmatch(r"disease|syndrome|virus|\w+oma|score|scale|test", following[0].lower()))
 
 
 def doubt(survey: Survey, categories: Collection[str]) -> str | None:
-    """A note on listed categories that may be people's names, but are too few or too short to tell."""
+    """Returns a warning if the categories that a schema will list for a column may be people's names, and else None.
+
+    It covers names that are too few or too short to be recognised with certainty, so that their column stays in the
+    schema.
+    """
     texts = _candidates(categories)
     if len(texts) < 2:
         return None
@@ -103,7 +124,9 @@ def doubt(survey: Survey, categories: Collection[str]) -> str | None:
 
 
 def _each_at_one_site(survey: Survey) -> bool:
-    """Whether no two files share a value, as with the sites' staff."""
+    """Returns whether there are several files and each of the column's values occurs in only one, as the names of a
+    site's staff do.
+    """
     sites = survey.sites
     keys = survey.categories.keys() - _NOBODY
     return len(survey.files) > 1 and all(len(np.unique(sites[survey.rows_of(key)])) == 1 for key in keys)

@@ -1,4 +1,7 @@
-"""Notes on columns that are read as written, but may not mean what a model takes them to mean."""
+"""Warns of columns that can be read without error, but may not mean what a model takes them to mean.
+
+Examples are codes or units that differ between sites, and features that leak the target.
+"""
 
 from itertools import combinations
 
@@ -13,16 +16,23 @@ from p2pnode.sitedata.wording import listed
 
 _ROWS_MIN = 20
 _CHANCE = 1e-9
-"""A pattern that is less likely by chance is real, however many columns there are."""
+"""A pattern counts as real if the probability that it arises by chance is below this value, however many columns the
+table has.
+"""
 
 
 def _by_file(survey: Survey, cells: Numbers) -> list[tuple[str, Numbers]]:
+    """Splits a column's values by file, and returns the path and the values of each file."""
     sites = survey.sites
     return [(str(file.cells.path), cells[sites == i]) for i, file in enumerate(survey.files)]
 
 
 def ticked_options(survey: Survey, column: Column) -> str | None:
-    """If the categories are combinations of the options of a question."""
+    """Returns a warning if a column's categories, such as "1,3", are combinations of the options of a multiple-choice
+    question.
+
+    It returns None for any other column.
+    """
     if not column.categories or not survey.are_options:
         return None
     return (
@@ -32,7 +42,14 @@ def ticked_options(survey: Survey, column: Column) -> str | None:
 
 
 def differing_codes(survey: Survey, column: Column, cells: Numbers) -> str | None:
-    """If each of two files often has a code that the other one lacks."""
+    """Returns a warning if two files seem to code the same column differently, such as 0/1 and 1/2, and else None.
+
+    It warns if each of two files often has a code that the other lacks, or if their codes are shifted against each
+    other. It also warns if a file has only 1 and empty cells in a column of numbers.
+
+    Args:
+        cells: the number or the category's index for each row of all files.
+    """
     if len(survey.files) < 2 or (not column.classes and (survey.different > FEW + 2 or np.nansum(cells % 1))):
         return None
     files = _by_file(survey, cells)
@@ -66,10 +83,19 @@ def differing_codes(survey: Survey, column: Column, cells: Numbers) -> str | Non
 
 
 def differing_meaning(survey: Survey, column: Column, cells: Numbers, target: Column, truth: Numbers) -> str | None:
-    """If the numbers of two files hardly overlap, or the column goes with the target in opposite directions."""
+    """Returns a warning if a feature seems to have different units or reversed codes in two files, and else None.
+
+    It warns if the numbers of two files hardly overlap, or if the feature rises with the target in one file and falls
+    with it in another.
+
+    Args:
+        cells: the feature's value for each row of all files.
+        truth: the target's value for each row of all files.
+    """
     if len(survey.files) < 2 or len(column.classes) > 2:
         return None
-    if not column.classes:  # a code for a missing value is no other unit, and has its own note
+    # A code for a missing value must not be mistaken for another unit. It gets a note of its own.
+    if not column.classes:
         codes = codes_in_files([part for _, part in _by_file(survey, cells)])
         cells = np.where(np.isin(cells, codes), np.nan, cells)
     middles, trends = [], []
@@ -93,12 +119,17 @@ def differing_meaning(survey: Survey, column: Column, cells: Numbers, target: Co
 
 
 def correlation(ones: Numbers, others: Numbers) -> float:
-    """Spearman's; 0 for a constant."""
+    """Returns Spearman's rank correlation of two arrays, or 0 if either array is constant."""
     return float(np.corrcoef(ranks(ones), ranks(others))[0, 1]) if np.ptp(ones) and np.ptp(others) else 0.0
 
 
 def leak(column: Column, cells: Numbers, target: Column, truth: Numbers) -> str | None:
-    """If the column alone gives the target away, by its values or by being empty."""
+    """Returns a warning if one feature alone gives the target away, by its values or by being empty, and else None.
+
+    Args:
+        cells: the feature's value for each row.
+        truth: the target's value for each row.
+    """
     cells, truth = cells[~np.isnan(truth)], truth[~np.isnan(truth)]
     if len(truth) < _ROWS_MIN or not np.ptp(truth):
         return None
@@ -110,7 +141,11 @@ def leak(column: Column, cells: Numbers, target: Column, truth: Numbers) -> str 
 
 
 def _bins(column: Column, cells: Numbers, count: int) -> np.ndarray:
-    """For each row the number of its category, or of its quantile. Empty cells have one of their own."""
+    """Groups the rows by a column's value, and returns the index of each row's bin.
+
+    Each distinct value has its own bin, unless the column has many distinct numbers. These are cut into about `count`
+    quantiles. Empty cells have a bin of their own.
+    """
     if not column.categories and len(found := np.unique(cells[known := ~np.isnan(cells)])) > 2 * FEW:
         edges = np.unique([found[1], *np.quantile(cells[known], np.linspace(0, 1, count + 1)[1:-1])])
         cells = np.where(known, np.searchsorted(edges, cells, "right"), np.nan)
@@ -118,6 +153,7 @@ def _bins(column: Column, cells: Numbers, count: int) -> np.ndarray:
 
 
 def _leak(column: Column, cells: Numbers, truth: Numbers) -> str | None:
+    """Returns a phrase that says how a feature gives away a target of numbers, or None if it does not."""
     known = ~np.isnan(cells)
     if not column.categories and known.sum() >= _ROWS_MIN and abs(correlation(cells[known], truth[known])) > 0.98:
         return "both put the rows in nearly the same order"
@@ -131,6 +167,7 @@ def _leak(column: Column, cells: Numbers, truth: Numbers) -> str | None:
 
 
 def _leak_of_classes(column: Column, cells: Numbers, truth: np.ndarray, target: Column) -> str | None:
+    """Returns a phrase that says how a feature gives away a target of classes, or None if it does not."""
     sizes, empty = np.bincount(truth), np.isnan(cells)
     bins = _bins(column, cells, FEW)
     rows = np.bincount(bins)
@@ -150,7 +187,8 @@ def _leak_of_classes(column: Column, cells: Numbers, truth: np.ndarray, target: 
                 return f"where it {what}, {found:,} of {where.sum():,} rows are of class {target.classes[label]!r}"
         if not column.categories and min((own & ~empty).sum(), (~own & ~empty).sum()) >= FEW:
             order, inside = ranks(cells[~empty]), own[~empty]
-            if abs(order[inside].mean() - order[~inside].mean()) > 0.49 * len(order):  # an AUC above 0.99
+            # This difference of the mean ranks corresponds to an AUC above 0.99.
+            if abs(order[inside].mean() - order[~inside].mean()) > 0.49 * len(order):
                 return f"one threshold on it sets class {target.classes[label]!r} apart"
     table = np.zeros((len(rows), len(sizes)))
     np.add.at(table, (bins, truth), 1)

@@ -1,10 +1,11 @@
-"""The rule by which a value of a table may enter an inferred schema, which all members see.
+"""Decides which values of a site's table may enter an inferred schema, which all members see.
 
-A value may enter if at least `PATIENTS_MIN` patients have it, it is short, and it shows no title of a person, full name
-within a phrase, address for mail or long number. Without a column that identifies patients, each row counts as one.
-Digits and the words of fixed lists, such as "yes" and "unknown", may always enter: they describe nobody.
+A value may enter if at least `PATIENTS_MIN` patients have it, if it is short, and if it does not look personal. A value
+looks personal if it contains a person's title, a full name within a phrase, an email address, or a long number within
+other text. If no column identifies patients, each row counts as one patient. Single digits and the words of fixed
+lists, such as "yes" and "unknown", may always enter, because they describe nobody.
 
-What still leaks: the names of the columns, and that at least so many patients have each listed value.
+The schema still reveals the names of the columns, and that at least `PATIENTS_MIN` patients have each listed value.
 """
 
 import math
@@ -22,19 +23,33 @@ from p2pnode.sitedata.tables.schema.survey import Survey
 from p2pnode.sitedata.wording import listed
 
 PATIENTS_MIN = 5
+"""At least this many patients must have a value before an inferred schema may show it to all members."""
 LENGTH_MAX = 80
+"""A value may have at most this many characters if an inferred schema is to show it to all members."""
 
 PLAIN = NO_NUMBER | {*"0123456789", *"+x", "-1", "yes", "no", "y", "n", "true", "false", "f", "m", "female", "male"}
-"""Keys of the values that may always enter."""
+"""These values, in their normalised spelling, may always enter a schema however rare they are, because they describe
+nobody.
+"""
 
 _PERSONAL = re.compile(r"\b(Mrs?|Ms|Miss|Dr|Prof|Herr|Frau|Mme)(\. ?| )[^\W\d_a-z]|\w@\w+\.\w|^(?=.*\D).*[0-9]{7}")
 
 
 def shared_values(survey: Survey, patients: Survey | None) -> set[str]:
-    """The keys of the column's categories that may enter a schema."""
+    """Returns the normalised keys of those categories of a column that may enter a schema, which all members see.
+
+    A category may enter if it is on a fixed list of harmless values, or if it is short, does not look personal, and
+    belongs to at least `PATIENTS_MIN` patients.
+
+    Args:
+        survey: the column of categories.
+        patients: the column that identifies patients. If it is None or covers other files, each row counts as one
+            patient.
+    """
     units = None if patients is None or len(patients.files) != len(survey.files) else patients.units
 
     def is_common(key: str) -> bool:
+        # Patients are counted instead of rows, because one patient with many rows must not make a value look common.
         rows = survey.rows_of(key)
         return bool((rows.sum() if units is None else len(np.unique(units[rows]))) >= PATIENTS_MIN)
 
@@ -42,18 +57,31 @@ def shared_values(survey: Survey, patients: Survey | None) -> set[str]:
 
 
 def _is_label(text: str) -> bool:
+    """Returns whether a category's text is fit to be shown to all members: it is short, and does not look personal.
+
+    The reserved name "(other)" is not fit either.
+    """
     return len(text) <= LENGTH_MAX and text != OTHER and not _PERSONAL.search(text) and not mentions_somebody(text)
 
 
 def of_enough_rows(cells: Numbers) -> Numbers:
-    """A site's numbers for the centre and scale in a schema; none if they are too few to hide in a mean."""
+    """Returns a site's values of a column unchanged, or an empty array if fewer than `PATIENTS_MIN` of them are filled.
+
+    The result goes into the centre and scale that a schema shows to all members. A mean of fewer values would not hide
+    them.
+    """
     return cells if (~np.isnan(cells)).sum() >= PATIENTS_MIN else cells[:0]
 
 
 def coarse_statistics(reports: Sequence[bytes]) -> tuple[Scaler, list[int]]:
-    """Centres and scales that one row seldom changes, and the positions of the columns that show no scale.
+    """Combines the sites' reports of means and deviations into a rounded centre and scale for each column.
 
-    A scale has two digits, of which the second is 0 or 5. A centre is a multiple of a twentieth to a half of it.
+    The rounding is so coarse that one row seldom changes the result. A scale keeps two significant digits, of which the
+    second is 0 or 5. A centre is rounded to the same unit, which is between a twentieth and a half of the scale.
+
+    Returns:
+        The centres and scales, and the positions of the columns whose scale is just the default of 1, because the
+        reports show no spread.
     """
     centres, scales, guessed = list[float](), list[float](), []
     for at, column in enumerate(np.frombuffer(combine(reports, 0), AGREED)):
@@ -66,7 +94,10 @@ def coarse_statistics(reports: Sequence[bytes]) -> tuple[Scaler, list[int]]:
 
 
 def exceptions(schema: DataSchema, files: Sequence[Values]) -> Iterator[str]:
-    """Notes on values of these tables that a given schema lists, although the rule would withhold them."""
+    """Yields a warning for each column in which a given schema lists values that are rare or personal in these tables.
+
+    All members see the schema, and an inferred schema would have withheld these values.
+    """
     patients = None if schema.group is None else Survey(files, schema.group)
     for column in schema.row_columns:
         if column.categories:
