@@ -27,13 +27,18 @@ def load_own(reference: str) -> Rule:
     """
     place, _, name = reference.rpartition(":")
     if not place.endswith(".py"):
-        raise ConfigError(f"rule = {reference!r}: not in a file", remedy="write FILE.py:NAME, or install a plug-in")
+        raise ConfigError(
+            f"rule = {reference!r}: not in a file",
+            remedy="write FILE.py:NAME, or install a plug-in",
+            code="rule.not-in-a-file",
+        )
     function = import_object(reference, "rule")
     given = list(inspect.signature(function).parameters.values())[1:] if inspect.isfunction(function) else None
     if given is None or any(one.name not in ARGUMENTS and one.default is one.empty for one in given):
         raise ConfigError(
             f"rule = {reference!r}: no function that p2pnode can call",
             remedy=f"take (n, d) vectors, and of these arguments what you need: {', '.join(ARGUMENTS)}",
+            code="rule.not-callable",
         )
     digest = blake2b(Path(place).read_bytes(), digest_size=8).hexdigest()
     rule = Rule(
@@ -60,6 +65,7 @@ def loaded_own(name: str) -> Rule:
     others = [rule.kernel for other, rule in _loaded.items() if other.partition("@")[0] == function]
     why = f"{others[-1]} is another version of it" if others else "this node does not know its code"
     raise ConfigError(
-        f"rule = {name!r}: a rule of somebody's own, and {why}. Remedy: copy the file from the creator of the genesis, "
-        'and name it in node.toml, as rule = "FILE.py:NAME"'
+        f"rule = {name!r}: a rule of somebody's own, and {why}",
+        remedy='copy the file from the creator of the genesis, and name it in node.toml, as rule = "FILE.py:NAME"',
+        code="rule.code-missing",
     )

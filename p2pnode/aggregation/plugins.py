@@ -37,18 +37,24 @@ def plugin_rule(name: str, built_in: Collection[str]) -> Rule | None:
     rule = load(GROUP, name)
     source = distribution_of(discover(GROUP)[name])
     if not isinstance(rule, Rule):
-        raise ConfigError(f"{GROUP}: {name!r}, of {source}, is no Rule", remedy=f"fix or uninstall {source}")
+        raise ConfigError(
+            f"{GROUP}: {name!r}, of {source}, is no Rule", remedy=f"fix or uninstall {source}", code="plugin.invalid"
+        )
     for alias in rule.aliases:
         if alias in built_in:
             raise _shadowed(source, alias)
     if (wrong := _mistake(rule, name)) is not None:
-        raise ConfigError(f"{GROUP}: {name!r}, of {source}: {wrong}", remedy=f"fix or uninstall {source}")
+        raise ConfigError(
+            f"{GROUP}: {name!r}, of {source}: {wrong}", remedy=f"fix or uninstall {source}", code="plugin.invalid"
+        )
     return rule
 
 
 def _shadowed(source: str, name: str) -> ConfigError:
     return ConfigError(
-        f"{GROUP}: {source} offers a rule {name!r}, which is built in", remedy="rename it there, or uninstall it"
+        f"{GROUP}: {source} offers a rule {name!r}, which is built in",
+        remedy="rename it there, or uninstall it",
+        code="plugin.name-taken",
     )
 
 

@@ -319,6 +319,7 @@ def find(name: str) -> Rule:
         raise ConfigError(
             f"{name!r}: {rule.name} needs the node's own vector, which buckets average with others",
             remedy="choose nnm, or a rule that treats all vectors alike",
+            code="rule.buckets-hide-own-vector",
         )
     return with_pre_aggregation(before, rule)
 
@@ -364,12 +365,16 @@ def _part(what: str, text: str, whole: str, table: Mapping[str, P], others: Mapp
         return known[word].set_to(numbers.split(",") if equals else ())
     context = f" in {whole!r}" if "+" in whole or "=" in whole else ""
     if word in _by_any_name(others):
-        raise ConfigError(f"{word!r}{context} is no {what}", remedy=f"{place}")
+        raise ConfigError(f"{word!r}{context} is no {what}", remedy=place, code="rule.wrong-position")
     near = get_close_matches(word, known, n=1)
     hint = f" (did you mean {near[0]!r}?)" if near else ""
     code = ", or install the plug-in that provides it, or name your own code as FILE.py:NAME"
     install = code if table is not PRE_AGGREGATIONS else ""
-    raise ConfigError(f"unknown {what} {word!r}{context}{hint}", remedy=f"choose one of {', '.join(table)}{install}")
+    raise ConfigError(
+        f"unknown {what} {word!r}{context}{hint}",
+        remedy=f"choose one of {', '.join(table)}{install}",
+        code="rule.unknown",
+    )
 
 
 def _by_any_name(table: Mapping[str, P]) -> dict[str, P]:

@@ -29,7 +29,9 @@ from p2pnode.system.formats import CHANGE
 CHANGE_BYTES_MAX = 8192
 """Largest change, some 14 new members. Bounds the memory that a peer's proposal takes."""
 
-_REMEDY = "Remedy: get it again from where it came"
+
+def _damaged(source: str | Path, cause: str) -> ConfigError:
+    return ConfigError(f"{source}: {cause}", remedy="get it again from where it came", code="change.damaged")
 
 
 class CanonicalSettings(Settings):
@@ -57,17 +59,17 @@ class CanonicalSettings(Settings):
             ConfigError: naming the source, if none has.
         """
         if len(data) > cls.bytes_max:
-            raise ConfigError(f"{source}: {len(data)} bytes, and {cls.bytes_max} are allowed. {_REMEDY}")
+            raise _damaged(source, f"{len(data)} bytes, and {cls.bytes_max} are allowed")
         try:
             values = json.loads(data)
         except (ValueError, RecursionError) as error:
-            raise ConfigError(f"{source}: not JSON ({error}). {_REMEDY}") from error
+            raise _damaged(source, f"not JSON ({error})") from error
         if not isinstance(values, dict):
-            raise ConfigError(f"{source}: not a JSON object. {_REMEDY}")
+            raise _damaged(source, "not a JSON object")
         CHANGE.refuse_newer(values.get("version"), source)
         document = check(cls, values, source)
         if document.encoded != data:
-            raise ConfigError(f"{source}: another encoding than p2pnode's. {_REMEDY}")
+            raise _damaged(source, "another encoding than p2pnode's")
         return document
 
 
@@ -155,12 +157,14 @@ def next_genesis(genesis: Genesis, change: ChangeDocument, step: int, *, decided
         raise ConfigError(
             f"the change is one of network {change.network[:8]}, and this is {genesis.network.hex()[:8]}",
             remedy="another change came first, so propose this one again",
+            code="change.other-network",
         )
     if not genesis.first_step <= step <= genesis.training.steps:
         raise ConfigError(
             f"a change after {step} steps: this network takes the steps from {genesis.first_step} to "
             f"{genesis.training.steps}",
             remedy="let it take effect within them",
+            code="change.step-out-of-range",
         )
     previous = PreviousEpoch(network=change.network, steps=genesis.first_step, first=genesis.first_network.hex())
     values = genesis.model_dump()
@@ -176,7 +180,9 @@ def next_genesis(genesis: Genesis, change: ChangeDocument, step: int, *, decided
     _require_same_trust(genesis, changed, change.remove if decided else change.proven)
     _require_holders(changed, len(genesis.members) - len(change.remove) - _renewed(genesis, change))
     if not change.replace and changed.model_copy(update={"previous": genesis.previous}).network == genesis.network:
-        raise ConfigError("the change changes nothing", remedy="choose other values than those in force")
+        raise ConfigError(
+            "the change changes nothing", remedy="choose other values than those in force", code="change.empty"
+        )
     training = changed.training.model_copy(update={"steps": max(step, changed.training.steps)})
     return changed.model_copy(update={"training": training, "previous": previous.model_copy(update={"steps": step})})
 
@@ -276,19 +282,22 @@ def _require_changeable(genesis: Genesis) -> None:
     if not RECONFIGURATION.covers(genesis.committee):
         raise ConfigError(
             f"f = {genesis.f}: {len(genesis.members)} members cannot agree on a change, which needs {RECONFIGURATION}",
-            remedy=f"{_next_run(genesis)}",
+            remedy=_next_run(genesis),
+            code="change.too-few-members",
         )
     recipe, f = genesis.resolved_recipe, genesis.f
     if any(exchange.quorum(genesis.committee) <= 2 * f for exchange in recipe.exchanges):
         raise ConfigError(
-            f"{recipe.name}: a step may wait for {2 * f} members only, so some could take it after the change. Remedy: "
-            + _next_run(genesis)
+            f"{recipe.name}: a step may wait for {2 * f} members only, so some could take it after the change",
+            remedy=_next_run(genesis),
+            code="change.recipe-unsupported",
         )
     if genesis.deal is not None:
         raise ConfigError(
             "circle: a hash of the genesis deals the neighbours. Whoever proposes a change could try many, and "
             "choose the neighbours of a victim",
-            remedy=f"{_next_run(genesis)}",
+            remedy=_next_run(genesis),
+            code="change.circles-unsupported",
         )
 
 
@@ -300,6 +309,7 @@ def _require_noise(genesis: Genesis, changed: Genesis) -> None:
             raise ConfigError(
                 f"{name} = {new}: the noise that hides the members' samples was chosen for {now}",
                 remedy=f"choose {now} or less; or {_next_run(genesis)}, with a larger --privacy",
+                code="change.exceeds-privacy-budget",
             )
 
 
@@ -324,6 +334,7 @@ def _require_same_trust(genesis: Genesis, changed: Genesis, liars: Collection[st
         f"the change: the sites share their noise, and {danger}. Each site must agree to this change",
         remedy="let the run finish, and make the change in the next one, as by `p2pnode next propose HOME --continue "
         f"{option} --privacy EPSILON`. That run needs a larger ε, since the budget is for all runs",
+        code="change.needs-consent",
     )
 
 
@@ -335,6 +346,7 @@ def _require_holders(changed: Genesis, staying: int) -> None:
             f"the change: {needed} members must vouch for the model to the new ones, and {staying} would stay as they "
             "are",
             remedy="admit the new members first, and make the rest a second change",
+            code="change.too-few-stay",
         )
 
 
@@ -342,10 +354,14 @@ def _members(genesis: Genesis, change: ChangeDocument) -> list[dict[str, Any]]:
     present = {member.name: member for member in genesis.members}
     for name in (*change.remove, *(card.name for card in change.replace)):
         if name not in present:
-            raise ConfigError(f"{name}: no such member", remedy=f"choose one of {', '.join(present)}")
+            raise ConfigError(
+                f"{name}: no such member", remedy=f"choose one of {', '.join(present)}", code="member.unknown"
+            )
     for card in change.add:
         if card.name in present:
-            raise ConfigError(f"{card.name}: is a member", remedy="replace it, or give the new one another name")
+            raise ConfigError(
+                f"{card.name}: is a member", remedy="replace it, or give the new one another name", code="member.exists"
+            )
     cards = present | {card.name: _with_tokens(genesis, card) for card in (*change.replace, *change.add)}
     return [card.model_dump() for name, card in cards.items() if name not in change.remove]
 
@@ -391,12 +407,20 @@ def require_new_addresses(genesis: Genesis, change: ChangeDocument) -> None:
     """
     for card in change.replace:
         if card in genesis.members:
-            raise ConfigError(f"{card.name}: it has this card", remedy="give it a new key, or edit the card's address")
+            raise ConfigError(
+                f"{card.name}: it has this card",
+                remedy="give it a new key, or edit the card's address",
+                code="card.unchanged",
+            )
     renewed = {card.name for card in (*change.add, *change.replace)} | set(change.remove)
     taken = {member.address: member.name for member in genesis.members if member.name not in renewed}
     for card in (*change.add, *change.replace):
         if card.address is not None and (holder := taken.setdefault(card.address, card.name)) != card.name:
-            raise ConfigError(f"{card.name}: {holder} has its address {card.address}", remedy="edit it in the card")
+            raise ConfigError(
+                f"{card.name}: {holder} has its address {card.address}",
+                remedy="edit it in the card",
+                code="card.address-taken",
+            )
 
 
 def describe(genesis: Genesis, change: ChangeDocument) -> list[str]:

@@ -24,6 +24,7 @@ def resolve_circle(members: Committee, s: int | None, *, guarded: bool) -> Commi
         raise ConfigError(
             f"f = {members.f}: circles of {s} among {members.n} nodes tolerate f={most}",
             remedy=f"choose f={most}, or a larger circle",
+            code="circle.f-too-large",
         )
     return Committee(s + 1, tolerated(s))
 
@@ -48,4 +49,5 @@ def check_circle(
             f"circle = {circle.n - 1}: its bound is for one exchange of models by trimmed-mean over a plain or shown "
             "broadcast",
             remedy="leave it out, or choose the recipe circles",
+            code="circle.recipe-unsupported",
         )

@@ -42,7 +42,9 @@ def parse(given: str) -> ClassShares:
     try:
         return tuple(map(float, given.split(",")))
     except ValueError:
-        raise ConfigError(f"--class-shares {given}: not a list of numbers", remedy=f"{REMEDY}") from None
+        raise ConfigError(
+            f"--class-shares {given}: not a list of numbers", remedy=REMEDY, code="option.invalid-class-shares"
+        ) from None
 
 
 def stated_floor(recipe: str, f: int, *, balance: bool) -> float | None:

@@ -285,7 +285,11 @@ class Training(TrainingFields):
         if not recipe.shares_noise:
             return
         if self.privacy is None or self.noise_multiplier is None or self.clip is None:
-            raise ConfigError("shared_noise: it needs privacy, noise_multiplier and clip", remedy="state all three")
+            raise ConfigError(
+                "shared_noise: it needs privacy, noise_multiplier and clip",
+                remedy="state all three",
+                code="genesis.shared-noise-incomplete",
+            )
         require_sound(committee.n, committee.f, recipe.collusion, self.privacy, self.noise)
         if parameters is None and self.model is not None:
             parameters = self.model.parameters
@@ -383,7 +387,11 @@ class Genesis(NetworkFields):
         """
         n = len(self.members)
         if self.f >= n:
-            raise ConfigError(f"f = {self.f}: at least one of the {n} members must be honest", remedy=f"choose f < {n}")
+            raise ConfigError(
+                f"f = {self.f}: at least one of the {n} members must be honest",
+                remedy=f"choose f < {n}",
+                code="genesis.no-honest-member",
+            )
         return Committee(n, self.f)
 
     @property
@@ -483,14 +491,22 @@ class Genesis(NetworkFields):
         recipe.gradient_steps(genesis.training.steps)  # raises if there are none
         genesis.training.require_shareable(recipe, genesis.committee)
         if (steps := genesis.training.steps) < (taken := genesis.first_step):
-            raise ConfigError(f"{source}: steps = {steps}: the network has taken {taken}", remedy="choose more")
+            raise ConfigError(
+                f"{source}: steps = {steps}: the network has taken {taken}",
+                remedy="choose more",
+                code="genesis.steps-already-taken",
+            )
         if recipe.circle is not None and genesis.deal is None:
             raise ConfigError(
-                f"{source}: no deal", remedy="make the genesis with `p2pnode genesis new`, which draws it"
+                f"{source}: no deal",
+                remedy="make the genesis with `p2pnode genesis new`, which draws it",
+                code="genesis.no-deal",
             )
         if (scaling := genesis.training.scaling) is not None and not scaling.fits(genesis.training.data):
             raise ConfigError(
-                f"{source}: training.model.scaling does not fit the schema's columns", remedy="make the genesis again"
+                f"{source}: training.model.scaling does not fit the schema's columns",
+                remedy="make the genesis again",
+                code="genesis.scaling-mismatch",
             )
         if genesis.training.opens:
             _require_opening_round(genesis)
@@ -507,11 +523,16 @@ def loopback_among_remote(genesis: Genesis) -> list[Member]:
 def _require_opening_round(genesis: Genesis) -> None:
     remedy = 'write statistics = "schema" in the schema, with a public centre and scale for each column of numbers'
     if genesis.training.privacy is not None:
-        raise ConfigError("privacy: agreed statistics would reveal each site's exact means", remedy=f"{remedy}")
+        raise ConfigError(
+            "privacy: agreed statistics would reveal each site's exact means",
+            remedy=remedy,
+            code="statistics.not-private",
+        )
     if not RECIPES[genesis.recipe.name].consensus:
         raise ConfigError(
-            f"statistics: nodes of {genesis.recipe.name} cannot agree on them. Remedy: choose --recipe consensus, or "
-            + remedy
+            f"statistics: nodes of {genesis.recipe.name} cannot agree on them",
+            remedy=f"choose --recipe consensus, or {remedy}",
+            code="statistics.need-consensus",
         )
 
 

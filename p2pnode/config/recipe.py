@@ -195,7 +195,11 @@ class Recipe:
             ConfigError: if there are more slices than elements.
         """
         if self.slices > elements:
-            raise ConfigError(f"slices = {self.slices}: the model has {elements} parameters", remedy="choose fewer")
+            raise ConfigError(
+                f"slices = {self.slices}: the model has {elements} parameters",
+                remedy="choose fewer",
+                code="recipe.more-slices-than-parameters",
+            )
         return -(-elements // self.slices)
 
     def slice_at(self, step: int, elements: int) -> slice:
@@ -226,6 +230,7 @@ class Recipe:
                 f"slices = {self.slices}: the last {self.slices} steps take no gradient, so a run of {steps} learns "
                 "nothing",
                 remedy="choose more steps, or fewer slices",
+                code="recipe.more-slices-than-steps",
             )
         return self.last_pass(steps)
 
@@ -339,6 +344,7 @@ def _check_centre(part: ExchangeTemplate, rule: Rule) -> None:
         raise ConfigError(
             f"rule = {rule.name!r}: it measures from the last model, but this recipe aggregates gradients",
             remedy="choose gradient-elimination, which measures from zero, or a recipe that exchanges models",
+            code="rule.needs-models",
         )
 
 
@@ -349,7 +355,9 @@ def _stragglers_allowed(committee: Committee, gather: Wait | None, redundancy: i
         return None
     if not 0 <= redundancy < committee.n:
         raise ConfigError(
-            f"redundancy = {redundancy}: a node must wait for at least one of {committee.n} members", remedy="lower it"
+            f"redundancy = {redundancy}: a node must wait for at least one of {committee.n} members",
+            remedy="lower it",
+            code="recipe.redundancy-too-large",
         )
     return redundancy
 
@@ -363,6 +371,7 @@ def _check_theorem(
         raise ConfigError(
             f"f = {f}: a node that waits for {n - stragglers_allowed} of {n} members waits forever if f are silent",
             remedy="leave out `gather`, choose redundancy ≥ f, or choose f=0",
+            code="recipe.waits-forever",
         )
     bound = _bound(f, part, broadcast, rule, stragglers_allowed)
     if bound.covers(committee):
@@ -377,7 +386,7 @@ def _check_theorem(
         remedies.insert(0, f"use n ≥ {least} nodes")
     else:
         remedies.append("choose another rule")
-    raise ConfigError(f"f = {f}: {claim}", remedy=f"{', or '.join(remedies)}")
+    raise ConfigError(f"f = {f}: {claim}", remedy=", or ".join(remedies), code="recipe.f-too-large")
 
 
 def _bound(f: int, part: ExchangeTemplate, broadcast: str, rule: Rule, stragglers_allowed: int | None) -> Bound:
@@ -462,6 +471,7 @@ def require_own_steps(recipe: str, setting: str) -> None:
         raise ConfigError(
             f"{setting}: nodes of {recipe} agree on gradients and step along them, so none takes steps of its own",
             remedy=f"choose a recipe that exchanges models ({', '.join(MODEL_RECIPES)}), or leave {setting} out",
+            code="recipe.no-local-steps",
         )
 
 
@@ -477,11 +487,13 @@ def require_own_local_steps(local_steps: int | None, recipe: Recipe) -> None:
         raise ConfigError(
             f"local_steps = {local_steps}: all nodes of {recipe.name} take equally many",
             remedy="remove it from node.toml, or choose the recipe consensus",
+            code="recipe.local-steps-fixed",
         )
     if local_steps > recipe.local_steps:
         raise ConfigError(
             f"local_steps = {local_steps}: a round of this network has {recipe.local_steps}",
             remedy="lower it in node.toml, or remove it",
+            code="recipe.too-many-local-steps",
         )
 
 
@@ -500,6 +512,11 @@ def require_preconditioner(parameters: int | None, personal: str | None) -> None
             f"recipe = 'ipg': a pre-conditioner of {parameters:,} parameters has {parameters**2:,} numbers",
             remedy=f"train {PRECONDITIONED_MAX:,} parameters or fewer, such as the last layer alone: freeze the "
             "others by requires_grad_(False)",
+            code="recipe.model-too-large",
         )
     if personal is not None:
-        raise ConfigError("personal: ipg exchanges the whole model", remedy="leave it out, or choose trimmed")
+        raise ConfigError(
+            "personal: ipg exchanges the whole model",
+            remedy="leave it out, or choose trimmed",
+            code="recipe.no-personal-layers",
+        )

@@ -26,8 +26,8 @@ from p2pnode.network.link import (
     Link,
     LinkCallbacks,
     ReadExactly,
-    describe_networks,
     other_network,
+    other_network_error,
     peer_headers,
     upgraded,
 )
@@ -164,7 +164,7 @@ class Dialer:
             connection = await connect(self._routes.to(link.peer), reader, tls, check, seconds, ways)
         except Unreachable as error:
             if link.channels:  # the way has worked a moment ago
-                raise LinkError(str(error)) from error
+                raise LinkError(error.text) from error
             raise
         transport, reply, link.relay = connection.transport, connection.protocol, connection.way.relay
         if not self._is_needed(link):
@@ -203,10 +203,10 @@ class Dialer:
         if versions is None:
             raise LinkError("the peer refused the link")
         if (version := self._versions.common(versions)) is None:
-            raise LinkError(self._versions.explain_refusal(versions))
+            raise self._versions.refusal(versions)
         if (theirs := other_network(answer, network)) is not None:
             self._mesh.in_other_network(peer)
-            raise LinkError(describe_networks(theirs, network))
+            raise other_network_error(theirs, network)
         if answer.startswith(b"HTTP/1.1 403 "):
             raise LinkError("the peer's release must dial this node itself", remedy="if it cannot, upgrade the peer")
         if answer != upgraded(network, versions):

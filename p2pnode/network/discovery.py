@@ -52,8 +52,10 @@ class Discovery:
     def __init__(self, me: PeerId, genesis: Genesis, config: NodeConfig, log: Log) -> None:
         if config.discovery == "mdns" and find_spec("zeroconf") is None:
             raise ConfigError(
-                'discovery = "mdns" needs the library zeroconf. Remedy: install the extra with pip install '
-                '".[discovery]" in the folder of p2pnode, or remove that line of node.toml'
+                'discovery = "mdns" needs the library zeroconf',
+                remedy='install the extra with pip install ".[discovery]" in the folder of p2pnode, or remove that '
+                "line of node.toml",
+                code="discovery.library-missing",
             )
         self._me = genesis.members[me]
         self._members = genesis.members
@@ -81,8 +83,9 @@ class Discovery:
             self._mdns = AsyncZeroconf(interfaces=ips, ip_version=IPVersion.V4Only)
         except OSError as error:
             raise LinkError(
-                f'discovery = "mdns" cannot announce {host}: {error}. Remedy: listen on an IPv4 address, or remove '
-                "that line of node.toml"
+                f'discovery = "mdns" cannot announce {host}: {error}',
+                remedy="listen on an IPv4 address, or remove that line of node.toml",
+                code="discovery.cannot-announce",
             ) from error
         properties = {"name": self._me.name, "key": fingerprint(self._me.public_key)}
         # Nobody can take a random name first, so there is no need to probe for conflicts.

@@ -69,12 +69,19 @@ def other_network(head: bytes, network: bytes) -> bytes | None:
     return None if found is None or found[1].decode() == network.hex() else bytes.fromhex(found[1].decode())
 
 
-def describe_networks(theirs: bytes, ours: bytes) -> str:
-    """What it means that a peer is in another network."""
-    return (
-        f"the peer is in network {theirs.hex()}, this node in {ours.hex()}. Remedy: none if one missed a change, as "
-        "it follows when it runs; else compare both genesis files with `p2pnode genesis show`"
+def other_network_error(theirs: bytes, ours: bytes) -> LinkError:
+    """The error for a peer that is in another network than this node."""
+    return LinkError(
+        f"the peer is in network {theirs.hex()}, this node in {ours.hex()}",
+        remedy="none if one missed a change, as it follows when it runs; else compare both genesis files with "
+        "`p2pnode genesis show`",
+        code="link.other-network",
     )
+
+
+def describe_networks(theirs: bytes, ours: bytes) -> str:
+    """The message of `other_network_error`, for a log or a diagnosis."""
+    return str(other_network_error(theirs, ours))
 
 
 class Delegate(Protocol):

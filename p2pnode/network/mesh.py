@@ -335,7 +335,11 @@ def own_relay(home: Home, genesis: Genesis, config: NodeConfig, identity: NodeKe
     if not config.relay:
         return None
     if genesis.vectors == "plain":
-        raise ConfigError('relay = true: vectors = "plain" are never relayed. Remedy: remove that line of node.toml')
+        raise ConfigError(
+            'relay = true: vectors = "plain" are never relayed',
+            remedy="remove that line of node.toml",
+            code="relay.plain-vectors",
+        )
     tls = None
     if config.relay_certificate is not None:
         tls = relay_context(

@@ -8,6 +8,8 @@ headers travel inside mutual TLS, so nobody but the peer itself can choose a low
 import re
 from dataclasses import dataclass
 
+from p2pnode.errors import LinkError
+
 _HEADER = re.compile(rb"\r\nP2PNode-Wire: ([0-9]{2})-([0-9]{2})\r\n")
 
 
@@ -31,10 +33,18 @@ class WireVersions:
         newest = min(self.newest, theirs.newest)
         return newest if newest >= max(self.oldest, theirs.oldest) else None
 
-    def explain_refusal(self, theirs: "WireVersions") -> str:
-        """Why a node that has `theirs` gets no link, and the remedy."""
+    def refusal(self, theirs: "WireVersions") -> LinkError:
+        """The error for a peer that has `theirs`, and so no version in common with this node."""
         older = "on the peer" if theirs.newest < self.newest else "on this node"
-        return f"the peer has wire version {theirs}, this node {self}, none in common. Remedy: upgrade p2pnode {older}"
+        return LinkError(
+            f"the peer has wire version {theirs}, this node {self}, none in common",
+            remedy=f"upgrade p2pnode {older}",
+            code="link.no-common-version",
+        )
+
+    def explain_refusal(self, theirs: "WireVersions") -> str:
+        """The message of `refusal`, for a log or a diagnosis."""
+        return str(self.refusal(theirs))
 
 
 WIRE_VERSIONS = WireVersions(1, 6)

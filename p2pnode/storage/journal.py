@@ -28,10 +28,14 @@ _LENGTH = struct.Struct(">I")
 _HEAD = struct.Struct(f">{_LENGTH.size}s4s8s")
 _END = b"\xff"
 
-REMEDY = (
-    "This node cannot know what it signed, so it must not sign again under this key. Remedy: give it a new key and a "
-    "new place in a new genesis; or restore the file as it was when the node last stopped, never an older one"
-)
+
+def lost_signatures(kind: type[JournalError], cause: str) -> JournalError:
+    """Return the error for a missing or damaged file without which the node cannot know what it has signed."""
+    return kind(
+        f"{cause}. This node cannot know what it signed, so it must not sign again under this key",
+        remedy="give it a new key and a new place in a new genesis; or restore the file as it was when the node last "
+        "stopped, never an older one",
+    )
 
 
 class RecordFile:
@@ -106,7 +110,7 @@ def _content(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except FileNotFoundError as error:
-        raise JournalMissing(f"{path}: there is none. {REMEDY}") from error
+        raise lost_signatures(JournalMissing, f"{path}: there is none") from error
 
 
 def frame(record: bytes) -> bytes:
@@ -155,5 +159,5 @@ def _unwritten(data: bytes, begin: int, end: int) -> bool:
     return zeros <= begin or sector < end
 
 
-def _corrupt(path: Path, position: int) -> JournalCorrupt:
-    return JournalCorrupt(f"{path}: the record at byte {position} is damaged. {REMEDY}")
+def _corrupt(path: Path, position: int) -> JournalError:
+    return lost_signatures(JournalCorrupt, f"{path}: the record at byte {position} is damaged")

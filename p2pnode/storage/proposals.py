@@ -137,7 +137,9 @@ def load_proposals(home: Home) -> Proposals | None:
 def _locked(home: Home) -> Iterator[Path]:
     """The folder of approvals, for one writer at a time: all use the same name for an unfinished file."""
     if not home.path.is_dir():
-        raise ConfigError(f"home {home.path}: no such folder", remedy="make one with `p2pnode keygen`")
+        raise ConfigError(
+            f"home {home.path}: no such folder", remedy="make one with `p2pnode keygen`", code="home.not-found"
+        )
     folder = home.approved
     with disk_errors(folder):
         folder.mkdir(mode=0o700, exist_ok=True)

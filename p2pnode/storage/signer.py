@@ -29,7 +29,7 @@ from p2pnode.config.identity.batch_signatures import sign_batch
 from p2pnode.config.identity.keys import NodeKey
 from p2pnode.errors import ConfigError, DiskError, JournalCorrupt, JournalError
 from p2pnode.protocols.header import NETWORK_BYTES, STEP_MAX, Signature, SigningRequest
-from p2pnode.storage.journal import REMEDY, Journal, read_records
+from p2pnode.storage.journal import Journal, lost_signatures, read_records
 from p2pnode.storage.recent_signatures import TOKEN_BYTES, RecentSignatures, read_recent, release_recent
 from p2pnode.system.formats import JOURNAL
 
@@ -100,7 +100,9 @@ class DurableSigner:
             ConfigError: if there is a journal already.
         """
         if path.exists():
-            raise ConfigError(f"{path}: exists", remedy="choose another folder; a journal is never overwritten")
+            raise ConfigError(
+                f"{path}: exists", remedy="choose another folder; a journal is never overwritten", code="journal.exists"
+            )
         Journal.make(path, [_key(identity)])
 
     @property
@@ -233,8 +235,10 @@ class DurableSigner:
         self._journal.close()
         JOURNAL.refuse_newer_mark(first, path)
         if first[:1] == bytes([_TAG_KEY]):
-            raise ConfigError(f"{path}: the journal of another key", remedy="restore the one of this key")
-        raise JournalCorrupt(f"{path}: its beginning is lost. {REMEDY}")
+            raise ConfigError(
+                f"{path}: the journal of another key", remedy="restore the one of this key", code="journal.other-key"
+            )
+        raise lost_signatures(JournalCorrupt, f"{path}: its beginning is lost")
 
     def _load(self, replayed: "_Replay") -> None:
         self._other_floors = {one: step for one, step in replayed.unsigned_steps.items() if one != self._network}
@@ -288,7 +292,7 @@ class _Replay:
                 for record in [_FLOOR.pack(_TAG_FLOOR, self._reserved_until)] if left is None else left:
                     self._read(record)
         except (ValueError, struct.error) as error:
-            raise JournalCorrupt(f"{path}: it has an invalid record. {REMEDY}") from error
+            raise lost_signatures(JournalCorrupt, f"{path}: it has an invalid record") from error
 
     def _read(self, record: bytes) -> None:
         tag = int.from_bytes(record[:1])

@@ -109,6 +109,7 @@ class _Search:
                 f"minimum-diameter: finding the best {self.q - self.f} of {self.q} vectors takes more than {WORK_MAX} "
                 "steps",
                 remedy=f"choose f below {self.f}, or a rule without a search, such as trimmed-mean",
+                code="rule.search-too-large",
             )
 
 

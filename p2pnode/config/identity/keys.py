@@ -73,7 +73,11 @@ _CHECKSUM_BYTES = 16
 
 def no_passphrase() -> bytes:
     """The prompt of a process that cannot ask."""
-    raise ConfigError("it is sealed by a passphrase", remedy="`p2pnode unseal` its home, or run it by `p2pnode run`")
+    raise ConfigError(
+        "it is sealed by a passphrase",
+        remedy="`p2pnode unseal` its home, or run it by `p2pnode run`",
+        code="key.sealed",
+    )
 
 
 class NodeKey:
@@ -107,17 +111,21 @@ class NodeKey:
             with path.open("rb") as file:
                 data = file.read(_KEY_BYTES_MAX)
         except OSError as error:
-            raise ConfigError(f"key {path}: {error.strerror}; make one with `p2pnode keygen`") from error
+            raise ConfigError(
+                f"key {path}: {error.strerror}; make one with `p2pnode keygen`", code="key.unreadable"
+            ) from error
         try:
             if data.startswith(_SEALED_BEGIN):
                 return cls.of_seed(_unsealed(data, ask))
             key = load_pem_private_key(data, password=None)
         except ConfigError as error:
-            raise ConfigError(f"key {path}: {error}") from error
+            raise error.reworded(f"key {path}: {error.text}") from error
         except (ValueError, TypeError, *_FOREIGN) as error:
-            raise ConfigError(f"key {path}: not an unencrypted PEM private key; restore it from a backup") from error
+            raise ConfigError(
+                f"key {path}: not an unencrypted PEM private key; restore it from a backup", code="key.damaged"
+            ) from error
         if not isinstance(key, Ed25519PrivateKey):
-            raise ConfigError(f"key {path}: not an Ed25519 key; make one with `p2pnode keygen`")
+            raise ConfigError(f"key {path}: not an Ed25519 key; make one with `p2pnode keygen`", code="key.not-ed25519")
         return cls(key)
 
     def save(self, path: Path, passphrase: bytes | None = None) -> None:
@@ -128,7 +136,7 @@ class NodeKey:
             DiskError: if the disk fails.
         """
         if os.path.lexists(path):
-            raise ConfigError(f"key {path}: exists; move it away first, a key is never overwritten")
+            raise ConfigError(f"key {path}: exists; move it away first, a key is never overwritten", code="key.exists")
         self.resave(path, passphrase)
 
     def resave(self, path: Path, passphrase: bytes | None = None) -> None:
@@ -188,9 +196,15 @@ def _unsealed(data: bytes, ask: PassphrasePrompt) -> bytes:
     except ValueError:
         sealed = b""
     if not sealed or data.split() != _armoured(sealed).split():  # line ends may differ
-        raise ConfigError("the file is damaged", remedy="restore it from a backup; no passphrase opens it")
+        raise ConfigError(
+            "the file is damaged", remedy="restore it from a backup; no passphrase opens it", code="key.damaged"
+        )
     if sealed[0] != _SEAL_VERSION or len(sealed) != _SEAL_HEAD.size + _BOX_BYTES:
-        raise ConfigError(f"sealed in version {sealed[0]}", remedy="run the version of p2pnode that sealed it")
+        raise ConfigError(
+            f"sealed in version {sealed[0]}",
+            remedy="run the version of p2pnode that sealed it",
+            code="key.unknown-version",
+        )
     head, box = sealed[: _SEAL_HEAD.size], sealed[_SEAL_HEAD.size :]
     _, passes, memory, _ = _SEAL_HEAD.unpack(head)
     if not (
@@ -200,11 +214,14 @@ def _unsealed(data: bytes, ask: PassphrasePrompt) -> bytes:
             f"the file asks for {memory} bytes of memory and {passes} passes; the maximum is {SEAL_MEMORY_BYTES_MAX} "
             f"and {SEAL_PASSES_MAX}",
             remedy="restore it from a backup; p2pnode did not write it",
+            code="key.cost-out-of-range",
         )
     try:
         return Aead(_derive_key(head, ask())).decrypt(box, head)
     except CryptoError as error:
-        raise ConfigError("wrong passphrase", remedy="try again; without it the key cannot be recovered") from error
+        raise ConfigError(
+            "wrong passphrase", remedy="try again; without it the key cannot be recovered", code="passphrase.wrong"
+        ) from error
 
 
 def _derive_key(head: bytes, passphrase: bytes) -> bytes:
@@ -212,7 +229,9 @@ def _derive_key(head: bytes, passphrase: bytes) -> bytes:
     try:
         return argon2id.kdf(Aead.KEY_SIZE, passphrase, salt, passes, memory)
     except RefusedError as error:
-        raise ConfigError(f"sealing needs {memory} bytes of memory", remedy="give this process more") from error
+        raise ConfigError(
+            f"sealing needs {memory} bytes of memory", remedy="give this process more", code="key.out-of-memory"
+        ) from error
 
 
 def is_sealed(path: Path) -> bool:

@@ -37,9 +37,13 @@ def _ask(file: Path | None, *, new: bool) -> bytes:
     else:
         passphrase = _typed("Passphrase of the key: ")
         if new and passphrase != _typed("The same again: "):
-            raise ConfigError("the two passphrases differ; nothing was changed", remedy="type the same one twice")
+            raise ConfigError(
+                "the two passphrases differ; nothing was changed",
+                remedy="type the same one twice",
+                code="passphrase.mismatch",
+            )
     if not passphrase:
-        raise ConfigError("the passphrase is empty", remedy="choose one that nobody guesses")
+        raise ConfigError("the passphrase is empty", remedy="choose one that nobody guesses", code="passphrase.empty")
     return passphrase
 
 
@@ -49,10 +53,16 @@ def _read(file: Path) -> bytes:
             data = opened.read(_BYTES_MAX + 1)
     except OSError as error:
         raise ConfigError(
-            f"passphrase file {file}: {error.strerror}", remedy="name one that this user can read"
+            f"passphrase file {file}: {error.strerror}",
+            remedy="name one that this user can read",
+            code="passphrase.file-unreadable",
         ) from error
     if len(data) > _BYTES_MAX:
-        raise ConfigError(f"passphrase file {file}: more than {_BYTES_MAX} bytes", remedy="name the right file")
+        raise ConfigError(
+            f"passphrase file {file}: more than {_BYTES_MAX} bytes",
+            remedy="name the right file",
+            code="passphrase.file-too-large",
+        )
     return data.removesuffix(b"\n").removesuffix(b"\r")
 
 
@@ -63,7 +73,9 @@ def _typed(prompt: str) -> bytes:
             return os.fsencode(getpass.getpass(prompt))
         except (EOFError, getpass.GetPassWarning) as error:
             raise ConfigError(
-                "a passphrase is needed, but there is no terminal", remedy=f"set {VARIABLE}, or use --passphrase-file"
+                "a passphrase is needed, but there is no terminal",
+                remedy=f"set {VARIABLE}, or use --passphrase-file",
+                code="passphrase.no-terminal",
             ) from error
 
 

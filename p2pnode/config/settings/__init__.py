@@ -16,7 +16,7 @@ from typing import Annotated, Any, TypeVar
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, field_validator
 from pydantic_core import ErrorDetails
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, with_remedy
 from p2pnode.system.formats import SETTINGS
 from p2pnode.system.user_files import SETTINGS_BYTES_MAX, read_toml
 from p2pnode.system.user_text import one_line
@@ -90,7 +90,8 @@ def check(table: type[Table], values: Mapping[str, Any], source: str | Path, rem
         remedy: for a file that people should not edit. By default, each mistake gets the remedy of its key.
 
     Raises:
-        ConfigError: with source, key, value, reason and remedy of the first mistakes.
+        ConfigError: with source, key, value, reason and remedy of the first mistakes, one a line. Its `text` is
+            the cause of the first mistake. The other mistakes follow the first remedy in its `remedy`.
     """
     try:
         return table.model_validate(dict(values))
@@ -99,10 +100,12 @@ def check(table: type[Table], values: Mapping[str, Any], source: str | Path, rem
         around = {detail["loc"][:depth] for detail in details for depth in range(len(detail["loc"]))}
         # A list whose items are wrong is not also too short.
         details = [one for one in details if one["type"] != "too_short" or one["loc"] not in around]
-        lines = [one_line(_explain(table, detail, source, remedy)) for detail in details[:_MISTAKES_MAX]]
-        if len(details) > len(lines):
-            lines.append(f"and {len(details) - len(lines):,} more")
-        raise ConfigError("\n".join(lines)) from error
+        mistakes = [_explain(table, detail, source, remedy) for detail in details[:_MISTAKES_MAX]]
+        (text, first_remedy), *others = mistakes
+        lines = [first_remedy, *(with_remedy(*mistake) for mistake in others)]
+        if len(details) > len(mistakes):
+            lines.append(f"and {len(details) - len(mistakes):,} more")
+        raise ConfigError(text, remedy="\n".join(lines), code="settings.invalid") from error
 
 
 def load(table: type[Table], path: Path, remedy: str, named: str | None = None) -> Table:
@@ -120,16 +123,17 @@ def load(table: type[Table], path: Path, remedy: str, named: str | None = None) 
     except ConfigError as error:
         if named is None or not isinstance(error.__cause__, OSError):
             raise
-        raise ConfigError(str(error).replace(str(path), named, 1)) from error
+        raise error.reworded(f"{named}: {error.__cause__.strerror}") from error
     return check(table, values if "version" in table.model_fields else SETTINGS.content(values, path), path)
 
 
-def _explain(table: type[Settings], detail: ErrorDetails, source: str | Path, remedy: str | None) -> str:
+def _explain(table: type[Settings], detail: ErrorDetails, source: str | Path, remedy: str | None) -> tuple[str, str]:
+    """The cause and the remedy of one mistake, each on one line."""
     where = ".".join(str(part)[:_SHOWN_MAX] for part in detail["loc"]) or "(all)"
     reason = detail["msg"].removeprefix("Value error, ")
     reason = reason[0].lower() + reason[1:_REASON_MAX]
     value = "" if detail["type"] == "missing" or not detail["loc"] else f" = {_shown(detail['input'])}"
-    return f"{source}: {where}{value}: {reason}. Remedy: {remedy or _remedy(table, detail)}"
+    return one_line(f"{source}: {where}{value}: {reason}"), one_line(remedy or _remedy(table, detail))
 
 
 def _shown(value: object) -> str:
@@ -183,7 +187,11 @@ def require_known(what: str, name: str, table: Collection[str]) -> str:
         return name
     near = get_close_matches(name, table, n=1)
     hint = f"did you mean {near[0]!r}? " if near else ""
-    raise ConfigError(f"{what} = {name!r}: no such {what}", remedy=f"{hint}choose one of {', '.join(table)}")
+    raise ConfigError(
+        f"{what} = {name!r}: no such {what}",
+        remedy=f"{hint}choose one of {', '.join(table)}",
+        code="settings.unknown-name",
+    )
 
 
 def split_address(address: str) -> tuple[str, int]:

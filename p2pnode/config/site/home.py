@@ -18,8 +18,8 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import NodeKey, PassphrasePrompt, no_passphrase
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, disk_errors
-from p2pnode.system.files import make_folder, replace_file, write_all
 from p2pnode.protocols.header import PeerId
+from p2pnode.system.files import make_folder, replace_file, write_all
 from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_text
 
 START = "start.safetensors"
@@ -156,10 +156,10 @@ class Home(_Folder):
         if (retirement := self.retirement()) is not None:
             file = retirement[1]
             raise ConfigError(
-                
-f"home {self.path}: moved into {file}",
-remedy="run it where you unpacked this file; or, if you did not, unpack it here: `p2pnode unpack "
-f"{file} {self.path}`"
+                f"home {self.path}: moved into {file}",
+                remedy="run it where you unpacked this file; or, if you did not, unpack it here: `p2pnode unpack "
+                f"{file} {self.path}`",
+                code="home.moved",
             )
 
     @contextmanager
@@ -207,22 +207,26 @@ f"{file} {self.path}`"
         try:
             fd = os.open(self.pid, os.O_RDWR | os.O_CREAT, 0o644)
         except (FileNotFoundError, NotADirectoryError) as error:
-            raise ConfigError(f"home {self.path}: {error.strerror}; make one with `p2pnode init`") from error
+            raise ConfigError(
+                f"home {self.path}: {error.strerror}; make one with `p2pnode init`", code="home.not-found"
+            ) from error
         except OSError as error:
             if error.errno not in (errno.EACCES, errno.EPERM, errno.EROFS):
                 with disk_errors(self.pid):
                     raise
             raise ConfigError(
-                
-f"home {self.path}: {error.strerror}",
-remedy="let this user write there; a node records what it signs"
+                f"home {self.path}: {error.strerror}",
+                remedy="let this user write there; a node records what it signs",
+                code="home.not-writable",
             ) from error
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
             holder = _read_pid(fd)
             os.close(fd)
-            raise ConfigError(f"home {self.path}: process {holder} runs this node; stop it first") from error
+            raise ConfigError(
+                f"home {self.path}: process {holder} runs this node; stop it first", code="home.in-use"
+            ) from error
         return fd
 
     def _is_pid_file(self, fd: int) -> bool:
@@ -272,12 +276,17 @@ def load_member(
     member = genesis.members[index]
     key = NodeKey.load(home.key, ask)
     if key.public_key.hex() != member.public_key:
-        raise ConfigError(f"{home.key}: not the key of {name} in {home.genesis}; copy the right one")
+        raise ConfigError(
+            f"{home.key}: not the key of {name} in {home.genesis}; copy the right one", code="key.not-in-genesis"
+        )
     if (
         not home.certificate.exists()
         or read_text(home.certificate, RECORD_FILE_BYTES_MAX, "make it readable") != member.certificate
     ):
-        raise ConfigError(f"{home.certificate}: not the certificate of {name}; copy it from {home.genesis}")
+        raise ConfigError(
+            f"{home.certificate}: not the certificate of {name}; copy it from {home.genesis}",
+            code="home.wrong-certificate",
+        )
     return index, key
 
 
@@ -302,7 +311,7 @@ def member_index(home: Home, genesis: Genesis, name: str) -> PeerId:
         if member.name == name:
             return PeerId(index)
     raise ConfigError(
-        
-f"{home.config}: name = {name!r}: no such member in {home.genesis}",
-remedy="correct the name; or let the members admit this node, and wait for that with `p2pnode members join`"
+        f"{home.config}: name = {name!r}: no such member in {home.genesis}",
+        remedy="correct the name; or let the members admit this node, and wait for that with `p2pnode members join`",
+        code="home.not-a-member",
     )

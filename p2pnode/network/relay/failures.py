@@ -78,6 +78,8 @@ class Failure:
 class Blocked(LinkError):
     """A step of an attempt failed, for a cause that the step knows."""
 
+    code = "link.blocked"
+
     def __init__(self, cause: Cause, detail: str) -> None:
         super().__init__(detail)
         self.cause = cause
@@ -86,18 +88,17 @@ class Blocked(LinkError):
 class Unreachable(LinkError):
     """No way led to the peer. `failures` has one entry for each."""
 
-    def __init__(self, *failures: Failure) -> None:
-        super().__init__(*failures)
-        self.failures = failures
+    code = "link.unreachable"
 
-    def __str__(self) -> str:
-        return "; ".join(map(str, self.failures))
+    def __init__(self, *failures: Failure) -> None:
+        super().__init__("; ".join(map(str, failures)))
+        self.failures = failures
 
 
 def failure_of(way: Way, error: OSError | LinkError) -> Failure:
     """Classify the error that ended an attempt."""
     if isinstance(error, Blocked):
-        return Failure(way, error.cause, str(error))
+        return Failure(way, error.cause, error.text)
     if isinstance(error, ssl.SSLCertVerificationError):
         return Failure(way, Cause.FOREIGN_CERTIFICATE, "it shows a certificate that is no member's")
     if isinstance(error, ssl.SSLError):

@@ -92,6 +92,7 @@ def relay_context(certificate: Path, key: Path) -> ssl.SSLContext:
         raise ConfigError(
             f"{certificate} and {key}: {reason}",
             remedy="name PEM files of the certificate chain and of its unencrypted key",
+            code="relay.certificate-unusable",
         ) from error
     return context
 

@@ -91,15 +91,23 @@ def load_url(folder: Path) -> RelayUrl | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror}", remedy="name a folder that this user can read") from error
+        raise ConfigError(
+            f"{path}: {error.strerror}",
+            remedy="name a folder that this user can read",
+            code="relay.url-file-unreadable",
+        ) from error
     except ValueError:
         remedy = "copy the relay's URL into it from a member's card, or delete it for a new URL"
-        raise ConfigError(f"{path}: not a relay's URL", remedy=f"{remedy}") from None
+        raise ConfigError(f"{path}: not a relay's URL", remedy=remedy, code="relay.url-file-damaged") from None
 
 
 def _url_of(public: str, token: str, *, secure: bool) -> RelayUrl:
     if token in public:  # as a part of the path, it would appear in logs
-        raise ConfigError("--address: it contains the relay's token", remedy="leave out the last part of the URL")
+        raise ConfigError(
+            "--address: it contains the relay's token",
+            remedy="leave out the last part of the URL",
+            code="relay.token-in-address",
+        )
     origin = public if "://" in public else f"{'wss' if secure else 'ws'}://{public}"
     try:
         url = RelayUrl.parse(f"{origin.rstrip('/')}/{token}")
@@ -108,9 +116,14 @@ def _url_of(public: str, token: str, *, secure: bool) -> RelayUrl:
             f"--address {public}: no address",
             remedy=f"write HOST:PORT, wss://HOST:PORT, or wss://HOST/PATH with at most {PATH_MAX} letters, digits and "
             "/ . _ ~ - in the path",
+            code="relay.invalid-address",
         ) from None
     if secure and not url.secure:
-        raise ConfigError(f"--address {public}: a relay with a certificate is wss://", remedy="write HOST:PORT")
+        raise ConfigError(
+            f"--address {public}: a relay with a certificate is wss://",
+            remedy="write HOST:PORT",
+            code="relay.address-not-wss",
+        )
     return url
 
 
@@ -145,4 +158,5 @@ def allow_descriptors(connections_max: int) -> None:
             raise ConfigError(
                 f"a relay of {connections_max} connections needs {needed} open files, and {hard} are allowed",
                 remedy="choose fewer, or raise the limit",
+                code="relay.too-few-open-files",
             ) from error

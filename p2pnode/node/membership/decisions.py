@@ -21,7 +21,7 @@ from p2pnode.protocols.reconfiguration import Memory
 from p2pnode.protocols.rounds.messages import RoundMessage, Vouch
 from p2pnode.storage.homes.run_changes import continue_run, take_up
 from p2pnode.storage.homes.run_files import genesis_in
-from p2pnode.storage.journal import REMEDY
+from p2pnode.storage.journal import lost_signatures
 from p2pnode.storage.proposals import forget
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.system.files import make_folder, replace_file, write_all
@@ -174,11 +174,11 @@ def load_memory(home: Home, network: bytes, signer: DurableSigner) -> Memory:
     if not data.startswith(network):
         if not any(map(_REMEMBERED.fullmatch, signer.slot_keys)):
             return Memory()
-        raise JournalMissing(f"{home.votes}: lost, and this node has voted. {REMEDY}")
+        raise lost_signatures(JournalMissing, f"{home.votes}: lost, and this node has voted")
     try:
         return decode_memory(data[len(network) :])
     except WireError as error:
-        raise JournalCorrupt(f"{home.votes}: {error}. {REMEDY}") from error
+        raise lost_signatures(JournalCorrupt, f"{home.votes}: {error}") from error
 
 
 def _path(home: Home, network: bytes) -> Path:

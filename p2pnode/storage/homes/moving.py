@@ -61,9 +61,11 @@ def move(home: Home, file: Path) -> None:
             if not _can_finish(home, file):
                 home.require_active()
         elif not home.journal.exists() or not home.key.exists():
-            raise ConfigError(f"{home.path}: no key and journal", remedy="name the home of a node")
+            raise ConfigError(
+                f"{home.path}: no key and journal", remedy="name the home of a node", code="home.incomplete"
+            )
         elif file.exists():
-            raise ConfigError(f"{file}: exists", remedy="choose another name")
+            raise ConfigError(f"{file}: exists", remedy="choose another name", code="file.exists")
         if not file.exists():
             _pack(home, file)
         with disk_errors(home.key):
@@ -84,7 +86,9 @@ def unpack(file: Path, home: Home) -> None:
             mark, place = map(os.fsdecode, receipt)
             if _mark(home) != mark:
                 raise ConfigError(
-                    f"{file}: unpacked to {place}", remedy="run that home; two would contradict each other"
+                    f"{file}: unpacked to {place}",
+                    remedy="run that home; two would contradict each other",
+                    code="archive.already-unpacked",
                 )
             _activate(home)
             return
@@ -131,7 +135,9 @@ def _write_archive(home: Home, file: Path, fd: int) -> None:
     """Write all but the end, retire the home, and write the end."""
     if os.fstat(fd).st_mode & 0o077 and not is_sealed(home.key):
         raise ConfigError(
-            f"{file}: others could read the key there", remedy="`p2pnode seal` it, or choose another disk"
+            f"{file}: others could read the key there",
+            remedy="`p2pnode seal` it, or choose another disk",
+            code="archive.exposes-key",
         )
     output, token = _Output(fd), secrets.token_hex(_TOKEN_BYTES)
     with ZipFile(cast(IO[bytes], output), "w", strict_timestamps=False) as archive:
@@ -158,14 +164,18 @@ def _locked(file: Path) -> Iterator[IO[bytes]]:
     try:
         source = file.open("r+b" if os.access(file, os.W_OK) else "rb")  # NFS locks only what is open for writing
     except OSError as error:
-        raise ConfigError(f"{file}: {error.strerror}", remedy="name a file that `p2pnode move` wrote") from error
+        raise ConfigError(
+            f"{file}: {error.strerror}", remedy="name a file that `p2pnode move` wrote", code="archive.unreadable"
+        ) from error
     with source:
         free = False
         with suppress(BlockingIOError):
             fcntl.flock(source, fcntl.LOCK_EX | fcntl.LOCK_NB)
             free = os.path.samestat(os.fstat(source.fileno()), file.stat())  # else it was unpacked meanwhile
         if not free:
-            raise ConfigError(f"{file}: another process unpacks it", remedy="run the home that it makes")
+            raise ConfigError(
+                f"{file}: another process unpacks it", remedy="run the home that it makes", code="archive.in-use"
+            )
         yield source
 
 
@@ -178,7 +188,9 @@ def _opened(source: IO[bytes], file: Path) -> Iterator[ZipFile]:
             _require_size(archive, os.fstat(source.fileno()).st_size)
             yield archive
     except BadZipFile as error:
-        raise ConfigError(f"{file}: {error}", remedy="finish `p2pnode move`, or copy its file again") from error
+        raise ConfigError(
+            f"{file}: {error}", remedy="finish `p2pnode move`, or copy its file again", code="archive.damaged"
+        ) from error
 
 
 def _require_size(archive: ZipFile, size: int) -> None:
@@ -206,7 +218,7 @@ def _claim(home: Home, token: str, file: Path) -> str:
     """
     if not _mark(home).startswith(token):
         if home.path.exists() and any(path.suffix != UNFINISHED for path in home.path.iterdir()):
-            raise ConfigError(f"{home.path}: not empty", remedy="choose a new folder")
+            raise ConfigError(f"{home.path}: not empty", remedy="choose a new folder", code="home.not-empty")
         make_folder(home.path)
     mark = token + secrets.token_hex(_TOKEN_BYTES)
     home.retire(mark, file)

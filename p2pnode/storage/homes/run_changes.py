@@ -160,6 +160,7 @@ def _require_resumable(runs: Runs, genesis: Genesis) -> None:
             f"{home.genesis}: this node has signed in this run, so it cannot begin it again, and {cause}",
             remedy=f"{export}to repeat the experiment, make a genesis with another --seed; if the peers still train, "
             f"take their model by `p2pnode runs {home.path} --rejoin`",
+            code="home.run-not-resumable",
         )
     if run is not None:
         _require_not_outrun(run, genesis)
@@ -169,8 +170,9 @@ def _require_resumable(runs: Runs, genesis: Genesis) -> None:
     for name in _SETTINGS_OF_A_RUN:
         if (value := getattr(then, name)) not in (None, getattr(now, name)):
             raise ConfigError(
-                f'{home.config}: run {run.number} had {name} = "{value}". Remedy: set that again; or, if the file has '
-                f"moved, correct it in {run.kept.config}, too"
+                f'{home.config}: run {run.number} had {name} = "{value}"',
+                remedy=f"set that again; or, if the file has moved, correct it in {run.kept.config}, too",
+                code="home.run-settings-differ",
             )
 
 
@@ -192,6 +194,7 @@ def _require_not_outrun(run: Run, genesis: Genesis) -> None:
             "genesis",
             remedy=f"copy {run.kept.genesis} over it. `p2pnode export {home.path} FILE --run {run.number} --step "
             f"{steps}` gives the earlier model, if this node finished it",
+            code="genesis.superseded",
         )
 
 

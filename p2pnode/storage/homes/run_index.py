@@ -80,7 +80,7 @@ class Index(Settings):
         try:
             return check(cls, values, path)
         except ConfigError as error:
-            raise ConfigError(f"{path}: damaged", remedy=f"{_REMEDY}") from error
+            raise ConfigError(f"{path}: damaged", remedy=_REMEDY, code="home.run-index-damaged") from error
 
     def save(self, home: Home) -> None:
         text = dump_json({"version": RUNS.version, **self.model_dump()}, indent=2) + "\n"

@@ -125,7 +125,9 @@ class Runs:
             if run.number == number:
                 return run
         raise ConfigError(
-            f"{option} {number}: {self.home.path} has begun no such run", remedy=f"{self._choose(option)}"
+            f"{option} {number}: {self.home.path} has begun no such run",
+            remedy=self._choose(option),
+            code="home.no-such-run",
         )
 
     def home_of(self, number: int | None = None, step: int | None = None) -> Home:
@@ -143,16 +145,32 @@ class Runs:
         run = of_genesis if number is None else self.numbered(number)
         if run is None:
             if given is not None and any(not other.entry.deleted for other in self.all):
-                raise ConfigError(f"{self.home.genesis}: its run has not begun", remedy=f"{self._choose('--run')}")
+                raise ConfigError(
+                    f"{self.home.genesis}: its run has not begun",
+                    remedy=self._choose("--run"),
+                    code="home.run-not-begun",
+                )
             if step is not None:
-                raise ConfigError(f"--step {step}: {self.home.path} has no finished run", remedy="leave it out")
+                raise ConfigError(
+                    f"--step {step}: {self.home.path} has no finished run",
+                    remedy="leave it out",
+                    code="home.no-finished-run",
+                )
             return self.home
         if run.entry.deleted:
-            raise ConfigError(f"run {run.number} of {self.home.path}: deleted", remedy=f"{self._choose('--run')}")
+            raise ConfigError(
+                f"run {run.number} of {self.home.path}: deleted",
+                remedy=self._choose("--run"),
+                code="home.run-deleted",
+            )
         if step is not None and not (run.finished and run.genesis and run.genesis.training.steps == step):
             if step not in (ends := run.earlier_ends()):
                 remedy = f"choose one of {', '.join(map(str, ends))}, or leave it out" if ends else "leave it out"
-                raise ConfigError(f"--step {step}: run {run.number} did not finish at this step", remedy=f"{remedy}")
+                raise ConfigError(
+                    f"--step {step}: run {run.number} did not finish at this step",
+                    remedy=remedy,
+                    code="home.no-end-at-step",
+                )
             return ends[step]
         in_place = run.present and not self.index.strays and not files_in(run.folder)
         if number is None and in_place and given and not (self.home.changes / given.network.hex()).exists():

@@ -3,7 +3,7 @@
 import pytest
 from pydantic import Field, field_validator
 
-from p2pnode.config.settings import Address, Settings, check, split_address
+from p2pnode.config.settings import Address, Settings, check, load, split_address
 from p2pnode.errors import ConfigError
 
 
@@ -120,3 +120,21 @@ def reject_address(address):
     message = error_of(listen=address)
     assert f"listen = {address!r}: " in message
     assert message.endswith("Remedy: write it as host:port")
+
+
+def test_error_has_the_first_cause_as_its_text_and_lists_the_other_mistakes_after_the_remedy():
+    with pytest.raises(ConfigError) as caught:
+        check(Tree, {"word": 1, "extra": 2}, "some.file")
+    error = caught.value
+    assert (error.code, error.text) == ("settings.invalid", "some.file: word = '1': input should be a valid string")
+    first, second = error.remedy.splitlines()
+    assert first == "write a word"
+    assert second.startswith("some.file: extra = '2': ")
+
+
+def test_unreadable_file_is_named_as_the_caller_wishes_and_keeps_code_and_remedy(tmp_path):
+    with pytest.raises(ConfigError) as caught:
+        load(Tree, tmp_path / "missing.toml", "name a file", "the tree")
+    error = caught.value
+    assert (error.code, error.remedy) == ("file.unreadable", "name a file")
+    assert error.text == "the tree: No such file or directory"

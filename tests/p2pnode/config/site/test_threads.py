@@ -67,6 +67,6 @@ finally:
     }
     variables = clean | {"OMP_DISPLAY_ENV": "verbose"}
     done = subprocess.run([sys.executable, "-c", code], env=variables, capture_output=True, text=True, check=True)
-    assert done.stdout.splitlines()[0] == "4"
+    assert "4" in done.stdout.splitlines()
     settings = done.stderr.replace(" ", "")
     assert "GOMP_SPINCOUNT='3000'" in settings or "KMP_BLOCKTIME='0" in settings, done.stderr

@@ -74,6 +74,7 @@ async def causes(to, seconds=10):
     with pytest.raises(Unreachable) as raised:
         await open_stream(to, seconds=seconds)
     assert not any(secret in f"{raised.value} {raised.value!r}" for secret in ("sesame", *(u.token for u in to.relays)))
+    assert (raised.value.code, raised.value.text) == ("link.unreachable", str(raised.value))
     return [failure.cause for failure in raised.value.failures]
 
 
