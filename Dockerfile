@@ -36,7 +36,7 @@ COPY protocols protocols
 COPY p2pnode p2pnode
 # The import compiles what a relay loads, and nothing else: a root that is not written to cannot keep it.
 RUN pip install --no-compile --no-deps . \
-    && cd / && /opt/p2pnode/bin/python -c "import p2pnode.cli, p2pnode.network.relay.service, uvloop"
+    && cd / && /opt/p2pnode/bin/python -c "import p2pnode.cli.operate.relay, p2pnode.network.relay.service, uvloop"
 
 FROM runtime AS relay
 COPY --from=build-relay /opt/p2pnode /opt/p2pnode
@@ -60,7 +60,8 @@ RUN mkdir p2pnode protocols \
 COPY protocols protocols
 COPY p2pnode p2pnode
 RUN pip install --no-compile --no-deps . \
-    && cd / && /opt/p2pnode/bin/python -c "import p2pnode.cli, p2pnode.node.runtime.process, p2pnode.testbed.attacks.byzantine_node"
+    && cd / && /opt/p2pnode/bin/python -m p2pnode --help > /dev/null \
+    && /opt/p2pnode/bin/python -c "import p2pnode.node.runtime.process, p2pnode.testbed.attacks.byzantine_node"
 
 FROM runtime AS node
 COPY --from=build /opt/p2pnode /opt/p2pnode

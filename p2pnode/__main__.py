@@ -16,10 +16,8 @@ def main() -> None:
     prepare_libraries()
     try:
         with interrupts.remembered() if sys.argv[1:2] == ["run"] else nullcontext():
-            from p2pnode.cli import app, run
-            from p2pnode.cli.completion import complete
+            from p2pnode.cli import run
 
-            complete(app)
             run(began)
     except KeyboardInterrupt:
         sys.exit(EXIT_INTERRUPTED)

@@ -10,6 +10,7 @@ import signal
 import sys
 from contextlib import ExitStack, suppress
 from functools import cache
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,7 @@ from numpy.random import default_rng
 from typer.main import get_command
 
 from p2pnode import cli
+from p2pnode.cli import lazy_commands
 from p2pnode.testbed.testnet import provider
 from tests.commands import Commands
 from tests.randomness import seed_global_randomness
@@ -34,6 +36,10 @@ LONGEST = ("test_tutorials.py", "test_ray_engine.py", "simulation/test_rounds.py
 
 built_once = cache(get_command)
 """Typer builds all commands anew for each call, which takes longer than most of them."""
+
+# A command's module that is first imported during a test would keep that test's monkeypatched functions for ever.
+for module in lazy_commands.MODULES.values():
+    import_module(module)
 
 settings.register_profile("explore", settings.get_profile("ci"), derandomize=False)
 

@@ -143,6 +143,6 @@ def test_library_that_the_users_code_lacks_keeps_its_traceback(monkeypatch):
 
 
 def test_missing_module_of_an_installed_package_keeps_its_traceback(monkeypatch):
-    monkeypatch.setitem(sys.modules, "p2pnode.cli.completion", None)
-    with pytest.raises(ModuleNotFoundError, match=r"p2pnode\.cli\.completion"):
+    monkeypatch.setitem(sys.modules, "p2pnode.cli", None)
+    with pytest.raises(ModuleNotFoundError, match=r"p2pnode\.cli"):
         entry.main()

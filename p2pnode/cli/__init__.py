@@ -1,4 +1,4 @@
-"""The command line. Each module defines some commands, and `help_panels` arranges them."""
+"""The command line. `lazy_commands` names the module of each command, and `help_panels` arranges the help."""
 
 import sys
 from typing import Annotated
@@ -7,11 +7,7 @@ import typer
 
 from p2pnode import __version__
 from p2pnode.cli.console import findings_as_json, print_status
-from p2pnode.cli.found import invitations, members, network_setup, next_experiment
-from p2pnode.cli.help_panels import PanelledGroup, use_own_class
-from p2pnode.cli.inspect import evidence, model, runs, site_data
-from p2pnode.cli.operate import node, relay
-from p2pnode.cli.study import experiment, planning, simulation, taggants, testnet
+from p2pnode.cli.lazy_commands import LazyGroup
 from p2pnode.errors import EXIT_FAILED, EXIT_SETTINGS, ConfigError, P2PNodeError, full_disk_errors, plain_interrupts
 from p2pnode.system.user_text import prepare_streams
 
@@ -20,31 +16,12 @@ __all__ = ["app", "run"]
 _UTF8 = "Remedy: set PYTHONUTF8=1, or use a UTF-8 locale"
 
 app = typer.Typer(
-    cls=PanelledGroup,
+    cls=LazyGroup,
     help="Decentralized machine learning that tolerates Byzantine nodes.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-for group in (
-    testnet,
-    planning,
-    simulation,
-    experiment,
-    invitations,
-    network_setup,
-    relay,
-    node,
-    runs,
-    model,
-    site_data,
-    taggants,
-    evidence,
-):
-    app.add_typer(group.commands)
-app.add_typer(members.commands, name="members")
-app.add_typer(next_experiment.commands, name="next")
-use_own_class(app)
 
 
 def _print_version(wanted: bool) -> None:

@@ -1,4 +1,8 @@
-"""Shell completion: the values of each option, with short descriptions. Imports nothing slow, and no plug-in."""
+"""Shell completion: the values of each option, with short descriptions. Imports nothing slow, and no plug-in.
+
+Every command loads this module, also an honest `run`. So `p2pnode.testbed` is imported only when a shell asks for a
+name that it defines.
+"""
 
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -14,8 +18,6 @@ from p2pnode.config.consensus import CODECS
 from p2pnode.config.recipe_templates import BROADCASTS, RECIPES, WIRES
 from p2pnode.errors import ConfigError
 from p2pnode.monitoring.levels import LEVELS
-from p2pnode.testbed.attacks.registry import PARAMETERS, known_attacks
-from p2pnode.testbed.simulation.schedules import SCHEDULES, TIMELY_SCHEDULE
 from p2pnode.training.tasks import registry as tasks
 
 Offer = Callable[[str], Iterable[tuple[str, str]]]
@@ -75,6 +77,8 @@ def _rules(typed: str) -> Iterator[tuple[str, str]]:
 
 def _attacks(typed: str) -> Iterator[tuple[str, str]]:
     """Complete the last item of a list, without repeats."""
+    from p2pnode.testbed.attacks.registry import PARAMETERS, known_attacks
+
     before, comma, _ = typed.rpartition(",")
     chosen = {attack.partition("=")[0] for attack in before.split(",")}
     for name, summary in known_attacks().items():
@@ -87,6 +91,12 @@ def _attacks(typed: str) -> Iterator[tuple[str, str]]:
 def _simulated_attacks(typed: str) -> Iterator[tuple[str, str]]:
     yield from (("all", "every attack, one per run"), ("twins", "two nodes with one key"))
     yield from _attacks(typed)
+
+
+def _schedules(_typed: str) -> Iterator[tuple[str, str]]:
+    from p2pnode.testbed.simulation.schedules import SCHEDULES, TIMELY_SCHEDULE
+
+    return ((name, "") for name in ("all", *SCHEDULES, TIMELY_SCHEDULE))
 
 
 def _tasks(_typed: str) -> Iterator[tuple[str, str]]:
@@ -111,7 +121,7 @@ OFFERS: dict[str, Offer] = {
     "keygen task": _files,
     "attack": _attacks,
     "simulate attack": _simulated_attacks,
-    "schedule": _one_of(["all", *SCHEDULES, TIMELY_SCHEDULE]),
+    "schedule": _schedules,
     "device": _one_of(["auto", "cpu", "cuda"]),
     "testnet engine": _one_of(
         {"processes": "on loopback", "netns": "a network namespace each", "containers": "a container each"}

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import typer
-from typer.core import TyperCommand, TyperGroup
+from typer.core import TyperCommand
 from typer.models import CommandInfo
 
 from p2pnode.cli.command import OPTIONS_IN_ONE_PANEL, Command
@@ -36,16 +36,16 @@ OPTIONS = {
 """The options that are no settings of a genesis. One that is missing here comes last among the usual ones."""
 
 
-class PanelledGroup(TyperGroup):
-    """The top command. It arranges all commands below it."""
+def in_help_order(names: Iterable[str]) -> list[str]:
+    """Return the names of commands in the order in which `p2pnode --help` lists them."""
+    return _in_order(names, _panels(COMMANDS))
 
-    def __init__(self, **settings: Any) -> None:  # noqa: ANN401
-        super().__init__(**settings)
-        panels = _panels(COMMANDS)
-        self.commands = {name: self.commands[name] for name in _in_order(self.commands, panels)}
-        for name, command in self.commands.items():
-            command.rich_help_panel = panels.get(name)  # type: ignore[attr-defined]
-            _arrange_options(command)
+
+def arrange(name: str, command: Any) -> Any:  # noqa: ANN401  typer keeps the class of commands private
+    """Put a command into its panel of `p2pnode --help`, and its options into theirs. Return the same command."""
+    command.rich_help_panel = _panels(COMMANDS).get(name)
+    _arrange_options(command)
+    return command
 
 
 def registered_commands(app: typer.Typer) -> Iterator[CommandInfo]:
@@ -62,7 +62,7 @@ def use_own_class(app: typer.Typer) -> None:
             command.cls = Command
 
 
-def _arrange_options(command: Any) -> None:  # noqa: ANN401  typer keeps the class of commands private
+def _arrange_options(command: Any) -> None:  # noqa: ANN401
     for below in getattr(command, "commands", {}).values():
         _arrange_options(below)
     options = {one.opts[0].removeprefix("--"): one for one in command.params if one.param_type_name == "option"}

@@ -26,7 +26,6 @@ from types import ModuleType
 from tests.startup.warm_start import NETWORK, NUMBER_BYTES, WANTED
 
 PRELOADED = (
-    "p2pnode.cli",
     "p2pnode.cli.operate.doctor",
     "p2pnode.api",
     "p2pnode.loop.attachment",
@@ -66,7 +65,9 @@ def serving(*modules):
 @cache
 def _preload():
     gc.disable()
-    for module in (*PRELOADED, *sys.argv[2:]):
+    from p2pnode.cli.lazy_commands import MODULES
+
+    for module in (*MODULES.values(), *PRELOADED, *sys.argv[2:]):
         import_module(module)
     gc.freeze()
     gc.enable()

@@ -7,4 +7,4 @@ import typer.main
 from p2pnode.cli import app
 
 typer.main.get_command = cache(typer.main.get_command)
-typer.main.get_command(app)
+list(typer.main.get_command(app).commands.values())  # reading a command builds it

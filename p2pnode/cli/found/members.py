@@ -33,7 +33,9 @@ from p2pnode.node.membership.founding.terms import SHORT_DIGITS
 from p2pnode.node.membership.relay_move import genesis_to_move, move_relay, relay_to_replace
 from p2pnode.storage import proposals as files
 
-commands = typer.Typer(help="Change the members, f or the schedule while the network learns.", no_args_is_help=True)
+commands = typer.Typer(
+    name="members", help="Change the members, f or the schedule while the network learns.", no_args_is_help=True
+)
 
 _LOOK_EVERY_S = 0.2
 

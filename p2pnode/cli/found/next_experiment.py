@@ -38,7 +38,9 @@ from p2pnode.node.membership.founding.terms import changes
 from p2pnode.sitedata.schema_file import schema_text
 from p2pnode.training.tasks import registry
 
-commands = typer.Typer(help="Begin the next experiment, with the same members or others.", no_args_is_help=True)
+commands = typer.Typer(
+    name="next", help="Begin the next experiment, with the same members or others.", no_args_is_help=True
+)
 
 
 @commands.command(cls=inheritance.DropsOptions)

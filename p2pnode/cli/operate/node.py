@@ -1,4 +1,4 @@
-"""Commands for one node: `run`, `doctor`, `status`, `top`."""
+"""The commands that check, watch and move a node: `doctor`, `status`, `top`, `move`, `unpack` and `replay`."""
 
 from dataclasses import asdict
 from pathlib import Path
@@ -11,70 +11,16 @@ from p2pnode.cli import options, tables
 from p2pnode.cli.console import answer, print_result, print_status
 from p2pnode.cli.operate.top import EVERY_S, homes_of
 from p2pnode.cli.operate.top import show as show_nodes
-from p2pnode.cli.options import names, one_of
-from p2pnode.cli.repeats import CommaList
+from p2pnode.cli.options import one_of
 from p2pnode.config.identity.passphrase import passphrase_prompt
 from p2pnode.config.site.home import Home
 from p2pnode.errors import EXIT_FAILED
 from p2pnode.monitoring.client import query_node
-from p2pnode.monitoring.levels import LEVELS, Console
 from p2pnode.system.json_text import dump_json
-from p2pnode.testbed.attacks.registry import check_attacks, setting_of
 
-LOG_FORMATS = ("text", "json")
 PROBES = {"live": "/healthz", "ready": "/readyz"}
 
 commands = typer.Typer()
-
-
-@commands.command("run")
-def run_home(
-    home: options.HomeFolder,
-    attack: Annotated[
-        str, typer.Option(help="For tests: be Byzantine, with attacks as in `testnet`."), CommaList(key=setting_of)
-    ] = "",
-    task: options.UserCode = None,
-    accomplices: Annotated[
-        str, typer.Option("--accomplices", "--liars", help="For tests: the other Byzantine nodes, a list."), CommaList()
-    ] = "",
-    passphrase_file: options.PassphraseFile = None,
-    log_level: Annotated[str, typer.Option(help=f"Lowest level to show: {', '.join(LEVELS)}.")] = "info",
-    log_format: Annotated[str, typer.Option(help="text on standard error, or json on standard output.")] = "text",
-    tensorboard: options.TensorboardDir = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Same as --log-format json.")] = False,
-    stay: Annotated[
-        bool, typer.Option("--stay", help="After the last step, answer probes until stopped, as Kubernetes needs.")
-    ] = False,
-) -> None:
-    """Run a node until the network finishes. Ctrl-C stops it cleanly.
-
-    The home's log.jsonl has the full log; the options affect only the terminal.
-    """
-    level = one_of("log-level", log_level, LEVELS)
-    log_as_json = one_of("log-format", log_format, LOG_FORMATS) == "json"
-    console: Console = "json" if as_json or log_as_json else "people"
-    attacks = names(attack) if attack else ()
-    check_attacks(attacks)
-    from p2pnode.node.runtime.process import run_node
-
-    ask = passphrase_prompt(passphrase_file)
-    behaviour = None
-    if attacks:
-        from p2pnode.testbed.attacks.byzantine_node import byzantine
-
-        behaviour = byzantine(Home(home), attacks, tuple(filter(None, names(accomplices))), ask)
-    code = run_node(
-        Home(home),
-        behaviour,
-        console=console,
-        ask=ask,
-        source=task,
-        shown=level,
-        tensorboard=tensorboard,
-        ends_process=True,
-        stay=stay,
-    )
-    raise typer.Exit(code)
 
 
 @commands.command()

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 import typer
-from typer.main import get_command
 
 from p2pnode import cli
 from p2pnode.aggregation import PRE_AGGREGATIONS, RULES
@@ -25,8 +24,6 @@ PROGRAM = f"#!{sys.executable}\nfrom p2pnode.__main__ import main\nmain()\n"
 def offered(monkeypatch, capsys):
     """The words that bash offers for the end of a command line."""
 
-    completion.complete(cli.app)
-
     def ask(line):
         monkeypatch.setenv("_P2PNODE_COMPLETE", "complete_bash")
         monkeypatch.setenv("COMP_WORDS", f"p2pnode {line}")
@@ -42,8 +39,6 @@ def offered(monkeypatch, capsys):
 @pytest.fixture
 def refusal(monkeypatch, call):
     """The error message of a command line."""
-    completion.complete(cli.app)
-    monkeypatch.setattr("typer.main.get_command", get_command)  # those that `call` has built may lack completion
 
     def ask(line):
         monkeypatch.delenv("_P2PNODE_COMPLETE", raising=False)

@@ -3,11 +3,10 @@ import os
 
 import pytest
 
-from p2pnode.cli.operate import node
 from p2pnode.config.identity import keys
 from p2pnode.config.site.home import Home
 from p2pnode.node.runtime import process
-from p2pnode.testbed.attacks import byzantine_node
+from p2pnode.testbed.attacks import byzantine_node, registry
 
 ADDRESSES = [part for i in range(5) for part in ("--address", f"n{i}=127.0.0.1:{7000 + i}")]
 
@@ -34,7 +33,7 @@ def test_run_reads_the_passphrase_from_a_file(call, tmp_path, monkeypatch):
 def test_run_passes_attacks_and_accomplices(call, tmp_path, monkeypatch):
     monkeypatch.setattr(process, "run_node", lambda home, behaviour, *_, **__: behaviour != [("a",), ("b", "c")])
     monkeypatch.setattr(byzantine_node, "byzantine", lambda home, attacks, accomplices, ask: [attacks, accomplices])
-    monkeypatch.setattr(node, "check_attacks", lambda attacks: None)
+    monkeypatch.setattr(registry, "check_attacks", lambda attacks: None)
     assert call("run", tmp_path, "--attack", "a", "--accomplices", "b, c")[0] == 0
 
 

@@ -1,0 +1,81 @@
+"""The command `run`, which runs one node.
+
+An honest node loads nothing of `p2pnode.testbed`. So this module imports that package only if `--attack` is given.
+"""
+
+from typing import Annotated
+
+import typer
+
+from p2pnode.cli import options
+from p2pnode.cli.options import names, one_of
+from p2pnode.cli.repeats import CommaList
+from p2pnode.config.identity.passphrase import passphrase_prompt
+from p2pnode.config.site.home import Home
+from p2pnode.monitoring.levels import LEVELS, Console
+
+LOG_FORMATS = ("text", "json")
+
+commands = typer.Typer()
+
+
+def _setting_of(attack: str) -> str:
+    """Return what one item of `--attack` sets. Of several items that set the same, the node follows only the last."""
+    if not attack:  # `--attack ""` leaves the node honest
+        return attack
+    from p2pnode.testbed.attacks.registry import setting_of
+
+    return setting_of(attack)
+
+
+@commands.command("run")
+def run_home(
+    home: options.HomeFolder,
+    attack: Annotated[
+        str, typer.Option(help="For tests: be Byzantine, with attacks as in `testnet`."), CommaList(key=_setting_of)
+    ] = "",
+    task: options.UserCode = None,
+    accomplices: Annotated[
+        str, typer.Option("--accomplices", "--liars", help="For tests: the other Byzantine nodes, a list."), CommaList()
+    ] = "",
+    passphrase_file: options.PassphraseFile = None,
+    log_level: Annotated[str, typer.Option(help=f"Lowest level to show: {', '.join(LEVELS)}.")] = "info",
+    log_format: Annotated[str, typer.Option(help="text on standard error, or json on standard output.")] = "text",
+    tensorboard: options.TensorboardDir = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Same as --log-format json.")] = False,
+    stay: Annotated[
+        bool, typer.Option("--stay", help="After the last step, answer probes until stopped, as Kubernetes needs.")
+    ] = False,
+) -> None:
+    """Run a node until the network finishes. Ctrl-C stops it cleanly.
+
+    The home's log.jsonl has the full log; the options affect only the terminal.
+    """
+    level = one_of("log-level", log_level, LEVELS)
+    log_as_json = one_of("log-format", log_format, LOG_FORMATS) == "json"
+    console: Console = "json" if as_json or log_as_json else "people"
+    attacks = names(attack) if attack else ()
+    if attacks:  # a wrong name is refused at once, before torch loads
+        from p2pnode.testbed.attacks.registry import check_attacks
+
+        check_attacks(attacks)
+    from p2pnode.node.runtime.process import run_node
+
+    ask = passphrase_prompt(passphrase_file)
+    behaviour = None
+    if attacks:
+        from p2pnode.testbed.attacks.byzantine_node import byzantine
+
+        behaviour = byzantine(Home(home), attacks, tuple(filter(None, names(accomplices))), ask)
+    code = run_node(
+        Home(home),
+        behaviour,
+        console=console,
+        ask=ask,
+        source=task,
+        shown=level,
+        tensorboard=tensorboard,
+        ends_process=True,
+        stay=stay,
+    )
+    raise typer.Exit(code)
