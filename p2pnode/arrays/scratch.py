@@ -1,6 +1,7 @@
-"""Arrays in files, of which only the pieces in use take the process's memory.
+"""Keeps large arrays in memory-mapped files, so that only the pieces in use count towards the process's memory.
 
-The system caches the rest while it has memory to spare. The files of `empty` and `zeros` have no name.
+The operating system caches the other pieces while it has memory to spare. Callers report the pieces that they have used
+to `touched`, which releases their memory. The files of `empty` and `zeros` have no name, so a crash leaves none behind.
 """
 
 import mmap
@@ -20,41 +21,61 @@ from numpy.typing import NDArray
 Array = TypeVar("Array", bound=NDArray[Any])
 
 PIECE_BYTES = 2**22
-"""Bytes that are copied at once. Shorter arrays are not worth a file."""
+"""Large arrays are copied and read in pieces of this many bytes. An array of only one piece is not worth a file."""
 
 RESIDENT_SHARE = 1 / 64
-"""Of an array, which stays in the process's memory beside one piece. Each release walks all of its pages."""
+"""About this fraction of a memory-mapped array may stay in the process's memory, in addition to one piece.
+
+The memory is not released after every piece, because each release walks all pages of the array.
+"""
 
 SPARE_ARRAYS = 3
-"""Room that a file leaves on its disk, in its own lengths. Peers decide when there is one, and a node halts if its next
-checkpoint does not fit: the state, the residual, and the optimizer's moments."""
+"""`empty` creates a file only if the disk then still has this many times the file's size free.
+
+Peers decide when such a file is created, and a node halts if its next checkpoint does not fit on the disk. The spare
+room is for that checkpoint, which holds the state, the residual, and the optimizer's moments.
+"""
 
 _IN_PLACE = ("ext4", "xfs")
-"""File systems that overwrite a file where it is. Others, such as Btrfs and ZFS, need new space for every write."""
+"""These file systems overwrite a file in place. Others, such as Btrfs and ZFS, need new disk space for every write."""
 
 
 class _Mapping(mmap.mmap):
+    """A memory map of a file that registers itself in `_mappings`, so that `touched` can find it by an address.
+
+    Attributes:
+        address: the memory address of the first mapped byte.
+        touched: the number of bytes that were used since the map's memory was last released.
+    """
+
     touched = 0
 
     def __init__(self, *_: object, **__: object) -> None:
         self.address: int = np.frombuffer(self, np.uint8).ctypes.data
         with _lock:
             _mappings[self.address] = self
-        with suppress(AttributeError, OSError):  # with small pages, the faults take longer than a pass itself
+        # Huge pages are requested, because the faults of small pages take longer than the pass over the array itself.
+        with suppress(AttributeError, OSError):
             self.madvise(mmap.MADV_HUGEPAGE)
 
 
 _mappings: WeakValueDictionary[int, _Mapping] = WeakValueDictionary()
-"""By their addresses. An array that has passed through torch does not know its owner."""
+"""This table holds all live memory maps by their start addresses.
+
+An array that has passed through torch no longer refers to its map, so only its address can identify the map.
+"""
 
 _lock = Lock()
-"""Guards `_mappings` and their counts."""
+"""This lock guards `_mappings`, and the count of used bytes in each map."""
 
 
 def empty(nbytes: int, folder: Path | None) -> NDArray[np.uint8]:
-    """An uninitialized array, whose file ends with its last view. Report all reads and writes to `touched`.
+    """Returns an uninitialized array of `nbytes` bytes, backed by a temporary file in `folder` if possible.
 
-    It is in memory if there is no folder, or its space cannot be spared and reserved: a full disk kills the process.
+    The file disappears with the last view of the array. The caller must report all reads and writes to `touched`.
+
+    The array is in ordinary memory if it is small, if `folder` is None, or if the disk space cannot be spared and
+    reserved. The space must be reserved, because a write to a mapped file on a full disk kills the process.
     """
     if folder is not None and nbytes > PIECE_BYTES and hasattr(os, "posix_fallocate"):
         with suppress(OSError):
@@ -63,10 +84,13 @@ def empty(nbytes: int, folder: Path | None) -> NDArray[np.uint8]:
 
 
 def zeros(nbytes: int, folder: Path, spare_bytes: int) -> NDArray[np.uint8]:
-    """An array in a file, which may be overwritten again and again. Report all reads and writes to `touched`.
+    """Returns an array of `nbytes` zero bytes in a temporary file in `folder`, which may be overwritten many times.
+
+    The caller must report all reads and writes to `touched`.
 
     Raises:
-        OSError: if the file would not leave `spare_bytes` free, or a full disk could fail a write to it.
+        OSError: if the file would leave less than `spare_bytes` free on the disk, or if the file system does not
+            overwrite in place, so that a full disk could make a later write fail.
     """
     if not overwrites_in_place(folder):
         raise OSError("its file system is neither ext4 nor XFS")
@@ -74,17 +98,27 @@ def zeros(nbytes: int, folder: Path, spare_bytes: int) -> NDArray[np.uint8]:
 
 
 def overwrites_in_place(folder: Path) -> bool:
-    """Whether reserved space in this folder suffices for any number of writes. Only Linux tells."""
+    """Returns whether the folder's file system overwrites files in place, as ext4 and XFS do.
+
+    On such a file system, space that was reserved once suffices for any number of writes. Only Linux provides this
+    information, so the result is False on other systems.
+    """
     try:
         device, mounts = folder.stat().st_dev, Path("/proc/self/mountinfo").read_bytes().decode(errors="replace")
     except OSError:
         return False
     rows = (line.split(" ") for line in mounts.split("\n") if line)
+    # In each row of mountinfo, the third field is the device, and the type of the file system follows the "-".
     kinds = {row[2]: row[row.index("-") + 1] for row in rows}
     return kinds.get(f"{os.major(device)}:{os.minor(device)}") in _IN_PLACE
 
 
 def _reserved(nbytes: int, folder: Path, spare_bytes: int) -> NDArray[np.uint8]:
+    """Returns a byte array that is mapped to a new temporary file in `folder`, with preallocated disk space.
+
+    Raises:
+        OSError: if the space cannot be allocated, or less than `spare_bytes` would remain free.
+    """
     if shutil.disk_usage(folder).free < nbytes + spare_bytes:
         raise OSError(f"its disk has less than {(nbytes + spare_bytes) / 2**20:.0f} MiB free")
     with TemporaryFile(dir=folder) as file:
@@ -93,22 +127,26 @@ def _reserved(nbytes: int, folder: Path, spare_bytes: int) -> NDArray[np.uint8]:
 
 
 def mapped(file: BinaryIO, offset: int, nbytes: int) -> NDArray[np.uint8]:
-    """Bytes of a file that nobody overwrites or shortens, read-only. Report all reads to `touched`.
+    """Returns a read-only, memory-mapped array of the `nbytes` bytes that begin at `offset` in an open file.
+
+    Nobody may overwrite or shorten the file while the array lives. The caller must report all reads to `touched`.
 
     Raises:
-        ValueError: if the file ends before them.
+        ValueError: if the file ends before the last of these bytes.
     """
+    # A mapping must begin at a multiple of the allocation granularity, so it begins up to that much earlier.
     skipped = offset % mmap.ALLOCATIONGRANULARITY
     mapping = _Mapping(file.fileno(), skipped + nbytes, access=mmap.ACCESS_READ, offset=offset - skipped)
     return np.ndarray(nbytes, np.uint8, mapping, skipped)
 
 
 def has_file(array: NDArray[Any]) -> bool:
-    """Whether an array of this module, or NumPy's view of one, is in a file."""
+    """Returns whether an array that this module created, or a NumPy view of it, is backed by a memory-mapped file."""
     return isinstance(_owner(array), _Mapping)
 
 
 def _owner(piece: memoryview | NDArray[Any]) -> object:
+    """Returns the object that owns the memory of an array or view, such as a memory map, or None if NumPy does."""
     owner: object = piece.obj if isinstance(piece, memoryview) else piece
     while isinstance(owner, np.ndarray):
         owner = owner.base
@@ -116,11 +154,15 @@ def _owner(piece: memoryview | NDArray[Any]) -> object:
 
 
 def touched(piece: memoryview | NDArray[Any]) -> None:
-    """Note that a piece of an array was used. If the array has a file, its memory goes back to the system in time.
+    """Records that a piece of an array was read or written, so that the memory of a file-backed array can be released.
 
-    Any thread may call it, also while others use the array.
+    Once the used pieces add up to `RESIDENT_SHARE` of the array, its pages go back to the operating system. The content
+    stays in the file. The call has no effect on an array in ordinary memory.
+
+    Any thread may call this function, also while other threads use the array.
     """
     owner = _owner(piece)
+    # A torch tensor hides the map that owns its memory, so the map is looked up by the address.
     if isinstance(piece, np.ndarray) and hasattr(owner, "data_ptr"):
         with _lock:
             address, alive = piece.ctypes.data, [one() for one in _mappings.valuerefs()]
@@ -131,12 +173,18 @@ def touched(piece: memoryview | NDArray[Any]) -> None:
             if due := owner.touched >= RESIDENT_SHARE * len(owner):
                 owner.touched = 0
         if due:
-            with suppress(OSError):  # the process has locked its memory
+            # The release loses no data, because the map is shared with its file.
+            # It fails if the process has locked its memory.
+            with suppress(OSError):
                 owner.madvise(mmap.MADV_DONTNEED)
 
 
 def pieces(array: Array) -> Iterator[Array]:
-    """The consecutive pieces of a flat array. Each counts as `touched` when the next one is taken."""
+    """Yields a flat array as consecutive views of at most `PIECE_BYTES` bytes each.
+
+    Each view is reported to `touched` when the next one is requested, so a pass over a file-backed array needs little
+    memory.
+    """
     length = PIECE_BYTES // array.itemsize
     for begin in range(0, len(array), length):
         yield (piece := cast(Array, array[begin : begin + length]))
@@ -144,13 +192,13 @@ def pieces(array: Array) -> Iterator[Array]:
 
 
 def copy(source: Array, target: Array) -> None:
-    """Copy between flat arrays of one length and dtype, of which either may have a file."""
+    """Copies a flat array into another of the same length and dtype, piece by piece. Either may be backed by a file."""
     for old, new in zip(pieces(source), pieces(target), strict=True):
         new[:] = old
 
 
 def joined(parts: Sequence[NDArray[np.uint8]], folder: Path | None) -> NDArray[np.uint8]:
-    """The parts one after another, in an `empty` array."""
+    """Returns the concatenation of some byte arrays, in a temporary file in `folder` if it is large and fits."""
     whole = rest = empty(sum(map(len, parts)), folder)
     for part in parts:
         copy(part, rest[: len(part)])

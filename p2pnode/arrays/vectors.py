@@ -1,12 +1,14 @@
-"""Vectors as the nodes hold and exchange them: the wire dtypes, digests, and conversion from and to float32.
+"""Converts vectors between float32 and the wire dtypes in which nodes exchange them, and hashes and checks them.
 
-Rounding to a short float is to nearest, ties to even, so equal vectors have equal bytes. It never leaves the range of
-representable values. What a rule guarantees for each coordinate of an aggregate therefore holds after rounding, too.
+The 16-bit floats are rounded to the nearest number, with ties to even, so equal vectors have equal bytes. A number that
+lies between two representable values stays between them. The bounds that an aggregation rule guarantees for each
+coordinate of an aggregate therefore hold after rounding, too.
 
-int8 is for blocks of 128 numbers, each with a float32 as its scale: the largest magnitude in the block is 127. A number
-between two integers becomes either of them at random, so that its mean stays as it is and small steps are not lost. All
-members draw the same random numbers in a slot. Models that are close to each other therefore remain so: differences
-between honest models are what hides a lie.
+int8 divides a vector into blocks of 128 numbers. Each block has a float32 scale, which maps its largest magnitude to
+127. A number between two integers becomes either of them at random, so that its mean is unchanged and small steps are
+not lost. All members draw the same random numbers in a slot, which is the (step, exchange, sub-round) of a broadcast.
+Models that are close to each other therefore remain close. This matters because a Byzantine vector can hide in the
+differences between honest models.
 """
 
 from __future__ import annotations
@@ -26,7 +28,11 @@ if TYPE_CHECKING:
 
 Vector: TypeAlias = NDArray[np.float32]
 WireVector: TypeAlias = NDArray[Any]
-"""(d,), of the network's dtype; bfloat16, which NumPy lacks, as its bits in uint16; int8 behind the scales' bytes."""
+"""A wire vector is a flat array of d numbers in the dtype in which the network sends them.
+
+NumPy lacks bfloat16, so such numbers are held as their bits in uint16. An int8 vector begins with the bytes of its
+blocks' float32 scales, and the d integers follow.
+"""
 
 ARRAYS: dict[int, np.dtype[Any]] = {
     FLOAT32: np.dtype(np.float32),
@@ -34,34 +40,37 @@ ARRAYS: dict[int, np.dtype[Any]] = {
     FLOAT16: np.dtype(np.float16),
     INT8: np.dtype(np.int8),
 }
-"""Wire code → dtype of vectors in memory."""
+"""This table maps the code of each wire dtype to the NumPy dtype that holds such vectors in memory."""
 
 _INFINITY = {ARRAYS[FLOAT32]: 0x7F80_0000, ARRAYS[BFLOAT16]: 0x7F80, ARRAYS[FLOAT16]: 0x7C00}
-"""The bits of infinity."""
+"""This table maps the NumPy dtype of each floating-point wire format to the bit pattern of its positive infinity."""
 
 _BLOCK, _SCALE_BYTES = 128, 4
-"""Numbers with the same scale in int8, and the bytes of a scale."""
+"""In an int8 vector, `_BLOCK` consecutive numbers share one scale, and each scale takes `_SCALE_BYTES` bytes."""
 
 _SCALE_MAX = np.finfo(np.float32).max / 128
-"""With a larger scale, the most negative integer would become infinite."""
+"""This is the largest valid scale of an int8 block. With a larger one, the integer -128 would overflow float32."""
 
 
 def wire_bytes(length: int, dtype: int) -> int:
-    """Bytes of a vector of so many numbers."""
+    """Returns the size in bytes of a vector of `length` numbers in a wire dtype, including the scales of int8."""
     return ARRAYS[dtype].itemsize * length + (_SCALE_BYTES * -(-length // _BLOCK) if dtype == INT8 else 0)
 
 
 def digest_of(vector: WireVector) -> Digest:
-    """BLAKE3 of a vector's bytes, 32 bytes."""
+    """Returns the 32-byte BLAKE3 hash of a vector's bytes."""
     return blake3.blake3(vector.view(np.uint8).data).digest()
 
 
 def digest_of_parts(parts: Sequence[NDArray[np.uint8]], threads: int = 1) -> Digest:
-    """The `digest_of` these arrays one after another, by up to so many threads. They may have files; see `scratch`."""
+    """Returns the 32-byte BLAKE3 hash of the concatenation of some byte arrays, without joining them in memory.
+
+    It uses at most `threads` threads. The arrays may be backed by files of the module `scratch`.
+    """
     threads = max(1, min(threads, sum(map(len, parts)) // scratch.PIECE_BYTES))
     hasher, size, done = blake3.blake3(max_threads=threads), threads * scratch.PIECE_BYTES, 0
     for part in parts:
-        # Pieces end at round offsets of the whole, where they are subtrees of the hash.
+        # Pieces end at round offsets of the whole input, so that each piece is made of subtrees of BLAKE3's tree.
         for piece in np.split(part, range(-done % size, len(part), size)):
             hasher.update(piece.data)
             scratch.touched(piece)
@@ -70,38 +79,45 @@ def digest_of_parts(parts: Sequence[NDArray[np.uint8]], threads: int = 1) -> Dig
 
 
 def is_finite(vector: WireVector) -> bool:
-    """Whether no element is NaN or infinite. It makes no copy.
+    """Returns whether a wire vector is free of NaN and infinity. It makes no copy of the vector.
 
-    A finite sum proves it in one pass. A sum may overflow, and short floats have no fast one; then two passes decide.
-    Floats of one sign are ordered like their bits, with NaN beyond infinity. The largest signed integer is therefore
-    the largest positive float, and the largest unsigned integer the most negative one, if any.
+    An int8 vector counts as finite if its scales are so small that every possible integer decodes to a finite number.
     """
     if vector.dtype == np.int8:
         return bool(np.abs(_scales_and_integers(vector)[0]).max() <= _SCALE_MAX)
-    if vector.dtype == np.float32 and np.isfinite(np.einsum("i->", vector)):  # `sum` adds pairwise, which is slower
+    # A finite sum proves in one pass that all numbers are finite. `einsum` is faster than `sum`, which adds pairwise.
+    if vector.dtype == np.float32 and np.isfinite(np.einsum("i->", vector)):
         return True
+    # A sum may overflow, and 16-bit floats have no fast sum, so two passes over the bits decide these cases. Floats of
+    # one sign are ordered like their bits, with NaN beyond infinity. The largest signed integer is therefore the
+    # largest positive float, and the largest unsigned integer is the most negative float, if there is one.
     infinity, sign = _INFINITY[vector.dtype], 1 << (8 * vector.itemsize - 1)
     signed, unsigned = (vector.view(f"{kind}{vector.itemsize}") for kind in "iu")
     return bool(signed.max() < infinity and unsigned.max() < sign | infinity)
 
 
 def to_wire(vector: Vector, dtype: int, slot: Slot, warn: Callable[[str], None] = lambda _: None) -> WireVector:
-    """Round a vector to the wire dtype, to be proposed in a slot.
+    """Rounds a float32 vector to the network's wire dtype, so that the node can propose it to its peers.
 
-    Finite numbers out of range become the largest number of their sign: peers reject infinity, and the node could not
-    propose its model. Infinity and NaN stay.
+    A finite number beyond the dtype's range becomes the largest number of its sign. It must not become infinite: peers
+    reject infinity, so the node could not propose its model. Numbers that are already infinite or NaN stay so. If the
+    wire dtype is float32, the result is the given array itself.
 
-    A float32 vector stays as it is if that is the wire dtype. `warn` receives a message if numbers were out of range.
+    Args:
+        dtype: the code of the wire dtype.
+        slot: the (step, exchange, sub-round) of the broadcast. It seeds the stochastic rounding of int8.
+        warn: a function that receives a message if numbers were beyond the range of a 16-bit float.
     """
     if dtype == FLOAT32:
         return vector
     if dtype == INT8:
         return _to_int8(vector, slot)
-    import torch  # the protocols do without
+    import torch  # The import is late, so that code that only runs the protocols does not load torch.
 
     numbers, short = torch.from_numpy(vector), {BFLOAT16: torch.bfloat16, FLOAT16: torch.float16}[dtype]
     most = torch.finfo(short).max
     low, high = torch.aminmax(numbers)
+    # The test is negated so that a NaN, which fails every comparison, cannot hide numbers that are out of range.
     if not (-most <= low and high <= most):
         beyond = numbers.isfinite() & (numbers.abs() > most)
         if count := int(beyond.sum()):
@@ -111,7 +127,11 @@ def to_wire(vector: Vector, dtype: int, slot: Slot, warn: Callable[[str], None] 
 
 
 def from_wire(vector: WireVector, at: NDArray[np.int64] | None = None) -> Vector:
-    """Convert a received vector to float32; without a copy if it is float32. `at`: indices of the wanted numbers."""
+    """Converts a vector from its wire dtype to float32. A whole vector that is already float32 is not copied.
+
+    Args:
+        at: the indices of the numbers to return, or None for all numbers.
+    """
     if vector.dtype == np.int8:
         scales, integers = _scales_and_integers(vector)
         if at is not None:
@@ -121,7 +141,7 @@ def from_wire(vector: WireVector, at: NDArray[np.int64] | None = None) -> Vector
         vector = vector[at]
     if vector.dtype == np.float32:
         return vector
-    import torch  # the protocols do without
+    import torch  # The import is late, so that code that only runs the protocols does not load torch.
 
     numbers = torch.from_numpy(vector)
     wide: Vector = (numbers.view(torch.bfloat16) if vector.dtype == np.uint16 else numbers).float().numpy()
@@ -129,10 +149,18 @@ def from_wire(vector: WireVector, at: NDArray[np.int64] | None = None) -> Vector
 
 
 def _to_int8(vector: Vector, slot: Slot) -> WireVector:
-    """Infinity and NaN make the scale of their block invalid."""
+    """Quantizes a vector to int8 by stochastic rounding. The result holds its blocks' scales, then the integers.
+
+    The slot seeds the rounding. An infinity or NaN makes the scale of its block invalid, so `is_finite` rejects the
+    result.
+    """
     largest = np.maximum.reduceat(np.abs(vector), range(0, len(vector), _BLOCK))
+    # An infinite scale is not capped, because the cap would make a block with infinity look finite.
     scales: Vector = np.where(np.isinf(largest), largest, np.minimum(largest / np.float32(127), _SCALE_MAX))
+    # A block of zeros gets the scale 1, which avoids a division by zero.
     scales[scales == 0] = 1
+    # Adding a uniform number from [0, 1) before rounding down keeps the mean. Only the slot seeds these numbers, so all
+    # members round alike.
     numbers = np.random.default_rng([slot.step, slot.exchange, slot.sub_round]).random(len(vector), np.float32)
     with np.errstate(invalid="ignore"):
         numbers += vector / _each(scales, len(vector))
@@ -140,17 +168,19 @@ def _to_int8(vector: Vector, slot: Slot) -> WireVector:
 
 
 def _scales_and_integers(vector: WireVector) -> tuple[Vector, NDArray[np.int8]]:
-    """The parts of an int8 vector."""
+    """Splits an int8 wire vector into two views: the float32 scale of each block, and the quantized integers."""
+    # Every block but the last takes `_BLOCK + _SCALE_BYTES` bytes, so the length gives the number of blocks.
     head = _SCALE_BYTES * -(-len(vector) // (_BLOCK + _SCALE_BYTES))
     return vector[:head].view(np.float32), vector[head:]
 
 
 def _each(scales: Vector, length: int) -> Vector:
-    """The scale of every number."""
+    """Expands the scales of the int8 blocks into an array with one scale for each of the vector's `length` numbers."""
     return np.repeat(scales, _BLOCK)[:length]
 
 
 def _array(numbers: Tensor) -> WireVector:
+    """Returns a NumPy view of a CPU tensor. NumPy lacks bfloat16, so such numbers appear as their bits in uint16."""
     import torch
 
     array: WireVector = (numbers.view(torch.uint16) if numbers.dtype == torch.bfloat16 else numbers).numpy()

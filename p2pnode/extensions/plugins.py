@@ -1,6 +1,7 @@
-"""Plug-ins: objects that other installed distributions offer under an entry-point group.
+"""Finds and loads plug-ins, which are objects that other installed distributions offer under an entry-point group.
 
-Discovery reads metadata only. The first use of a plug-in imports its code, so a broken one affects its users only.
+Discovery reads only metadata. A plug-in's code is imported when it is first used, so a broken plug-in affects only
+those who use it.
 """
 
 from functools import cache
@@ -12,9 +13,10 @@ from p2pnode.errors import ConfigError
 
 @cache
 def discover(group: str) -> dict[str, EntryPoint]:
-    """The group's entry points by name, in alphabetical order. Callers must not change the dictionary.
+    """Returns the installed entry points of a group by name, in alphabetical order, without importing their code.
 
-    Of two plug-ins with one name, the first on the path counts.
+    If two plug-ins have the same name, the one that comes first on Python's path counts. The result is cached, so
+    callers must not change it.
     """
     found: dict[str, EntryPoint] = {}
     for point in entry_points(group=group):
@@ -23,10 +25,10 @@ def discover(group: str) -> dict[str, EntryPoint]:
 
 
 def load(group: str, name: str) -> Any:  # noqa: ANN401
-    """Import the plug-in of this name.
+    """Imports the plug-in with this name from an entry-point group, and returns the object that it offers.
 
     Raises:
-        ConfigError: if it is not installed or its import fails.
+        ConfigError: if no such plug-in is installed, or its import fails.
     """
     offered = discover(group)
     if name not in offered:
@@ -48,5 +50,5 @@ def load(group: str, name: str) -> Any:  # noqa: ANN401
 
 
 def distribution_of(point: EntryPoint) -> str:
-    """Name and version of an entry point's distribution."""
+    """Returns the name and version of the installed distribution that offers an entry point, as text for messages."""
     return f"{point.dist.name} {point.dist.version}" if point.dist is not None else "an unknown distribution"

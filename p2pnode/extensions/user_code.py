@@ -1,7 +1,8 @@
-"""Imports a user's own code, named `FILE.py:NAME` or `MODULE:NAME`. Standard library only.
+"""Imports a user's own code, and describes the exceptions that it raises. It needs no third-party library.
 
-Importing runs the code. So such names come only from the machine's owner: the command line, `node.toml` or an
-experiment file. They never come from a genesis or a peer.
+A code reference names the object to import, as `FILE.py:NAME` or `MODULE:NAME`. Importing runs the code. Therefore
+references come only from the machine's owner: from the command line, `node.toml` or an experiment file. They never come
+from a genesis or from a peer.
 """
 
 import copy
@@ -25,37 +26,40 @@ from p2pnode.errors import ConfigError, UserCodeError
 from p2pnode.system.user_files import require_size
 
 CODE_BYTES_MAX = 2**24
-"""A file that is named as code. Python reads and parses it whole."""
+"""A Python file that the user names as code may have at most this many bytes, because Python parses it whole."""
 
 _FILE = ".py"
 
 _SIGNALS = (StopIteration, StopAsyncIteration, CancelledError)
-"""Exceptions that do not arrive at the caller of a generator, coroutine or future."""
+"""These exceptions are control flow to Python, so they do not reach the caller of a generator, coroutine or future."""
 
 _LIBRARIES = (
     *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")),
     str(Path(__file__).parents[1]),
     "<frozen ",
 )
-"""Begin the names of files that are not the user's own."""
+"""A file whose name begins with one of these prefixes belongs to Python, a library or p2pnode, and not to the user."""
 
 
 @contextmanager
 def user_code_errors(*, other_process: bool = False) -> Iterator[None]:
-    """Raise UserCodeError for each exception in the block that would not arrive at the caller as an error.
+    """Turns each exception of the block that would not reach the caller as an error into a UserCodeError.
 
-    StopIteration, CancelledError, SystemExit and their like end a generator, a task or the process, and some of them
-    hang a future. Ctrl-C remains KeyboardInterrupt.
+    StopIteration, CancelledError, SystemExit and similar exceptions silently end a generator, a task or the process,
+    and some of them make a future hang. Ordinary exceptions pass unchanged, and so does the KeyboardInterrupt of a
+    Ctrl-C.
 
     Args:
-        other_process: whether the caller is one, so that the exception must survive the way there.
+        other_process: true if the exception will be sent to another process. An ordinary exception that cannot be
+            copied there then becomes a UserCodeError, too.
     """
     try:
         yield
     except BaseException as error:
         if isinstance(error, KeyboardInterrupt) and _is_interruptible():
             raise
-        if isinstance(error, RuntimeError) and isinstance(error.__cause__, StopIteration):  # it passed a generator
+        # Python wraps a StopIteration in a RuntimeError when it passes through a generator.
+        if isinstance(error, RuntimeError) and isinstance(error.__cause__, StopIteration):
             error = error.__cause__
         ordinary = isinstance(error, Exception) and not isinstance(error, _SIGNALS)
         if ordinary and not (other_process and not _is_copyable(error)):
@@ -64,9 +68,11 @@ def user_code_errors(*, other_process: bool = False) -> Iterator[None]:
 
 
 def describe_error(error: BaseException) -> str:
-    """The exception's class, message, line and notes. Never fails, as the exception's own `__repr__` may.
+    """Returns a description of an exception for a message: its class, its text, where it was raised, and its notes.
 
-    The line is the last one in the user's own files, not that of a library that they call.
+    The place is the innermost line in the user's own files, rather than a line of a library that they call. A
+    UserCodeError is described by the exception that caused it. This function does not fail even if the exception's own
+    `__str__` or `__repr__` does.
     """
     if isinstance(error, UserCodeError) and error.__cause__ is not None:
         error = error.__cause__
@@ -76,61 +82,74 @@ def describe_error(error: BaseException) -> str:
 
 
 def place_of(error: BaseException) -> str:
-    """Where an exception was raised, as the end of a sentence; see `describe_error`."""
+    """Returns where an exception was raised, as the text ", raised in FILE, line N" for the end of a sentence.
+
+    The place is the innermost line of the traceback in the user's own files, or the innermost of all if the traceback
+    has none there. The text is empty if the exception has no traceback.
+    """
     frames = extract_tb(error.__traceback__)
     own = [frame for frame in frames if is_own_file(frame.filename)]
     return "".join(f", raised in {frame.filename}, line {frame.lineno}" for frame in (own or frames)[-1:])
 
 
 def is_own_file(name: str) -> bool:
-    """Whether code with this file name is the user's, not that of p2pnode or a library."""
+    """Returns whether a source file is the user's own code, and not part of Python, p2pnode or a library."""
     return not name.startswith(_LIBRARIES) and "site-packages" not in name and "dist-packages" not in name
 
 
 def own_frames() -> list[FrameType]:
-    """The running calls of the user's code, the innermost first."""
+    """Returns the frames of the current call stack that run the user's own code, with the innermost frame first."""
     return [frame for frame, _ in walk_stack(sys._getframe()) if is_own_file(frame.f_code.co_filename)]
 
 
 def script_line() -> str:
-    """`train.py:12`: the innermost line of the user's code that is running."""
+    """Returns the file name and number of the innermost running line of the user's own code, such as `train.py:12`.
+
+    It returns "the script" if the call stack has no code of the user.
+    """
     return next((f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}" for frame in own_frames()), "the script")
 
 
 def _is_interruptible() -> bool:
-    """Whether Ctrl-C raises KeyboardInterrupt in this thread."""
+    """Returns whether a Ctrl-C raises KeyboardInterrupt here: in the main thread, under Python's default handler."""
     in_main = threading.current_thread() is threading.main_thread()
     return in_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler
 
 
 def _is_copyable(error: BaseException) -> bool:
-    """Whether the exception can be made again from its parts, as another process does."""
+    """Returns whether the exception can be rebuilt from its parts, as it must be when it is sent to another process."""
     try:
         copy.deepcopy(error)
-    except Exception:  # whatever its class raises
+    except Exception:  # The exception's class may raise anything.
         return False
     return True
 
 
 def is_code_reference(text: str) -> bool:
-    """Whether a name refers to code, and not to a built-in task or attack."""
+    """Returns whether a name refers to code (`FILE.py:NAME`, `MODULE:NAME`), and not to a built-in task or attack."""
     return ":" in text
 
 
 def absolute_reference(text: str) -> str:
-    """The same name, valid in any working directory."""
+    """Returns a reference `FILE.py:NAME` with an absolute path, so that it is valid in any working directory.
+
+    Any other name, such as `MODULE:NAME`, is returned unchanged.
+    """
     place, _, name = text.rpartition(":")
     return f"{Path(place).resolve()}:{name}" if place.endswith(_FILE) else text
 
 
 def import_object(text: str, what: str = "task") -> Any:  # noqa: ANN401  any object
-    """Run the named code, once per process, and return the object.
+    """Imports the file or module of a reference `FILE.py:NAME` or `MODULE:NAME`, and returns its object called NAME.
+
+    The code of each file or module runs only once per process.
 
     Args:
-        what: the setting that holds the name, for error messages.
+        text: the reference.
+        what: the name of the setting that holds the reference, for error messages.
 
     Raises:
-        ConfigError: if the code fails or defines no such object.
+        ConfigError: if the reference is malformed, the code fails, or it defines no such object.
     """
     place, _, name = text.rpartition(":")
     if not place or not name.isidentifier():
@@ -162,7 +181,10 @@ def import_object(text: str, what: str = "task") -> Any:  # noqa: ANN401  any ob
 
 @contextmanager
 def _no_arguments(place: str) -> Iterator[None]:
-    """Hide the program's arguments inside: code that parses its command line gets its defaults."""
+    """Hides the program's command-line arguments in the block, so that imported code that parses them gets defaults.
+
+    Inside the block, `sys.argv` holds only `place`.
+    """
     given, sys.argv = sys.argv, [place]
     try:
         yield
@@ -171,20 +193,22 @@ def _no_arguments(place: str) -> Iterator[None]:
 
 
 def package_root(file: Path) -> Path:
-    """The folder that holds the file's outermost package, or the file itself."""
+    """Returns the parent folder of a file's outermost Python package, or the file's folder if it is in none."""
     return next(folder for folder in file.parents if not (folder / "__init__.py").exists())
 
 
 @cache
 def _run(file: Path) -> ModuleType:
-    """Import a file under its own name, with the modules beside it as `python FILE` finds them.
+    """Imports a Python file as a module under its own name, once per process, and returns the module.
 
-    In a package it may also import the package's other modules, as under `python -m`.
+    The file can import the modules beside it, as under `python FILE`. A file in a package can also import the package's
+    other modules, as under `python -m`.
     """
     root = package_root(file)
     name = ".".join(file.relative_to(root).with_suffix("").parts)
     if name in sys.modules:
-        name += " of " + str(file.parent).replace(".", "_")  # a dot would end the package's name
+        # Another module already has this name. The suffix has no dots, because a dot would end the name of a package.
+        name += " of " + str(file.parent).replace(".", "_")
     spec = importlib.util.spec_from_file_location(name, file)
     assert spec is not None, "its name ends in .py"
     assert spec.loader is not None
@@ -201,12 +225,15 @@ def _run(file: Path) -> ModuleType:
 
 @contextmanager
 def _folder_first(folder: Path, file: Path) -> Iterator[None]:
-    """Search a folder of the file first inside, so that `import test` means the file beside it, not Python's module.
+    """Makes imports inside the block search `folder` first, while the user's `file` is being imported.
 
-    Afterwards the folder is searched last, and the program has its own modules back.
+    So `import test` finds the user's `test.py` in that folder, and not Python's module of the same name. Modules that
+    are already loaded under such names are hidden inside the block. Afterwards they are restored, and the folder is
+    searched last.
     """
     beside = {path.stem for path in folder.glob("*.py")} | {path.parent.name for path in folder.glob("*/__init__.py")}
-    beside -= {file.stem, "p2pnode"}  # a second copy of either would have classes of its own
+    # The file itself and p2pnode are never hidden, because a second copy of either would have classes of its own.
+    beside -= {file.stem, "p2pnode"}
     replaced = {name for name in beside & sys.modules.keys() if not _belongs_to(sys.modules[name], folder)}
     hidden = {name: sys.modules.pop(name) for name in list(sys.modules) if name.partition(".")[0] in replaced}
     sys.path.insert(0, str(folder))
@@ -222,7 +249,10 @@ def _folder_first(folder: Path, file: Path) -> Iterator[None]:
 
 
 def _belongs_to(module: ModuleType, folder: Path) -> bool:
-    """Whether the folder's file would not replace this module: it is that file, or a part of the interpreter."""
+    """Returns whether a loaded module can stay in place although the folder has a file of the same name.
+
+    It can stay if it was loaded from this folder, or if it is a part of the interpreter, which no file replaces.
+    """
     spec = getattr(module, "__spec__", None)
     if spec is None or spec.origin in ("built-in", "frozen"):
         return True

@@ -1,1 +1,1 @@
-"""Files, text and signals: what the other packages need from the operating system."""
+"""This package handles files, text and signals, which the other packages need from the operating system."""

@@ -1,4 +1,8 @@
-"""Atomic and durable writes of files and folders. Every function raises DiskError if the disk fails."""
+"""Writes files and folders atomically and durably. A write is durable once it survives a power cut.
+
+`replace_file` and `make_folder` raise DiskError if the disk fails. The other functions raise OSError, which a caller
+turns into DiskError with `errors.disk_errors`.
+"""
 
 import errno
 import fcntl
@@ -10,56 +14,74 @@ from pathlib import Path
 from p2pnode.errors import disk_errors
 
 UNFINISHED = ".new"
-"""Suffix of a file that is being written, or that a crash left incomplete."""
+"""This suffix marks a temporary file that is still being written, or that a crash left incomplete."""
 
 
 def replace_file(path: Path, write: Callable[[int], None], *, durable: bool = True) -> None:
-    """Replace the content of `path` atomically. Only its owner can read the file.
+    """Creates or replaces a file atomically, so that a reader sees all of the old content or all of the new.
+
+    Only the owner of the new file can read it.
 
     Args:
-        write: writes the new content to a file descriptor.
-        durable: whether to wait for the disk. Without, a power cut may leave the old content, the new one, or neither.
+        write: a function that writes the new content to the file descriptor that it receives.
+        durable: true to wait until the new content is on the disk. Without that wait, a power cut may leave the old
+            content, the new content, or neither.
+
+    Raises:
+        DiskError: if the file cannot be written.
     """
     temporary = path.with_name(path.name + UNFINISHED)
     with disk_errors(path):
         with _opened(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) as fd:
-            os.fchmod(fd, 0o600)  # a killed process may have left the file with another mode
+            # A killed process may have left the temporary file with another mode, which opening does not change.
+            os.fchmod(fd, 0o600)
             write(fd)
             if durable:
+                # The content must be on the disk before the rename, or a power cut could leave `path` incomplete.
                 flush(fd)
         temporary.replace(path)
         if durable:
+            # The rename changes the folder, so it is durable only once the folder is flushed.
             sync(path.parent)
 
 
 def make_folder(path: Path) -> None:
-    """Make a folder durably if it is missing, and remove incomplete files from it."""
+    """Creates a folder durably if it is missing, and deletes the incomplete temporary files that a crash left in it.
+
+    Raises:
+        DiskError: if the parent folder is missing, or the disk fails.
+    """
     with disk_errors(path):
         path.mkdir(exist_ok=True)
+        # The folder's name is an entry of its parent, so the parent must be flushed.
         sync(path.parent)
         for unfinished in path.glob(f"*{UNFINISHED}"):
             unfinished.unlink()
-        sync(path)  # a killed process may have left names that are readable but not durable
+        # A killed process may have left names that are readable, but not yet durable.
+        sync(path)
 
 
 def sync(path: Path) -> None:
-    """Make a file's content durable, or the names in a folder."""
+    """Waits until the content of a file, or the list of names in a folder, is on the disk."""
     with _opened(path, os.O_RDONLY) as fd:
         flush(fd)
 
 
 def flush(fd: int, *, metadata: bool = True) -> None:
-    """Wait until an open file survives a power cut. Without `metadata`, its timestamps may be lost.
+    """Waits until everything that was written to an open file is on the disk, where it survives a power cut.
 
-    On macOS, fsync leaves the data in the drive's cache, and fdatasync is missing.
+    Args:
+        metadata: true to flush the file's timestamps too, which a power cut may otherwise lose.
     """
+    # On macOS, fsync leaves the data in the drive's cache and fdatasync is missing, so F_FULLFSYNC comes first.
     if (full_flush := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
         try:
             fcntl.fcntl(fd, full_flush)
         except OSError as error:
+            # Only a lack of support permits the fallback. After a real failure, the data may be lost.
             if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
                 raise
-            os.fsync(fd)  # all that this file system offers
+            os.fsync(fd)  # This file system offers nothing stronger.
     elif metadata or not hasattr(os, "fdatasync"):
         os.fsync(fd)
     else:
@@ -68,6 +90,7 @@ def flush(fd: int, *, metadata: bool = True) -> None:
 
 @contextmanager
 def _opened(path: Path, flags: int) -> Iterator[int]:
+    """Opens a file descriptor for the block, and closes it afterwards. Only its owner can read a newly created file."""
     fd = os.open(path, flags, 0o600)
     try:
         yield fd
@@ -76,7 +99,7 @@ def _opened(path: Path, flags: int) -> Iterator[int]:
 
 
 def write_all(fd: int, data: bytes | memoryview) -> None:
-    """Write all of `data`, in several calls if necessary."""
+    """Writes all of `data` to a file descriptor, in several system calls if necessary, without flushing it."""
     view = memoryview(data)
     while view:
         view = view[os.write(fd, view) :]

@@ -1,4 +1,4 @@
-"""Remembers a Ctrl-C that comes while a node starts. A library may swallow its KeyboardInterrupt."""
+"""Remembers a Ctrl-C that arrives while a node starts, because a library may swallow the KeyboardInterrupt."""
 
 import os
 import signal
@@ -6,12 +6,18 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 _pipe: list[int] = []
-"""Python writes the number of each signal into it, whatever the handler then does."""
+"""This list holds the read end and the write end of a pipe while signals are recorded, and is empty otherwise.
+
+Python writes the number of each signal into the pipe, whatever the signal's handler then does.
+"""
 
 
 @contextmanager
 def remembered() -> Iterator[None]:
-    """Inside, `came` knows of each Ctrl-C, until its first call."""
+    """Records every Ctrl-C inside the block, so that `came` can report it even if its KeyboardInterrupt was swallowed.
+
+    The recording ends with the first call of `came`, or at the end of the block.
+    """
     _pipe.extend(os.pipe())
     for end in _pipe:
         os.set_blocking(end, False)
@@ -23,7 +29,10 @@ def remembered() -> Iterator[None]:
 
 
 def came() -> bool:
-    """Whether a Ctrl-C was `remembered`. The caller handles later ones by itself."""
+    """Returns whether a Ctrl-C arrived since `remembered` began to record signals, and ends that recording.
+
+    The caller must handle any later Ctrl-C by itself. The result is False if no recording is active.
+    """
     numbers = b""
     if _pipe:
         signal.set_wakeup_fd(-1)

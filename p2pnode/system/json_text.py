@@ -6,7 +6,10 @@ from typing import Any
 
 
 def finite(value: Any) -> Any:  # noqa: ANN401  any JSON value
-    """The value, with None for each NaN or infinity in it."""
+    """Returns a copy of a JSON value in which None replaces every NaN and infinity, also inside dicts and lists.
+
+    Tuples become lists.
+    """
     if isinstance(value, float):
         return value if math.isfinite(value) else None
     if isinstance(value, dict):
@@ -17,7 +20,10 @@ def finite(value: Any) -> Any:  # noqa: ANN401  any JSON value
 
 
 def dump_json(value: Any, **options: Any) -> str:  # noqa: ANN401  as `json.dumps`
-    """`json.dumps`, with null for each NaN or infinity. Use it for all JSON that others read."""
+    """Returns the value as JSON text like `json.dumps`, but writes null for every NaN and infinity.
+
+    Use this function for all JSON that other programs read. It passes `options` on to `json.dumps`.
+    """
     try:
         return json.dumps(value, allow_nan=False, **options)
     except ValueError:

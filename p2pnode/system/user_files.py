@@ -1,6 +1,7 @@
-"""Reads the files that users bring: within a size limit, and as editors save them.
+"""Reads the files that users supply, within a size limit, and in the encodings and line ends that editors save.
 
-Every function raises ConfigError with the path, the cause and a remedy.
+Every function raises a ConfigError that states the path, the cause and a remedy. The argument `limit` is a number of
+bytes. The argument `remedy` is the advice that the error gives if the file is missing or cannot be read.
 """
 
 import codecs
@@ -16,16 +17,22 @@ from typing import Any
 from p2pnode.errors import ConfigError
 
 SETTINGS_BYTES_MAX = 2**18
-"""A TOML file. The parser may take a thousand times as much memory."""
+"""A TOML file of settings may have at most this many bytes. Its parser may take a thousand times as much memory."""
 
 RECORD_FILE_BYTES_MAX = 2**22
-"""A genesis, card, certificate or proof. A genesis of 1,024 members has under 1 MiB."""
+"""A file with a genesis, a member's card, a certificate or a proof may have at most this many bytes.
+
+A genesis of 1,024 members takes less than 1 MiB.
+"""
 
 RESULTS_BYTES_MAX = 2**28
-"""A summary, a history, or the results of an experiment."""
+"""A file with a run's summary, its history, or the results of an experiment may have at most this many bytes."""
 
 KEY_PARTS_MAX = 16
-"""Parts of a dotted TOML key. The parser's time and memory grow with their square."""
+"""A dotted TOML key such as `a.b.c` may have at most this many parts.
+
+The parser's time and memory grow with the square of the number of parts.
+"""
 
 _PIECE_BYTES = 2**20
 
@@ -34,7 +41,7 @@ _MARKS = (
     ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
 )
 
-# Closing quotes are optional, so that no character is scanned twice.
+# This pattern matches a TOML string or comment. Closing quotes are optional, so that no character is scanned twice.
 _STRING_OR_COMMENT = re.compile(
     r"""
       "{3} (?: [^"\\] | \\. | "(?!"") )*+ "{0,5}
@@ -49,26 +56,38 @@ _LONG_KEY = re.compile(rf"(?:\.[ \t]*+[\w-]++[ \t]*+){{{KEY_PARTS_MAX}}}")
 
 
 def require_size(path: Path, limit: int, remedy: str) -> None:
-    """Refuse a file that is missing or has more than `limit` bytes, without reading it."""
+    """Raises ConfigError if a file is missing or has more than `limit` bytes. It does not read the file.
+
+    `remedy` is the advice that the error gives if the file is missing or inaccessible.
+    """
     with _reading(path, remedy):
         if path.stat().st_size > limit:
             raise _too_large(path, limit)
 
 
 def read_bytes(path: Path, limit: int, remedy: str) -> bytes:
-    """The content of a file or pipe of at most `limit` bytes. `remedy` is for one that cannot be read."""
+    """Returns the whole content of a file or pipe, and raises ConfigError if it has more than `limit` bytes.
+
+    If the file is missing or cannot be read, the ConfigError gives `remedy` as its advice.
+    """
     require_size(path, limit, remedy)
     content = bytearray()
     with _reading(path, remedy), path.open("rb") as file:
         while piece := file.read(_PIECE_BYTES):
             content += piece
+            # A pipe has no size in advance, and a file may grow, so the limit is checked again while reading.
             if len(content) > limit:
                 raise _too_large(path, limit)
     return bytes(content)
 
 
 def read_lines(path: Path, limit: int, remedy: str) -> Iterator[bytes]:
-    """The lines of a file of any size, with their ends. Each has at most `limit` bytes."""
+    """Yields the lines of a file of any size, each with its line end.
+
+    Raises:
+        ConfigError: if a line has more than `limit` bytes, or if the file cannot be read. In the second case, the error
+            gives `remedy` as its advice.
+    """
     with _reading(path, remedy), path.open("rb") as file:
         while line := file.readline(limit + 1):
             if len(line) > limit:
@@ -77,7 +96,12 @@ def read_lines(path: Path, limit: int, remedy: str) -> Iterator[bytes]:
 
 
 def read_text(path: Path, limit: int, remedy: str) -> str:
-    """The text of a file in UTF-8, or in the encoding of its byte order mark. All line ends become line feeds."""
+    """Returns the text of a file, decoded as UTF-8 or as its byte order mark says. All line ends become line feeds.
+
+    Raises:
+        ConfigError: if the file has more than `limit` bytes, cannot be decoded, or cannot be read. In the last case,
+            the error gives `remedy` as its advice.
+    """
     data = read_bytes(path, limit, remedy)
     encoding = next((name for marks, name in _MARKS if data.startswith(marks)), "utf-8-sig")
     try:
@@ -92,7 +116,17 @@ def read_text(path: Path, limit: int, remedy: str) -> str:
 
 
 def read_json(path: Path, limit: int, remedy: str, damaged: str = "mend it, or copy it again") -> dict[str, Any]:
-    """The JSON object in a file. It refuses a repeated key, which people and parsers read differently."""
+    """Returns the JSON object in a file of at most `limit` bytes.
+
+    A key that appears twice in one object is refused, because people and parsers disagree on which value counts.
+
+    Args:
+        remedy: the advice that the error gives if the file is missing or cannot be read.
+        damaged: the advice that the error gives if the content is not a JSON object.
+
+    Raises:
+        ConfigError: if the file is unreadable or too large, is not a JSON object, or repeats a key.
+    """
 
     def table(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         if len(values := dict(pairs)) < len(pairs):
@@ -112,8 +146,14 @@ def read_json(path: Path, limit: int, remedy: str, damaged: str = "mend it, or c
 
 
 def read_toml(path: Path, limit: int, remedy: str) -> dict[str, Any]:
-    """The table in a TOML file."""
+    """Returns the parsed content of a TOML file of at most `limit` bytes.
+
+    Raises:
+        ConfigError: if the file is too large, is not TOML, has a key of more than `KEY_PARTS_MAX` parts, or cannot be
+            read. In the last case, the error gives `remedy` as its advice.
+    """
     text = read_text(path, limit, remedy)
+    # Strings and comments are masked first, because their dots are no parts of a key.
     if _LONG_KEY.search(_STRING_OR_COMMENT.sub("_", text)):
         raise ConfigError(
             f"{path}: a key has more than {KEY_PARTS_MAX} parts", remedy="mend that line", code="file.key-too-long"
@@ -128,6 +168,7 @@ def read_toml(path: Path, limit: int, remedy: str) -> dict[str, Any]:
 
 @contextmanager
 def _reading(path: Path, remedy: str) -> Iterator[None]:
+    """Turns any OSError in the block into a ConfigError that names the path and gives this remedy."""
     try:
         yield
     except OSError as error:

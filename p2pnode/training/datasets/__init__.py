@@ -1,1 +1,1 @@
-"""Reads samples: all forms of data sets, a node's part of them, and their batches."""
+"""This package reads samples: it accepts all forms of data sets, selects a node's part of them, and forms batches."""

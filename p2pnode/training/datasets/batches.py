@@ -1,4 +1,4 @@
-"""Batches of samples, in whatever form data sets, collate functions and models have them."""
+"""Splits, moves and inspects batches of samples, in any form that data sets, collate functions and models give them."""
 
 import copy
 import math
@@ -11,13 +11,14 @@ from torch import Tensor
 from p2pnode.errors import ConfigError
 
 Batch: TypeAlias = Any
-"""A tensor, a nest of tensors, or an object that holds them, such as a graph."""
+"""A batch is a tensor, nested tuples, lists or mappings of tensors, or an object with tensors, such as a graph."""
 
 
 def inputs_and_labels(batch: Batch) -> tuple[Batch, Batch]:
-    """What the model takes, and what the loss compares with its outputs.
+    """Splits a batch into the model's inputs and the labels that the loss compares with the model's outputs.
 
-    The last part of a tuple or list holds the labels. Any other batch, and a single part, is both.
+    In a tuple or list, the last part holds the labels, and the parts before it are the inputs. A batch of any other
+    form, or with only one part, serves as both inputs and labels.
     """
     match batch:
         case [both]:
@@ -30,7 +31,11 @@ def inputs_and_labels(batch: Batch) -> tuple[Batch, Batch]:
 
 
 def call(module: Callable[..., Any], inputs: Batch) -> Any:  # noqa: ANN401  as the model returns them
-    """The module's outputs. It takes a mapping as keyword arguments, and a tuple or list as positional ones."""
+    """Calls a model on the inputs of a batch, and returns its outputs.
+
+    A mapping is passed as keyword arguments, a tuple or list as positional arguments, and anything else as one
+    argument.
+    """
     try:
         if isinstance(inputs, Mapping):
             return module(**inputs)
@@ -45,10 +50,10 @@ def call(module: Callable[..., Any], inputs: Batch) -> Any:  # noqa: ANN401  as 
 
 
 def samples_in(batch: Batch) -> int:
-    """The number of samples in a batch that can be split.
+    """Returns the number of samples in a batch, which is the common first dimension of its tensors.
 
     Raises:
-        ConfigError: if it is not made of tensors with one row per sample.
+        ConfigError: if the batch does not consist of tensors with one row per sample, so that it cannot be split.
     """
     sizes = {part.shape[:1] if isinstance(part, Tensor) else None for part in _parts(batch)}
     match list(sizes):
@@ -63,43 +68,48 @@ def samples_in(batch: Batch) -> int:
 
 
 def rows(batch: Batch, numbers: Tensor) -> Batch:
-    """Some consecutive samples, as views."""
+    """Returns the samples of a batch at the consecutive positions `numbers`, as views of its tensors."""
     begin, end = int(numbers[0]), int(numbers[-1]) + 1
     return map_tensors(lambda parts: parts[0][begin:end], batch)
 
 
 def moved(batch: Batch, device: torch.device | str) -> Batch:
+    """Returns a batch of the same form whose tensors are on the given device."""
     return map_tensors(lambda parts: parts[0].to(device), batch)
 
 
 def tensors_in(batch: Batch) -> Iterator[Tensor]:
-    """The dense ones."""
+    """Yields the dense tensors in a batch's tuples, lists and mappings. It skips sparse and nested tensors."""
     for part in _parts(batch):
         if isinstance(part, Tensor) and part.layout == torch.strided and not part.is_nested:
             yield part
 
 
 def is_finite(tensor: Tensor) -> bool:
-    """Needs no memory of the tensor's size."""
+    """Returns whether a tensor is free of NaN and infinity, without allocating a temporary tensor of the same size."""
     return not (tensor.is_floating_point() and tensor.numel()) or all(map(math.isfinite, tensor.detach().aminmax()))
 
 
 def channels_last(images: Tensor) -> Tensor:
-    """The same images, (batch, channels, height, width), laid out channels last. Layers choose kernels by the strides,
-    so these are set for a single channel too."""
+    """Returns the same images, of shape (batch, channels, height, width), in torch's channels-last memory layout.
+
+    Layers choose their kernels by the strides, so the strides are set explicitly even for images with a single channel.
+    """
     _, channels, height, width = images.shape
     strides = (height * width * channels, 1, width * channels, channels)
     return images.contiguous(memory_format=torch.channels_last).as_strided(images.shape, strides)
 
 
 def map_tensors(function: Callable[[list[Any]], Any], *alike: Any) -> Any:  # noqa: ANN401
-    """Apply a function to the tensors at each place of some batches or outputs: tuples, lists or mappings of them.
+    """Applies a function to the corresponding tensors of one or more batches, and returns one batch of results.
 
-    Objects that move between devices as tensors do, such as graphs, count as tensors.
+    The batches in `alike` must have the same structure of tuples, lists and mappings. For each place in this structure,
+    the function receives a list with the tensor of each batch. Objects with a method `to`, such as graphs, count as
+    tensors. Any other value is taken from the first batch.
     """
     first = alike[0]
     if isinstance(first, Mapping):
-        made: Any = copy.copy(first)  # of its own class, which may have attributes besides
+        made: Any = copy.copy(first)  # The copy keeps the mapping's class and any further attributes.
         for name in first:
             made[name] = map_tensors(function, *(each[name] for each in alike))
         return made
@@ -112,7 +122,7 @@ def map_tensors(function: Callable[[list[Any]], Any], *alike: Any) -> Any:  # no
 
 
 def _parts(batch: Batch) -> Iterator[object]:
-    """Whatever lies in the batch's tuples, lists and mappings."""
+    """Yields every leaf of a batch's nested tuples, lists and mappings, whether or not it is a tensor."""
     nested = batch.values() if isinstance(batch, Mapping) else batch if isinstance(batch, list | tuple) else None
     if nested is None:
         yield batch

@@ -1,7 +1,7 @@
 """Selects a node's part of the training set, and the mini-batch of each step.
 
-Both are pure functions of the genesis seed, the node's index and the step. So a restarted node draws the same samples.
-Each purpose has its own random stream.
+Both are pure functions of the seed in the genesis, the node's index and the step, so a restarted node draws the same
+samples. Each purpose has its own random stream.
 """
 
 import math
@@ -16,14 +16,23 @@ from torch import Tensor
 from p2pnode.errors import ConfigError
 
 _SHARE_MIN = 1e-6
-"""Least share of a label, before scaling: a label that no node drew still needs nodes."""
+"""This small number is added to each node's Dirichlet share of each label, before the shares are scaled.
+
+Without it, the samples of a label that no node drew could not be given to any node.
+"""
 
 _SCALINGS = 500
-"""Enough for parts of nearly equal size at any alpha."""
+"""The Sinkhorn scaling of the nodes' label shares takes this many iterations.
+
+That is enough to give all nodes nearly the same number of samples at any alpha.
+"""
 
 
 class Stream(IntEnum):
-    """Purposes with a random stream of their own. Changing a number changes every run."""
+    """Each value names one purpose of randomness, which gets its own independent stream from the seed in the genesis.
+
+    Changing one of these numbers would change the results of every run.
+    """
 
     INITIALISATION = 0
     PARTITION = 1
@@ -36,34 +45,38 @@ class Stream(IntEnum):
 
 
 def seed_sequence(seed: int, stream: Stream, *key: int) -> np.random.SeedSequence:
-    """The seed of one stream, independent of all others.
+    """Derives an independent NumPy seed for one purpose and key from the network's seed.
 
     Args:
-        seed: the genesis seed, ≥ 0, of any size.
-        key: numbers ≥ 0 that separate the draws of one stream, such as node and step.
+        seed: the seed in the genesis, a non-negative integer of any size.
+        stream: the purpose of the random numbers.
+        key: non-negative integers that separate the draws within one stream, such as the node's index and the step.
     """
     return np.random.SeedSequence(seed, spawn_key=(stream, *key))
 
 
 def partition(labels: Tensor | range, node: int, nodes: int, seed: int, alpha: float | None) -> Tensor:
-    """The training samples of one node, the same in every process. No two nodes share a sample.
+    """Returns the indices of one node's part of the training set. No two nodes share a sample.
 
-    Without alpha the split is i.i.d.: parts of one shuffle, ⌊N/nodes⌋ samples each. With alpha each node draws label
-    proportions from Dirichlet(alpha, ..., alpha). They are then scaled so that every sample has a node, and all nodes
-    have nearly as many.
+    Every process computes the same parts. Without alpha the split is IID: each node gets ⌊N/nodes⌋ samples of one
+    shuffle. With alpha the split is non-IID: each node draws its proportions of the labels from Dirichlet(alpha, ...,
+    alpha). The proportions are then scaled so that every sample has a node, and all nodes have nearly the same number
+    of samples.
+
+    The source is the released experiments of MoNNA (arXiv 2209.10931). There, nodes with alpha draw independently, so
+    some samples have several nodes and others have none.
 
     Args:
-        labels: (N,) or (N, 1) integers, of the whole training set. Without alpha only the length matters.
-        alpha: None, or the concentration, > 0 and finite. The smaller, the fewer labels a node has.
+        labels: the integer labels of the whole training set, of shape (N,) or (N, 1). Without alpha, only their number
+            matters.
+        node: the node's index, from 0 to `nodes` - 1.
+        alpha: the concentration, a positive and finite number, or None. The smaller it is, the fewer labels a node has.
 
     Returns:
-        (s,) int64 indices into the training set, ascending.
+        The ascending int64 indices of the node's samples in the training set.
 
     Raises:
-        ConfigError: if a number is out of range, or alpha is given and the labels are not classes.
-
-    Source: MoNNA (arXiv 2209.10931), released experiments. There, nodes with alpha draw independently, so some samples
-    have several nodes and others none.
+        ConfigError: if a number is out of range, or if alpha is given and the labels are not classes.
     """
     size = part_size(len(labels), node, nodes)
     if alpha is None:
@@ -74,10 +87,13 @@ def partition(labels: Tensor | range, node: int, nodes: int, seed: int, alpha: f
 
 
 def batch(samples: int, size: int, seed: int, node: int, t: int, weights: Tensor | None = None) -> Tensor:
-    """The mini-batch of step t: (size,) int64, distinct positions in a part of `samples`, each equally likely.
+    """Returns the mini-batch of a node's step `t`, as `size` int64 positions among its `samples` samples.
+
+    The same arguments always give the same batch. Without weights, the positions are distinct and equally likely.
 
     Args:
-        weights: (samples,) ≥ 0, not all 0. Positions are then drawn in proportion to them, and may repeat.
+        weights: a non-negative weight for each sample, not all of them 0. The positions are then drawn in proportion to
+            the weights, and may repeat.
     """
     if weights is not None:
         return weighted_batch(cumulative(weights), size, seed, node, t)
@@ -86,33 +102,37 @@ def batch(samples: int, size: int, seed: int, node: int, t: int, weights: Tensor
 
 
 def cumulative(weights: Tensor) -> Tensor:
-    """The share of the weights up to each one; float64."""
+    """Returns the running sums of the samples' weights in float64, normalized so that the last one is 1."""
     sums = weights.double().cumsum(0)
     return sums / sums[-1]
 
 
 def weighted_batch(shares: Tensor, size: int, seed: int, node: int, t: int) -> Tensor:
-    """`batch` for `cumulative` weights, without a pass over all samples."""
+    """Returns the mini-batch of a node's step `t`, as `size` positions that are drawn by weight and with replacement.
+
+    `shares` holds the normalized running sums of the weights, as `cumulative` returns them. A draw therefore needs no
+    pass over all samples.
+    """
     rng = np.random.default_rng(seed_sequence(seed, Stream.BATCH, node, t))
     return torch.searchsorted(shares, torch.from_numpy(rng.random(size)), right=True)
 
 
 def growing_batch_size(samples: int, least: int, t: int) -> int:
-    """The size of a growing mini-batch at step t: t + 1, within least..samples.
+    """Returns the size of a growing mini-batch at step `t`. It is t + 1, but at least `least` and at most `samples`.
 
-    An agreement on gradients errs by a multiple of the distance between honest ones. With a constant batch size, noise
-    alone would leave an error that no number of steps removes.
+    The error of an agreement on gradients is a multiple of the distance between the honest gradients. With a constant
+    batch size, the sampling noise alone would leave an error that no number of steps removes.
 
-    Source: Collaborative learning (arXiv 2008.00742): b_t = t, counted from 1.
+    The source is Collaborative learning (arXiv 2008.00742), which has b_t = t for steps that count from 1.
     """
     return min(samples, max(least, t + 1))
 
 
 def part_size(samples: int, node: int, nodes: int) -> int:
-    """The number of samples of each node.
+    """Returns the number of samples that each node gets if `samples` samples are split evenly among the nodes.
 
     Raises:
-        ConfigError: if there are fewer samples than nodes, or no such node.
+        ConfigError: if there are fewer samples than nodes, or `node` is not the index of a node.
     """
     if not 1 <= nodes <= samples:
         raise ConfigError(
@@ -130,9 +150,9 @@ def _partition_generator(seed: int) -> np.random.Generator:
     return np.random.default_rng(seed_sequence(seed, Stream.PARTITION))
 
 
-@lru_cache(maxsize=1)  # a simulation asks for each node's part
+@lru_cache(maxsize=1)  # A simulation asks for the same split once for each node.
 def _dirichlet_parts(labels: Tensor | range, nodes: int, seed: int, alpha: float) -> list[npt.NDArray[np.int64]]:
-    """The samples of every node."""
+    """Returns each node's sample indices in a split of the training set by Dirichlet(alpha) label proportions."""
     if not (alpha > 0 and math.isfinite(alpha)):
         raise ConfigError(
             f"alpha: {alpha} is not a Dirichlet concentration; use a number above 0, or none for i.i.d.",
@@ -145,12 +165,14 @@ def _dirichlet_parts(labels: Tensor | range, nodes: int, seed: int, alpha: float
         raise ConfigError("alpha: the labels are not classes", remedy="leave it out", code="data.labels-not-classes")
     classes, counts = np.unique(found, return_counts=True)
     shares = rng.dirichlet(np.full(len(classes), alpha), size=nodes) + _SHARE_MIN
-    for _ in range(_SCALINGS):  # Sinkhorn: alternately as many samples for each node, and all samples of each label
+    # Sinkhorn's scaling alternately gives all nodes equally many samples, and hands out all samples of each label.
+    for _ in range(_SCALINGS):
         shares *= len(found) / nodes / shares.sum(axis=1, keepdims=True)
         shares *= counts / shares.sum(axis=0)
     parts: list[list[npt.NDArray[np.int64]]] = [[] for _ in range(nodes)]
     for each, share in zip(classes, shares.T, strict=True):
-        order = rng.permutation(nodes)  # else the same nodes would lose by rounding at every label
+        # The nodes are shuffled, because otherwise the same nodes would lose samples by rounding at every label.
+        order = rng.permutation(nodes)
         ends = np.rint(share[order].cumsum()).astype(np.int64)
         samples = rng.permutation(np.flatnonzero(found == each))
         for node, drawn in zip(order, np.split(samples, ends[:-1]), strict=True):

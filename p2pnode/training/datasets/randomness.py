@@ -1,6 +1,7 @@
-"""Seeds all randomness that data sets, layers and losses draw from.
+"""Seeds all the randomness that data sets, layers and losses draw from.
 
-That is the global randomness of torch, numpy and Python, and the generators that such an object holds.
+This randomness consists of the global generators of torch, NumPy and Python, and of the generators that such an object
+holds itself.
 """
 
 import gc
@@ -23,11 +24,14 @@ from p2pnode.training.datasets.partition import Stream, seed_sequence
 Generator: TypeAlias = np.random.Generator | np.random.RandomState | random.Random | torch.Generator
 
 _GLOBAL = RLock()
-"""Guards the global randomness."""
+"""This lock lets only one thread at a time seed and use the global random generators."""
 
 
 def _new_lock() -> None:
-    """A forked worker of a loader lacks the thread that may hold the old one."""
+    """Replaces the lock of the global random generators in a forked child process, such as a worker of a `DataLoader`.
+
+    The child lacks the thread that may have held the old lock, so that lock might never be released.
+    """
     global _GLOBAL
     _GLOBAL = RLock()
 
@@ -37,19 +41,19 @@ os.register_at_fork(after_in_child=_new_lock)
 _NOT_SEARCHED = (type, ModuleType, torch.Tensor, np.ndarray, str, bytes, int, float, type(None))
 
 _SEARCHED_MAX = 20_000
-"""Objects searched for generators: some 0.1 s."""
+"""The search for random generators visits at most this many objects, which takes about 0.1 s."""
 
 
 @contextmanager
 def seeded(seed: np.random.SeedSequence, device: torch.device, held: Sequence[Generator] = ()) -> Iterator[None]:
-    """Seed all global randomness inside, and restore it afterwards.
+    """Seeds the global random generators of torch, NumPy and Python for the block, and then restores them.
 
-    One thread at a time may enter. Torch holds its own lock there and may wait for Python's, so two threads could
-    deadlock.
+    Only one thread at a time can be inside the block. Torch holds its own lock there and may wait for Python's, so two
+    threads could deadlock.
 
     Args:
-        device: its generator is seeded too, besides the CPU's. A CUDA device must carry its index.
-        held: other generators to seed. They are not restored.
+        device: the device whose torch generator is seeded in addition to the CPU's. A CUDA device must have an index.
+        held: further generators to seed. Their states are not restored.
     """
     number = int(seed.generate_state(1, np.uint64)[0])
     on_cuda = device.type == "cuda"
@@ -69,7 +73,16 @@ def seeded(seed: np.random.SeedSequence, device: torch.device, held: Sequence[Ge
 
 @dataclass(frozen=True, slots=True)
 class Seeder:
-    """Seeds what one node's data sets draw, also in other processes; see `seeded`."""
+    """A seeder makes the random draws of one node's data sets reproducible, also in worker processes.
+
+    Calling it with a stream and a key, such as a step's number, returns a context in which all randomness is seeded.
+
+    Args:
+        seed: the number from which all seeds are derived.
+        node: the node's index, which gives each node different draws.
+        device: the device whose torch generator is seeded in addition to the CPU's.
+        held: the generators that the data sets hold themselves. They are seeded too.
+    """
 
     seed: int
     node: int
@@ -81,16 +94,20 @@ class Seeder:
 
 
 def seed_torch(number: int, device: torch.device) -> None:
-    """Seed torch on the CPU and on this device. `torch.manual_seed` would reseed every GPU of the machine."""
+    """Seeds torch's random generators of the CPU and of this device only.
+
+    `torch.manual_seed` would reseed every GPU of the machine.
+    """
     torch.default_generator.manual_seed(number)
     if device.type == "cuda":
         torch.cuda.default_generators[device.index].manual_seed(number)
 
 
 def held_generators(*owners: object) -> list[Generator]:
-    """The random generators within some objects, and those that are global in the files that define them.
+    """Returns the random generators within the given objects, and those that are globals of their modules.
 
-    Without those of the global randomness: `seeded` seeds them, and reseeding them would change what it draws.
+    The default generators of torch, NumPy and Python are left out. `seeded` already seeds them, and seeding them again
+    would change what they draw.
     """
     found: dict[int, Generator] = {}
     queue, seen, files = deque(owners), set[int](), set[str]()

@@ -1,7 +1,7 @@
-"""Reads batches ahead in the worker processes that a user's `DataLoader` asks for.
+"""Prefetches batches in the worker processes that a user's `DataLoader` asks for.
 
-The seed fixes the samples of each batch and what reading them draws. So workers give the batches that the node would
-read itself, and the node takes over if they fail.
+The seed fixes the samples of each batch, and the random numbers that reading them draws. So the workers give the same
+batches that the node would read itself, and the node takes over if they fail.
 """
 
 import copy
@@ -23,12 +23,19 @@ from p2pnode.training.datasets.batches import Batch
 from p2pnode.training.datasets.samples import Samples
 
 _RECENT = 2
-"""Batches kept after use: a rehearsal reads two that the training needs next."""
+"""This many batches are kept after use, because the trial before a run reads two that training needs next."""
 
 
 @dataclass
 class _Reader(Dataset[Any]):
-    """What a worker runs."""
+    """Each worker process reads from this data set, whose items are whole batches.
+
+    The key of an item is the batch's number, together with the indices of its samples.
+
+    Args:
+        noise: a function that returns, for a batch's number, the context that seeds the randomness of reading it.
+        home: the node's folder, whose file locks a forked worker must give up, or None.
+    """
 
     samples: Samples
     noise: Callable[[int], AbstractContextManager[None]]
@@ -39,21 +46,28 @@ class _Reader(Dataset[Any]):
             return self.samples.take(torch.tensor(key[1]))
 
     def start(self, worker: int) -> None:
-        signal.set_wakeup_fd(-1)  # the node's
-        signal.signal(signal.SIGINT, signal.SIG_IGN)  # the node completes its step first
-        # Forked from a pool's thread, it would join itself at its end, and fail. Later Pythons clear this themselves.
+        """Detaches a new worker from the node's signals and locks, and calls the user's `worker_init_fn`."""
+        # The inherited wakeup descriptor belongs to the node, which must not receive the worker's signals.
+        signal.set_wakeup_fd(-1)
+        # The worker ignores Ctrl-C, because the node completes its step before it stops.
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        # A worker that was forked from a thread of a pool would try to join that thread when it ends, and fail.
+        # Later versions of Python clear this table themselves.
         getattr(thread, "_threads_queues", {}).clear()
         if self.home is not None:
             _release_files(self.home)
         loader = self.samples.loader
         assert loader is not None
-        object.__setattr__(get_worker_info(), "dataset", loader.dataset)  # as the user's code expects
+        # The user's code expects its own data set in the worker's info, and not this reader.
+        object.__setattr__(get_worker_info(), "dataset", loader.dataset)
         if loader.worker_init_fn is not None:
             loader.worker_init_fn(worker)
 
 
 @dataclass
 class _Keys:
+    """This sampler yields the number and the sample indices of each batch in range(first, end)."""
+
     numbers: Callable[[int], Tensor]
     end: int
     first: int = 0
@@ -63,14 +77,16 @@ class _Keys:
 
 
 class ReadAhead:
-    """Numbered batches. They are ready if they are asked for in order.
+    """This class prefetches numbered batches in worker processes, on the assumption that they are used in order.
 
     Args:
-        samples: of a `DataLoader` with workers.
-        numbers: batch → its samples, for batches below `end`.
-        noise: batch → seeds what reading it draws. Where workers are not forked, it must be picklable.
-        home: the node's folder.
-        warn: receives why the workers are not used.
+        samples: the data, which must come from a `DataLoader` with workers.
+        numbers: a function that returns the sample indices of a batch, given the batch's number.
+        end: the number of batches. They are numbered from 0.
+        noise: a function that returns, for a batch's number, the context that seeds the randomness of reading it. It
+            must be picklable on systems where workers are not forked.
+        home: the node's folder, whose file locks the workers must give up, or None.
+        warn: a function that receives a message if the workers fail, or if they miss a change of the data set.
     """
 
     def __init__(
@@ -96,23 +112,30 @@ class ReadAhead:
             multiprocessing_context=given.multiprocessing_context,
             generator=torch.Generator(),
             prefetch_factor=given.prefetch_factor,
-            persistent_workers=True,  # forked once, before the node has links that they would keep open
+            # The workers are forked only once, before the node has links that they would keep open.
+            persistent_workers=True,
         )
         self._batches: Iterator[tuple[Batch, Batch]] = iter(())
         self._next = -1
         self._watched = None if given.persistent_workers else given.dataset
-        """A plain loop's workers would copy it again in each epoch."""
+        """This data set is watched for changes of its attributes, which the workers' copies would miss.
+
+        In a plain training loop, workers that are not persistent would copy the data set again in each epoch.
+        """
         self._settings = _settings(self._watched)
         self._recent: dict[int, tuple[Batch, Batch]] = {}
 
     def batch(self, t: int) -> tuple[Batch, Batch]:
-        """Features and labels of batch t, owned by the caller."""
+        """Returns the features and labels of batch number `t`, as a copy that the caller may change.
+
+        If the workers fail, this process reads the batch and all later ones itself, and gives a warning.
+        """
         failure = ""
         if self._loader is not None:
             self._report_changes()
             try:
                 return copy.deepcopy(self._from_workers(self._loader, t))
-            except Exception as error:  # an error of the data set is raised again below, with its own traceback
+            except Exception as error:  # An error of the data set is raised again below, with its own traceback.
                 failure = repr(error)
                 self.close()
         batch = self._reader[t, self._keys.numbers(t).tolist()]
@@ -121,10 +144,11 @@ class ReadAhead:
         return batch
 
     def close(self) -> None:
-        """End the workers."""
+        """Ends the worker processes. This process then reads any further batches itself."""
         self._loader, self._batches = None, iter(())
 
     def _report_changes(self) -> None:
+        """Warns once if a public attribute of the data set was replaced, since the workers keep their old copy."""
         for name, value in _settings(self._watched).items():
             if self._settings.get(name, value) is not value:
                 self._watched = None
@@ -146,7 +170,7 @@ class ReadAhead:
 
 
 def _settings(data: object) -> dict[str, object]:
-    """The public attributes of a data set, also within a `Subset`."""
+    """Returns the public attributes of a data set by name, or those of the data set behind a `Subset`."""
     if isinstance(data, Subset):
         return _settings(data.dataset)
     return {name: value for name, value in getattr(data, "__dict__", {}).items() if not name.startswith("_")}
@@ -157,7 +181,10 @@ def _unchanged(batch: Batch) -> Batch:
 
 
 def _release_files(home: Path) -> None:
-    """Give up the node's locks, which a fork inherits. Workers outlive a killed node by seconds."""
+    """Gives up the locks on the pid file and the journal in the node's folder, which a forked worker inherits.
+
+    Workers outlive a killed node by some seconds, and their locks would keep the node from restarting in that time.
+    """
     with Path(os.devnull).open("rb") as nothing:
         for fd in [int(entry.name) for entry in Path("/dev/fd").iterdir()]:
             for locked in (Home(home).pid, Home(home).journal):

@@ -1,9 +1,10 @@
-"""Gives all forms of data sets one interface: a `DataLoader`, an indexable data set, or tensors with a row per sample.
+"""Gives one interface to all forms of data: a `DataLoader`, an indexable data set, or tensors with a row per sample.
 
-`batches` has the forms of a batch.
+The module `batches` describes the forms that a batch can have.
 
-A restarted node must draw the same batches again. So the genesis seed draws them: of a `DataLoader` only the data set,
-the collate function, the workers, and the weights or subset of its sampler count, not its order or batch size.
+A restarted node must draw the same batches again, so the seed in the genesis decides the training batches. The node
+therefore uses only some parts of a `DataLoader`: its data set, its collate function, its workers, and the weights or
+the subset of its sampler. The loader's order and batch size have no effect on training.
 """
 
 import copy
@@ -35,15 +36,18 @@ from p2pnode.training.datasets.randomness import seeded
 from p2pnode.training.datasets.shared_samples import identities
 
 _PIECE = 1000
-"""Samples read at a time to collect their labels."""
+"""This many samples are read at a time to collect a data set's labels, unless its `DataLoader` sets a batch size."""
 
 
 _LABELS = "labels"
-"""Name of the labels in samples that are mappings."""
+"""A sample that is a mapping holds its labels under this key."""
 
 
 def _arrays_as_tensors(given: object) -> object:
-    """Tensors of a tuple of arrays or data frames, with float64 in the dtype of new models. Anything else unchanged."""
+    """Converts a tuple or pair of NumPy arrays or data frames into tensors, and returns anything else unchanged.
+
+    Numbers in float64 are converted to torch's default dtype, which new models have.
+    """
     match given:
         case tuple() | [_, _] if all(hasattr(part, "to_numpy") or isinstance(part, np.ndarray) for part in given):
             parts = [torch.from_numpy(_numbers(part)) for part in given]
@@ -52,7 +56,13 @@ def _arrays_as_tensors(given: object) -> object:
 
 
 def _numbers(part: Any) -> npt.NDArray[Any]:  # noqa: ANN401  an array, a series or a data frame
-    """A frame's columns may differ in type, and have pandas' NA."""
+    """Returns an array, a pandas series or a data frame as a numeric NumPy array.
+
+    The columns of a frame may differ in type. Missing values of pandas (NA) become NaN.
+
+    Raises:
+        ConfigError: if a column or the array does not hold numbers.
+    """
     array = np.array(part)
     if array.dtype.kind in "biufc":
         return array
@@ -75,17 +85,21 @@ def _collate_and_change(collate: Callable[[Any], Batch], change: Callable[[Batch
 
 
 class Samples:
-    """Features with labels, on the CPU. Only tensors are held; other samples are read when needed.
+    """This class wraps a user's data set of any supported form, and reads its features and labels by index, on the CPU.
+
+    Data that are given as tensors are held in memory. Any other samples are read when they are needed.
 
     Args:
-        what: its name in error messages.
+        given: a `DataLoader`, an indexable data set, or tensors, arrays or data frames with one row per sample.
+        what: the name of the data in error messages.
 
     Attributes:
-        weights: (N,) ≥ 0, how often each sample is drawn for training, relative to the others. None: all alike.
-        loader: the `DataLoader` that was given, if any.
+        weights: a tensor of shape (N,) that says how often each sample is drawn for training, relative to the others.
+            No weight is negative. It is None if all samples are equally likely.
+        loader: the `DataLoader` that was given, or None.
 
     Raises:
-        ConfigError: if it cannot be indexed or is empty.
+        ConfigError: if the data cannot be indexed, are empty or not numeric, or have an unsupported sampler.
     """
 
     def __init__(self, given: object, what: str = "data") -> None:
@@ -123,16 +137,19 @@ class Samples:
 
     @property
     def source(self) -> object:
-        """The data set, arrays or data frames as they were given, with any names of columns and classes."""
+        """Returns the data set, arrays or data frames as the user gave them, with any names of columns and classes.
+
+        If the user gave a `DataLoader`, this is the part of its data set that its sampler can draw.
+        """
         return self._source
 
     @property
     def tensors(self) -> Batch | None:
-        """All samples as one batch; None if they are read when needed."""
+        """Returns all samples as one batch if they are held as tensors, and None if they are read on demand."""
         return self._tensors
 
     def mapped(self, change: Callable[[Batch], Batch]) -> "Samples":
-        """The same samples, drawn in the same way, with a change to each batch."""
+        """Returns a copy of this data set that draws the same samples, but applies `change` to its batches."""
         other = copy.copy(self)
         vars(other).pop("labels", None)
         if self._tensors is None:
@@ -143,20 +160,33 @@ class Samples:
 
     @property
     def draws(self) -> bool:
-        """Whether reading a sample may draw from the global randomness, as augmentation does."""
+        """Returns whether reading a sample may use the global random generators, as augmentation does.
+
+        That is possible for all data that are not held as plain tensors.
+        """
         return self._tensors is None
 
     @property
     def workers(self) -> int:
-        """Processes that the user wants to read the samples. Plain tensors need none."""
+        """Returns the number of worker processes that the user's `DataLoader` asks for to read the samples.
+
+        The number is 0 without a loader, and for data that are held as plain tensors.
+        """
         return self.loader.num_workers if self.loader is not None and self._tensors is None else 0
 
     def identities(self) -> npt.NDArray[np.complex128]:
-        """A number for each sample that is the same wherever that very sample appears; see `overlap`."""
+        """Returns a number for each sample that says where it is stored, to find shared or repeated samples.
+
+        The same stored sample has the same number in every data set. A copy of it has another number.
+        """
         return identities(self._source, len(self))
 
     def unused(self, *, training: bool) -> list[str]:
-        """What the user set up, and has no effect on these samples as training data, or else as test data."""
+        """Returns a warning for each feature of the user's loader or data set that the node ignores.
+
+        Args:
+            training: true if these samples are the training data, and false if they are the test data.
+        """
         loader, found = self.loader, []
         if loader is not None and type(loader).__iter__ is not DataLoader.__iter__:
             found.append(
@@ -171,19 +201,20 @@ class Samples:
 
     @cached_property
     def labels(self) -> Tensor:
-        """All labels, in order. Reads every sample, unless they are tensors.
+        """Returns the labels of all samples in order, as one tensor. This may have to read every sample.
 
         Raises:
-            ConfigError: if they are not one tensor, alone or as `labels` in a mapping.
+            ConfigError: if a batch's labels are neither a tensor, nor a mapping with a tensor under the key `labels`.
         """
         if self._tensors is not None:
             return self._labels_in(inputs_and_labels(self._tensors)[1])
-        with seeded(seed_sequence(0, Stream.SAMPLES), torch.device("cpu")):  # all members must read the same ones
+        # The seed is fixed, because all members must read the same labels even if the data set draws random numbers.
+        with seeded(seed_sequence(0, Stream.SAMPLES), torch.device("cpu")):
             taken = [self.take(rows)[1] for rows in torch.split(torch.arange(len(self)), self._batch_size or _PIECE)]
         return torch.cat([self._labels_in(part) for part in taken])
 
     def take(self, numbers: Tensor) -> tuple[Batch, Batch]:
-        """Features and labels of these samples, in this order; see `inputs_and_labels`."""
+        """Returns the samples with the indices `numbers`, in this order, as one batch of (features, labels)."""
         if self._tensors is not None:
             return inputs_and_labels(map_tensors(lambda parts: parts[0][numbers], self._tensors))
         indices: list[int] = numbers.tolist()
@@ -193,29 +224,40 @@ class Samples:
         )
 
     def take_apart(self, numbers: Tensor) -> list[tuple[Batch, Batch]]:
-        """These samples in batches in which none depends on another: tensors in one, others each by itself."""
+        """Returns the samples with these indices as (features, labels) batches in which none affects another.
+
+        Samples that are held as tensors come in one batch. Any other sample comes in a batch of its own, because a
+        collate function could mix it with others.
+        """
         apart = [numbers] if self._tensors is not None else torch.split(numbers, 1)
         return [self.take(part) for part in apart if len(part)]
 
     def batches(self, most: int, limit: int | None = None) -> Sequence[Tensor]:
-        """The indices of all samples in order, as many at once as the `DataLoader` gives. It may drop the last ones.
+        """Returns the sample indices of each batch for one pass over the data, such as an evaluation.
 
-        For workers, the batches are out of order.
+        The batches have the batch size of the user's `DataLoader`. If the loader has `drop_last`, a last incomplete
+        batch is left out. The batches come in the data's order, except in a full pass with worker processes, where
+        their order is scattered.
 
         Args:
-            most: samples at once without a `DataLoader`, ≥ 1.
-            limit: only so many samples, ≥ 1. They come from all over the data, which may be sorted. None: all.
+            most: the batch size, at least 1, if there is no `DataLoader`.
+            limit: the largest number of samples in the pass, at least 1, or None for all. These samples are spread over
+                all the data, because the data may be sorted.
         """
         count = min(limit or len(self), len(self))
         batches = torch.split(_spread(count, len(self)), self._batch_size or most)
         incomplete = len(batches[-1]) < len(batches[0])
         batches = batches[:-1] if self._drop_last and incomplete else batches
-        if self.workers and limit is None:  # they read whole batches, and an evaluation may take only the first
+        # Workers read whole batches, and an evaluation may take only the first few, so these must cover all the data.
+        if self.workers and limit is None:
             return [batches[index] for index in _scattered(len(batches)).argsort().tolist()]
         return batches
 
     def relabelled(self, relabel: Callable[[Tensor], Tensor]) -> "Samples":
-        """The same samples with other labels, equally likely."""
+        """Returns a data set with the same features, whose labels are changed by the function `relabel`.
+
+        The result has no sampling weights, so all its samples are equally likely.
+        """
 
         def changed(batch: Batch) -> Batch:
             labels = relabel(self._labels_in(inputs_and_labels(batch)[1]))
@@ -230,6 +272,7 @@ class Samples:
         return Samples(loader, self._what)
 
     def _labels_in(self, labels: Batch) -> Tensor:
+        """Returns the tensor of labels in the label part of a batch, and raises ConfigError if there is none."""
         found = labels.get(_LABELS) if isinstance(labels, Mapping) else labels
         if isinstance(found, Tensor):
             return found
@@ -240,11 +283,17 @@ class Samples:
         )
 
     def _sampled(self, loader: "DataLoader[Any]") -> object:
-        """The samples that the loader's sampler may draw. Sets their weights."""
+        """Returns the loader's data set, restricted to the samples that its sampler can draw.
+
+        It also records the loader's batch size, its `drop_last`, and the weights of its sampler.
+
+        Raises:
+            ConfigError: if the loader forms no batches, or has a sampler whose draws the node cannot reproduce.
+        """
         data: Any = loader.dataset
         sampler: object = loader.batch_sampler
         if isinstance(data, IterableDataset):
-            return data  # the caller rejects it
+            return data  # The caller rejects it.
         if loader.batch_sampler is None:
             raise ConfigError(
                 f"{self._what}: its DataLoader joins no samples, because of batch_size=None",
@@ -272,18 +321,21 @@ class Samples:
 
 
 def _scattered(count: int) -> Tensor:
-    """Numbers in [0, 1) without a period: the multiples of the golden ratio."""
+    """Returns `count` deterministic numbers that cover [0, 1) evenly and have no period.
+
+    They are the fractional parts of the multiples of the golden ratio.
+    """
     return torch.arange(count, dtype=torch.float64, device="cpu") * (5**0.5 - 1) / 2 % 1
 
 
 def _spread(count: int, total: int) -> Tensor:
-    """Rising indices: one from each of `count` equal parts of range(total)."""
+    """Returns `count` ascending indices, one from each of `count` equal parts of range(total)."""
     bounds = torch.arange(count + 1, device="cpu") * total // count
     return bounds[:-1] + (_scattered(count) * bounds.diff()).long()
 
 
 def _tensors(given: object) -> Batch | None:
-    """The tensors, on the CPU, if the samples are their rows."""
+    """Returns the data as CPU tensors if each sample is simply a row of them, and None for any other data set."""
     if isinstance(given, TensorDataset):
         readers = ("__getitem__", "__getitems__", "__len__")
         if any(getattr(type(given), name, None) is not getattr(TensorDataset, name, None) for name in readers):

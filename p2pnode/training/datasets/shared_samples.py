@@ -1,4 +1,7 @@
-"""Finds samples that two data sets share, or that one holds twice. It reads no sample, so it cannot find copies."""
+"""Identifies samples by where they are stored, to find those that two data sets share or that one data set holds twice.
+
+It does not compare the content of samples, so it cannot find copies.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -10,7 +13,12 @@ from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 
 def identities(data: Any, samples: int) -> npt.NDArray[np.complex128]:  # noqa: ANN401  any form of data
-    """A number for each sample that says where it lives: the address of its holder + i · its position there."""
+    """Returns a number for each of a data set's `samples` samples that identifies where the sample is stored in memory.
+
+    Two samples get the same number if they are the same stored sample, also through a `Subset` or `ConcatDataset`. A
+    row of a tensor or array, or an object in a list, is identified by its address. Any other sample is identified by a
+    complex number: the address of its data set is the real part, and its position is the imaginary part.
+    """
     if isinstance(data, Subset):
         whole: Any = data.dataset
         return identities(whole, len(whole))[np.asarray(data.indices, np.int64)]

@@ -1,4 +1,4 @@
-"""Keeps a private sample from leaving any trace but its gradient: none in the model, and none in an error."""
+"""Ensures that a private sample leaves no trace but its gradient, in neither the model's state nor an error message."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -12,11 +12,18 @@ from p2pnode.extensions.user_code import place_of
 from p2pnode.training.parameters.flat_model import FlatModel
 
 COPIED_BYTES_MAX = 2**26
-"""Memory for copies of buffers and frozen parameters. Torch's count of changes watches the largest ones beyond it."""
+"""A snapshot copies at most this many bytes of the model's buffers and frozen parameters, the smallest tensors first.
+
+The remaining tensors cannot be restored. For them, torch's version counter only detects a change.
+"""
 
 
 class Snapshot:
-    """The state of a model and its loss: parameters, buffers, and the layers' attributes, lists, sets and dicts."""
+    """A snapshot saves the state of a model and its loss, so that the traces of a private sample's pass can be undone.
+
+    The state consists of the parameters, the buffers, and the layers' attributes, including their lists, sets and
+    dicts.
+    """
 
     def __init__(self, model: FlatModel, loss: object) -> None:
         self._model = model
@@ -37,10 +44,11 @@ class Snapshot:
                 self._versions.append((tensor, tensor._version))
 
     def restore(self) -> None:
-        """Undo what passes have changed.
+        """Puts the model and its loss back into the saved state, which undoes what forward and backward passes changed.
 
         Raises:
-            ConfigError: if they changed a tensor that has no copy.
+            ConfigError: if a pass changed a tensor of which the snapshot has no copy, because it is too large or not
+                dense.
         """
         for container, content in self._containers:
             container.clear()
@@ -58,12 +66,17 @@ class Snapshot:
 
 @contextmanager
 def withheld_errors() -> Iterator[None]:
-    """Replace an error of the user's code by one with its class and place only. Its message may quote a record."""
+    """Replaces any exception of the user's code in the block by a UserCodeError that names only its class and its line.
+
+    The original message is withheld, because it may quote a private record. The errors of p2pnode itself and
+    KeyboardInterrupt pass unchanged.
+    """
     try:
         yield
     except (P2PNodeError, KeyboardInterrupt):
         raise
     except BaseException as error:
+        # The new error has no cause, because a traceback would print the message of its cause.
         raise UserCodeError(
             f"your code failed on private data: {type(error).__name__}{place_of(error)}. Its message is withheld, "
             "because it may quote a record",

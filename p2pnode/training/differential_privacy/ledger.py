@@ -1,9 +1,11 @@
-"""A home's account of privacy: what each network has spent, and with which noise the next one keeps the budget.
+"""Keeps the privacy account of a home (a node's folder): what each network spent, and which noise the next needs.
 
-A step counts once the node has signed anything for it, or saved a vector that it will sign. The ledger reads no file.
+A step counts as spent once the node has signed anything for it, or has saved a vector that it will sign. The ledger
+reads no file: its caller supplies the stored entries.
 
-A change of the network begins no new run. The next network keeps the sample rate and the noise, and trains only in the
-steps that the node has not paid for. Its steps and its batch can only fall, so the run spends at most what was planned.
+A change of the network, such as a new member, does not begin a new run. The next network keeps the sample rate and the
+noise, and the node trains only in the steps that it has not yet paid for. The number of steps and the batch can only
+fall, so the run spends at most what was planned.
 """
 
 from collections.abc import Iterator, Mapping
@@ -23,21 +25,25 @@ from p2pnode.training.differential_privacy.private_gradients import Budget, plan
 _NEW_HOME = "join by a new home, with data that no other run has seen"
 
 _ROUNDING = 1e-6
-"""Relative difference of an ε that two machines compute."""
+"""The check of a begun run lets ε exceed the budget by this fraction, because two machines may round differently."""
 
 
 class PrivateRun(Settings):
-    """The part of a private run that one network takes.
+    """This entry of the privacy ledger records a node's sample rate, noise and training steps in one network.
+
+    A run whose network changes has one entry for each of its networks.
 
     Args:
-        key: the node's public key, in hexadecimal. A run of an earlier key counts in full, as its journal is lost.
-        sample_rate: probability with which a sample takes part in a gradient.
-        noise_multiplier: deviation of the noise, relative to the largest norm of a sample's gradient.
-        local_steps: gradients of a step.
-        steps: the number of steps in which the node takes gradients. A change of the network may leave none.
-        first_step: the first of these steps.
-        shared: with shared noise, what each step takes from δ. The home's ε then rests on that run's other members.
-        run: the hash of the run's first network, in hexadecimal, if this is a later one.
+        key: the node's public key, in hexadecimal. An entry of an earlier key counts as fully spent, because the
+            journal that would show its progress is lost.
+        sample_rate: the probability with which each sample takes part in a gradient.
+        noise_multiplier: the standard deviation of the noise, divided by the largest norm of a sample's gradient.
+        local_steps: the number of gradients that the node computes in each step of the network.
+        steps: the number of steps in which the node computes gradients. A change of the network may leave none.
+        first_step: the number of the first of these steps.
+        shared: the probability that each step takes from δ if the members add the noise together, and 0 otherwise. With
+            such shared noise, the home's ε also depends on the other members of that run.
+        run: the hash of the run's first network, in hexadecimal. It is None if this network is the first.
     """
 
     key: str
@@ -50,25 +56,28 @@ class PrivateRun(Settings):
     run: Annotated[str | None, Field(exclude_if=lambda run: run is None)] = None
 
     def spending(self, until: int) -> Spending:
-        """What the steps before this one spent."""
+        """Returns the `Spending` of the noisy sums that this entry releases in the steps before step `until`."""
         steps = max(0, min(until - self.first_step, self.steps))
         return Spending(self.sample_rate, self.noise_multiplier, steps * self.local_steps, self.shared)
 
     @property
     def whole(self) -> Spending:
-        """What all steps spend."""
+        """Returns the noisy sums that the node releases if it completes all steps of this entry, for the accountant."""
         return self.spending(self.first_step + self.steps)
 
 
 @dataclass(frozen=True)
 class Ledger:
-    """The private runs of one home.
+    """A ledger tracks the privacy budget that one home (a node's folder) has spent on its data in all its networks.
+
+    It decides whether the home may take part in a network, and with which sample rate and noise.
 
     Args:
-        key: the node's public key.
-        runs: the entries that the home has stored, by network.
-        used_steps: for each network, the first step of which the node has sent nothing, and saved nothing to send.
-        source: names the file of the entries in messages.
+        key: the node's present public key.
+        runs: the entries that the home has stored, by the hash of their network.
+        used_steps: the first unused step of each network in which the node has used any, by the network's hash. A step
+            is unused if the node has sent nothing for it, and has saved nothing to send.
+        source: the name of the file that stores the entries, for messages.
     """
 
     key: bytes
@@ -78,7 +87,7 @@ class Ledger:
 
     @property
     def spent(self) -> dict[bytes, Spending]:
-        """The sums of each network in which the home has spent anything."""
+        """Returns the noisy sums that the home has released so far, by network. Networks without any are left out."""
         spent = {
             network: run.spending(self.used_steps.get(network, 0)) if run.key == self.key.hex() else run.whole
             for network, run in self.runs.items()
@@ -86,7 +95,11 @@ class Ledger:
         return {network: each for network, each in spent.items() if each.sums}
 
     def conflicts(self, genesis: Genesis) -> Iterator[Finding]:
-        """Yields the reasons why the home's other runs forbid it this network."""
+        """Yields a finding for each reason why the home's privacy record forbids it to train in this network.
+
+        The home must not train without noise on data that noise protected earlier. It cannot promise privacy for data
+        that it has used without noise. And all its runs together must stay within the network's budget.
+        """
         training, before = genesis.training, self._spent_elsewhere(genesis)
         if training.privacy is None or training.delta is None:
             if before:
@@ -100,21 +113,26 @@ class Ledger:
             yield from self._overspending(genesis, training.privacy, training.delta)
 
     def entry(self, genesis: Genesis, local_batch: int, samples: int) -> PrivateRun:
-        """Returns the entry that the home must have stored before it trains in a private network without `conflicts`.
+        """Returns the ledger entry, with its sample rate and noise, by which the node trains in this private network.
+
+        The entry is the stored one if the node has already used steps of the network. Otherwise it continues the run of
+        an earlier network, or plans a new run. The caller must first check that there are no `conflicts`, and must
+        store the entry before the node trains.
 
         Args:
-            local_batch: expected samples in a gradient of this node.
-            samples: in the node's data.
+            local_batch: the expected number of samples in each gradient of this node.
+            samples: the number of samples in the node's training data.
 
         Raises:
-            ConfigError: if the node's data have changed, or are too few for the budget.
+            ConfigError: if the node's data or its batch size changed after the run began, or no run fits the budget.
         """
         training = genesis.training.model_copy(update={"local_batch": local_batch})
         rate, continued = sample_rate(training, samples), self._continued(genesis)
         kept_rate = rate if continued is None else min(rate, continued.sample_rate)
         if genesis.network in self.used_steps:
             run = self.runs[genesis.network]
-            if run.sample_rate not in (rate, kept_rate) and not run.shared:  # shared noise suits any number of samples
+            # The noise was planned for the stored rate. Only shared noise suits any number of samples.
+            if run.sample_rate not in (rate, kept_rate) and not run.shared:
                 raise ConfigError(
                     f"privacy: this run began with {run.sample_rate:.4g} of the node's data in a batch, and now it "
                     f"would be {rate:.4g}",
@@ -127,14 +145,22 @@ class Ledger:
         return continued.model_copy(update={"sample_rate": kept_rate})
 
     def budget(self, genesis: Genesis, entry: PrivateRun, local_batch: int) -> Budget:
-        """Returns the budget of a node that trains by this entry."""
+        """Returns the privacy budget of a node that trains by this entry in the genesis' network.
+
+        The budget combines the genesis' ε and δ, the entry's noisy sums, and what the home has spent in other networks.
+        `local_batch` is the expected number of samples in each gradient.
+        """
         training = genesis.training
         assert training.privacy is not None
         assert training.delta is not None
         return Budget(training.privacy, training.delta, entry.whole, local_batch, self._spent_elsewhere(genesis))
 
     def _overspending(self, genesis: Genesis, budget: float, delta: float) -> Iterator[Finding]:
-        """A run that has begun must keep the budget to its end. A new run needs a useful share of the budget."""
+        """Yields a finding if the home's other runs leave too little of the privacy budget ε for this network.
+
+        A run that has begun must be able to reach its end within the budget. A new run needs a useful share of the
+        budget.
+        """
         before = self._spent_elsewhere(genesis)
         begun = self.runs[genesis.network] if genesis.network in self.used_steps else self._continued(genesis)
         if begun is None:
@@ -148,16 +174,20 @@ class Ledger:
             yield Finding("privacy.spent", "bad", f"privacy = {budget:g}: {text} {whole:.4g}", _NEW_HOME)
 
     def _continued(self, genesis: Genesis) -> PrivateRun | None:
-        """Returns the rest of the run that this network continues; None if the node is new in that run."""
+        """Returns the entry for the remaining steps of a run that this network continues after a change of the network.
+
+        The result is None if the network is the first of its run, or if the node is new in that run.
+        """
         if genesis.previous is None:
             return None
         training, named = genesis.training, (genesis.first_network, bytes.fromhex(genesis.previous.network))
+        # Earlier releases stored no `run`, so the first and the previous network are also found by their hashes.
         parts = {
             network: entry
             for network, entry in self.runs.items()
             if network != genesis.network
             and entry.key == self.key.hex()
-            and (network in named or entry.run == genesis.first_network.hex())  # earlier releases stored no `run`
+            and (network in named or entry.run == genesis.first_network.hex())
         }
         if not parts:
             return None
@@ -176,7 +206,10 @@ class Ledger:
         )
 
     def _planned(self, genesis: Genesis, training: Training, samples: int) -> PrivateRun:
-        """Returns the entry of a new run, with the least noise that keeps the budget."""
+        """Returns the entry for a run in which the node is new, with the least noise that keeps the privacy budget.
+
+        If the genesis fixes the noise, the entry has the largest sample rate that keeps the budget instead.
+        """
         steps, local_steps = _gradient_steps(genesis, genesis.first_step), genesis.outline.local_steps
         before = self._spent_elsewhere(genesis) if steps else ()
         each = plan_budget(training, max(1, steps) * local_steps, samples, before).each
@@ -192,11 +225,14 @@ class Ledger:
         )
 
     def _spent_elsewhere(self, genesis: Genesis) -> tuple[Spending, ...]:
-        """What the home spent in other networks, later ones included: it may return to an earlier one."""
+        """Returns the noisy sums that the home has released in all networks other than this genesis' network.
+
+        Later networks count too, because the home may return to an earlier network.
+        """
         network = genesis.network
         return tuple(each for other, each in self.spent.items() if other != network)
 
 
 def _gradient_steps(genesis: Genesis, first_step: int) -> int:
-    """Returns how many steps of the network take gradients, from this step on."""
+    """Returns the number of the network's steps in which nodes compute gradients, counted from step `first_step` on."""
     return max(0, genesis.outline.gradient_steps(genesis.training.steps) - first_step)

@@ -1,19 +1,20 @@
-"""Makes a node's gradients differentially private: a secret sample of its data, and secret noise on the sum.
+"""Makes a node's gradients differentially private, by a secret sample of its data and secret noise on the sum.
 
-Every member can read what a node sends, and knows the genesis. So samples and noise come from a secret of the node. A
-restarted node must send the same vector again, so both are functions of the secret.
+Every member can read what a node sends, and knows the genesis. So the samples and the noise come from a secret of the
+node. A restarted node must send the same vector again, so both are deterministic functions of this secret. The
+gradients of a run are numbered from 0.
 
-- **Samples** depend on the number of the gradient.
-- **Noise** depends on the number and on the sum without noise. A gradient that is computed twice from other models gets
-  two independent noises. With one noise for both, their difference would show the data.
-- **Dropout and augmentation** depend on the number and the sample, and not on which other samples take part.
-- **Numbers that earlier processes may have used** touch no data: see `PrivateSums`.
+- **The samples** depend on the number of the gradient.
+- **The noise** depends on that number and on the sum without noise. A gradient that is computed twice, at different
+  models, thus gets two independent noises. With the same noise in both, their difference would reveal the data.
+- **Dropout and augmentation** depend on the number and on the sample, but not on which other samples take part.
+- **A gradient that an earlier process may have sent** is not computed from the data again; see `PrivateSums`.
 
-A noisy sum is rounded to a multiple of `_GRID` deviations of the noise. Its last bits would show the data otherwise
-(Mironov, CCS 2012). The noise is far finer than that, so every sum can give every multiple within 12 deviations of it.
-The chance that a coordinate lies further out is 4·10⁻³³, or 4·10⁻¹⁸ for 10⁹ parameters in 10⁶ gradients. Within 9.9
-deviations, the probability of each multiple is that of exact normal noise, up to a factor of 1 ± 10⁻⁹. The accountant
-counts neither error.
+A noisy sum is rounded to a multiple of `_GRID` standard deviations of the noise. Its last bits would otherwise reveal
+the data (Mironov, CCS 2012). The noise is far finer than this grid, so every sum can give every multiple within 12
+standard deviations of it. The chance that a coordinate lies further out is 4·10⁻³³, or 4·10⁻¹⁸ for 10⁹ parameters in
+10⁶ gradients. Within 9.9 standard deviations, each multiple has the probability that exact normal noise would give it,
+up to a factor of 1 ± 10⁻⁹. The accountant counts neither of these two errors.
 """
 
 from collections.abc import Iterator, Sequence
@@ -37,24 +38,27 @@ from p2pnode.training.tasks.task import Task
 SECRET_BYTES = 32
 
 _GRID = 2.0**-12
-"""Unit of noisy sums, in deviations. Rounding after the noise costs no privacy, and adds 5·10⁻⁹ to its variance."""
+"""Each noisy sum is rounded to a multiple of this many standard deviations of the noise, to hide its last bits.
+
+Rounding after the noise was added costs no privacy. It increases the variance of the noise by a fraction of 5·10⁻⁹.
+"""
 
 _BLOCK = 2**20
-"""Numbers for which noise is drawn at once, to save memory."""
+"""The noise is drawn for this many coordinates of a gradient at a time, to save memory."""
 
 _REPORTS = 20
-"""How often a run computes what it has spent, which takes some 50 ms."""
+"""A node recomputes its spent ε only this many times in a run, because each computation takes about 50 ms."""
 
 
 @dataclass(frozen=True, slots=True)
 class Budget:
-    """What a node may reveal about its data, and how.
+    """A budget holds a node's privacy limit (ε, δ), and the sampling and noise by which a run stays within it.
 
     Args:
-        epsilon, delta: of the run and all others on the same data.
-        each: the sums of this run.
+        epsilon, delta: the limit for this run and all other runs on the same data together.
+        each: the noisy sums that this run plans: their sample rate, noise multiplier and number.
         batch: the expected number of samples in a sum.
-        before: of the other runs.
+        before: the noisy sums that other runs have released on the same data.
     """
 
     epsilon: float
@@ -65,11 +69,15 @@ class Budget:
 
     @property
     def is_shared(self) -> bool:
-        """Whether the members add the noise together, under their masks."""
+        """Returns whether the members add the noise together, under the masks of secure aggregation."""
         return self.each.failure > 0
 
     def shortfall(self, samples: int) -> Iterator[str]:
-        """A notice if shared noise lets a node with so many samples draw less than half of what it would."""
+        """Yields a warning if the budget lets the node draw less than half of the batch that it wants in each round.
+
+        This can happen with shared noise, where a node keeps its budget by lowering its sample rate. `samples` is the
+        number of samples in the node's training data.
+        """
         if 2 * (drawn := self.each.sample_rate * samples) < (wanted := min(self.batch, samples)):
             yield (
                 f"local_batch: what is left of this site's budget allows {drawn:.0f} samples a round, not {wanted}, so "
@@ -78,27 +86,30 @@ class Budget:
             )
 
     def spent(self, sums: int) -> float:
-        """ε of the other runs and the first sums of this one."""
+        """Returns the total ε of the other runs on the same data and of this run's first `sums` noisy sums."""
         return _spent(self, min(sums, self.each.sums))
 
 
-@lru_cache(maxsize=1024)  # simulated nodes ask for the same
+@lru_cache(maxsize=1024)  # Simulated nodes ask for the same values.
 def _spent(budget: Budget, sums: int) -> float:
     so_far = replace(budget.each, sums=sums)
     return epsilon([*budget.before, so_far], budget.delta, budget.epsilon)
 
 
 def plan_budget(training: Training, sums: int, samples: int, before: Sequence[Spending] = ()) -> Budget:
-    """The budget of a node with so many samples, with the least noise that keeps it.
+    """Returns the privacy budget of a node for a new run, with the least noise that keeps the ε and δ of `training`.
 
-    Shared noise is the same at all nodes, so there the node draws fewer samples if it must.
+    If the members add the noise together, the genesis fixes its size for all nodes. The node then lowers its sample
+    rate as far as the budget requires.
 
     Args:
-        sums: gradients of the whole run.
-        before: what was spent earlier on the same data.
+        sums: the number of gradients in the whole run.
+        samples: the number of samples in the node's training data.
+        before: the noisy sums that were released earlier on the same data.
 
     Raises:
-        ConfigError: if hardly anything is left of the budget, or δ allows to publish a sample.
+        ConfigError: if hardly anything is left of the budget, if δ is large enough to allow publishing a sample, or if
+            the fixed noise would not let the node draw one sample a round.
     """
     assert training.privacy is not None
     assert training.delta is not None, "it has a default"
@@ -122,7 +133,7 @@ def plan_budget(training: Training, sums: int, samples: int, before: Sequence[Sp
 
 
 def require_small_delta(training: Training, samples: int) -> None:
-    """Raise `ConfigError` if δ allows to publish one of so many samples."""
+    """Raises ConfigError if δ is at least 1 / `samples`, because that would allow publishing a whole sample."""
     if training.delta is not None and training.delta * samples >= 1:
         raise ConfigError(
             f"delta = {training.delta:g}: it allows to publish one of this node's {samples} samples",
@@ -132,7 +143,10 @@ def require_small_delta(training: Training, samples: int) -> None:
 
 
 def sample_rate(training: Training, samples: int) -> float:
-    """The probability with which each of a node's samples takes part in a gradient."""
+    """Returns the probability with which each of a node's `samples` samples takes part in a private gradient.
+
+    It is the expected batch size divided by the number of samples, and at most 1.
+    """
     return min(1.0, training.local_batch / samples)
 
 
@@ -141,14 +155,15 @@ _largest_rate = lru_cache(maxsize=None)(largest_rate)
 
 
 class PrivateSums:
-    """Draws a node's samples and noise.
+    """This class draws the secret samples and noise of a node's private gradients, and tracks the ε they spend.
 
     Args:
-        budget: how much of both.
-        secret: 32 bytes that no other member knows, of this node and network.
-        used: gradients that earlier processes may have sent. Their data are not touched again: a restarted node sends
-            the saved vectors, and computing these gradients at another model would reveal more.
-        first: number of the run's first gradient, ≤ `used`.
+        budget: the privacy budget, which gives the sample rate and the size of the noise.
+        secret: 32 bytes that belong to this node and this network, and that no other member knows.
+        used: the number of the first gradient that no earlier process of this node can have sent. Earlier gradients get
+            no samples. A restarted node sends their saved vectors, and computing them at another model would reveal
+            more.
+        first: the number of the first gradient that the budget covers. It is at most `used`.
     """
 
     def __init__(self, budget: Budget, secret: bytes, used: int = 0, first: int = 0) -> None:
@@ -158,39 +173,54 @@ class PrivateSums:
         self._used = used
         self._first = first
         self._latest = -1, b""
-        """The number of the latest sum, and a digest of it without noise."""
+        """This pair holds the number of the latest noisy gradient, and a keyed hash of its sum before the noise."""
         self._counted = -1
         self.adds_noise = True
-        """False in an attacker, whose sums are then not private."""
+        """This flag is false only in an attacker that leaves out the noise. Its sums are then not private."""
         self.seed = int.from_bytes(self._stream(b"layers and samples", 0).digest())
-        """Seeds the generators of layers and data sets."""
+        """This secret number seeds the random generators of the model's layers and of the data sets."""
         self.spent: float
-        """ε so far, with earlier runs on the same data, rounded up to the next twentieth of the run."""
+        """This is the ε spent so far, including earlier runs on the same data.
+
+        The count of gradients behind it is rounded up to the next twentieth of the run.
+        """
         self._count(used)
 
     def sample(self, number: int, samples: int) -> Tensor:
-        """The positions that take part in a gradient: int64, ascending, each with the sample rate, and maybe none."""
+        """Returns the positions of the node's samples that take part in gradient `number`, as ascending int64 indices.
+
+        Each of the `samples` positions is chosen independently with the sample rate, so the result may be empty. It is
+        always empty for a gradient that an earlier process may have sent.
+        """
         if number < self._used:
             return torch.empty(0, dtype=torch.int64)
         chosen = words(self._stream(b"sample", number), 0, samples) / 2.0**64 < self.budget.each.sample_rate
         return torch.from_numpy(np.flatnonzero(chosen))
 
     def seed_of(self, number: int, index: int) -> int:
-        """64 bits that seed the draws for one sample of the data set in a gradient."""
+        """Returns a secret 64-bit seed for the dropout and augmentation of sample `index` in gradient `number`."""
         return int(words(self._stream(b"draws", number), index, 1)[0])
 
     def add_noise(self, number: int, total: Tensor, norm: float) -> None:
-        """Add noise to a sum in place. A second sum of the same number, or a later one of an earlier number, becomes 0.
+        """Adds secret Gaussian noise in place to a sum of clipped gradients, and counts it against the budget.
 
-        With shared noise it only counts the sum. Its masks bring the noise.
+        The budget pays for one sum for each gradient number. So the sum is set to zero instead if its number is below
+        the latest one, or if it repeats the latest number with other values. A gradient that an earlier process may
+        have sent has no samples, and stays as it is.
+
+        If the members add the noise together, this method only counts the sum. The noise then comes with the masks.
 
         Args:
-            total: (d,) float32. Each example has added a vector of this norm at most.
+            number: the number of the gradient, counted from 0 over the whole run.
+            total: the sum, a float32 tensor of shape (d,).
+            norm: the largest L2 norm that one sample can have added to the sum.
         """
         if number < self._used or not self.adds_noise:
             return
+        # The noise depends on the sum, because two different sums with the same noise would reveal their difference.
         stream = self._stream(b"noise", number).update(total.cpu().numpy().view(np.uint8).data)
         latest = number, stream.digest()
+        # An exact repetition gets the same noise and reveals nothing new. Any other sum would be an unpaid release.
         if number <= self._latest[0] and latest != self._latest:
             total.zero_()
             return
@@ -202,10 +232,11 @@ class PrivateSums:
         for begin in range(0, len(total), _BLOCK):
             part = total[begin : begin + _BLOCK]
             noise = torch.from_numpy(normals(stream, begin, len(part))) / _GRID
+            # The noisy sum is rounded to the grid, because its last bits would reveal the sum without noise.
             part.copy_((part.cpu().double() / unit + noise).round() * unit)
 
     def _count(self, until: int) -> None:
-        """Update `spent` for all gradients before this number."""
+        """Updates `spent`, the ε spent so far, so that it covers all gradients whose number is below `until`."""
         sums = until - self._first
         if sums > self._counted:
             every = max(1, -(-self.budget.each.sums // _REPORTS))
@@ -213,11 +244,16 @@ class PrivateSums:
             self.spent = self.budget.spent(self._counted)
 
     def _stream(self, purpose: bytes, number: int) -> blake3.blake3:
+        """Returns the pseudorandom stream for one purpose and gradient number, keyed by the node's secret."""
         return blake3.blake3(b"%s %d " % (purpose, number), key=self._secret)
 
 
 def seeded_sums(training: Training, recipe: Recipe, samples: int, seed: int, node: int) -> PrivateSums | None:
-    """The draws of a simulated node, which anyone can repeat; None without privacy."""
+    """Returns the source of private samples and noise for a simulated node, or None if the training has no privacy.
+
+    Its secret is derived from the public `seed` and the node's index, so anyone can repeat the draws. A real node must
+    not use it. `samples` is the number of samples in the node's training data.
+    """
     if training.privacy is None:
         return None
     secret = seed_sequence(seed, Stream.PRIVACY, node).generate_state(SECRET_BYTES // 4).tobytes()
@@ -226,10 +262,11 @@ def seeded_sums(training: Training, recipe: Recipe, samples: int, seed: int, nod
 
 
 def require_private(task: Task, model: FlatModel, recipe: Recipe) -> None:
-    """Check that a task shows nothing of the training data but by gradients.
+    """Checks that a task, its model and the recipe reveal the training data only through the noisy gradients.
 
     Raises:
-        ConfigError: naming what does.
+        ConfigError: if the batches grow, test samples are also training samples, a sample appears twice, the sampler
+            has weights, or a layer changes with the data by `max_norm` or running statistics.
     """
     if recipe.batch_grows:
         raise ConfigError(
@@ -270,5 +307,5 @@ def require_private(task: Task, model: FlatModel, recipe: Recipe) -> None:
 
 
 def _not_covered(leak: str, *, remedy: str, code: str) -> ConfigError:
-    """Return the error for a way in which a task would reveal its training data in spite of the noise."""
+    """Returns the error for a way in which a task would reveal its training data in spite of the noise."""
     return ConfigError(f"privacy: {leak}, which no noise covers", remedy=remedy, code=code)

@@ -1,6 +1,6 @@
-"""Scales down the gradient of each sample before the mean is taken, so that no sample moves the mean far.
+"""Clips the gradient of each sample before the mean is taken, so that no single sample can move the mean far.
 
-Scaling down the mean alone bounds no sample: one with a gradient of any size can still decide its direction.
+Clipping only the mean would bound no sample: one sample with a huge gradient could still decide the mean's direction.
 """
 
 import math
@@ -23,38 +23,46 @@ from p2pnode.training.evaluation.scoring import BatchLoss
 from p2pnode.training.parameters.flat_model import FlatModel, require_scalar
 
 CHUNK_NUMBERS_MAX = 2**26
-"""Numbers held at once for the samples' gradients and activations: 256 MiB."""
+"""The gradients and activations of samples that are computed together may hold this many numbers (256 MiB)."""
 
 _PRIVATE_NORM_MIN = 1e-30
-"""Far below it, float32 rounds a clipped gradient up by more than the noise covers."""
+"""This is the smallest clipping norm that private training accepts.
+
+Far below it, float32 rounds a clipped gradient up by more than the noise covers.
+"""
 
 _SAME_LOSS = 1e-3
-"""Largest relative difference between equal losses, with room for mixed precision."""
+"""Two losses count as equal within this relative or absolute difference, which leaves room for mixed precision."""
 
 _ACTIVATIONS_PER_FEATURE = 64
-"""Upper bound of the activations kept for the backward pass; LeNet keeps 60 per feature."""
+"""The memory estimate assumes that the backward pass keeps at most this many activations per input number.
+
+LeNet keeps 60.
+"""
 
 _Surround: TypeAlias = Callable[[int], AbstractContextManager[None]]
-"""Surrounds a pass, given the position of its first sample."""
+"""Such a function takes the position of a pass's first sample, and returns the context in which the pass runs."""
 
 
 class SampleGradients:
-    """Adds up the gradients of single samples, each scaled down to a norm of at most `norm`.
+    """This class computes a batch's gradient from those of its single samples, each clipped to the L2 norm `norm`.
 
-    Each sample goes through model and loss as a batch of its own. So its gradient depends on no other sample. One that
-    has NaN or infinity counts as zero. A private sample also finds the model as it was before all others, and has its
-    own seed for torch. So a private model with dropout takes its samples one by one.
+    Each sample goes through the model and the loss as a batch of its own, so its gradient depends on no other sample. A
+    gradient with NaN or infinity counts as zero. In private training, each sample also finds the model as it was before
+    all other samples, and has its own seed for torch. A private model with dropout therefore takes its samples one by
+    one.
 
     Args:
-        model: at θ, in training mode. Its `gradient` receives the sum.
-        loss: (outputs, labels) → the mean loss over a batch.
-        norm: C > 0, the largest L2 norm of a sample's gradient.
-        parts: sequential parts of a batch, ≥ 1, to save memory. Large batches are split in any case.
-        private: adds noise to the sum; None: nothing does.
-        autocast: whether to compute gradients in mixed precision with bfloat16.
+        model: the model at its present parameters, in training mode. Its `gradient` receives the result.
+        loss: a function of (outputs, labels) that returns the mean loss over a batch.
+        norm: the largest L2 norm C that a sample's gradient may have. It is positive.
+        parts: the number of parts, at least 1, in which a batch is computed to save memory. Large batches are split in
+            any case.
+        private: the source of the noise that is added to the sum, or None for clipping without privacy.
+        autocast: true to compute the gradients in mixed precision with bfloat16.
 
     Raises:
-        ConfigError: if a layer normalises over the batch, or a private norm is too small.
+        ConfigError: if a layer normalizes over the batch, or the norm is too small for private training.
     """
 
     def __init__(
@@ -80,7 +88,8 @@ class SampleGradients:
         self._norm = norm
         self._parts = parts
         self._private = private
-        self._vmapped = not any(each._backward_hooks for each in model.named.values())  # vmap would bypass them
+        # vmap would bypass the backward hooks of the parameters, so a model with such hooks takes the loop.
+        self._vmapped = not any(each._backward_hooks for each in model.named.values())
 
     def mean(
         self,
@@ -89,16 +98,17 @@ class SampleGradients:
         noise: Callable[[], AbstractContextManager[None]],
         seeds: Sequence[int] = (),
     ) -> Tensor | None:
-        """Set the model's gradient to the mean over all samples, and return that of their losses; None if private.
+        """Sets the model's gradient to the mean of the samples' clipped gradients, and returns the samples' mean loss.
 
-        The number of private samples varies, and is private too. So the expected number divides their sum.
+        In private training the gradient also gets noise, and the method returns None. The number of samples then varies
+        and is itself private, so the sum is divided by the expected number.
 
         Args:
-            number: of the gradient, counted from 0 over the whole run.
-            samples: pairs (features, labels): one with a row per sample, or one for each sample. Private ones may be
-                none.
-            noise: seeds the layers' randomness.
-            seeds: one for each private sample.
+            number: the number of the gradient, counted from 0 over the whole run.
+            samples: pairs of (features, labels). There is either one pair with a row for each sample, or one pair for
+                each sample. In private training there may be none.
+            noise: a function that returns a context in which the layers' randomness, such as dropout, is seeded.
+            seeds: one seed for each sample. Only private training uses them.
         """
         if self._private is None:
             losses, size = self._add_up(samples, noise, lambda _: nullcontext())
@@ -123,14 +133,19 @@ class SampleGradients:
     def _add_up(
         self, samples: Sequence[Batch], noise: Callable[[], AbstractContextManager[None]], surround: _Surround
     ) -> tuple[Tensor, int]:
-        """Set the model's gradient to the sum over all samples. Returns the sum of their losses, and their number."""
+        """Sets the model's gradient to the sum of the samples' clipped gradients.
+
+        Returns:
+            The sum of the samples' losses, and the number of samples.
+        """
         joined = _joined(samples)
         size = len(samples) if joined is None else samples_in(joined)
         if self._vmapped and joined is not None:
             try:
                 with noise():
                     return self._together(joined, surround), size
-            except Exception:  # whatever vmap raises where it does not support the model; the loop raises all others
+            except Exception:
+                # vmap may raise anything for a model that it does not support. The loop raises any real error again.
                 self._vmapped = False
         with noise():
             return self._one_by_one(samples if joined is None else _singles(joined), surround), size
@@ -138,10 +153,15 @@ class SampleGradients:
     def require_mean_loss(
         self, whole: Batch, samples: Sequence[Batch], noise: Callable[[], AbstractContextManager[None]]
     ) -> None:
-        """Check that the loss of a whole batch is the mean of its samples' own, whose gradients `mean` takes.
+        """Checks that the loss of a whole batch equals the mean of the losses that its samples have one by one.
+
+        Args:
+            whole: the batch, as one pair of (features, labels).
+            samples: the same samples, in the form in which `mean` takes them.
+            noise: a function that returns a context in which the layers' randomness is seeded.
 
         Raises:
-            ConfigError: if it is not: the samples' gradients would then train something else.
+            ConfigError: if the two differ. The gradients of single samples would then optimize another objective.
         """
         joined = _joined(samples)
         singles = list(samples if joined is None else _singles(joined))
@@ -158,9 +178,12 @@ class SampleGradients:
             )
 
     def _together(self, batch: Batch, surround: _Surround) -> Tensor:
-        """By vmap over the model, with parameters of its own for each sample.
+        """Sets the model's gradient to the sum of the samples' clipped gradients, which it computes by vmap.
 
-        `torch.func.grad` would do, but its first call imports a compiler, for seconds.
+        It returns the sum of the samples' losses.
+
+        Each sample gets its own view of the parameters, so one backward pass gives a gradient for each sample.
+        `torch.func.grad` could do the same, but its first call takes seconds to import a compiler.
         """
         total = torch.zeros_like(self._model.gradient)
         losses = torch.zeros((), device=total.device)
@@ -186,7 +209,7 @@ class SampleGradients:
         return losses
 
     def _loss_of_one(self, parameters: dict[str, Tensor], sample: Batch) -> Tensor:
-        """The loss of one sample without its batch dimension, with these parameters."""
+        """Returns the scalar loss of one sample, which has no batch dimension, under the given parameters."""
 
         def module(*args: object, **kwargs: object) -> Any:  # noqa: ANN401  as the model returns them
             return functional_call(self._model.module, parameters, args, kwargs)
@@ -200,6 +223,10 @@ class SampleGradients:
             return self._loss(call(module, features), labels)
 
     def _one_by_one(self, samples: Iterable[Batch], surround: _Surround) -> Tensor:
+        """Sets the model's gradient to the sum of the samples' clipped gradients, which it computes in a loop.
+
+        It returns the sum of the samples' losses.
+        """
         total = torch.zeros_like(self._model.gradient)
         losses = torch.zeros((), device=total.device)
         for position, (features, labels) in enumerate(samples):
@@ -211,14 +238,22 @@ class SampleGradients:
         return losses
 
     def _scale(self, norms: Tensor) -> Tensor:
-        """The factor of each gradient, from its norm. It is 0 for a gradient with NaN or infinity."""
+        """Returns the clipping factor in [0, 1] for each sample's gradient, given the L2 norms of these gradients.
+
+        The factor is 0 for a gradient with NaN or infinity.
+        """
         tiny = torch.finfo(torch.float32).tiny
-        lost = math.sqrt(len(self._model.vector) * tiny)  # by squares that underflow
+        # Squares that underflow make a computed norm too small by at most this much, so it is added to the norm.
+        lost = math.sqrt(len(self._model.vector) * tiny)
         scale = (self._norm / (norms + lost)).clamp(max=1.0)
-        return scale.where(scale >= tiny, 0)  # rounding may have doubled a smaller one
+        # A factor below the smallest normal float becomes 0, because rounding may have doubled it.
+        return scale.where(scale >= tiny, 0)
 
     def _chunk(self, batch: Batch) -> int:
-        """Samples computed at once. It depends on shapes alone, so that a restarted node adds in the same order."""
+        """Returns how many samples of the batch are computed at once, so that they fit into the memory limit.
+
+        The number depends only on shapes, so a restarted node adds the gradients in the same order.
+        """
         numbers: list[int] = []
         map_tensors(lambda parts: numbers.append(parts[0][:1].numel()), batch)
         held = 3 * self._model.vector.numel() + _ACTIVATIONS_PER_FEATURE * sum(numbers)
@@ -226,7 +261,10 @@ class SampleGradients:
 
 
 def _joined(samples: Sequence[Batch]) -> Batch | None:
-    """All samples as one batch with a row for each; None if they differ in shape, or are no tensors."""
+    """Returns the samples as one batch with a row for each sample.
+
+    The result is None if there are no samples, if they differ in shape, or if they do not consist of tensors.
+    """
     try:
         if len(samples) == 1:
             return samples[0] if samples_in(samples[0]) else None
@@ -238,10 +276,12 @@ def _joined(samples: Sequence[Batch]) -> Batch | None:
 
 
 def _singles(batch: Batch) -> Iterator[Batch]:
+    """Returns an iterator over the samples of a batch, each as a batch of one row."""
     return (rows(batch, number) for number in torch.split(torch.arange(samples_in(batch)), 1))
 
 
 def _require_independent_samples(model: FlatModel) -> None:
+    """Raises ConfigError if a BatchNorm layer would mix the samples, because it is not kept in evaluation mode."""
     for name, layer in model.module.named_modules():
         if isinstance(layer, _BatchNorm) and layer not in model.kept_in_evaluation:
             raise ConfigError(

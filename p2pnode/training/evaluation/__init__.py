@@ -1,1 +1,1 @@
-"""Scores a model on test samples."""
+"""This package scores a model on test samples."""

@@ -10,12 +10,15 @@ from torch import Tensor
 from p2pnode.training.datasets.batches import Batch, map_tensors, moved
 
 KEPT_BYTES_MAX = 2**27
-"""Memory for outputs and labels that wait for a metric function. Joining them takes as much again."""
+"""Test outputs and labels are collected up to this many bytes before the user's metric functions are called on them.
+
+Concatenating the collected batches takes as much memory again.
+"""
 
 
 @runtime_checkable
 class Streaming(Protocol):
-    """A metric that takes one batch at a time, as those of torchmetrics do."""
+    """A streaming metric takes one batch at a time and computes its result at the end, as in torchmetrics."""
 
     def reset(self) -> object: ...
     def update(self, outputs: Batch, labels: Batch, /) -> object: ...
@@ -25,15 +28,21 @@ class Streaming(Protocol):
 _One: TypeAlias = Callable[[Any, Any], Any] | Streaming
 
 Metric: TypeAlias = _One | Mapping[str, _One]
-"""A function of (outputs, labels) of all test samples on the CPU, a `Streaming` metric, or several by name. Each gives
-a number, or several by name. The first number is the quality; higher is better."""
+"""A user's metric is a function of (outputs, labels), a `Streaming` metric, or a mapping of names to several of these.
+
+A function receives the outputs and labels of all test samples, on the CPU. Each metric returns a number, or a mapping
+of names to numbers. The first number measures the model's quality, and a higher value is better.
+"""
 
 
 class Metrics:
-    """One evaluation by the user's metrics. Its methods pass on what these raise.
+    """This class computes the user's metrics for one evaluation, from test batches that are added one by one.
+
+    Its methods pass on any exception that a metric raises.
 
     Attributes:
-        parts: in how many parts the functions got the samples. With several, their results are means over these.
+        parts: the number of parts in which the metric functions received the samples. There are several if the samples
+            exceed the memory limit or differ in shape. The results are then means over these parts.
     """
 
     def __init__(self, metric: Metric) -> None:
@@ -48,6 +57,7 @@ class Metrics:
             stream.reset()
 
     def add(self, outputs: Batch, labels: Batch, samples: int) -> None:
+        """Adds the model's outputs and the labels of one test batch, which has `samples` samples, to the evaluation."""
         if self._bytes >= KEPT_BYTES_MAX:
             self._score_kept()
         batch = map_tensors(self._on_host, (outputs, labels))
@@ -57,7 +67,11 @@ class Metrics:
             self._kept.append((batch, samples))
 
     def result(self) -> dict[str, float]:
-        """All numbers by name, in the user's order."""
+        """Returns the values of all metrics over the added batches, by name and in the user's order.
+
+        Raises:
+            ValueError: if the metrics return no number.
+        """
         self._score_kept()
         found = self._means | {name: _numbers(name, stream.compute()) for name, stream in self._streams.items()}
         results: dict[str, float] = {}
@@ -74,9 +88,10 @@ class Metrics:
         return part.detach().cpu()
 
     def _score_kept(self) -> None:
+        """Calls the metric functions on the collected batches, updates their means, and frees the batches."""
         kept, self._kept, self._bytes = self._kept, [], 0
         if kept:
-            with suppress(RuntimeError, TypeError, ValueError):  # batches of different shapes count one by one
+            with suppress(RuntimeError, TypeError, ValueError):  # Batches of different shapes are scored one by one.
                 kept = [(map_tensors(_joined, *(batch for batch, _ in kept)), sum(samples for _, samples in kept))]
         for batch, samples in kept:
             self._samples += samples

@@ -1,7 +1,8 @@
-"""Scores a model on test samples: its mean loss, metrics or the accuracy, and the perplexity of a language model.
+"""Scores a model on test samples: its mean loss, the user's metrics or the accuracy, and a language model's perplexity.
 
-Shapes do not say where the classes are, or which labels are padding. The loss does: most losses call one of torch's
-own, with outputs and labels in its form. So the accuracy counts what that call receives.
+The shapes of the outputs do not say which dimension holds the classes, or which labels are padding. The loss does: most
+losses call one of torch's loss functions, with outputs and labels in its standard form. So the accuracy is computed
+from the arguments of that call.
 """
 
 import inspect
@@ -25,25 +26,28 @@ from p2pnode.training.evaluation.metrics import Metrics
 _Call: TypeAlias = tuple[Any, dict[str, Any], Tensor]
 
 BatchLoss: TypeAlias = Callable[[Any, Any], Tensor]
-"""(outputs, labels) → the mean loss over the batch, a differentiable scalar."""
+"""Such a function takes (outputs, labels), and returns the mean loss over the batch as a differentiable scalar."""
 
 _CLASSES = {functional.cross_entropy, functional.nll_loss, functional.multi_margin_loss}
 _BINARY = {functional.binary_cross_entropy_with_logits: 0.0, functional.binary_cross_entropy: 0.5}
-"""Losses of two classes with one output, and the output between them."""
+"""This table maps each of torch's binary losses to the threshold above which an output predicts the positive class."""
 
 
 @dataclass(frozen=True)
 class Evaluation:
-    """The quality on `samples` test samples, ≥ 1.
+    """An evaluation holds a model's results on test samples, such as its accuracy or main metric and its loss.
 
     Args:
-        accuracy: the first metric; without one the share of correct labels, in [0, 1]. NaN if the metric failed.
-        loss: the mean over the samples.
-        failure: why there is no accuracy; empty if there is one.
-        metrics: the user's metrics by name, or else `accuracy`; and `perplexity`, for a language model.
-        averaged: whether a metric function is a mean over parts of the samples; see `Metrics`.
-        metric_only: whether the user gave a metric, and a loss function that states NaN for finite outputs. That
-            says "no loss", as for a detector, and is no fault of the model. A NaN that it computes is one.
+        accuracy: the value of the user's first metric. Without a metric, it is the fraction of correctly predicted
+            labels, in [0, 1]. It is NaN if it could not be computed.
+        loss: the mean loss over the samples.
+        samples: the number of test samples, at least 1.
+        failure: the reason why there is no accuracy. It is empty if there is one.
+        metrics: the values of the user's metrics by name, or else `accuracy`. A language model also has `perplexity`.
+        averaged: true if a metric function's result is a mean over parts of the samples; see `Metrics`.
+        metric_only: true if the user gave a metric, and a loss function that deliberately returns NaN for finite
+            outputs. Such a NaN means "no loss", as for a detector, and is no fault of the model. A NaN that results
+            from the loss's arithmetic is a fault.
     """
 
     accuracy: float
@@ -58,11 +62,12 @@ class Evaluation:
 
 
 class Scorer:
-    """Scores test samples, batch by batch.
+    """A scorer runs a model on test batches one by one, and accumulates their loss and metrics into one `Evaluation`.
 
     Args:
-        metric: None for the accuracy.
-        tokens: see `vocabulary`.
+        loss: a function of (outputs, labels) that returns the mean loss over a batch.
+        metric: the user's metrics, or None to compute the accuracy.
+        tokens: the size of a language model's vocabulary, for its perplexity. It is 0 for any other model.
     """
 
     def __init__(self, loss: BatchLoss, metric: Metric | None, tokens: int = 0) -> None:
@@ -80,6 +85,7 @@ class Scorer:
                 self._metrics = Metrics(metric)
 
     def add(self, module: nn.Module, features: Batch, labels: Batch, samples: int) -> None:
+        """Runs the model on one test batch of `samples` samples, and adds its loss and scores to the totals."""
         # A model that receives its labels may compute the loss itself.
         within = _TorchLosses()
         with nullcontext() if isinstance(features, Tensor) else within:
@@ -102,7 +108,10 @@ class Scorer:
         self._samples += samples
 
     def result(self) -> Evaluation:
-        """The evaluation of all batches so far. Whatever the metric raises is a part of it."""
+        """Returns the evaluation of all batches that were added so far.
+
+        An exception of the user's metric is not raised, but described in the evaluation's `failure`.
+        """
         found: dict[str, float] = {}
         if self._metrics is not None and not self._failure:
             with self._users_metric():
@@ -117,17 +126,22 @@ class Scorer:
         return Evaluation(quality, loss, self._samples, str(error or ""), found, averaged, self._metric_only, error)
 
     def _add_tokens(self, function: Callable[..., Tensor], outputs: Tensor, labels: Tensor, counted: Tensor) -> None:
-        """Each token counts alike, without the loss's weights and smoothing."""
+        """Adds the negative log-likelihood of a batch's counted tokens to the totals for the perplexity.
+
+        Every token counts equally, without the class weights and the label smoothing of the user's loss. Outputs that
+        are not over the model's vocabulary are ignored.
+        """
         if outputs.shape[1] == self._vocabulary and not labels.is_floating_point():
             self._surprise += function(outputs.float(), labels.where(counted, -100), reduction="sum").item()
             self._tokens += int(counted.sum())
 
     @contextmanager
     def _users_metric(self) -> Iterator[None]:
+        """Catches any exception of the user's metric in the block, and records it as the evaluation's failure."""
         try:
             with user_code_errors():
                 yield
-        except Exception as error:  # of the user's code
+        except Exception as error:  # The user's code may raise anything.
             why = str(error) if isinstance(error, UserCodeError) else describe_error(error)
             self._failure = ConfigError(
                 f"metric: it fails: {why}",
@@ -147,7 +161,10 @@ def _missing_metric() -> ConfigError:
 
 
 def vocabulary(module: nn.Module) -> int:
-    """The number of tokens that a language model both embeds and predicts; 0 for any other model."""
+    """Returns the vocabulary size of a language model, and 0 for any other model.
+
+    A model counts as a language model if a linear layer has as many outputs as one of its embeddings has tokens.
+    """
     embedded = {layer.num_embeddings for layer in module.modules() if isinstance(layer, nn.Embedding)}
     predicted = {layer.out_features for layer in module.modules() if isinstance(layer, nn.Linear)}
     return max(embedded & predicted, default=0)
@@ -159,10 +176,16 @@ def judge(
     labels: Batch,
     within: Sequence["_Call"] = (),
 ) -> tuple[Tensor, Tensor | None]:
-    """The loss, and whether each label that it counts is predicted, (n,) bool; None if the loss does not say.
+    """Computes the loss of a batch, and finds out which of its labels the model predicted correctly.
+
+    The predictions are read from the one call that the loss makes to a classification loss of torch.
 
     Args:
-        within: calls of torch's losses by the model, which count if the loss makes none.
+        within: the calls of torch's losses that the model itself made. They are used if the loss makes none.
+
+    Returns:
+        The loss, and a boolean tensor of shape (n,) that says for each label that the loss counts whether it was
+        predicted. The tensor is None if the loss does not reveal the predictions.
     """
     value, judged = _judged(loss, outputs, labels, within)
     return value, None if judged is None else judged[1][judged[2]]
@@ -171,7 +194,14 @@ def judge(
 def _judged(
     loss: BatchLoss, outputs: Batch, labels: Batch, within: Sequence[_Call]
 ) -> tuple[Tensor, tuple[_Call, Tensor, Tensor] | None]:
-    """The loss; and its one call of torch's, whether each label is predicted, and whether it counts."""
+    """Computes the loss of a batch, and reads the predictions from its one call of a torch classification loss.
+
+    `within` holds such calls that the model itself made. They are used if the loss makes none.
+
+    Returns:
+        The loss, and a triple: that call, a mask of the correctly predicted labels, and a mask of the labels that the
+            loss counts. The triple is None unless exactly one call reveals the predictions.
+    """
     loss = _uncompiled(loss)
     with _TorchLosses() as seen:
         value = loss(outputs, labels)
@@ -183,30 +213,44 @@ def _judged(
     if found is None:
         return value, None
     right, counted = found
-    if given["reduction"] == "none" and seen.calls:  # the user's loss may leave out some places afterwards
+    # The user's loss may leave out some labels after the call, for example by a mask for padding.
+    if given["reduction"] == "none" and seen.calls:
         rising, falling = (_used(loss, outputs, labels, ends) for ends in ((1, 2), (2, 1)))
-        if torch.equal(rising, falling):  # else it picks the hardest ones, and all count
+        # If the choice depends on the size of the losses, the function picks the hardest labels, and all labels count.
+        if torch.equal(rising, falling):
             counted = counted & rising
     return value, (calls[0], right, counted)
 
 
 def _uncompiled(loss: BatchLoss) -> BatchLoss:
-    """A compiled function hides its calls of torch."""
+    """Returns the original function of a loss that `torch.compile` has wrapped, and any other loss unchanged.
+
+    A compiled function hides its calls of torch, which the scorer must observe.
+    """
     return getattr(loss, "_torchdynamo_orig_callable", loss)
 
 
 def _means_no_loss(value: Tensor, loss: BatchLoss, outputs: Batch, labels: Batch) -> bool:
-    """Whether the loss function's value is a NaN that it wrote itself or keeps as a constant, for finite outputs."""
+    """Returns whether the loss function returned NaN on purpose, to say that this model has no test loss.
+
+    That is the case if the outputs are finite, and the function wrote the NaN itself or keeps it as a constant. `value`
+    is the result that the function gave for these outputs and labels.
+    """
     tensors = list(tensors_in(outputs))
     if not (value.isnan() and all(map(is_finite, tensors))):
         return False
     with _WrittenNaN() as written:
         again = _uncompiled(loss)(outputs, labels)
-    return written.seen or (again is value and bool(tensors))  # outputs of an unknown form may hold this value
+    # The same object returned twice is a constant, unless outputs of an unknown form hold that value themselves.
+    return written.seen or (again is value and bool(tensors))
 
 
 def _used(loss: BatchLoss, outputs: Any, labels: Batch, ends: tuple[float, float]) -> Tensor:  # noqa: ANN401
-    """Which single places the loss would use if their own losses went from one end to the other in order."""
+    """Returns a mask of the labels whose unreduced losses contribute to the result of the user's loss function.
+
+    It runs the function with these losses replaced by evenly spaced numbers from `ends[0]` to `ends[1]`, and looks
+    which of them get a gradient.
+    """
     with torch.enable_grad(), _TorchLosses(ends) as seen:
         total = loss(outputs, labels)
         places = seen.calls[0][2]
@@ -217,7 +261,12 @@ def _used(loss: BatchLoss, outputs: Any, labels: Batch, ends: tuple[float, float
 
 
 def _compare(function: object, given: Mapping[str, Any]) -> tuple[Tensor, Tensor] | None:
-    """Whether each label is predicted, and whether the loss counts it. None if several outputs may be one answer."""
+    """Compares outputs and labels in the arguments `given` of one call of torch's classification loss `function`.
+
+    Returns:
+        A mask of the correctly predicted labels, and a mask of the labels that the loss counts. The result is None for
+        a binary loss with several outputs for each sample, because these may together form one answer.
+    """
     outputs, labels, weight = given["input"], given["target"], given["weight"]
     if function in _BINARY:
         if labels.dim() > 1 and labels.shape[1] > 1:
@@ -235,10 +284,11 @@ def _compare(function: object, given: Mapping[str, Any]) -> tuple[Tensor, Tensor
 
 
 class _TorchLosses(TorchFunctionMode):
-    """Records the calls of torch's losses inside, as (function, arguments, result).
+    """This context records each call of torch's classification losses in `calls`, as (function, arguments, result).
 
     Args:
-        ends: replace results of single places by evenly spaced numbers between these, which require a gradient.
+        ends: two numbers, or None. The values that each call returns are replaced by evenly spaced numbers between
+            these two, which require a gradient.
     """
 
     def __init__(self, ends: tuple[float, float] | None = None) -> None:
@@ -265,7 +315,7 @@ class _TorchLosses(TorchFunctionMode):
 
 
 class _WrittenNaN(TorchFunctionMode):
-    """Notices if a call of torch inside receives the number NaN, as `torch.tensor(torch.nan)` does."""
+    """This context sets `seen` if a call of torch receives the Python number NaN, as in `torch.tensor(nan)`."""
 
     seen = False
 

@@ -1,8 +1,8 @@
-"""The two ways to take a local step: the papers' SGD with Polyak momentum, and an optimiser of the user's own.
+"""Implements the two ways to take a local step: the papers' SGD with Polyak momentum, and a user's own optimizer.
 
-Source of the first: MoNNA (arXiv 2209.10931): m ← βm + (1−β)g from m = 0 without bias correction, then θ − γ_t·m. Here
-γ_t is lr/(1−β), so that lr means what it means to `torch.optim.SGD`. MoNNA's released code adds λ‖θ‖2 to the loss
-without a gradient, so it is left out.
+The SGD follows MoNNA (arXiv 2209.10931). It updates m ← βm + (1−β)g, from m = 0 and without bias correction, and then
+moves the model to θ − γ_t·m. Here γ_t is lr/(1−β), so that lr means the same as in `torch.optim.SGD`. MoNNA's released
+code also adds λ‖θ‖2 to the loss, but without a gradient, so that term is left out.
 """
 
 from collections.abc import Callable, Iterator
@@ -26,45 +26,64 @@ from p2pnode.training.optimizers.rollback import SavedState, State, pack, unpack
 from p2pnode.training.parameters.flat_model import FlatModel, require_like, trainable_parameters
 
 MakeOptimiser: TypeAlias = Callable[[nn.Module], Any]
-"""Makes a `torch.optim.Optimizer` of the module's parameters, maybe with schedules; see `schedules.parse`."""
+"""Such a function takes a module, and returns a `torch.optim.Optimizer` of its parameters, possibly with schedules.
+
+`schedules.parse` describes the forms that the result may have.
+"""
 
 
 class LocalOptimiser(Protocol):
-    """Takes a node's gradient steps. Its state advances with each, but counts only once the network's step ends."""
+    """A local optimizer applies a node's gradients to its model, and can undo the changes to its own state.
+
+    Its state, such as the momentum, advances with each local step. That state is provisional until the network's step
+    ends: `adopt` then commits it, while `reset` discards it.
+    """
 
     def step(self, vector: Tensor, gradient: Tensor, number: int) -> None:
-        """Take gradient step `number`, counted from 0 over the whole run.
+        """Takes one optimizer step, which moves the model's parameters in place by a gradient.
 
         Args:
-            vector: (d,) float32, the model. It moves in place, maybe to numbers that are not finite.
-            gradient: (d,) float32. Its memory may be overwritten.
+            vector: the model's parameters, a float32 tensor of shape (d,). They may become NaN or infinite.
+            gradient: a float32 tensor of shape (d,). The optimizer may overwrite its memory.
+            number: the number of the local step, counted from 0 over the whole run.
         """
 
     def reset(self) -> None:
-        """Return to the state at the last `adopt`."""
+        """Rolls the optimizer's state back to the one that the last call of `adopt` committed."""
 
     def adopt(self) -> None:
-        """Keep the state after the last step."""
+        """Commits the optimizer's present state, so that `reset` returns to it and `state` reports it."""
 
     def spare_gradient(self) -> None:
-        """A new gradient begins: leave the memory of the model's gradient, which it overwrites."""
+        """Prepares the optimizer for a new backward pass, which will overwrite the model's gradient buffer.
+
+        An optimizer that keeps its state in this buffer must move the state elsewhere.
+        """
 
     def state(self) -> dict[str, Tensor]:
-        """The state at the last `adopt`, by name. Valid until the next call."""
+        """Returns the optimizer's state as the last `adopt` committed it, as named tensors for a checkpoint.
+
+        The tensors may share the optimizer's memory, so they are valid only until its next call.
+        """
 
     def restore(self, state: dict[str, Tensor]) -> None:
-        """Return to a `state()`. That of other settings or another optimiser is left out: this one starts afresh.
+        """Loads an optimizer state that `state` returned earlier, for example from a checkpoint.
+
+        The state of another optimizer, or of other settings, is ignored. This optimizer then starts afresh.
 
         Raises:
-            ShapeMismatch: if it is another model's; nothing changes.
+            ShapeMismatch: if the state belongs to another model. Nothing changes in that case.
         """
 
 
 class PolyakMomentum:
-    """SGD with Polyak momentum m.
+    """This is the built-in local optimizer: SGD with Polyak momentum m, which is a moving average of the gradients.
 
     Args:
-        gradient: the model's live gradient. The next momentum takes its place, which saves the memory of a vector.
+        schedule: the network's training settings, which give the momentum factor β and the step sizes.
+        recipe: the network's recipe, which gives the number of local steps.
+        gradient: the model's own gradient buffer. The next momentum overwrites it, which saves the memory of one
+            vector.
     """
 
     def __init__(self, schedule: Training, recipe: Recipe, gradient: Tensor) -> None:
@@ -78,15 +97,19 @@ class PolyakMomentum:
         self.descend(vector, self.advance(gradient), number, out=vector)
 
     def advance(self, gradient: Tensor) -> Tensor:
-        """βm + (1−β)g, the new momentum. Valid until the next call."""
+        """Updates the momentum m to βm + (1−β)·gradient, and returns it. It is valid until the next call."""
         out = gradient if gradient is self._gradient else None
-        if self._momentum is not self._adopted:  # in later local steps, `spare_gradient` then has nothing to copy
+        # An uncommitted momentum is updated in place, so `spare_gradient` has nothing to copy in later local steps.
+        if self._momentum is not self._adopted:
             out = self._momentum
         self._momentum = torch.lerp(self._momentum, gradient, 1 - self._schedule.momentum, out=out)
         return self._momentum
 
     def descend(self, vector: Tensor, direction: Tensor, number: int, out: Tensor | None = None) -> Tensor:
-        """θ − γ_t·direction."""
+        """Returns the parameters `vector` minus `direction` times the step size of local step `number`.
+
+        The result is written to `out` if that is given.
+        """
         step_size = self._schedule.step_size_at(number, self._local_steps, self._gradients)
         return torch.sub(vector, direction, alpha=step_size, out=out)
 
@@ -112,21 +135,24 @@ class PolyakMomentum:
 
 
 class OwnOptimiser:
-    """An optimiser of the user's own, with its schedule if it has one. It computes in float32 for all parameters.
+    """This local optimizer wraps the user's torch optimizer and schedules, so that steps can be undone and saved.
 
-    Schedules also advance past the steps that the node missed. Between the network's steps the user's own objects hold
-    the state, so a change of the lr takes effect. During a step there is one saved copy, which `reset` returns to.
+    It computes in float32 for all parameters. The schedules also advance past the steps that the node missed. Between
+    the network's steps, the user's own objects hold the state, so a change of the learning rate takes effect. During a
+    step there is one saved copy of the state, to which `reset` returns.
 
     Args:
-        steps: the gradient steps of the whole run, ≥ 1.
-        epoch: those of an epoch, ≥ 1.
-        evaluate: tests the live model, for schedules that need results.
-        folder: takes a large saved state; see `SavedState`.
-        private: whether it must stay secret which parameters a gradient needed.
-        warn: receives what the user would not expect.
+        make: the user's function that creates the optimizer, and any schedules, for a module.
+        steps: the number of local steps in the whole run, at least 1.
+        epoch: the number of local steps in an epoch, at least 1.
+        evaluate: a function that tests the present model, for schedules that need results, such as `ReduceLROnPlateau`.
+        folder: the folder for a temporary file that holds a large saved state; see `SavedState`.
+        private: true if it must stay secret which parameters took part in a gradient.
+        warn: a function that receives warnings about behaviour that the user would not expect.
 
     Raises:
-        ConfigError: if it does not train exactly the model's parameters, or a restart could not repeat its steps.
+        ConfigError: if the optimizer does not train exactly the model's parameters, fails in a trial, or takes steps
+            that a restarted node could not repeat.
     """
 
     def __init__(
@@ -154,7 +180,7 @@ class OwnOptimiser:
         self._number = 0
         self._fresh = SavedState(self._live(), folder)
         self._adopted: SavedState | None = None
-        """None if the live state is the adopted one."""
+        """This is a copy of the committed state during a step, and None while the live state is committed."""
         self._evaluate: Callable[[], Evaluation] | None = None
         self._try_out(steps)
         self._evaluate = evaluate
@@ -175,7 +201,10 @@ class OwnOptimiser:
         self._adopted = None
 
     def spare_gradient(self) -> None:
-        """Watch which parameters the next gradient needs."""
+        """Begins to record which parameters take part in the next gradient, so that the step can skip the others.
+
+        In private training it records nothing, because that information would reveal something about the samples.
+        """
         if self._private:
             return
         self._end_watch()
@@ -189,7 +218,10 @@ class OwnOptimiser:
         self._watches = []
 
     def _leave_out_unused(self) -> None:
-        """Remove the gradients of parameters that took no part: optimisers skip these, but move them by a zero one."""
+        """Sets the gradient to None for each parameter that took no part in the last backward pass.
+
+        Torch's optimizers skip a parameter without a gradient, but they may move one whose gradient is zero.
+        """
         self._end_watch()
         for parameter in self._parameters:
             if parameter not in self._used and parameter.grad is not None and not parameter.grad.any():
@@ -210,27 +242,40 @@ class OwnOptimiser:
         self._number = number
 
     def _live(self) -> State:
-        """The state after the last gradient step, not copied."""
+        """Returns the uncopied present state of the optimizer and its schedules, with the last step's number."""
         of_schedules = [each.scheduler.state_dict() for each in self._schedules]
         return {"number": self._number, "optimiser": self._optimiser.state_dict(), "schedules": of_schedules}
 
     def _load(self, read: Callable[[], State]) -> None:
-        """Adopt a state. The live one gives up its memory first."""
+        """Loads the state that `read` returns into the optimizer and its schedules, and makes it the committed state.
+
+        The present state is freed before `read` is called, so that both are never in memory together.
+        """
         self._optimiser.state.clear()
         state, groups = read(), self._optimiser.param_groups
-        with self._model.parameters_in(self._model.vector, self._model.gradient):  # the state takes their dtype
+        # Torch casts a loaded state to the dtype of the parameters, so these must be float32 here.
+        with self._model.parameters_in(self._model.vector, self._model.gradient):
             self._optimiser.load_state_dict(state["optimiser"])
         for group, loaded in zip(groups, [dict(each) for each in self._optimiser.param_groups], strict=True):
-            group.clear()  # the user may hold it, to change its lr
+            # Each group stays the same dict, because the user may hold it to change its learning rate.
+            group.clear()
             group.update(loaded)
         self._optimiser.param_groups = groups
-        saved = state["schedules"] if "schedules" in state else [state["schedule"]]  # of version 1
+        # Version 1 of the format stored a single schedule.
+        saved = state["schedules"] if "schedules" in state else [state["schedule"]]
         for schedule, of_schedule in zip(self._schedules, saved, strict=False):
             schedule.scheduler.load_state_dict(of_schedule)
         self._number, self._adopted = state["number"], None
 
     def _try_out(self, steps: int) -> None:
-        """Take two steps, repeat the second as a restarted node would, and take the last one of the run."""
+        """Tests on a copy of the parameters that the optimizer lasts for `steps` local steps and can resume.
+
+        The trial takes two steps, repeats the second as a restarted node would, and takes the last step of the run. It
+        then resets the optimizer, and warns of schedules that do not seem to fit the run.
+
+        Raises:
+            ConfigError: if a step or the saving of the state fails, or the repeated step gives another result.
+        """
         name, vector = type(self._optimiser).__name__, torch.empty_like(self._model.vector)
 
         def digest_after(number: int) -> bytes:
@@ -254,7 +299,7 @@ class OwnOptimiser:
                 repeated = digest_after(1)
                 rates += map(rate_in, range(1, steps) if self._schedules else ())
                 digest_after(steps - 1)
-        except Exception as error:  # whatever the optimiser raises
+        except Exception as error:  # The user's optimizer may raise anything.
             why = str(error).partition("\n")[0]
             raise ConfigError(
                 f"optimiser: {name} cannot take {steps} gradient steps here, or its state cannot be saved ({why})",
@@ -276,7 +321,10 @@ class OwnOptimiser:
 
 @contextmanager
 def _without_hooks(optimiser: Optimizer) -> Iterator[None]:
-    """Hide trial steps from the user's hooks, which may count steps or average the weights."""
+    """Removes the optimizer's step hooks inside the block, so that the user's hooks do not see the trial steps.
+
+    Such hooks may count steps or average the weights.
+    """
     kinds = [getattr(optimiser, f"_optimizer_step_{when}_hooks", {}) for when in ("pre", "post")]
     kept = [dict(hooks) for hooks in kinds]
     for hooks in kinds:
@@ -289,7 +337,7 @@ def _without_hooks(optimiser: Optimizer) -> Iterator[None]:
 
 
 def _require_all_parameters(optimiser: Optimizer, module: nn.Module) -> None:
-    """Check that an optimiser holds the module's trainable parameters and no other module's."""
+    """Raises ConfigError unless the optimizer holds all the module's trainable parameters, and no foreign ones."""
     held = {id(parameter) for group in optimiser.param_groups for parameter in group["params"]}
     if held - {id(parameter) for parameter in module.parameters()}:
         raise ConfigError(

@@ -1,4 +1,7 @@
-"""Keeps an optimizer's state so that a step can be undone, and packs it for checkpoints. Neither doubles its memory."""
+"""Saves an optimizer's state so that a step can be undone, and packs the state for checkpoints.
+
+Neither operation doubles the memory that a large state takes.
+"""
 
 import copy
 import io
@@ -18,30 +21,44 @@ from p2pnode.system.files import write_all
 from p2pnode.system.formats import Format
 
 State: TypeAlias = Any
-"""Tensors and plain values in dicts, lists and tuples."""
+"""An optimizer's state consists of tensors and plain values, nested in dicts, lists and tuples."""
 
 MEMORY_BYTES_MAX = 2**25
-"""Memory for the tensors of a saved state. The others go to a file without a name, which is never flushed."""
+"""A saved optimizer state keeps about this many bytes of its tensors in memory.
+
+Its other large tensors go to a temporary file without a name, which is never flushed.
+"""
 
 _APART_BYTES_MIN = 2**16
-"""Size from which a checkpoint holds a tensor as an entry of its own, which needs no copy."""
+"""A tensor of at least this many bytes becomes a separate entry of a checkpoint, which avoids copying it.
+
+A smaller tensor is serialized with the rest of the state, and a `SavedState` always keeps it in memory.
+"""
 
 _FORMAT = Format("optimizer state", 2)
-"""Version 1 has no entries but `optimiser`."""
+"""This is the format of an optimizer's state in a checkpoint. Its version 1 has only the one entry `optimiser`."""
 
 
 @dataclass(frozen=True, slots=True)
 class _OnDisk:
+    """This placeholder stands for a tensor of a saved state that was written to the temporary file.
+
+    Args:
+        offset: the position of the tensor's first byte in the file.
+        like: a tensor without data that has the same shape and dtype.
+        device: the device to which the tensor returns when it is read.
+    """
+
     offset: int
     like: Tensor
     device: torch.device
 
 
 class SavedState:
-    """A copy of a state.
+    """This class keeps a copy of an optimizer's state for a rollback, in a temporary file beyond a memory limit.
 
     Args:
-        folder: for the file. If it is None, or its disk refuses, everything stays in memory.
+        folder: the folder for the temporary file. If it is None, or a write fails, the tensors stay in memory.
     """
 
     def __init__(self, state: State, folder: Path | None) -> None:
@@ -51,7 +68,7 @@ class SavedState:
         self._state = _mapped(state, self._keep)
 
     def read(self) -> State:
-        """A new copy of the state."""
+        """Returns a new copy of the saved optimizer state, which the caller may change."""
         return _mapped(self._state, lambda kept: kept.clone() if isinstance(kept, Tensor) else self._load(kept))
 
     def _keep(self, tensor: Tensor) -> Tensor | _OnDisk:
@@ -76,7 +93,10 @@ class SavedState:
 
 
 def pack(settings: str, state: State) -> dict[str, Tensor]:
-    """The state as entries of a checkpoint, uint8. Large tensors share their memory with these."""
+    """Serializes an optimizer's state and the text of its settings into named uint8 tensors for a checkpoint.
+
+    Each large tensor of the state becomes an entry of its own, which shares the tensor's memory.
+    """
     entries: dict[str, Tensor] = {}
 
     def set_apart(tensor: Tensor) -> Tensor:
@@ -91,10 +111,13 @@ def pack(settings: str, state: State) -> dict[str, Tensor]:
 
 
 def unpack(entries: Mapping[str, Tensor], *, copied: bool = True) -> tuple[str, State]:
-    """What `pack` was given.
+    """Returns the text of an optimizer's settings and its state, from the checkpoint entries that `pack` made.
+
+    Args:
+        copied: true to copy the large tensors of the state, which otherwise share their memory with the entries.
 
     Raises:
-        NewerFormat: if a later release packed it.
+        NewerFormat: if a later release packed the state.
     """
     saved = torch.load(io.BytesIO(entries["optimiser"].numpy().tobytes()), "cpu", weights_only=True)
     _FORMAT.refuse_newer(saved.get("version"), "checkpoint")
@@ -107,7 +130,7 @@ def unpack(entries: Mapping[str, Tensor], *, copied: bool = True) -> tuple[str, 
 
 
 def _mapped(state: State, function: Callable[[Any], Any]) -> State:
-    """A deep copy, with the function's result for each tensor."""
+    """Returns a deep copy of a state, with the function's result in place of each tensor or tensor placeholder."""
     if isinstance(state, Tensor | _OnDisk):
         return function(state)
     if type(state) is dict:

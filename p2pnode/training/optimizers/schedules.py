@@ -1,4 +1,7 @@
-"""Reads what a user's `optimizer=` returns, in p2pnode's forms and Lightning's, and advances its schedules."""
+"""Parses what a user's `optimizer=` function returns, and advances the learning rate schedules in it.
+
+It accepts both p2pnode's own forms and those of Lightning's `configure_optimizers`.
+"""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -11,10 +14,13 @@ from p2pnode.errors import ConfigError
 from p2pnode.training.evaluation.scoring import Evaluation
 
 _VANISHED = 1e-3
-"""Share of its peak below which a learning rate trains no more."""
+"""A learning rate below this fraction of its peak counts as vanished, because it no longer trains the model."""
 
 _LONGER = 1.5
-"""A schedule that is so many times as long as the run leaves the learning rate high."""
+"""A schedule gets a warning if it is planned for at least this multiple of the run's length.
+
+Such a schedule leaves the learning rate high at the end of the run.
+"""
 
 _TO_THE_RUN = "Remedy: fit it to the length of the run"
 _BY_EPOCH = 'Remedy: if it counts epochs, return (optimizer, {"scheduler": schedule, "interval": "epoch"})'
@@ -22,18 +28,29 @@ _BY_EPOCH = 'Remedy: if it counts epochs, return (optimizer, {"scheduler": sched
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """A scheduler that advances once in `every` gradient steps. `monitor` names what `ReduceLROnPlateau` watches."""
+    """A schedule is a learning rate scheduler of torch, together with how often it advances.
 
-    scheduler: Any  # torch's have no common class for `step` without arguments
+    Args:
+        every: the number of local steps (optimizer steps) between two advances of the scheduler.
+        monitor: the name of the metric that a `ReduceLROnPlateau` watches. If no metric has this name, it watches the
+            test loss in the mode "min", and the accuracy otherwise.
+    """
+
+    scheduler: Any  # Torch's schedulers have no common class whose `step` takes no arguments.
     every: int
     monitor: str = ""
 
     @property
     def needs_results(self) -> bool:
+        """Returns whether the scheduler needs the results of an evaluation to advance, as `ReduceLROnPlateau` does."""
         return isinstance(self.scheduler, ReduceLROnPlateau)
 
     def advance(self, done: int, number: int, evaluate: Callable[[], Evaluation] | None) -> None:
-        """Go from gradient step `done` to a later one. Without `evaluate`, a schedule that needs results stays."""
+        """Advances the scheduler as often as is due between local step `done` and the later local step `number`.
+
+        A scheduler that needs results advances at most once, with the results of `evaluate`. It does not advance if
+        `evaluate` is None.
+        """
         ticks = number // self.every - done // self.every
         if not self.needs_results:
             for _ in range(ticks):
@@ -45,16 +62,18 @@ class Schedule:
 
 
 def parse(made: object, epoch: int) -> tuple[Optimizer, list[Schedule]]:
-    """The optimizer and its schedules.
+    """Returns the optimizer and its learning rate schedules from `made`, the result of a user's `optimizer=` function.
 
-    In a pair (optimizer, scheduler) the scheduler counts gradient steps. In Lightning's forms it counts epochs, and so
-    does `ReduceLROnPlateau` in any form. A dict with `scheduler`, `interval` and `frequency` says otherwise.
+    In a pair (optimizer, scheduler), the scheduler advances with every local step. In Lightning's forms it advances
+    once an epoch, and so does `ReduceLROnPlateau` in any form. A dict with the keys `scheduler`, `interval` and
+    `frequency` overrides these defaults.
 
     Args:
-        epoch: gradient steps in which the node draws as many samples as it has.
+        epoch: the number of local steps in which the node draws as many samples as it has.
 
     Raises:
-        ConfigError: if there is not exactly one optimizer, or a schedule is not its own.
+        ConfigError: if there is not exactly one optimizer, a schedule belongs to another optimizer, or a dict is
+            invalid.
     """
     match made:
         case Optimizer():
@@ -88,6 +107,7 @@ def parse(made: object, epoch: int) -> tuple[Optimizer, list[Schedule]]:
 
 
 def not_a_function(given: object) -> ConfigError:
+    """Returns the error for an `optimizer=` argument that is not a function, or whose result is not an optimizer."""
     return ConfigError(
         f"optimiser: a {type(given).__name__}, not a function that returns a torch.optim.Optimizer or a pair "
         "(optimiser, schedule)",
@@ -97,6 +117,12 @@ def not_a_function(given: object) -> ConfigError:
 
 
 def _schedule(given: object, optimizer: Optimizer, interval: str, epoch: int) -> Schedule:
+    """Returns the `Schedule` for a scheduler of this optimizer, or for a dict that holds a scheduler and its options.
+
+    Args:
+        interval: "step" or "epoch", the unit in which the scheduler advances by default.
+        epoch: the number of local steps in an epoch.
+    """
     settings: Mapping[str, Any] = given if isinstance(given, Mapping) else {"scheduler": given}
     scheduler, frequency = settings.get("scheduler"), settings.get("frequency", 1)
     interval = settings.get("interval", "epoch" if isinstance(scheduler, ReduceLROnPlateau) else interval)
@@ -116,7 +142,11 @@ def _schedule(given: object, optimizer: Optimizer, interval: str, epoch: int) ->
 
 
 def surprises(schedules: Sequence[Schedule], rates: Sequence[float]) -> Iterator[str]:
-    """What suggests that a schedule was written for another clock. `rates` has the lr of each step of the run."""
+    """Yields a warning for each learning rate schedule that does not seem to fit the run.
+
+    For example, a schedule may have been written for epochs but advance with every step, or be planned for a longer
+    run. `rates` holds the learning rate of each local step of the run.
+    """
     steps, least = len(rates), _VANISHED * max(rates)
     vanished = sum(rate < least for rate in rates)
     for schedule in schedules:
