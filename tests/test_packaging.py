@@ -23,7 +23,11 @@ EXTRAS = {
     "onnx": ("export/",),
     "ray": ("testbed/experiments/",),
     "tensorboard": ("monitoring/tensorboard.py",),
-    "transformers": ("integrations/transformers.py", "export/", "training/parameters/pretrained_folders.py"),
+    "transformers": (
+        "integrations/transformers.py",
+        "node/final_weights/",
+        "training/parameters/pretrained_folders.py",
+    ),
 }
 """The source that may use the libraries of each extra."""
 
