@@ -1,0 +1,3 @@
+"""This package holds what a site owns and decides alone: its home folder, its `node.toml`, its policy and its
+consent.
+"""
