@@ -22,8 +22,8 @@ from p2pnode.config.settings import Settings, check
 from p2pnode.config.settings.table import SCHEDULE
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.change import Change, document_digest
-from p2pnode.protocols.committee import RECONFIGURATION
-from p2pnode.protocols.rounds.handover import Succession, staying_min
+from p2pnode.protocols.committee import RECONFIGURATION, f_after_expulsion, honest_majority_quorum, staying_min
+from p2pnode.protocols.rounds.handover import Succession
 from p2pnode.system.formats import CHANGE
 
 CHANGE_BYTES_MAX = 8192
@@ -238,7 +238,7 @@ def expulsion(genesis: Genesis, name: str) -> ChangeDocument:
 
     One less of those that are left may be, so f falls by one, too. A theorem that covers n and f covers n−1 and f−1.
     """
-    change = ChangeDocument(network=genesis.network.hex(), remove=(name,), f=max(0, genesis.f - 1))
+    change = ChangeDocument(network=genesis.network.hex(), remove=(name,), f=max(0, f_after_expulsion(genesis.f, 1)))
     return with_proofs(genesis, change, [name])
 
 
@@ -285,10 +285,10 @@ def _require_changeable(genesis: Genesis) -> None:
             remedy=_next_run(genesis),
             code="change.too-few-members",
         )
-    recipe, f = genesis.resolved_recipe, genesis.f
-    if any(exchange.quorum(genesis.committee) <= 2 * f for exchange in recipe.exchanges):
+    recipe, needed = genesis.resolved_recipe, honest_majority_quorum(genesis.f)
+    if any(exchange.quorum(genesis.committee) < needed for exchange in recipe.exchanges):
         raise ConfigError(
-            f"{recipe.name}: a step may wait for {2 * f} members only, so some could take it after the change",
+            f"{recipe.name}: a step may wait for {needed - 1} members only, so some could take it after the change",
             remedy=_next_run(genesis),
             code="change.recipe-unsupported",
         )
@@ -325,7 +325,7 @@ def _require_same_trust(genesis: Genesis, changed: Genesis, liars: Collection[st
     liars_gone = sum(member.name in liars and member.public_key not in kept for member in genesis.members)
     if kept - keys:
         danger, option = "a new key could help to read gradients", "--add NAME"
-    elif changed.f < genesis.f - liars_gone:
+    elif changed.f < f_after_expulsion(genesis.f, liars_gone):
         danger = f"with f = {changed.f}, the Byzantine members that they tolerate could read gradients without it"
         danger, option = f"{danger}. So f falls only for a proven equivocator", "--remove NAME --f F"
     else:

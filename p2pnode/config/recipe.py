@@ -367,7 +367,7 @@ def _check_theorem(
 ) -> None:
     """The theorem guard."""
     n, f = committee.n, committee.f
-    if stragglers_allowed is not None and stragglers_allowed < f:
+    if stragglers_allowed is not None and n - stragglers_allowed > committee.gather_quorum:
         raise ConfigError(
             f"f = {f}: a node that waits for {n - stragglers_allowed} of {n} members waits forever if f are silent",
             remedy="leave out `gather`, choose redundancy ≥ f, or choose f=0",

@@ -11,6 +11,7 @@ import blake3
 from pydantic import BaseModel, Field, ValidationError
 
 from p2pnode.errors import ConfigError
+from p2pnode.protocols.committee import one_honest_quorum
 from p2pnode.sitedata.wording import listed
 
 _NAMES_BYTES_MAX = 3500
@@ -90,7 +91,7 @@ class PeerData:
             return None
         misfit = self._misfit(peer, theirs)
         (self._misfits.discard if misfit is None else self._misfits.add)(peer)
-        if misfit is not None and len(self._misfits) > self._f and not training:
+        if misfit is not None and len(self._misfits) >= one_honest_quorum(self._f) and not training:
             raise misfit
         if peer in self._warned or not (warning := str(misfit) if misfit else self._doubt(peer, theirs)):
             return None

@@ -28,6 +28,7 @@ from p2pnode.aggregation import trimming
 from p2pnode.config.consensus import REVISION
 from p2pnode.config.data_schema import MAGNITUDE_MAX, DataSchema
 from p2pnode.errors import ConfigError
+from p2pnode.protocols.committee import honest_majority_quorum, one_honest_quorum
 from p2pnode.sitedata.wording import listed
 
 Numbers: TypeAlias = NDArray[np.float64]
@@ -119,14 +120,14 @@ def _combined(reports: Sequence[tuple[float, float]], f: int, revision: int) -> 
     if not valid:
         return 0.0, 1.0, 0.0, 0.0, 0
     means, spreads = zip(*valid, strict=True)
-    few = revision > 1 and len(valid) <= 2 * f
+    few = revision > 1 and len(valid) < honest_majority_quorum(f)
     centre = _cautious(0.0, means, f) if few else _trimmed_mean(means, f)
     squares = [spread * spread + (mean - centre) * (mean - centre) for mean, spread in valid]
     scale, usual = math.sqrt(_trimmed_mean(squares, f)), _trimmed_mean(spreads, len(valid))
     varying = [math.sqrt(square) for square, same in zip(squares, _at_the_constant(valid), strict=True) if not same]
     if few:
         scale = _cautious(1.0, varying, f)
-    elif revision > 1 and f < len(varying) <= 2 * f:
+    elif revision > 1 and one_honest_quorum(f) <= len(varying) < honest_majority_quorum(f):
         least = _cautious(1.0, varying, f)
         scale, usual = max(scale, least), 0.0 if least > _WIDER * scale else usual
     if scale <= max(_ROUNDING * abs(centre), 1 / MAGNITUDE_MAX):  # a constant
@@ -155,7 +156,7 @@ def doubts(names: Sequence[str], payload: bytes, result: bytes, f: int) -> list[
     own, agreed = np.frombuffer(payload, REPORT), np.frombuffer(result, AGREED)
     usual, mean, spread = agreed["deviation"], own["mean"], own["deviation"]
     far = np.abs(mean - agreed["mean"]) > _FAR * usual
-    few = agreed["sites"] <= 2 * f  # then the median may be a liar's
+    few = agreed["sites"] < honest_majority_quorum(f)  # then the median may be a liar's
     unlike = ~few & (usual > 0) & (far | (spread > _WIDER * usual) | ((spread > 0) & (_WIDER * spread < usual)))
     clipped = ~unlike & (np.hypot(mean - agreed["centre"], spread) > SCALED_MAX / _FAR * agreed["scale"])
     faint = ~unlike & (spread > _ROUNDING * np.abs(mean)) & (spread < _FAINT * agreed["scale"])
@@ -167,7 +168,8 @@ def doubts(names: Sequence[str], payload: bytes, result: bytes, f: int) -> list[
     for columns, text in (
         (
             few,
-            f"fewer than {2 * f + 1} sites have values in {{}}, so their statistics may be false. Remedy: leave these "
+            f"fewer than {honest_majority_quorum(f)} sites have values in {{}}, "
+            "so their statistics may be false. Remedy: leave these "
             "columns out, or take the statistics from the schema",
         ),
         (

@@ -36,6 +36,7 @@ from p2pnode.node.rounds.scores.claims import TRAILER_BYTES, Claim, Score, chang
 from p2pnode.node.rounds.scores.examiner import Examiner
 from p2pnode.node.rounds.scores.record import Entry, Record
 from p2pnode.node.rounds.scores.verdicts import ModelVerdict
+from p2pnode.protocols.committee import one_honest_quorum
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.rounds.plan import CLOSING, TRAINING
 from p2pnode.storage.cold_vectors import Allocate, in_memory
@@ -329,7 +330,7 @@ class Scoreboard:
         own = self.record.rounds.get(step, Entry()).own
         if own is None and not self._examiner.has_begun:  # the node repeats a round, and the restart has lost it
             own = sites.get(self._terms.me)
-        if len(sites) > (0 if expected else self._terms.f):
+        if len(sites) >= (1 if expected else one_honest_quorum(self._terms.f)):
             self.record.add(step, Entry(own, sites), self._best_round)
         return own
 
