@@ -41,6 +41,8 @@ built_once = cache(get_command)
 for module in lazy_commands.MODULES.values():
     import_module(module)
 
+pytest_plugins = ["tests.quick"]
+
 settings.register_profile("explore", settings.get_profile("ci"), derandomize=False)
 
 

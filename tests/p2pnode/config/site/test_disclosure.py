@@ -1,9 +1,9 @@
 import pytest
 
-from p2pnode.config.site.disclosure import disclosures, noise_notes
-from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.config.settings.declaration import Facts
 from p2pnode.config.settings.table import choose
+from p2pnode.config.site.disclosure import disclosures, noise_notes
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.network.codec import KINDS
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis
 

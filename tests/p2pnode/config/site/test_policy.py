@@ -4,9 +4,9 @@ import itertools
 
 import pytest
 
+from p2pnode.config.settings import check
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.config.site.policy import policy_of, violations
-from p2pnode.config.settings import check
 from p2pnode.config.site.weakening import weakened
 from p2pnode.errors import ConfigError
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, genesis_of
