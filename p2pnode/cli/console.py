@@ -74,9 +74,20 @@ def findings_as_json() -> Iterator[None]:
         wanted = "--json" in takewhile("--".__ne__, sys.argv) and not _result_printed.get()
         if wanted and (found := _findings_of(error)):
             event = "failed" if found[0].code == "command.failed" else "refused"
+            line = {"event": event, "level": "error", "findings": [one.as_json() for one in found]}
+            if isinstance(error, P2PNodeError):
+                line["error"] = error.code
             with suppress(OSError):  # the reader has left
-                print(dump_json({"event": event, "level": "error", "findings": [one.as_json() for one in found]}))
+                print(dump_json(line))
         raise
+
+
+def bad_finding(code: str, error: P2PNodeError) -> Finding:
+    """Return a finding with this code and the verdict "bad", whose message is that of the error."""
+    if error.remedy and not isinstance(error, Refusal):
+        return Finding(code, "bad", error.text, error.remedy)
+    # The message of a refusal has a line for each of its findings, and other errors may quote a whole message.
+    return Finding.of(code, "bad", error)
 
 
 def _findings_of(error: BaseException) -> Sequence[Finding]:
@@ -85,6 +96,8 @@ def _findings_of(error: BaseException) -> Sequence[Finding]:
     if isinstance(error, SystemExit):  # typer exits while it handles a usage error, whose class it keeps private
         describe = getattr(error.__context__, "format_message", None)
         return [] if describe is None else [Finding("command.usage", "bad", describe(), "see the command's --help")]
-    if isinstance(error, ConfigError | UnicodeEncodeError):
-        return [Finding.of("command.refused", "bad", error)]
-    return [Finding.of("command.failed", "bad", error if isinstance(error, P2PNodeError) else repr(error))]
+    if isinstance(error, P2PNodeError):
+        return [bad_finding("command.refused" if isinstance(error, ConfigError) else "command.failed", error)]
+    if isinstance(error, UnicodeEncodeError):
+        return [Finding("command.refused", "bad", str(error))]
+    return [Finding.of("command.failed", "bad", repr(error))]

@@ -45,7 +45,11 @@ def one_of(option: str, value: str, choices: Iterable[Choice]) -> Choice:
     for choice in choices:
         if choice == value:
             return choice
-    raise ConfigError(f"--{option} {value}: no such choice", remedy=f"choose one of {', '.join(choices)}")
+    raise ConfigError(
+        f"--{option} {value}: no such choice",
+        remedy=f"choose one of {', '.join(choices)}",
+        code="option.unknown-choice",
+    )
 
 
 def relay_urls(given: Iterable[str] | None) -> tuple[str, ...]:
@@ -57,7 +61,9 @@ def relay_urls(given: Iterable[str] | None) -> tuple[str, ...]:
     try:
         return tuple(dict.fromkeys(RelayUrl.parse(text.strip()).text for text in given or ()))
     except ValueError as error:
-        raise ConfigError(f"--relay: {error}", remedy="copy the whole URL that `p2pnode relay` prints") from None
+        raise ConfigError(
+            f"--relay: {error}", remedy="copy the whole URL that `p2pnode relay` prints", code="relay.invalid-url"
+        ) from None
 
 
 def names(text: str) -> tuple[str, ...]:

@@ -20,14 +20,26 @@ _KNOWN_SUFFIXES = {
 """The suffixes from which people and programs infer a format."""
 
 
-def wrong_suffix(file: Path, content: str, *suffixes: str) -> str | None:
-    """Says so if the file's name promises another format than its content, whose own suffixes are given."""
+def suffix_error(file: Path, content: str, *suffixes: str) -> ConfigError | None:
+    """Returns an error if the file's name promises another format than its content, and None otherwise.
+
+    Args:
+        content: the name of the format that the file holds, such as CSV.
+        suffixes: the suffixes of that format. The remedy suggests the first one.
+    """
     if file.suffix.lower() not in _KNOWN_SUFFIXES.difference(suffixes):
         return None
-    return (
-        f"{file}: the file holds {content}, which a reader of {file.suffix} files cannot load. Remedy: name it "
-        f"{file.with_suffix(suffixes[0]).name}"
+    return ConfigError(
+        f"{file}: the file holds {content}, which a reader of {file.suffix} files cannot load",
+        remedy=f"name it {file.with_suffix(suffixes[0]).name}",
+        code="file.misleading-suffix",
     )
+
+
+def wrong_suffix(file: Path, content: str, *suffixes: str) -> str | None:
+    """Returns a warning if the file's name promises another format than its content, whose own suffixes are given."""
+    error = suffix_error(file, content, *suffixes)
+    return None if error is None else str(error)
 
 
 def misleading_name(out: Path, chosen: ExportFormat | None) -> str | None:
@@ -65,4 +77,5 @@ def refuse_onnx(path: Path) -> None:
             f"{path}: this is an ONNX file, and the command reads safetensors",
             remedy="run the file with onnxruntime, or name the file that `p2pnode export HOME model.safetensors` "
             "writes",
+            code="weights.is-onnx",
         )

@@ -15,7 +15,7 @@ import typer
 
 from p2pnode.cli.console import print_status
 from p2pnode.cli.draft.drafting import Draft
-from p2pnode.cli.draft.start_file import ANEW, misfits, trained_on
+from p2pnode.cli.draft.start_file import ANEW, Misfit, misfits, trained_on
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.genesis import Genesis, Training
 from p2pnode.config.settings import check
@@ -77,13 +77,16 @@ class Certified:
             own = verify_model(self.files.model, self.genesis, self.files.model_certificate).uncovered
         except NotCertified as error:
             raise ConfigError(
-                f"--continue: {str(error).partition('. Remedy')[0]}", remedy="let another member propose"
+                f"--continue: {error.text}",
+                remedy="let another member propose",
+                code="continue.model-not-certified",
             ) from error
         if own:
             raise ConfigError(
                 f"--continue: in run {self.number}, each site has its own {own[0]}, which would leave this site and "
                 "replace the others'",
-                remedy=f"{_WITHOUT}",
+                remedy=_WITHOUT,
+                code="continue.personal-weights",
             )
         tensors, metadata = weights.read(self.files.model, as_stored=True)
         about = {"task": self.genesis.training.task}
@@ -93,19 +96,19 @@ class Certified:
         form = weights.read(self.files.start, as_stored=True) if has_start else (tensors, metadata)
         return weights.in_form_of(*form, tensors, about, self.files.model)
 
-    def difference(self, training: Training) -> str | None:
-        """Why these weights would be another function in a network that trains so, with a remedy."""
+    def difference(self, training: Training) -> Misfit | None:
+        """Return why these weights would compute another function under these training settings, or None."""
         from p2pnode.training.tasks.user_task import same_task
 
         before, (schema, scaler) = self.genesis.training, trained_on(self.files.model)
         if not same_task(before.task, training.task):
-            return f"it is of {before.task}, not of {training.task}. Remedy: keep that task"
+            return Misfit(f"it is of {before.task}, not of {training.task}", "keep that task")
         if before.model and training.model and before.model.meaning != training.model.meaning:
-            return "its settings, such as the names of its labels, have changed. Remedy: keep them"
+            return Misfit("its settings, such as the names of its labels, have changed", "keep them")
         if misfit := next(misfits(schema, training.data or DataSchema()), None):
             return misfit
         if _stated_scaler(training) != scaler:
-            return "the network would scale its columns in another way. Remedy: keep the statistics as they were"
+            return Misfit("the network would scale its columns in another way", "keep the statistics as they were")
         return None
 
 
@@ -148,15 +151,24 @@ def draft_next(
     try:
         drafted = draft(chosen)
     except ConfigError as error:
-        if str(file) not in str(error):
+        if str(file) not in error.text:
             raise
-        text = str(error).replace(str(file), named).replace("give this model's weights", f"keep it, or {_WITHOUT}")
-        raise ConfigError(text.replace(ANEW, _WITHOUT)) from error
+        raise _without_file(error, file, named) from error
     if difference := model.difference(check(Training, drafted.values["training"], "settings")):
-        raise ConfigError(f"{named}: {difference}, or {_WITHOUT}")
+        raise ConfigError(
+            f"{named}: {difference.text}", remedy=f"{difference.remedy}, or {_WITHOUT}", code="continue.other-model"
+        )
     assert drafted.spec is not None
     print_status("[bold]continues[/]", f"the certified model of run {model.number}")
     return chosen, replace(drafted, spec=replace(drafted.spec, start=StartFile.of(model.start(), folder)))
+
+
+def _without_file(error: ConfigError, file: Path, named: str) -> ConfigError:
+    """Reword an error about `--start FILE` for a user who gave `--continue`, and has never seen this scratch file."""
+    error = error.reworded(error.text.replace(str(file), named))
+    if error.code == "weights.do-not-fit":
+        return error.reworded(error.text, f"keep it, or {_WITHOUT}")
+    return error.reworded(error.text, error.remedy.replace(str(file), named).replace(ANEW, _WITHOUT))
 
 
 def is_continued(start: Path) -> bool:
@@ -215,19 +227,29 @@ def _digest(parts: Iterable[bytes | memoryview]) -> str:
 
 def _to_continue(home: Home, chosen: Choices, script: Sequence[str]) -> Certified:
     if chosen.start is not None:
-        raise ConfigError("--continue: --start names other initial weights", remedy="leave out one of the two")
+        raise ConfigError(
+            "--continue: --start names other initial weights",
+            remedy="leave out one of the two",
+            code="continue.with-start",
+        )
     if chosen.public_weights:
-        raise ConfigError("--continue: a trained model is in no pretrained files", remedy="leave out --public-weights")
+        raise ConfigError(
+            "--continue: a trained model is in no pretrained files",
+            remedy="leave out --public-weights",
+            code="continue.with-public-weights",
+        )
     if script:
         raise ConfigError(
             "--continue: a script makes its own initial weights, and may copy them before it trains",
             remedy=f"run `p2pnode export {home.path} FILE`, let the script load FILE into its model, and {_WITHOUT}",
+            code="continue.with-script",
         )
     if (model := next(certified_models(home), None)) is None:
         raise ConfigError(
             f"--continue: {home.path} has no certified model",
             remedy="finish a run of consensus or with --certify; or let a member that has the model propose; or give "
             "--start a file from `p2pnode export`",
+            code="continue.no-certified-model",
         )
     return model
 

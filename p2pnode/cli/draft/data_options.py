@@ -159,10 +159,16 @@ def plan_own_data(data: Data, chosen: Choices, schema: DataSchema | None, spec: 
         stated = 'state each centre and scale in a --schema with statistics = "schema"'
         if chosen.privacy is not None:
             cause = "the sites would reveal their exact means, which --privacy does not cover"
-            raise ConfigError(f"--standardize: {cause}", remedy=f"leave it out, or {stated}")
+            raise ConfigError(
+                f"--standardize: {cause}", remedy=f"leave it out, or {stated}", code="statistics.not-private"
+            )
         if chosen.recipe in RECIPES and not chosen.rounds:
             cause = f"nodes of {chosen.recipe} cannot agree on statistics"
-            raise ConfigError(f"--standardize: {cause}", remedy=f"choose --recipe consensus, or {stated}")
+            raise ConfigError(
+                f"--standardize: {cause}",
+                remedy=f"choose --recipe consensus, or {stated}",
+                code="statistics.need-consensus",
+            )
     return DataPlan(own)
 
 
@@ -182,7 +188,9 @@ def refuse_unread_pictures(chosen: Choices) -> None:
 def _refuse(options: Data, unwanted: Sequence[str], reason: str) -> None:
     for option in fields(options):
         if option.name in unwanted and getattr(options, option.name) not in (option.default, []):
-            raise ConfigError(f"--{option.name.replace('_', '-')}: {reason}", remedy="leave it out")
+            raise ConfigError(
+                f"--{option.name.replace('_', '-')}: {reason}", remedy="leave it out", code="option.not-applicable"
+            )
 
 
 def _own_schema(data: Data, known: DataSchema | None) -> DataSchema | None:
@@ -203,7 +211,7 @@ def inferred_schema(tables: Sequence[Path], layout: Layout) -> DataSchema:
     for table in tables:  # first, as pictures have no column that --target could name
         refuse_pictures(table, NO_TABLE)
     if not layout.target:
-        raise ConfigError("--target is missing", remedy="name the column to predict")
+        raise ConfigError("--target is missing", remedy="name the column to predict", code="option.target-missing")
     header, ignore, categories = (
         names(one) if one else () for one in (layout.columns, layout.ignore, layout.categories)
     )
@@ -276,7 +284,11 @@ def _note_rare_values(schema: DataSchema, data: Data) -> None:
 def _files(data: Data) -> list[tuple[Path, Path | None]]:
     tables, tests = data.table or [], data.test_table
     if tests and len(tests) != len(tables):
-        raise ConfigError(f"--test-table: {len(tests)} files for {len(tables)} tables", remedy="give one for each")
+        raise ConfigError(
+            f"--test-table: {len(tests)} files for {len(tables)} tables",
+            remedy="give one for each",
+            code="option.test-table-count",
+        )
     return [(table, tests[i] if tests else None) for i, table in enumerate(tables)]
 
 
@@ -294,7 +306,11 @@ def plan_tables(data: Data, chosen: Choices, schema: DataSchema | None) -> DataP
     if data.standardize:
         print_status("[yellow]note[/]", "--standardize: it has no effect, as the schema scales tables")
     if schema is not None and schema.target is None:
-        raise ConfigError(f"{data.schema}: no [target]", remedy="write the schema of tables with `p2pnode schema`")
+        raise ConfigError(
+            f"{data.schema}: no [target]",
+            remedy="write the schema of tables with `p2pnode schema`",
+            code="schema.no-target",
+        )
     schema = (schema or inferred_schema(data.table or [], data)).with_model(data.model)
     require_compatible(chosen | {"facts": replace(chosen.facts, schema=schema)})
     reports, trains = _checked_tables(schema, data, private=chosen.privacy is not None)
@@ -336,7 +352,9 @@ def _coarse_statistics(schema: DataSchema, reports: Sequence[bytes]) -> "Scaler"
     stated = 'write statistics = "schema" into a --schema, with a centre and a scale for each column of numbers'
     if not reports:
         raise ConfigError(
-            "--privacy: the sites send no statistics of their columns", remedy=f"add --table, or {stated}"
+            "--privacy: the sites send no statistics of their columns",
+            remedy=f"add --table, or {stated}",
+            code="statistics.not-stated",
         )
     scaler, guessed = coarse_statistics(reports)
     text = (

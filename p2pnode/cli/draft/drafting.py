@@ -96,6 +96,7 @@ def draft_network(
                     raise ConfigError(
                         f"--{name}: the script shows the node no data",
                         remedy=f"write {found.entry}(…, data=features), or leave it out",
+                        code="script.no-data",
                     )
         if spec is not None and chosen.start is not None:
             spec = start_file.with_statistics(spec, chosen.start, plan.schema)
@@ -125,7 +126,9 @@ def data_folder(task: str, data_dir: Path | None) -> str | None:
         ConfigError: if the task needs one.
     """
     if data_dir is None and not is_code_reference(task) and (found := registry.find(task)).needs_data_dir:
-        raise ConfigError(f"--data-dir is missing: task {task} needs data files", remedy=f"{found.remedy}")
+        raise ConfigError(
+            f"--data-dir is missing: task {task} needs data files", remedy=found.remedy, code="data.files-missing"
+        )
     return None if data_dir is None else str(data_dir.resolve())
 
 

@@ -52,9 +52,17 @@ def dropped_of(context: typer.Context) -> set[str]:
     """
     dropped = set(context.meta.get(_KEY, ()))
     for name in sorted(dropped & given_of(context)):
-        raise ConfigError(f"{_flag(name, '--no-')}: {_flag(name)} is given, too", remedy="leave out one of the two")
+        raise ConfigError(
+            f"{_flag(name, '--no-')}: {_flag(name)} is given, too",
+            remedy="leave out one of the two",
+            code="option.given-and-dropped",
+        )
     for name in sorted(dropped & _OFF_AT_ZERO):
-        raise ConfigError(f"{_flag(name, '--no-')}: it has a default", remedy=f"to turn it off, give {_flag(name)} 0")
+        raise ConfigError(
+            f"{_flag(name, '--no-')}: it has a default",
+            remedy=f"to turn it off, give {_flag(name)} 0",
+            code="option.has-a-default",
+        )
     return dropped
 
 
@@ -119,7 +127,8 @@ def require_dropped(present: Genesis, draft: Genesis, dropped: Collection[str]) 
             raise ConfigError(
                 f"{_flag(name, '--no-')}: the experiment has this setting also without {_flag(name)}, by its script, "
                 "task or recipe",
-                remedy=f"{remedy}",
+                remedy=remedy,
+                code="option.cannot-be-dropped",
             )
 
 

@@ -133,4 +133,5 @@ def refuse_with_script(options: Mapping[str, object]) -> None:
             raise ConfigError(
                 f"--{name.replace('_', '-')}: a script has its own model, data, optimizer and evaluation",
                 remedy="leave the option out; the script's own arguments go after its name",
+                code="option.not-applicable",
             )

@@ -7,7 +7,7 @@ agreed ones: an empty cell stands for the centre, and far values are clipped, so
 from collections.abc import Iterator
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from p2pnode.cli.console import print_status
 from p2pnode.cli.draft.data_options import Data
@@ -31,6 +31,13 @@ ANEW = "begin without this model"
 """The last remedy for a model that does not fit."""
 
 
+class Misfit(NamedTuple):
+    """A reason why a model's weights would mean something else in a new network, and what the user can do about it."""
+
+    text: str
+    remedy: str
+
+
 def trained_on(file: Path) -> tuple[DataSchema, Scaler]:
     """The schema and the statistics in a model's file; empty ones if it has none."""
     from p2pnode.sitedata.site import read_metadata
@@ -51,7 +58,9 @@ def is_of_tables_only(chosen: Choices, schema: DataSchema | None) -> bool:
         OPTIONS["task"].in_use(chosen) or "task" in chosen.given
     ):
         raise ConfigError(
-            f"{chosen.start}: it is a model of tables, not of {chosen.task}", remedy=f"leave out --task, or {ANEW}"
+            f"{chosen.start}: it is a model of tables, not of {chosen.task}",
+            remedy=f"leave out --task, or {ANEW}",
+            code="start.model-of-tables",
         )
     return found
 
@@ -74,11 +83,12 @@ def of_tables(file: Path, data: Data, given: DataSchema | None) -> tuple[DataSch
         raise ConfigError(
             f"{file}: it is no model of tables, and does not say which columns its weights are for",
             remedy=f"name the file that `p2pnode export` wrote in a network of tables, or {ANEW}",
+            code="start.no-model-of-tables",
         )
     model = TableModel.load(file)
     schema = (given or _with_layout(model.schema, data, file)).with_model(data.model)
     if misfit := next(misfits(model.schema, schema), None):
-        raise ConfigError(f"{file}: {misfit}, or {ANEW}")
+        raise ConfigError(f"{file}: {misfit.text}", remedy=f"{misfit.remedy}, or {ANEW}", code="start.other-schema")
     if schema.statistics == "schema" and Scaler.of_schema(schema) != model.scaler:
         print_status("[yellow]note[/]", "the centres and scales of the initial model replace those of the schema")
     if (schema.group, schema.test_share) != (model.schema.group, model.schema.test_share):
@@ -108,23 +118,23 @@ def with_statistics(spec: "TaskSpec", file: Path, schema: DataSchema | None) -> 
     return spec
 
 
-def misfits(trained: DataSchema, schema: DataSchema) -> Iterator[str]:
-    """Why a model's weights would mean something else under this schema, each with a remedy."""
+def misfits(trained: DataSchema, schema: DataSchema) -> Iterator[Misfit]:
+    """Yield each reason why the weights of a model that was trained with one schema do not fit another schema."""
     if (trained.model, trained.hidden) != (schema.model, schema.hidden):
         remedy = f"give --model {trained.model}" if trained.model != schema.model else "give the schema its layers"
-        yield f"it is {_kind(trained)}, but the network would train {_kind(schema)}. Remedy: {remedy}"
+        yield Misfit(f"it is {_kind(trained)}, but the network would train {_kind(schema)}", remedy)
     if _target(trained) != _target(schema):
-        yield f"it predicts {_outcome(trained)}, not {_outcome(schema)}. Remedy: keep its target"
+        yield Misfit(f"it predicts {_outcome(trained)}, not {_outcome(schema)}", "keep its target")
     for one, other, cause in ((trained, schema, "reads {}, which the schema lacks"), (schema, trained, "lacks {}")):
         if extra := [column.name for column in one.columns if name_key(column.name) not in _names(other)]:
-            yield f"it {cause.format(listed(extra))}. Remedy: keep its columns"
+            yield Misfit(f"it {cause.format(listed(extra))}", "keep its columns")
     if _names(trained) != _names(schema):
-        yield f"it has its columns in the order {listed([one.name for one in trained.columns])}. Remedy: keep that"
+        yield Misfit(f"it has its columns in the order {listed([one.name for one in trained.columns])}", "keep that")
     for old, new in zip(trained.columns, schema.columns, strict=False):
         if _form(old) != _form(new):
-            yield f"it reads {_shown(old)}, but the schema has {_shown(new)}. Remedy: keep this column as it was"
+            yield Misfit(f"it reads {_shown(old)}, but the schema has {_shown(new)}", "keep this column as it was")
     if [*map(value_key, trained.classes)] != [*map(value_key, schema.classes)]:
-        yield f"its classes are {listed(trained.classes) or 'unnamed'}. Remedy: keep them"
+        yield Misfit(f"its classes are {listed(trained.classes) or 'unnamed'}", "keep them")
 
 
 def _with_layout(schema: DataSchema, data: Data, file: Path) -> DataSchema:
@@ -132,18 +142,36 @@ def _with_layout(schema: DataSchema, data: Data, file: Path) -> DataSchema:
     target, columns = schema.target, {name_key(column.name): column for column in schema.columns}
     assert target is not None
     if data.target and not _names_target(data.target, target):
-        raise ConfigError(f"{file}: it predicts {_outcome(schema)}", remedy=f"leave out --target, or {ANEW}")
+        raise ConfigError(
+            f"{file}: it predicts {_outcome(schema)}",
+            remedy=f"leave out --target, or {ANEW}",
+            code="start.other-target",
+        )
     for option, given, column in (("time", data.time, schema.time), ("exposure", data.exposure, schema.exposure)):
         if given and (column is None or name_key(given) != name_key(column.name)):
-            raise ConfigError(f"{file}: it predicts {_outcome(schema)}", remedy=f"leave out --{option}, or {ANEW}")
+            raise ConfigError(
+                f"{file}: it predicts {_outcome(schema)}",
+                remedy=f"leave out --{option}, or {ANEW}",
+                code="start.other-target",
+            )
     if data.counts and schema.loss != "poisson":
-        raise ConfigError(f"{file}: it predicts {_outcome(schema)}", remedy=f"leave out --counts, or {ANEW}")
+        raise ConfigError(
+            f"{file}: it predicts {_outcome(schema)}",
+            remedy=f"leave out --counts, or {ANEW}",
+            code="start.other-target",
+        )
     if read := [name for name in _listed(data.ignore) if name_key(name) in columns]:
-        raise ConfigError(f"{file}: it reads {listed(read)}", remedy=f"take that out of --ignore, or {ANEW}")
+        raise ConfigError(
+            f"{file}: it reads {listed(read)}",
+            remedy=f"take that out of --ignore, or {ANEW}",
+            code="start.reads-ignored-column",
+        )
     categorical = {name_key(column.name) for column in (*schema.columns, target) if column.categories}
     if others := [name for name in _listed(data.categories) if name_key(name) not in categorical]:
         raise ConfigError(
-            f"{file}: it has no categories of {listed(others)}", remedy=f"take that out of --categories, or {ANEW}"
+            f"{file}: it has no categories of {listed(others)}",
+            remedy=f"take that out of --categories, or {ANEW}",
+            code="start.column-not-categorical",
         )
     values = schema.model_dump()
     if data.columns:

@@ -73,7 +73,9 @@ def invite(
     require_names("--site", [site])
     network, renewed = NetworkView.of(home), validity.renewed([site], "--site")
     if site == network.name:
-        raise ConfigError(f"--site {site}: this is your own site", remedy="let another member invite it")
+        raise ConfigError(
+            f"--site {site}: this is your own site", remedy="let another member invite it", code="invitation.own-site"
+        )
     ask = passphrase_prompt(passphrase_file)
     load_member(network.home, network.genesis, network.name, ask)
     applicant = Applicant(network.home, network.name, ask)
@@ -172,6 +174,7 @@ def _venue(
             raise ConfigError(
                 "the network has no relay, and the running node has this site's port",
                 remedy="give --address HOST:PORT of a second open port; or start `p2pnode relay`, and give --relay URL",
+                code="invitation.no-address",
             )
         address, listen = card.address, config.listen
     routes = Routes(me, genesis, config, applicant.key)

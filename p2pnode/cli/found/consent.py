@@ -137,13 +137,18 @@ class Consent:
                 f"--terms {self.terms}: this offer has the terms {digest[:SHORT_DIGITS]}",
                 remedy="ask who sent you the digest whether the offer has changed; or leave out --terms and --yes, "
                 "to read this one",
+                code="consent.other-terms",
             )
 
     def _require(self, question: str, kept: str) -> None:
         if self.yes:
             return
         if not has_terminal():
-            raise ConfigError("there is no terminal to ask whether you agree", remedy=f"add --yes if you do\n{kept}")
+            raise ConfigError(
+                "there is no terminal to ask whether you agree",
+                remedy=f"add --yes if you do\n{kept}",
+                code="consent.no-terminal",
+            )
         require_yes(question, kept)
 
 
@@ -154,7 +159,7 @@ def has_terminal() -> bool:
 def require_yes(question: str, kept: str) -> None:
     """Ask at the terminal. Raises `P2PNodeError` if the owner declines."""
     if not _answers_yes(question):
-        raise P2PNodeError(f"you did not agree\n{kept}")
+        raise P2PNodeError(f"you did not agree\n{kept}", code="consent.declined")
 
 
 def _answers_yes(question: str) -> bool:
@@ -164,7 +169,11 @@ def _answers_yes(question: str) -> bool:
 
 @contextmanager
 def _leaving(kept: str) -> Iterator[None]:
+    """Add a last line, which says what the refusal leaves in place, to any `ConfigError` of the block."""
     try:
         yield
     except ConfigError as error:
-        raise ConfigError(f"{error}\n{kept}") from error
+        if not error.remedy:
+            raise error.reworded(f"{error}\n{kept}") from error
+        plain = error.reworded(error.text)  # the remedy of a `Refusal` then ends with its code, as its message does
+        raise plain.reworded(plain.text, f"{plain.remedy}\n{kept}") from error

@@ -76,7 +76,10 @@ class JoiningSite:
     @classmethod
     def of_founder(cls, draft: Genesis, chosen: Choices, spec: "TaskSpec | None", plan: DataPlan) -> "JoiningSite":
         if len(plan.sites) > 1:
-            raise ConfigError("--table: give only this site's. Each other site checks its own when it joins")
+            raise ConfigError(
+                "--table: give only this site's. Each other site checks its own when it joins",
+                code="option.table-count",
+            )
         site = cls(**(plan.sites[0] if plan.sites else {}))
         source = None if spec is None else spec.source
         return replace(site, task=source, data_dir=chosen.data_dir, rule=own_rule_file(draft.recipe.rule))
@@ -86,7 +89,11 @@ def load_rule(applicant: Applicant, site: JoiningSite) -> None:
     """Run the owner's file of a rule, without which a genesis that names it is invalid."""
     if rule := site.rule or applicant.stored.get("rule"):
         if not is_code_reference(rule):
-            raise ConfigError(f"--rule {rule}: the genesis chooses the rule", remedy="give FILE.py:NAME, or nothing")
+            raise ConfigError(
+                f"--rule {rule}: the genesis chooses the rule",
+                remedy="give FILE.py:NAME, or nothing",
+                code="rule.chosen-by-genesis",
+            )
         find(rule)
 
 
@@ -104,6 +111,7 @@ def settings_for(draft: Genesis, site: JoiningSite, home: Home, script: Sequence
         raise ConfigError(
             f"--{misplaced[0].replace('_', '-')}: the network trains {draft.training.task}, not on tables",
             remedy="leave it out",
+            code="option.not-applicable",
         )
     return dict.fromkeys(unused) | given
 
@@ -125,7 +133,11 @@ def check_site(applicant: Applicant, draft: Genesis, config: NodeConfig, script:
         return
     if draft.training.is_of_tables:
         if config.table is None:
-            raise ConfigError("--table is missing: the network trains on tables", remedy="give this site's")
+            raise ConfigError(
+                "--table is missing: the network trains on tables",
+                remedy="give this site's",
+                code="option.table-missing",
+            )
     elif needs_code(draft, config):
         print_status(
             "[yellow]note[/]",

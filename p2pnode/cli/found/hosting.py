@@ -45,7 +45,9 @@ class Validity:
         renewed = names_in(self.renew)
         if unknown := set(renewed) - set(sites):
             remedy = f"choose one of {', '.join(sites)}" if sites else "leave it out"
-            raise ConfigError(f"--renew {min(unknown)}: no such {option}", remedy=f"{remedy}")
+            raise ConfigError(
+                f"--renew {min(unknown)}: no such {option}", remedy=remedy, code="invitation.unknown-site"
+            )
         return renewed
 
 

@@ -62,7 +62,11 @@ class Node:
 
     def applicant(self, home: Home, name: str) -> Applicant:
         if self.listen is not None and self.address is None:
-            raise ConfigError("--listen: the others would not know of this port", remedy="add --address HOST:PORT")
+            raise ConfigError(
+                "--listen: the others would not know of this port",
+                remedy="add --address HOST:PORT",
+                code="option.listen-without-address",
+            )
         return Applicant(home, name, passphrase_prompt(self.passphrase_file))
 
     def enrol(self, applicant: Applicant, card: Member, settings: dict[str, Any]) -> None:
@@ -108,6 +112,7 @@ def invite(
         raise ConfigError(
             "the sites could not reach the founder",
             remedy="give --relay URL, as `p2pnode relay` prints it, or --address HOST:PORT of an open port",
+            code="invitation.no-address",
         )
     place, script = Home(home), scripts.script_of(context)
     known = NodeConfig.load(place.config).name if place.key.exists() else home.resolve().name
@@ -180,7 +185,9 @@ def join(
         genesis = load_genesis(applicant.home, config := NodeConfig.load(applicant.home.config))
         if genesis.first_network.hex() != receipt.network:
             raise ConfigError(
-                "this home has used this invitation, for an earlier experiment", remedy="ask for a new one"
+                "this home has used this invitation, for an earlier experiment",
+                remedy="ask for a new one",
+                code="invitation.already-used",
             )
         consent.require_named(receipt.terms)
         print_status("[yellow]note[/]", "this home has joined by this invitation already, and keeps its network")
@@ -203,7 +210,11 @@ def join(
     founder, place = _founder_and_place(terms.draft, ticket)
     inherited = place.relays if node.address is None or founder.relays else ()  # else the founder would relay
     if node.address is None and not (node.relay or inherited):
-        raise ConfigError(f"this network is not relayed. {_STILL_VALID}", remedy="give --address HOST:PORT")
+        raise ConfigError(
+            f"this network is not relayed. {_STILL_VALID}",
+            remedy="give --address HOST:PORT",
+            code="option.address-missing",
+        )
     card = applicant.card(node.address, tuple(dict.fromkeys([*options.relay_urls(node.relay), *inherited])))
     with applicant.held():
         settings = founding.settings_for(terms.draft, site, applicant.home, script) | node.settings
@@ -286,7 +297,9 @@ def _default_home(name: str) -> Home:
     """The founder chose the name, so it must not lead into a folder that has another use."""
     home = Home(Path(name))
     if home.path.exists() and not (home.config.exists() or home.founding.exists()):
-        raise ConfigError(f"{name} exists here, and is no home", remedy="name the home by --home FOLDER")
+        raise ConfigError(
+            f"{name} exists here, and is no home", remedy="name the home by --home FOLDER", code="home.name-taken"
+        )
     return home
 
 
@@ -305,6 +318,7 @@ def _replaced(home: Home, ticket: Invitation, *, named: bool) -> list[Row]:
             f"{home.path} is the home of another network. {_STILL_VALID}",
             remedy=f"name a new home by --home FOLDER; or give --home {home.path} to leave that network, and bring "
             "the home's key and data into this one",
+            code="home.other-network",
         )
     which = "the network" if present is None else f"the network of {', '.join(member.name for member in members)}"
     return [("replaces", f"{which} in {home.path}, whose key and settings stay")]
@@ -320,13 +334,19 @@ def _offer(guest: "Guest", ticket: Invitation, patience_s: float) -> Terms:
             raise ConfigError(
                 f"this invitation has expired, at {hosting.date(ticket.expires)}",
                 remedy="ask the founder for a new one",
+                code="invitation.expired",
             ) from error
         if error.obstacle_remedy is not None:
-            raise P2PNodeError(f"the founder cannot be reached: {error}", remedy=error.obstacle_remedy) from error
+            raise P2PNodeError(
+                f"the founder cannot be reached: {error}",
+                remedy=error.obstacle_remedy,
+                code="invitation.founder-unreachable",
+            ) from error
         raise ConfigError(
             "the founder takes no invitations now: this one has been used and the network is complete, or its "
             f"command was stopped ({error})",
             remedy="ask the founder",
+            code="invitation.founder-not-waiting",
         ) from error
 
 
@@ -334,6 +354,10 @@ def _founder_and_place(draft: Genesis, ticket: Invitation) -> tuple[Member, Memb
     founder = next((one for one in draft.members if one.public_key == ticket.founder.hex()), None)
     place = next((one for one in draft.members if one.name == ticket.site), None)
     if founder is None or place in (None, founder):
-        raise ConfigError("the offer lacks the founder or this site", remedy="ask the founder for a new invitation")
+        raise ConfigError(
+            "the offer lacks the founder or this site",
+            remedy="ask the founder for a new invitation",
+            code="invitation.incomplete-offer",
+        )
     assert place is not None
     return founder, place

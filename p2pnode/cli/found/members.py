@@ -147,11 +147,14 @@ def move(
     try:
         new = RelayUrl.parse(url.strip())
     except ValueError as error:
-        raise ConfigError(f"NEW_URL: {error}", remedy="copy the whole URL that `p2pnode relay` prints") from None
+        raise ConfigError(
+            f"NEW_URL: {error}", remedy="copy the whole URL that `p2pnode relay` prints", code="relay.invalid-url"
+        ) from None
     if (pid := place.lock_owner_pid()) is not None:
         raise ConfigError(
             f"home {home}: process {pid} uses it, with the old relay",
             remedy="stop it, repeat this command, and start it again. A node goes on where it stopped",
+            code="home.in-use",
         )
     with place.lock():
         former = relay_to_replace(genesis_to_move(place), new, old)
@@ -208,11 +211,13 @@ def find_proposal(proposals: dict[str, files.Proposal], prefix: str) -> files.Pr
         return proposals[found[0]]
     if not proposals:
         raise ConfigError(
-            f"{prefix}: no proposal is open", remedy="see in `p2pnode members show` whether it has taken effect"
+            f"{prefix}: no proposal is open",
+            remedy="see in `p2pnode members show` whether it has taken effect",
+            code="proposal.none-open",
         )
     what = f"{len(found)} open proposals begin" if found else "no open proposal begins"
     known = ", ".join(digest[:SHORT_DIGITS] for digest in found or proposals)
-    raise ConfigError(f"{prefix}: {what} with it", remedy=f"choose one of {known}")
+    raise ConfigError(f"{prefix}: {what} with it", remedy=f"choose one of {known}", code="proposal.no-single-match")
 
 
 def _confirm(network: NetworkView, change: ChangeDocument, prefix: str) -> None:
@@ -280,6 +285,7 @@ def _fetching(
             f"{prefix}: no running member has this proposal",
             remedy="let its proposer start `p2pnode run`, and repeat this command. If the others have approved it "
             "without you, just run this node",
+            code="proposal.not-at-any-peer",
         )
     return with_fields(network, wanted=network.wanted | {change.digest: change for change in found})
 

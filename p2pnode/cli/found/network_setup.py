@@ -118,7 +118,9 @@ def new(
       p2pnode genesis new cards/*.json --f 1 -- python train.py
     """
     if out.exists():
-        raise ConfigError(f"{out} exists", remedy="choose another file; a genesis is never overwritten")
+        raise ConfigError(
+            f"{out} exists", remedy="choose another file; a genesis is never overwritten", code="file.exists"
+        )
     drafted = draft_network(chosen, f, data, scripts.script_of(context), sites=len(cards), near=out)
     genesis = genesis_from_cards(cards, drafted.values)
     try:
@@ -127,7 +129,7 @@ def new(
                 file.writelines(drafted.spec.start)
         genesis.save(out)
     except OSError as error:
-        raise ConfigError(f"{out}: {error.strerror}", remedy="choose another file") from error
+        raise ConfigError(f"{out}: {error.strerror}", remedy="choose another file", code="file.not-writable") from error
     note_f(genesis)
     print_genesis(genesis, out, as_json=as_json)
 
@@ -158,7 +160,9 @@ def seal(home: options.HomeFolder, passphrase_file: options.PassphraseFile = Non
     """Encrypt a node's key with a passphrase. `run` will ask for it."""
 
     def already_sealed() -> bytes:
-        raise ConfigError("already sealed", remedy="run `p2pnode unseal` first, to change the passphrase")
+        raise ConfigError(
+            "already sealed", remedy="run `p2pnode unseal` first, to change the passphrase", code="key.already-sealed"
+        )
 
     path = Home(home).key
     identity = NodeKey.load(path, already_sealed)
@@ -200,7 +204,7 @@ def init(
     """
     genesis_file = NetworkFolder(out).genesis
     if genesis_file.exists():
-        raise ConfigError(f"{out} already has a genesis", remedy="choose another folder")
+        raise ConfigError(f"{out} already has a genesis", remedy="choose another folder", code="genesis.exists")
     script = scripts.script_of(context)
     drafted = draft_network(chosen, f, data, script, sites=len(address), near=out)
     spec, plan, values = drafted.spec, drafted.plan, drafted.values
@@ -208,7 +212,9 @@ def init(
     settings = {"data_dir": data_folder(chosen.task, chosen.data_dir), "task": source, "compare": compare}
     if len(plan.sites) > len(address):
         raise ConfigError(
-            f"--table: {len(plan.sites)} files for {len(address)} members", remedy="give at most one each"
+            f"--table: {len(plan.sites)} files for {len(address)} members",
+            remedy="give at most one each",
+            code="option.table-count",
         )
     members = [_member_spec(text, settings | (site or {})) for text, site in zip_longest(address, plan.sites)]
     genesis = create_network(out, members, values, weights)
@@ -230,5 +236,7 @@ def init(
 def _member_spec(text: str, settings: dict[str, Any]) -> MemberSpec:
     name, separator, address = text.partition("=")
     if not separator:
-        raise ConfigError(f"--address {text}: no name", remedy="write NAME=HOST:PORT")
+        raise ConfigError(
+            f"--address {text}: no name", remedy="write NAME=HOST:PORT", code="option.address-without-name"
+        )
     return MemberSpec(name, address, settings, listen_for(address))

@@ -115,11 +115,19 @@ class NetworkView:
         if steps is None:
             return None
         if not re.fullmatch(r"\+?[0-9]{1,10}", steps):
-            raise ConfigError(f"--steps {steps}: not a number of steps", remedy="write 2000, or +1000 for 1000 more")
+            raise ConfigError(
+                f"--steps {steps}: not a number of steps",
+                remedy="write 2000, or +1000 for 1000 more",
+                code="option.invalid-steps",
+            )
         total = int(steps) + (self.genesis.training.steps if steps.startswith("+") else 0)
         taken = max(self.genesis.first_step, 0 if self.state is None else self.state.step)
         if total <= taken:
-            raise ConfigError(f"--steps {steps}: the network has taken {taken}", remedy="choose more, or +N for N more")
+            raise ConfigError(
+                f"--steps {steps}: the network has taken {taken}",
+                remedy="choose more, or +N for N more",
+                code="genesis.steps-already-taken",
+            )
         return total
 
     def change(self, values: Mapping[str, Any]) -> ChangeDocument:
@@ -139,12 +147,15 @@ class NetworkView:
         """
         if not extends(self.genesis, change) and self.has_finished:
             raise ConfigError(
-                f"home {self.home.path}: the run has finished, so this would have no effect", remedy=f"{if_finished}"
+                f"home {self.home.path}: the run has finished, so this would have no effect",
+                remedy=if_finished,
+                code="change.run-finished",
             )
         if accused := unproven(change, self.equivocators):
             raise ConfigError(
                 f"the change calls {accused[0]} a proven equivocator, and this home holds no proof of that",
                 remedy="run the node, as its peers send it their proofs. If none arrives, the claim is false",
+                code="change.unproven-equivocation",
             )
         try:
             following = next_genesis(self.genesis, change, self.genesis.first_step)

@@ -173,7 +173,9 @@ def approve(
     others = [member for member in present.members if member.name != config.name]
     if not (asked := [member for member in others if proposer in (None, member.name)]):
         names = ", ".join(member.name for member in others) or "none"
-        raise ConfigError(f"--from {proposer}: no such other member", remedy=f"choose one of {names}")
+        raise ConfigError(
+            f"--from {proposer}: no such other member", remedy=f"choose one of {names}", code="member.unknown"
+        )
     relays = [RelayUrl.parse(url) for url in options.relay_urls(relay)]
     with applicant.held(), relaying(applicant.home, present, config, applicant.key):
         search = partial(find_proposal, present, config, applicant.key, asked, patience, hosting.warn, relays)
@@ -226,6 +228,7 @@ def _present_task(
         raise ConfigError(
             f"the code of {training.task} is not known here",
             remedy="end the command with `-- python SCRIPT`, or give --task FILE.py:NAME",
+            code="task.code-not-given",
         )
     chosen |= {"task": config.task or training.task}
     return chosen, data
@@ -257,5 +260,7 @@ def _require_new(applicant: Applicant, draft: Genesis, *, moves: bool) -> None:
         home = applicant.home
         alone = "; or only move the relay, by `p2pnode members relay HOME URL` at each site" * moves
         raise ConfigError(
-            f"{home.path} has had this very experiment", remedy=f"change an option, such as --seed{alone}"
+            f"{home.path} has had this very experiment",
+            remedy=f"change an option, such as --seed{alone}",
+            code="proposal.repeats-experiment",
         )

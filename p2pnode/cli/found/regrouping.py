@@ -145,4 +145,4 @@ def _require_answering(applicant: Applicant, relays: Sequence[str], members: Seq
                 asyncio.run(client.check(relay, applicant.key, _RELAY_S))
         except (OSError, LinkError) as error:
             failure = failure_of(client.way_through(relay), error)
-            raise ConfigError(f"--relay: {failure}", remedy=failure.remedy) from error
+            raise ConfigError(f"--relay: {failure}", remedy=failure.remedy, code="relay.unreachable") from error

@@ -38,15 +38,19 @@ def verify_evidence(
     try:
         evidence = decode_evidence(data)
     except WireError as error:
-        raise P2PNodeError(f"{file} proves nothing: {error}") from error
+        raise P2PNodeError(f"{file} proves nothing: {error}", code="evidence.malformed") from error
     theirs = evidence.first.header.network
     if theirs != network.network:
         raise P2PNodeError(
             f"{file} proves nothing in network {network.network.hex()[:8]}: it is of {theirs.hex()[:8]}",
             remedy="name that network's genesis. The home where you found the proof has it in the same folder",
+            code="evidence.other-network",
         )
     if not evidence.holds(network.network, keys):
-        raise P2PNodeError(f"{file} proves nothing: it lacks two signed headers for one slot of this network")
+        raise P2PNodeError(
+            f"{file} proves nothing: it lacks two signed headers for one slot of this network",
+            code="evidence.does-not-hold",
+        )
     accused, slot = network.members[evidence.accused].name, evidence.first.header.slot
     text = f"{accused} equivocated: it signed two vectors for step {slot.step}"
     for signed in (evidence.first, evidence.second):

@@ -86,9 +86,17 @@ def _warn_of_name(out: str, file_format: ExportFormat | None) -> None:
 
 def _require_one_whole_file(out: str, *, folder: bool, compact: bool) -> None:
     if folder:
-        raise ConfigError(f"--format onnx: {out} is a folder", remedy=f"name a file, such as {Path(out, 'model.onnx')}")
+        raise ConfigError(
+            f"--format onnx: {out} is a folder",
+            remedy=f"name a file, such as {Path(out, 'model.onnx')}",
+            code="export.onnx-to-folder",
+        )
     if compact:
-        raise ConfigError("--compact: an ONNX file needs all weights", remedy="leave out --compact or --format onnx")
+        raise ConfigError(
+            "--compact: an ONNX file needs all weights",
+            remedy="leave out --compact or --format onnx",
+            code="export.compact-onnx",
+        )
 
 
 def _onnx_text(result: dict[str, Any]) -> str:
@@ -131,6 +139,7 @@ def verify_model(
             remedy="verify the file that `p2pnode export HOME model.safetensors` writes. Its SHA-256 is "
             "source_sha256 in the ONNX file's metadata; nobody signed that entry, so take the ONNX file only from a "
             "member that you trust",
+            code="model.onnx-not-verifiable",
         )
     network = Genesis.load(genesis)
     found = verify(file, network, certificate)
@@ -184,7 +193,9 @@ def evaluate(
     if what.is_dir():
         if data_dir is not None:
             raise ConfigError(
-                f"--data-dir: already set in {Home(what).config}", remedy="leave it out, or change it there"
+                f"--data-dir: already set in {Home(what).config}",
+                remedy="leave it out, or change it there",
+                code="option.set-in-home",
             )
         model = load_from_home(chosen_run(what, run, step), task)
     else:

@@ -59,12 +59,18 @@ def make(
     out = out or home.result.with_name(home.report.name)
     if csv is not None:
         if csv.resolve() == out.resolve():
-            raise ConfigError(f"--csv {csv}: that is the file of the report", remedy="choose another file")
+            raise ConfigError(
+                f"--csv {csv}: that is the file of the report",
+                remedy="choose another file",
+                code="report.csv-is-report",
+            )
         study.write_csv(table, folder, csv)
     try:
         out.write_text(html, encoding="utf-8")
     except OSError as error:
-        raise ConfigError(f"--out {out}: {error.strerror}", remedy="choose another file") from error
+        raise ConfigError(
+            f"--out {out}: {error.strerror}", remedy="choose another file", code="file.not-writable"
+        ) from error
     made = {"report": str(out), "csv": csv and str(csv), "study_table": table}
     return {key: value for key, value in made.items() if value is not None}
 
@@ -79,10 +85,13 @@ def _load(folder: Path, home: Home) -> dict[str, Any]:
         return {"kind": "site", **site_report(home)}
     if home.config.exists():
         remedy = f"run the node to its end{Runs(Home(folder)).or_finished()}"
-        raise ConfigError(f"{home.result}: missing, as this run has not finished", remedy=f"{remedy}")
+        raise ConfigError(
+            f"{home.result}: missing, as this run has not finished", remedy=remedy, code="report.run-not-finished"
+        )
     raise ConfigError(
         f"{folder}: neither {summary.name} of a finished testnet nor {FILE} of an experiment",
         remedy="name the output folder of one, or the home of one site",
+        code="report.no-results",
     )
 
 

@@ -40,7 +40,11 @@ def refuse_choice(path: Path, run: int | None, step: int | None) -> None:
     """Raise `ConfigError` if `--run` or `--step` is given with this path, which is no home."""
     if run is not None or step is not None:
         option = "--step" if run is None else "--run"
-        raise ConfigError(f"{option}: {path} is no home", remedy=f"name a node's home, or leave {option} out")
+        raise ConfigError(
+            f"{option}: {path} is no home",
+            remedy=f"name a node's home, or leave {option} out",
+            code="option.needs-home",
+        )
 
 
 @commands.command("runs")

@@ -76,7 +76,9 @@ def predict(
     found = predictions.predict(loaded, table, names(keep) if keep else (), decimal, encoding, rounded=rounded)
     if out is not None:
         if out.exists() and any(out.samefile(one) for one in (table, model, calibrate) if one is not None):
-            raise ConfigError(f"--out {out}: that is an input", remedy="choose another file")
+            raise ConfigError(
+                f"--out {out}: that is an input", remedy="choose another file", code="file.output-is-input"
+            )
         found.save(out)
         if warning := wrong_suffix(out, "CSV", ".csv", ".txt", ".tsv", ".xlsx", ".parquet"):
             print_status("[yellow]warning[/]", f"--out {warning}, or end its name with .xlsx or .parquet")
@@ -108,5 +110,7 @@ def coefficients(
     refuse_onnx(model)
     found = [asdict(one) for one in TableModel.load(model).coefficients()]
     if not found:
-        raise ConfigError(f"{model}: an MLP has no coefficients", remedy="train with --model linear")
+        raise ConfigError(
+            f"{model}: an MLP has no coefficients", remedy="train with --model linear", code="model.no-coefficients"
+        )
     print_result({"coefficients": found}, lambda _: coefficient_table(found), as_json=as_json)

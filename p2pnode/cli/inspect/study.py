@@ -12,7 +12,7 @@ from typing import Any, TypeAlias
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home, NetworkFolder
 from p2pnode.errors import ConfigError
-from p2pnode.export.file_formats import wrong_suffix
+from p2pnode.export.file_formats import suffix_error
 from p2pnode.sitedata import study_table
 from p2pnode.sitedata.cohort import Cohort, read_record
 from p2pnode.sitedata.statistics import VALUES_MIN
@@ -151,19 +151,31 @@ def write_csv(content: Json | None, folder: Path, file: Path) -> None:
     from p2pnode.sitedata.tables.predictions import write_rows  # it loads Arrow
 
     if content is None:
-        raise ConfigError(f"--csv: {folder} is no site or testnet that trained on tables", remedy="leave out --csv")
+        raise ConfigError(
+            f"--csv: {folder} is no site or testnet that trained on tables",
+            remedy="leave out --csv",
+            code="report.not-of-tables",
+        )
     if not (groups := content["groups"]):
-        raise ConfigError(f"--csv: {content['notes'][0]} Remedy: leave out --csv; the next run will have the table")
-    if problem := wrong_suffix(file, "CSV", ".csv", ".txt"):
-        raise ConfigError(f"--csv {problem}; a spreadsheet opens that")
+        raise ConfigError(
+            f"--csv: {content['notes'][0].removesuffix('.')}",
+            remedy="leave out --csv; the next run will have the table",
+            code="report.no-cohort",
+        )
+    if problem := suffix_error(file, "CSV", ".csv", ".txt"):
+        raise problem.reworded(f"--csv {problem.text}", f"{problem.remedy}; a spreadsheet opens that")
     head = [*_CSV_HEAD, *(f"{group['site']}: {SOURCES[group['source']]}" for group in groups)]
     try:
         if _has_other_content(file):
-            raise ConfigError(f"--csv {file}: this would overwrite another kind of file", remedy="name a new file")
+            raise ConfigError(
+                f"--csv {file}: this would overwrite another kind of file", remedy="name a new file", code="file.exists"
+            )
         with file.open("w", encoding="utf-8-sig", newline="") as opened:  # Excel needs the mark
             write_rows([head, *_lines(groups)], opened)
     except OSError as error:
-        raise ConfigError(f"--csv {file}: {error.strerror}", remedy="choose another file") from error
+        raise ConfigError(
+            f"--csv {file}: {error.strerror}", remedy="choose another file", code="file.not-writable"
+        ) from error
 
 
 def _has_other_content(file: Path) -> bool:

@@ -9,6 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import TypeVar
 
+from p2pnode.cli.console import bad_finding
 from p2pnode.cli.operate.doctor_network import judge
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import NodeKey, PassphrasePrompt, no_passphrase
@@ -105,7 +106,7 @@ class _Examination:
         except P2PNodeError as error:
             # The gate reads the files of these two checks, too.
             if not any(one.verdict == "bad" and one.code in ("journal", "run") for one in self.findings):
-                self._find("history", "bad", str(error))
+                self.findings.append(bad_finding("history", error))
 
     def _check_task(self, genesis: Genesis, config: NodeConfig) -> int | None:
         """The number of exchanged parameters."""
@@ -127,7 +128,7 @@ class _Examination:
             "data", "good", f"{counts.has:,} samples; trains on {counts.trains_on:,}, tests on {counts.tests_on:,}"
         )
         for note in task.site.notes:
-            self._find("data", "note", note)
+            self.findings.append(Finding.of("data", "note", note))
         return task.dimension
 
     def _try(self, check: str, act: Callable[[], Known], describe: Callable[[Known], str]) -> Known | None:
@@ -135,25 +136,21 @@ class _Examination:
         try:
             known = act()
         except P2PNodeError as error:
-            self._find(check, "bad", str(error))
+            self.findings.append(bad_finding(check, error))
             return None
         except OSError as error:
-            self._find(check, "bad", f"{error.filename}: {error.strerror}. Remedy: make it readable for this user")
+            self._find(check, "bad", f"{error.filename}: {error.strerror}", "make it readable for this user")
             return None
         self._find(check, "good", describe(known))
         return known
 
-    def _find(self, check: str, verdict: Verdict, message: str) -> None:
-        code, _, about = check.partition(" ")
-        self.findings.append(Finding.of(code, verdict, message, about))
-
-    def _judge(self, check: str, problem: str | None, good: str) -> None:
-        self._find(check, "good" if problem is None else "bad", problem or good)
+    def _find(self, code: str, verdict: Verdict, text: str, remedy: str = "", about: str = "") -> None:
+        self.findings.append(Finding(code, verdict, text, remedy, about))
 
     def _check_folder(self) -> bool:
         path = self._home.path
         if not path.is_dir():
-            self._find("home", "bad", f"{path}: no such folder. Remedy: create it with `p2pnode keygen` or `init`")
+            self._find("home", "bad", f"{path}: no such folder", "create it with `p2pnode keygen` or `init`")
             return False
         if self._home.retirement() is not None:
             self._try("home", self._home.require_active, str)
@@ -163,7 +160,7 @@ class _Examination:
                 pass
         except OSError as error:
             self._find(
-                "home", "bad", f"{path}: {error.strerror}. Remedy: make it writable for this user, and free disk space"
+                "home", "bad", f"{path}: {error.strerror}", "make it writable for this user, and free disk space"
             )
             return False
         holder = self._home.lock_owner_pid()
@@ -173,20 +170,22 @@ class _Examination:
 
     def _check_key_file(self) -> None:
         mode = stat.S_IMODE(self._home.key.stat().st_mode)
-        problem = f"{self._home.key}: mode {mode:04o}. Remedy: chmod 600 {self._home.key}" if mode & 0o077 else None
-        self._judge("key file", problem, "readable only by its owner")
+        if mode & 0o077:
+            self._find("key", "bad", f"{self._home.key}: mode {mode:04o}", f"chmod 600 {self._home.key}", about="file")
+        else:
+            self._find("key", "good", "readable only by its owner", about="file")
 
     def _check_ports(self, config: NodeConfig) -> None:
         if self._runs:
             return
         for what, address in (("listen", config.listen), ("admin", config.admin)):
-            problem = None
             try:
                 listen(address).close()
             except OSError as error:
                 remedy = f"free it, or change `{what}` in {self._home.config}"
-                problem = f"{what} = {address}: {error.strerror}. Remedy: {remedy}"
-            self._judge("ports", problem, f"{what} = {address} is free")
+                self._find("ports", "bad", f"{what} = {address}: {error.strerror}", remedy)
+            else:
+                self._find("ports", "good", f"{what} = {address} is free")
 
     def _check_checkpoint(self, genesis: Genesis) -> None:
         def unusable(path: Path, why: str) -> None:
@@ -195,7 +194,7 @@ class _Examination:
         try:
             require_resumable(self._home, genesis)
         except P2PNodeError as error:
-            self._find("run", "bad", str(error))
+            self.findings.append(bad_finding("run", error))
             return
         runs = Runs(self._home)
         if (run := runs.of(genesis)) is None and any(one.genesis is not None for one in runs.all):
@@ -216,19 +215,21 @@ class _Examination:
             disk = footprint(recipe, n, steps, parameters, model, 2 * model).disk_peak_bytes + _DISK_SPARE_BYTES
         memory = 4 * model + 2 * n * vector + _BASE_BYTES
         free = shutil.disk_usage(self._home.path).free
-        problem = f"{_mib(free)} free, {_mib(disk)} needed. Remedy: free disk space" if free < disk else None
-        self._judge("disk", problem, f"{_mib(free)} free")
+        if free < disk:
+            self._find("disk", "bad", f"{_mib(free)} free, {_mib(disk)} needed", "free disk space")
+        else:
+            self._find("disk", "good", f"{_mib(free)} free")
         pages = "SC_AVPHYS_PAGES" if "SC_AVPHYS_PAGES" in os.sysconf_names else "SC_PHYS_PAGES"  # macOS: all memory
         available = os.sysconf(pages) * os.sysconf("SC_PAGE_SIZE")
         if available < memory and not self._runs:
-            message = f"{_mib(available)} free, the node may use {_mib(memory)}. Remedy: stop other processes"
-            self._find("memory", "note", message)
+            text = f"{_mib(available)} free, the node may use {_mib(memory)}"
+            self._find("memory", "note", text, "stop other processes")
 
     def _check_descriptors(self, n: int) -> None:
         allowed = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         needed = _DESCRIPTORS_PER_MEMBER * n + _DESCRIPTORS_SPARE
         if allowed < needed:
-            self._find("limits", "bad", f"{allowed} open files allowed, {needed} needed. Remedy: ulimit -n {needed}")
+            self._find("limits", "bad", f"{allowed} open files allowed, {needed} needed", f"ulimit -n {needed}")
 
 
 def _describe_genesis(genesis: Genesis) -> str:

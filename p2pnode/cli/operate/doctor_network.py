@@ -9,6 +9,7 @@ from functools import partial
 
 from p2pnode.config.genesis import Genesis, loopback_among_remote
 from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.errors import with_remedy
 from p2pnode.findings import Finding, Verdict
 from p2pnode.network.diagnosis.survey import Survey
 from p2pnode.network.health.connectivity import running, unlinked_pairs
@@ -50,69 +51,70 @@ class _Network:
         address = card.address
         if card.name in self._loopback:
             message = f"{card.where} is a loopback address, which the members on other machines cannot reach"
-            yield Finding.of("address", self._loopback_verdict(self._me), f"{message}. Remedy: {_NEW_CARD}")
+            yield Finding("address", self._loopback_verdict(self._me), message, _NEW_CARD)
         elif self._seen.own_trouble is not None:
             message = (
                 f"{address} does not lead to listen = {config.listen} from here: {self._seen.own_trouble}. If peers "
                 "fare no better, its port is closed to them. Remedy: forward the port, or correct `listen`"
             )
-            yield Finding.of("address", "note", message)
+            yield Finding.of("address", "note", message)  # the probe's reason may have a remedy, too
         elif address is not None:
-            yield Finding.of("address", "good", f"{address} leads to this node")
+            yield Finding("address", "good", f"{address} leads to this node")
 
     def relays(self) -> Iterator[Finding]:
         for relay, failure in self._seen.relays.items():
             if failure is None:
-                yield Finding.of("relay", "good", f"{relay} admits this node")
+                yield Finding("relay", "good", f"{relay} admits this node")
             elif self._awaits_its_member(failure):
                 host = self._names[self._hosts[relay.address]]
-                yield Finding.of("relay", "note", f"{failure}. It starts with the node of {host}")
+                yield Finding("relay", "note", f"{failure}. It starts with the node of {host}")
             else:
-                yield Finding.of("relay", "note" if self._can_be_dialled(self._me) else "bad", _explained([failure]))
+                yield Finding("relay", "note" if self._can_be_dialled(self._me) else "bad", *_explained([failure]))
 
     def peer(self, peer: PeerId) -> Finding:
         """Whether the right member answers, with a similar clock; or why not."""
         member, answer = self._genesis.members[peer], self._seen.answers[peer]
-        found = partial(Finding.of, "peer", about=member.name)
+        found = partial(Finding, "peer", about=member.name)
         where = member.where if answer.way is None else answer.way
         if answer.member == peer:
             if abs(apart := answer.clock_apart_s) > CLOCK_APART_S:
-                return found("note", f"reached, but its clock differs by {apart:+.0f} s. Remedy: use NTP on both")
+                return found("note", f"reached, but its clock differs by {apart:+.0f} s", "use NTP on both")
             if member.address is not None and answer.way is not None and answer.way.relay is not None:
                 return found("note", f"reached at {where}; its port {member.address} is closed from here")
             return found("good", f"reached at {where}")
         if member.name in self._loopback:
-            message = f"{member.where} is a loopback address, so this node dials its own machine. Remedy: {_NEW_CARD}"
-            return found(self._loopback_verdict(peer), message)
+            message = f"{member.where} is a loopback address, so this node dials its own machine"
+            return found(self._loopback_verdict(peer), message, _NEW_CARD)
         if answer.member is not None:
-            return found("bad", f"{where}: {self._names[answer.member]} answers. Remedy: {_NEW_CARD}")
+            return found("bad", f"{where}: {self._names[answer.member]} answers", _NEW_CARD)
         if peer in self._seen.intercepted:
             message = (
                 f"{where}: it shows a certificate that is no node's, so a firewall inspects TLS, or another server has "
-                "this port. Remedy: exempt the address from TLS inspection, or give the member a relay"
+                "this port"
             )
-            return found("bad", message)
+            return found("bad", message, "exempt the address from TLS inspection, or give the member a relay")
         trouble = "; ".join(map(str, answer.failures)) or f"{where}: {answer.trouble}"
         if answer.refused:
-            remedy = "" if "Remedy: " in trouble else ". Remedy: give both nodes the same genesis"
-            return found("bad", trouble + remedy)
+            refusal = Finding.of("peer", "bad", trouble, member.name)  # the probe's reason may have its own remedy
+            return refusal if refusal.remedy else found("bad", trouble, "give both nodes the same genesis")
         if frozenset((self._me, peer)) in self._linked:
             return found("note", f"{trouble}. It has dialled this node, and is linked")
         if peer in self._running:
             return found("note", f"{trouble}. It runs, and must dial this node itself")
         if self._has_not_started(peer):
-            return found("note", f"{trouble}. It seems not to run. Remedy: start it, or run `doctor` there")
-        return found("note", _explained(answer.failures) or trouble)
+            return found("note", f"{trouble}. It seems not to run", "start it, or run `doctor` there")
+        return found("note", *_explained(answer.failures)) if answer.failures else found("note", trouble)
 
     def pairs(self) -> Iterator[Finding]:
         names, me = self._names, self._me
         for a, b in self._apart:
-            message = f"{names[a]} and {names[b]} both run, but have no link. Remedy: unless one is banned or has just "
-            yield Finding.of("pairs", "bad" if me in (a, b) else "note", f"{message}started, {_CONNECT}")
+            message = f"{names[a]} and {names[b]} both run, but have no link"
+            remedy = f"unless one is banned or has just started, {_CONNECT}"
+            yield Finding("pairs", "bad" if me in (a, b) else "note", message, remedy)
         for peer in () if me in self._running else sorted(self._running):
             if not self._seen.answers[peer].refused and not self._can_be_dialled(peer) and not self._can_be_dialled(me):
                 message = f"{names[me]} and {names[peer]} cannot connect: neither answers at its address from here"
-                yield Finding.of("pairs", "bad", f"{message}. Remedy: {_CONNECT}")
+                yield Finding("pairs", "bad", message, _CONNECT)
 
     def quorum(self) -> Iterator[Finding]:
         members, needed = self._genesis.committee.members, self._genesis.committee.gather_quorum
@@ -136,18 +138,14 @@ class _Network:
                 if no_route
                 else "see the causes above; a site without an open port needs a relay"
             )
-            yield Finding.of("quorum", "bad", f"{message}. {why}. Remedy: {remedy}")
+            yield Finding("quorum", "bad", f"{message}. {why}", remedy)
             return
         reached = heard | {peer for peer, answer in self._seen.answers.items() if answer.member == peer}
         if len(reached) < needed - 1:
             enough = "1 is" if needed == 2 else f"{needed - 1} are"
-            yield Finding.of(
-                "peers", "note", f"{len(reached)} reached; the node starts to learn when {enough} connected"
-            )
+            yield Finding("peers", "note", f"{len(reached)} reached; the node starts to learn when {enough} connected")
         for relay in sole_relays(self._genesis):
-            yield Finding.of(
-                "relay", "note", f"training stops without the relay at {relay.location}. Remedy: add a second one"
-            )
+            yield Finding("relay", "note", f"training stops without the relay at {relay.location}", "add a second one")
 
     def _can_be_dialled(self, peer: PeerId) -> bool:
         """Now, or once it has started."""
@@ -200,5 +198,7 @@ def _is_idle_port(failure: Failure) -> bool:
     return by_proxy or failure.cause is Cause.CLOSED
 
 
-def _explained(failures: Sequence[Failure]) -> str:
-    return ". ".join(f"{failure}. Remedy: {failure.remedy}" for failure in failures)
+def _explained(failures: Sequence[Failure]) -> tuple[str, str]:
+    """Return the text and the remedy of the first failure. The messages of the other failures follow that remedy."""
+    first, *others = failures
+    return str(first), ". ".join([first.remedy, *(with_remedy(str(one), one.remedy) for one in others)])

@@ -67,13 +67,23 @@ def relay(
     try:
         TypeAdapter(Address).validate_python(listen)
     except ValidationError:
-        raise ConfigError(f"--listen {listen}: no address", remedy="write HOST:PORT, or [IPv6]:PORT") from None
+        raise ConfigError(
+            f"--listen {listen}: no address",
+            remedy="write HOST:PORT, or [IPv6]:PORT",
+            code="relay.invalid-listen-address",
+        ) from None
     if key is not None and certificate is None:
-        raise ConfigError("--key: there is no certificate", remedy="give --certificate too")
+        raise ConfigError(
+            "--key: there is no certificate", remedy="give --certificate too", code="relay.key-without-certificate"
+        )
     try:
         proxies = [ip_network(each) for each in trusted_proxy or ()]
     except ValueError as error:
-        raise ConfigError(f"--trusted-proxy: {error}", remedy="write it as 127.0.0.1 or 10.0.0.0/8") from None
+        raise ConfigError(
+            f"--trusted-proxy: {error}",
+            remedy="write it as 127.0.0.1 or 10.0.0.0/8",
+            code="relay.invalid-trusted-proxy",
+        ) from None
 
     def ready(url: RelayUrl) -> None:
         shown = str(url) if hide_token else url.text

@@ -45,7 +45,9 @@ def homes_of(folders: Sequence[Path]) -> list[Home]:
         below = sorted((file.parent for file in folder.glob("*/node.toml")), key=lambda path: _natural_order(path.name))
         found = [folder] if Home(folder).config.exists() else below
         if not found:
-            raise ConfigError(f"{folder}: neither a home nor a folder of homes", remedy="name a home")
+            raise ConfigError(
+                f"{folder}: neither a home nor a folder of homes", remedy="name a home", code="home.none-in-folder"
+            )
         homes += map(Home, found)
     return homes
 
@@ -133,7 +135,7 @@ def show(homes: Sequence[Home], console: Console, every_s: float, *, once: bool,
         next(updates)  # the speed needs two samples
         rows = next(updates)
         if all(row["silent"] is None for row in rows):
-            raise P2PNodeError("no node answers", remedy="start one with `p2pnode run HOME`")
+            raise P2PNodeError("no node answers", remedy="start one with `p2pnode run HOME`", code="node.not-running")
         _print(rows, console, as_json=as_json)
         return
     try:

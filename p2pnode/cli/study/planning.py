@@ -69,7 +69,7 @@ def plan(
 
         for name in ("nodes", "byzantine"):
             if (source := context.get_parameter_source(name)) is not None and source.name != "DEFAULT":
-                raise ConfigError(f"--{name}: the genesis sets it", remedy="leave it out")
+                raise ConfigError(f"--{name}: the genesis sets it", remedy="leave it out", code="option.set-in-genesis")
         network = Genesis.load(genesis)
         nodes, byzantine, recipe = len(network.members), network.f, chosen.recipe or network.recipe.name
         chosen |= {
@@ -105,7 +105,9 @@ def list_choices(
 ) -> None:
     """List the available rules, attacks, recipes or tasks, including plug-ins."""
     if what not in LISTS:
-        raise ConfigError(f"{what}: no such list", remedy=f"choose one of {', '.join(LISTS)}")
+        raise ConfigError(
+            f"{what}: no such list", remedy=f"choose one of {', '.join(LISTS)}", code="option.unknown-choice"
+        )
     from p2pnode.cli.study import listing
 
     print_result(listing.rows(what), lambda rows: listing.table(what, rows), as_json=as_json)

@@ -162,7 +162,9 @@ def _sweep(committee: SimulatedNodes, chosen: Choices, runs: Runs) -> "Sweep":
     if not train and (
         idle := [one.flag for one in used if one.section != "recipe"] + ["--device"] * (runs.device != "cpu")
     ):
-        raise ConfigError(f"{idle[0]}: no model is trained", remedy="add --train, or leave it out")
+        raise ConfigError(
+            f"{idle[0]}: no model is trained", remedy="add --train, or leave it out", code="simulation.needs-training"
+        )
     if train:
         data_folder(chosen.task, chosen.data_dir)
         refuse_unread_pictures(chosen)

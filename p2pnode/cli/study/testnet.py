@@ -84,7 +84,11 @@ class TestnetNodes:
             return self.nodes or 7, 1 if self.byzantine is None else self.byzantine
         nodes = tables + (self.byzantine or 0)
         if self.nodes not in (None, nodes):
-            raise ConfigError(f"--nodes {self.nodes}: the tables and --byzantine make {nodes}", remedy="leave it out")
+            raise ConfigError(
+                f"--nodes {self.nodes}: the tables and --byzantine make {nodes}",
+                remedy="leave it out",
+                code="option.nodes-differ-from-tables",
+            )
         return nodes, nodes - tables
 
 
@@ -216,6 +220,7 @@ def _plan(
         raise ConfigError(
             f"--byzantine {byzantine}: at least one of the {nodes} nodes must be honest",
             remedy=f"choose {nodes - 1} or fewer",
+            code="option.no-honest-node",
         )
     if script:
         require_no_attack_on_data(names(committee.attack) if committee.attack else ())
@@ -224,17 +229,25 @@ def _plan(
     source, start = (None, None) if spec is None else (spec.source, spec.start)
     if spec is not None and source is None and is_code_reference(chosen.task):
         raise ConfigError(
-            f"--task {chosen.task}: a model without data", remedy="name a p2pnode.task(model, data, loss)"
+            f"--task {chosen.task}: a model without data",
+            remedy="name a p2pnode.task(model, data, loss)",
+            code="task.model-only",
         )
     if plan.is_of_tables and not plan.sites:
-        raise ConfigError(f"--schema {data.schema}: it is of tables", remedy="add --table FILE for each site")
+        raise ConfigError(
+            f"--schema {data.schema}: it is of tables",
+            remedy="add --table FILE for each site",
+            code="option.table-missing",
+        )
     attacks = names(committee.attack or f"alie,equivocate={values['training']['steps'] // 2}")
     if committee.attack is None and not script and drafted.agrees_on_statistics:
         attacks += ("false-statistics",)
     check_attacks(attacks)
     if committee.poison_target is not None and not committee.poisoned_share:
         raise ConfigError(
-            f"--poison-target {committee.poison_target}: no honest node has poisons", remedy="add --poisoned-share 0.03"
+            f"--poison-target {committee.poison_target}: no honest node has poisons",
+            remedy="add --poisoned-share 0.03",
+            code="option.poison-target-without-share",
         )
     target = None if plan.schema is None else plan.schema.target
     if chosen.task == "regression" or (target is not None and not target.classes):
@@ -251,7 +264,11 @@ def _plan(
     folder = data_folder(chosen.task, chosen.data_dir)
     if chosen.data_dir is not None and not chosen.data_dir.is_dir():
         remedy = TASKS[chosen.task].remedy if chosen.task in TASKS else "name their folder"
-        raise ConfigError(f"--data-dir {chosen.data_dir}: no such folder with the task's files", remedy=f"{remedy}")
+        raise ConfigError(
+            f"--data-dir {chosen.data_dir}: no such folder with the task's files",
+            remedy=remedy,
+            code="data.files-missing",
+        )
     return TestnetConfig(
         out,
         values,
@@ -275,10 +292,14 @@ def _refuse_poisons(share: float, attacks: tuple[str, ...]) -> None:
     """For a network that predicts a number."""
     cause = "poisons need classes, but the target is a number"
     if share:
-        raise ConfigError(f"--poisoned-share {share:g}: {cause}", remedy="leave it out")
+        raise ConfigError(
+            f"--poisoned-share {share:g}: {cause}", remedy="leave it out", code="option.poisons-need-classes"
+        )
     for attack in attacks:
         if parse(attack).name in POISONS:
-            raise ConfigError(f"--attack {attack}: {cause}", remedy="choose another attack")
+            raise ConfigError(
+                f"--attack {attack}: {cause}", remedy="choose another attack", code="option.poisons-need-classes"
+            )
 
 
 def _check_containers(plan: "TestnetConfig", task: str) -> None:
@@ -292,7 +313,9 @@ def _check_containers(plan: "TestnetConfig", task: str) -> None:
         (plan.tensorboard and "tensorboard", "containers write to their homes only"),
     ):
         if option:
-            raise ConfigError(f"--{option}: {reason}", remedy="choose another engine")
+            raise ConfigError(
+                f"--{option}: {reason}", remedy="choose another engine", code="testnet.unsupported-in-containers"
+            )
 
 
 def _perturbations(plan: "TestnetConfig", perturbing: Perturbing, engine: str) -> "Perturbations | None":
@@ -303,18 +326,27 @@ def _perturbations(plan: "TestnetConfig", perturbing: Perturbing, engine: str) -
     perturb, seed = perturbing.perturb, perturbing.perturb_seed
     source, counted, count = (perturb or "").partition("=")
     if seed is not None and source != RANDOM:
-        raise ConfigError(f"--perturb-seed {seed}: no random faults", remedy="add --perturb random, or leave it out")
+        raise ConfigError(
+            f"--perturb-seed {seed}: no random faults",
+            remedy="add --perturb random, or leave it out",
+            code="perturbation.seed-without-random",
+        )
     if perturb is None:
         return None
     net = topology(plan, one_of("engine", engine, ENGINES))
     if source != RANDOM:
         return Perturbations.load(Path(perturb)).checked(net, perturb)
     if counted and not (count.isdecimal() and int(count)):
-        raise ConfigError(f"--perturb {perturb}: no number of faults", remedy="choose 1 or more, as random=20")
+        raise ConfigError(
+            f"--perturb {perturb}: no number of faults",
+            remedy="choose 1 or more, as random=20",
+            code="perturbation.invalid-count",
+        )
     if plan.values.get("stop_after"):
         raise ConfigError(
             f"--perturb {perturb}: --stop-after may end the network before the faults begin",
             remedy="leave --stop-after out; --keep-best also keeps the best round",
+            code="perturbation.with-stop-after",
         )
     drawn = draw(seed if seed is not None else plan.values["seed"], net, int(count) if counted else None)
     listed = "" if counted else f":\n{drawn.toml()}"
@@ -331,7 +363,11 @@ def _provider(machines: Machines, nodes: int) -> "AbstractContextManager[Provide
         ("image", machines.image, "containers"),
     ):
         if value is not None and engine != needed:
-            raise ConfigError(f"--{option} {value}: not with --engine {engine}", remedy=f"add --engine {needed}")
+            raise ConfigError(
+                f"--{option} {value}: not with --engine {engine}",
+                remedy=f"add --engine {needed}",
+                code="testnet.needs-other-engine",
+            )
     if engine == "netns":
         from p2pnode.testbed.testnet.netns import NetnsProvider
 

@@ -36,6 +36,15 @@ def test_findings_are_the_last_line_and_all_else_stays(home, call, line, code, e
     assert (plain[:2], plain[2].endswith(err), bool(err)) == ((code, ""), True, True)
 
 
+def test_line_has_the_code_of_the_error(home, call):
+    def line(*words):
+        return json.loads(call(*words, "--json")[1].splitlines()[-1])
+
+    assert line("run", "node0", "--log-level", "loud")["error"] == "option.unknown-choice"
+    assert line("run", "node0")["error"] == "policy.epsilon"
+    assert "error" not in line("run", "node0", "--nothing")
+
+
 def test_scripts_own_json_flag_is_not_the_commands(home, call):
     assert call("testnet", "--nodes", "0", "--", "python", "train.py", "--json")[:2] == (2, "")
 
