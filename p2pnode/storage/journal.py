@@ -1,10 +1,11 @@
-"""An append-only file of records, each with its length and checksum.
+"""A journal is an append-only file of records that survives a crash. Each record has a length and a checksum.
 
-After a crash, the file may end in an incomplete record. `append` had not returned, so the node never relied on it, and
-the journal cuts it off. The same holds for a tail of zeros from a sector's start on: file systems may keep a file's new
-length without its new bytes. Every record ends in a byte that is not zero, so it is never mistaken for such a tail.
+After a crash, the file may end in an incomplete record. `append` had not returned, so the node never relied on this
+record, and the journal cuts it off. The same holds for a tail of zeros that begins at a sector's start, because a file
+system may keep a file's new length without its new bytes. Every record ends in a byte that is not zero, so a complete
+record is never mistaken for such a tail.
 
-Any other damage means that the disk lost a record that the node relied on: the journal then raises JournalCorrupt. The
+Any other damage means that the disk lost a record on which the node relied, and the journal raises JournalCorrupt. The
 length has its own checksum, so that a damaged length cannot make complete records look incomplete.
 """
 
@@ -20,13 +21,16 @@ from p2pnode.errors import JournalCorrupt, JournalError, JournalMissing, disk_er
 from p2pnode.system.files import flush, replace_file, sync, write_all
 
 RECORD_BYTES_MAX = 4096
+"""One record of a journal may have at most this many bytes."""
 
 SECTOR_BYTES = 512
-"""Bytes that a disk writes atomically."""
+"""A disk writes a sector of this many bytes either completely or not at all."""
 
 _LENGTH = struct.Struct(">I")
 _HEAD = struct.Struct(f">{_LENGTH.size}s4s8s")
+"""The header before each record holds the record's length, a checksum of the length, and a checksum of the record."""
 _END = b"\xff"
+"""This byte follows each record, so that no complete record ends in zeros, as a write that a crash cut short may."""
 
 
 def lost_signatures(kind: type[JournalError], cause: str) -> JournalError:
@@ -39,7 +43,7 @@ def lost_signatures(kind: type[JournalError], cause: str) -> JournalError:
 
 
 class RecordFile:
-    """A file that takes no record after a failed write."""
+    """This is the base class of files of records. After one write has failed, such a file refuses further writes."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -47,10 +51,14 @@ class RecordFile:
 
     @contextmanager
     def _once(self) -> Iterator[None]:
-        """Refuse all writes after a failed one. The file may end in half a record, and a second fsync may succeed
-        though the system dropped the data of the first."""
+        """Guard the write in the block: raise DiskError if it fails, and JournalError if an earlier write has failed.
+
+        A failed write must not be repeated. The file may end in half a record, and a second fsync may succeed although
+        the system has dropped the data of the first.
+        """
         if self._failed:
             raise JournalError(f"{self.path}: an earlier write failed", remedy="start the node again")
+        # The flag is set before the write, so that any exception leaves it set.
         self._failed = True
         with disk_errors(self.path):
             yield
@@ -58,12 +66,18 @@ class RecordFile:
 
 
 class Journal(RecordFile):
-    """Records on disk, in order.
+    """A Journal is an open file of records, to which a node appends durably.
+
+    The constructor reads an existing file, and cuts off a last record that a crash left incomplete.
+
+    Attributes:
+        records: the records that the file had when it was opened, the oldest first. Later writes do not change this
+            list.
 
     Raises:
-        JournalMissing: if the file is missing.
-        JournalCorrupt: if it lost a complete record.
-        DiskError: if it cannot be read or written.
+        JournalMissing: the file does not exist.
+        JournalCorrupt: a record that was written completely is damaged.
+        DiskError: the file cannot be read or written.
     """
 
     def __init__(self, path: Path) -> None:
@@ -72,27 +86,30 @@ class Journal(RecordFile):
             data = _content(path)
             self.records, sound = parse(data, path)
             self._fd = os.open(path, os.O_RDWR | os.O_APPEND)
+            # The incomplete record must go, or it would look like damage once another record follows it.
             if sound < len(data):
                 os.ftruncate(self._fd, sound)
-            # A killed process may have left records, or the file's name, that are readable but not durable.
+            # A killed process may have left records, or the file's name, that are readable but not durable. The node
+            # relies on them from now on, so they must reach the disk.
             flush(self._fd)
             sync(path.parent)
 
     @staticmethod
     def make(path: Path, records: Iterable[bytes] = ()) -> None:
-        """Make `path` a journal of these records, atomically and durably."""
+        """Write a journal file with these records to `path`, atomically and durably. It replaces any file there."""
         replace_file(path, lambda fd: write_all(fd, b"".join(map(frame, records))))
 
     def append(self, records: Iterable[bytes]) -> None:
-        """Add records durably."""
+        """Append the records to the file, and return only when the disk has stored them."""
         with self._once():
             write_all(self._fd, b"".join(map(frame, records)))
             flush(self._fd, metadata=False)
 
     def rewrite(self, records: Iterable[bytes]) -> None:
-        """Replace all records, atomically and durably."""
+        """Replace all records of the file by these, durably. A crash leaves either all old records or all new ones."""
         with self._once():
             self.make(self.path, records)
+            # The old descriptor still refers to the replaced file, where appended records would be lost.
             old, self._fd = self._fd, os.open(self.path, os.O_RDWR | os.O_APPEND)
             os.close(old)
 
@@ -101,7 +118,13 @@ class Journal(RecordFile):
 
 
 def read_records(path: Path) -> list[bytes]:
-    """The records of a journal, which stays as it is. Raises as `Journal`."""
+    """Return the complete records of a journal file, the oldest first, without changing the file.
+
+    Raises:
+        JournalMissing: the file does not exist.
+        JournalCorrupt: a record that was written completely is damaged.
+        DiskError: the file cannot be read.
+    """
     with disk_errors(path):
         return parse(_content(path), path)[0]
 
@@ -114,7 +137,7 @@ def _content(path: Path) -> bytes:
 
 
 def frame(record: bytes) -> bytes:
-    """The bytes of a record in a file."""
+    """Return a record as a journal file stores it: its length and two checksums, the record, and an end mark."""
     assert len(record) <= RECORD_BYTES_MAX
     length = _LENGTH.pack(len(record))
     return _HEAD.pack(length, _checksum(length, 4), _checksum(record, 8)) + record + _END
@@ -125,10 +148,12 @@ def _checksum(data: bytes, length: int) -> bytes:
 
 
 def parse(data: bytes, path: Path) -> tuple[list[bytes], int]:
-    """The records in a file's content, and the bytes that they fill.
+    """Split the content of a journal file into records. Return the complete records, and how many bytes they fill.
+
+    An incomplete last record, as a crash leaves it, is ignored. `path` only names the file in an error.
 
     Raises:
-        JournalCorrupt: if the rest is not what a crash leaves of a record.
+        JournalCorrupt: the data are damaged in a way that an interrupted write cannot explain.
     """
     records: list[bytes] = []
     position = 0
@@ -140,6 +165,7 @@ def parse(data: bytes, path: Path) -> tuple[list[bytes], int]:
                 break
             raise _corrupt(path, position)
         end = begin + _LENGTH.unpack(length)[0] + len(_END)
+        # The length has passed its checksum, so a record that ends beyond the file was never written completely.
         if end > len(data):
             break
         record, mark = data[begin : end - len(_END)], data[end - len(_END) : end]
@@ -153,7 +179,10 @@ def parse(data: bytes, path: Path) -> tuple[list[bytes], int]:
 
 
 def _unwritten(data: bytes, begin: int, end: int) -> bool:
-    """Whether data[begin:end] ends in a tail of zeros that starts at `begin` or at a sector, and goes on to the end."""
+    """Return whether the invalid bytes data[begin:end] can be explained by a write that never reached the disk.
+
+    That is so if the file has only zeros from `begin` on, or from the start of a sector before `end` on.
+    """
     zeros = len(data.rstrip(b"\0"))
     sector = -(-zeros // SECTOR_BYTES) * SECTOR_BYTES
     return zeros <= begin or sector < end

@@ -1,4 +1,4 @@
-"""Rules that clip or weight the points around a centre: geometric median, Huber mean, centred clipping."""
+"""These rules limit how hard far points pull on a centre: the geometric median, Huber means, and centred clipping."""
 
 from math import sqrt
 
@@ -11,50 +11,75 @@ from p2pnode.aggregation.rules.points import Array, RuleResult, WeightedPoints
 from p2pnode.aggregation.rules.pre_aggregation import shortening
 
 STEPS_MAX = 2_000
-"""Most steps of Weiszfeld's algorithm. It converges geometrically, except for medians very near a point. Then either
-result serves learning equally well."""
+"""Weiszfeld's algorithm for the geometric median takes at most this many iterations.
+
+It converges geometrically, except if the median is very near an input point. In that case either of the two serves
+learning equally well.
+"""
 
 TOLERANCE = 1e-12
-"""Weiszfeld's algorithm stops at a step shorter than this times the median distance of the points."""
+"""Weiszfeld's algorithm for the geometric median stops when an iteration moves the estimate by at most this fraction of
+the points' median distance from the estimate.
+"""
 
 REACH = 1e8
-"""Points farther than this times the median distance from the best point are moved to that distance. Their squared
-distances would hide the others in float64. This moves the geometric median by at most 1e-8 of the median distance."""
+"""An outlier that is farther from the most central point than this many times the median distance is moved to that
+distance before a rule runs.
+
+Its squared distances would otherwise hide all others in float64. The move shifts the geometric median by at most 1e-8
+of the median distance.
+"""
 
 
 def geometric_median(points: WeightedPoints) -> RuleResult:
-    """The point with the least sum of distances to the points; if a whole line has it, the first of them on it.
+    """Return the geometric median, the vector that has the least sum of distances to the points.
 
-    Weiszfeld's algorithm on the weights, started at the point of least sum. If that point is not the median, the first
-    step leaves it. The sum then only falls, so no other point is met, where the weights would be infinite.
+    If a whole line segment has the least sum, the result is the first input point on it.
 
-    Source: Weiszfeld; the first step, Vardi and Zhang, The multivariate L1-median, PNAS 97, 2000; in learning RFA,
-        arXiv 1912.13445.
+    The function runs Weiszfeld's algorithm on the points' weights, and starts at the input point with the least sum. If
+    that point is not the median, the first step leaves it. From then on the sum only falls, so the estimate meets no
+    other input point, where the weights would be infinite.
+
+    Source: Weiszfeld. The first step is from Vardi and Zhang, The multivariate L1-median, PNAS 97, 2000. RFA, arXiv
+        1912.13445, uses the rule in learning.
     """
     points = _within_reach(points)
     return points.mean(_weiszfeld(points.squared))
 
 
 def huber_mean(points: WeightedPoints, f: int) -> RuleResult:
-    """The mean on which the f farthest points pull only as hard as the next one; see `huber_weights`."""
+    """Return a weighted mean of the points, on which the f farthest ones pull only as hard as the next farthest one.
+
+    `p2pnode.aggregation.reproducible.huber_weights` computes the weights. With f = 0 the result is the plain mean.
+    """
     points = _within_reach(points) if f else points
     return points.mean(huber_weights(points.squared / -2, f, np.ones(len(points))))
 
 
 def group_huber_mean(points: WeightedPoints, f: int) -> RuleResult:
-    """The Huber mean on which points that pull the same way share one limit; see `group_huber_weights`."""
+    """Return a weighted mean that limits the pull of far points, and also the joint pull of points in one direction.
+
+    So f colluding points cannot simply add up their pulls. `p2pnode.aggregation.reproducible.group_huber_weights`
+    computes the weights.
+    """
     points = _within_reach(points) if f else points
     return points.mean(group_huber_weights(points.squared / -2, f, np.ones(len(points))))
 
 
 def narrow_huber_mean(points: WeightedPoints, f: int) -> RuleResult:
-    """The group Huber mean with a smaller radius; see `narrow_huber_weights`."""
+    """Return a weighted mean that limits the pull of far points and of groups, more tightly than `group_huber_mean`.
+
+    The radius beyond which a point's pull is limited is the (2f+1)-th largest distance from the mean, not the 2f-th.
+    `p2pnode.aggregation.reproducible.narrow_huber_weights` computes the weights.
+    """
     points = _within_reach(points) if f else points
     return points.mean(narrow_huber_weights(points.squared / -2, f, np.ones(len(points))))
 
 
 def _within_reach(points: WeightedPoints) -> WeightedPoints:
-    for _ in range(len(points)):  # once, unless a square overflowed
+    """Return the points with extreme outliers moved closer, so that float64 still resolves the other distances."""
+    # One pass suffices, unless a squared distance has overflowed.
+    for _ in range(len(points)):
         distances = np.sqrt(points.squared)
         best = int(np.argmin(distances.sum(axis=1)))
         reach = REACH * float(np.median(distances[best]))
@@ -65,17 +90,21 @@ def _within_reach(points: WeightedPoints) -> WeightedPoints:
 
 
 def _drawn_in(points: WeightedPoints, best: int, reach: float) -> WeightedPoints:
-    """The points, with those farther than `reach` from point `best` moved to that distance."""
+    """Return the points, with each one that is farther than `reach` from point number `best` moved to that distance."""
     part = shortening(points.squared[best], reach)
     weights = np.diag(part)
     weights[:, best] += 1 - part
     drawn = points.combined(weights)
-    drawn.squared = WeightedPoints(drawn.vectors).squared  # measured, since the old distances hide the near points
+    # The distances are measured anew, because the old ones were too large to resolve the near points.
+    drawn.squared = WeightedPoints(drawn.vectors).squared
     return drawn
 
 
 def _weiszfeld(squared: Array) -> Array:
-    """(q,), the weights of the points in their geometric median, from (q, q) squared distances."""
+    """Return the (q,) weights whose weighted sum of q points is their geometric median, by Weiszfeld's algorithm.
+
+    `squared` is the (q, q) matrix of squared distances between the points.
+    """
     distances = np.sqrt(squared)
     best = int(np.argmin(distances.sum(axis=1)))
     weights: Array = np.eye(len(squared))[best]
@@ -107,16 +136,21 @@ def _normal(weights: Array) -> Array:
 
 
 def _distance(difference: Array, squared: Array) -> float:
-    """‖Σ uⱼ·xⱼ‖ for weights u of sum 0."""
+    """Return the distance between two weighted means of the points, from the `difference` u of their weights.
+
+    That is ‖Σ uⱼ·xⱼ‖, where u adds up to 0. `squared` is the matrix of squared distances between the points xⱼ.
+    """
     return sqrt(max(0.0, -float(difference @ squared @ difference) / 2))
 
 
 def centred_clipping(points: WeightedPoints, tau: float, steps: int, centre: Tensor | None) -> RuleResult:
-    """Move a centre, in each step, by the mean difference of the points from it, each clipped to length τ.
+    """Move a centre `steps` times by the mean of the points' differences from it, and return it. Each difference is
+    first clipped to the length `tau`.
 
-    So f Byzantine vectors move it by at most f·τ/q per step.
+    So f Byzantine points among q move the centre by at most f·tau/q in each step.
 
-    The centre, (d,), starts at the model at the start of the round; without one, at the coordinate-wise median.
+    The centre starts at `centre`, the model at the start of the round, of shape (d,). If that is None, it starts at the
+    coordinate-wise median of the points.
 
     Source: Learning from history, arXiv 2012.10333.
     """
@@ -125,19 +159,20 @@ def centred_clipping(points: WeightedPoints, tau: float, steps: int, centre: Ten
     for _ in range(steps):
         parts = shortening(points.squared_from(at), tau)
         target = points.mean(parts).vector
-        # Exact for equal points, and never beyond the target.
+        # `lerp` is exact for equal points, and never goes beyond the target.
         at = at.lerp(target, float(parts.mean()))
     return points.each(at)
 
 
 def self_centred_clipping(points: WeightedPoints, f: int, own: int, tau: float | None = None) -> RuleResult:
-    """The own point, moved by the mean difference of all q points from it, each clipped to length τ.
+    """Return the node's own point, moved by the mean of all q points' differences from it, each clipped to `tau`.
 
-    This is gossip on a complete graph with weights 1/q. So f Byzantine vectors move it by at most f·τ/q.
+    `own` is the index of the node's own point. The rule is gossip on a complete graph with weights 1/q. So f Byzantine
+    points move the result by at most f·tau/q.
 
-    By default τ is the distance of the (q−f)-th nearest point, the own one included: at most that of the farthest
-    honest point. For f = 1 this is the authors' code. Their theory averages over honest points, which no node can
-    identify.
+    By default, `tau` is the distance to the (q−f)-th nearest point, counting the own one. That is at most the distance
+    to the farthest honest point. For f = 1 the authors' code does the same. Their theory averages over the honest
+    points instead, which no node can identify.
 
     Source: ClippedGossip, arXiv 2202.01545.
     """

@@ -1,15 +1,15 @@
-"""Rules that act on each coordinate alone: mean, median, trimmed mean, and means around these.
+"""These rules aggregate each coordinate on its own: the mean, the median, the trimmed mean, and means around these.
 
-Each takes n ≥ 1 vectors of length d, floating and finite, and returns (d,) of their dtype, on their device. `weights`,
-(m, n), replaces the vectors by m weighted sums of them.
+Each rule takes n ≥ 1 finite floating-point vectors of length d. It returns one vector of shape (d,), with their dtype
+and on their device. The optional `weights`, of shape (m, n), replace the vectors by m weighted sums of them.
 
-Compiled kernels do most of the work; `dispatch` chooses them. This module is the torch fallback and the reference. CPU
-kernels return the same bits, except that they order −0 before +0.
+Compiled kernels do most of the work, and `dispatch` chooses them. This module is the fallback in torch, and the
+reference. The CPU kernels return the same bits, except that they order −0 before +0.
 
-Means are float64 sums, divided. Up to 2²⁹ equal float32 values add up exactly, and rounding is monotone. So a mean
-never leaves the range of its inputs, equal values give that value, and nothing overflows. Sorted values are added by
-rank, so the order of the vectors does not matter. Means of float64 vectors are running means, m ← m + (x − m)/k, with
-the same properties, but they overflow if two values differ by more than the largest number.
+A mean is a float64 sum, divided by the count. Up to 2²⁹ equal float32 values add up exactly, and rounding is monotone.
+So a mean never leaves the range of its inputs, equal values give that value, and nothing overflows. Sorted values are
+added by rank, so the order of the vectors does not matter. Means of float64 vectors are running means, m ← m + (x −
+m)/k. These have the same properties, but overflow if two values differ by more than the largest float.
 """
 
 from collections.abc import Iterator, Sequence
@@ -24,19 +24,28 @@ from p2pnode.aggregation.kernels.sorting_network import comparators
 from p2pnode.aggregation.rows import Rows, each, stack_rows
 
 SORTED_MAX, SORTED_PER_ROW = 256, 8
-"""Largest d, and largest d/n, for torch.sort. There n·log²n operations on rows take up to thirty times as long."""
+"""The fallback uses torch.sort for n vectors of length d if d ≤ `SORTED_MAX`, or if d/n ≤ `SORTED_PER_ROW`. For such
+short vectors, the n·log²n operations of a sorting network take up to thirty times as long.
+"""
 
 BLOCK_PER_THREAD = 65_536
-"""Coordinates per CPU thread and block: enough to outweigh the calls of torch, few enough for the cache."""
+"""On the CPU, vectors are processed in blocks of this many coordinates for each thread. That is enough to outweigh the
+cost of calling torch, and little enough to fit into the cache.
+"""
 
 BLOCK_ON_ACCELERATOR = 4_194_304
-"""Coordinates per block elsewhere. Bounds the scratch memory, and keeps kernels far longer than their launch."""
+"""On a GPU or another accelerator, vectors are processed in blocks of this many coordinates. That bounds the scratch
+memory, and lets a kernel run far longer than its launch takes.
+"""
 
 
 def mean(vectors: Rows) -> Tensor:
-    """The mean. Each coordinate lies within the range of the inputs; their order affects only the rounding."""
+    """Return the plain mean of the vectors.
+
+    Each coordinate of the result lies within the range of the inputs. Their order affects only the rounding.
+    """
     if serves_cpu(vectors):
-        from p2pnode.aggregation.kernels import cpu  # loads a compiler
+        from p2pnode.aggregation.kernels import cpu  # The import is late because it loads a compiler.
 
         return cpu.mean(vectors)
     rows = each(vectors)
@@ -47,13 +56,20 @@ def mean(vectors: Rows) -> Tensor:
 
 
 def median(vectors: Rows, weights: Weights | None = None) -> Tensor:
-    """Per coordinate the median: within the honest range if n ≥ 2f+1. Source: GuanYu, arXiv 1905.03853."""
+    """Return the coordinate-wise median of the n vectors, or of their weighted sums if `weights` is given.
+
+    If at most f vectors are Byzantine and n ≥ 2f+1, each coordinate lies within the range of the honest values.
+
+    Source: GuanYu, arXiv 1905.03853.
+    """
     n = _count(vectors, weights)
     return _mean_of_ranks(vectors, (n - 1) // 2, n // 2 + 1, weights)
 
 
 def trimmed_mean(vectors: Rows, f: int, weights: Weights | None = None) -> Tensor:
-    """Per coordinate the mean without the f lowest and f highest values: within the honest range if n ≥ 2f+1.
+    """Return, for each coordinate, the mean of the n vectors' values without the f lowest and the f highest ones.
+
+    If at most f vectors are Byzantine and n ≥ 2f+1, each coordinate lies within the range of the honest values.
 
     Source: averaging agreement, arXiv 2008.00742.
     """
@@ -61,16 +77,21 @@ def trimmed_mean(vectors: Rows, f: int, weights: Weights | None = None) -> Tenso
 
 
 def mean_around_median(vectors: Rows, keep: int, weights: Weights | None = None) -> Tensor:
-    """Per coordinate the mean of the `keep` ≥ 1 values nearest to the median; ties go to the lower value.
+    """Return, for each coordinate, the mean of the `keep` ≥ 1 values that are nearest to the vectors' median.
 
-    Source: MeaMed, arXiv 1802.10116, with keep = n − f; second phase of Bulyan, arXiv 1802.07927.
+    Of two equally near values, the lower one is kept.
+
+    Source: MeaMed, arXiv 1802.10116, with keep = n − f; the second phase of Bulyan, arXiv 1802.07927.
     """
     n = _count(vectors, weights)
     return _mean_around_ranks(vectors, (n - 1) // 2, n // 2 + 1, keep, weights)
 
 
 def mean_around_trimmed_mean(vectors: Rows, f: int, weights: Weights | None = None) -> Tensor:
-    """Per coordinate the mean of the n − f values nearest to the trimmed mean; ties go to the lower value.
+    """Return, for each coordinate, the mean of the n − f values that are nearest to the n vectors' trimmed mean.
+
+    The trimmed mean leaves out the f lowest and the f highest values. Of two equally near values, the lower one is
+    kept.
 
     Source: Phocas, arXiv 1805.09682.
     """
@@ -79,9 +100,12 @@ def mean_around_trimmed_mean(vectors: Rows, f: int, weights: Weights | None = No
 
 
 def combine_rows(vectors: Rows, weights: Weights) -> Tensor:
-    """(m, d): Σⱼ weights[i, j]·vⱼ as row i, summed in float64. Exact for equal vectors if the weights sum to 1."""
+    """Return m weighted sums of the vectors as an (m, d) tensor, whose row i is Σⱼ weights[i, j]·vectors[j].
+
+    The sums are computed in float64. They are exact for equal vectors if the weights of a row add up to 1.
+    """
     if serves_cpu(vectors):
-        from p2pnode.aggregation.kernels import cpu  # loads a compiler
+        from p2pnode.aggregation.kernels import cpu  # The import is late because it loads a compiler.
 
         return cpu.combine_rows(vectors, weights)
     first = vectors[0]
@@ -92,7 +116,10 @@ def combine_rows(vectors: Rows, weights: Weights) -> Tensor:
 
 
 def blocks(like: Tensor, parts: int = 1) -> Iterator[slice]:
-    """Consecutive slices of the last dimension, of a length that suits the device, divided by `parts`."""
+    """Yield consecutive slices that cover the last dimension of `like`, so that it can be processed block by block.
+
+    A slice has the length that suits the tensor's device, divided by `parts`.
+    """
     on_cpu = like.device.type == "cpu"
     length = (BLOCK_PER_THREAD * torch.get_num_threads() if on_cpu else BLOCK_ON_ACCELERATOR) // parts
     return (slice(start, start + length) for start in range(0, like.shape[-1], length))
@@ -103,16 +130,20 @@ def _count(vectors: Rows, weights: Weights | None) -> int:
 
 
 def _points(vectors: Rows, weights: Weights | None) -> tuple[Rows, dict[str, Weights]]:
-    """The weighted sums; or the rows and `weights` unchanged, for CPU kernels, which sum on the fly."""
+    """Return the vectors that a kernel is to aggregate, and the keyword arguments to call it with.
+
+    CPU kernels compute weighted sums on the fly, so they get the unchanged vectors, and any `weights` as an argument.
+    Other kernels get one tensor with the weighted sums, or with the stacked vectors if there are no weights.
+    """
     if serves_cpu(vectors):
         return vectors, {} if weights is None else {"weights": weights}
     return stack_rows(vectors) if weights is None else combine_rows(vectors, weights), {}
 
 
 def _mean_of_ranks(vectors: Rows, first: int, stop: int, weights: Weights | None = None) -> Tensor:
-    """Per coordinate the mean of the sorted values first, …, stop − 1.
+    """Return, for each coordinate, the mean of the values at the positions first, …, stop − 1 in ascending order.
 
-    Sorts whole rows: torch.sort is slower, except for short ones.
+    The fallback applies a sorting network to whole vectors, because torch.sort is slower except for short ones.
     """
     vectors, options = _points(vectors, weights)
     if compiled := kernels(vectors):
@@ -130,7 +161,10 @@ def _mean_of_ranks(vectors: Rows, first: int, stop: int, weights: Weights | None
 
 
 def _mean_around_ranks(vectors: Rows, first: int, stop: int, keep: int, weights: Weights | None = None) -> Tensor:
-    """Per coordinate the mean of the `keep` values nearest to the mean of the sorted values first, …, stop − 1."""
+    """Return, for each coordinate, the mean of the `keep` values that are nearest to a centre.
+
+    The centre is the mean of the values at the positions first, …, stop − 1 in ascending order.
+    """
     vectors, options = _points(vectors, weights)
     if compiled := kernels(vectors):
         return compiled.mean_around_ranks(vectors, first, stop, keep, **options)
@@ -143,7 +177,11 @@ def _mean_around_ranks(vectors: Rows, first: int, stop: int, keep: int, weights:
 
 
 def _nearest(ordered: Tensor, centre: Tensor, keep: int) -> list[Tensor]:
-    """Per coordinate the `keep` sorted values nearest to the centre: a window that moves up while that is nearer."""
+    """Return `keep` vectors that hold, for each coordinate, the values of `ordered` that are nearest to `centre`.
+
+    Each column of `ordered` must be ascending. A window of `keep` values starts at the bottom, and moves up while the
+    value that it gains is nearer than the one that it loses.
+    """
     values, moves = list(ordered), torch.ones_like(centre, dtype=torch.bool)
     for low in range(len(values) - keep):
         high = low + keep
@@ -154,7 +192,7 @@ def _nearest(ordered: Tensor, centre: Tensor, keep: int) -> list[Tensor]:
 
 
 def _average(rows: Sequence[Tensor]) -> Tensor:
-    """The mean in float64."""
+    """Return the element-wise mean of the tensors, computed and returned in float64."""
     if rows[0].dtype != torch.float64:
         return reduce(torch.add, [row.double() for row in rows]) / len(rows)
     # With a weight ≤ 1/2, lerp adds less than the whole difference. So even when rounded, it stays between its ends.

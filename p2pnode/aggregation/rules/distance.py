@@ -1,7 +1,7 @@
-"""Squared distances between whole vectors, in float64.
+"""This module computes squared Euclidean distances between whole vectors, in float64.
 
-Differences are taken before squares: ‖v‖² + ‖w‖² − 2⟨v, w⟩ would lose the distance of near vectors of large norm, which
-are common late in training. Float32 inputs neither overflow nor underflow.
+It subtracts before it squares. The formula ‖v‖² + ‖w‖² − 2⟨v, w⟩ would lose the distance between near vectors of large
+norm, which are common late in training. Float32 inputs neither overflow nor underflow.
 """
 
 from collections.abc import Sequence
@@ -15,13 +15,15 @@ from p2pnode.aggregation.rows import Rows, each, stack_rows
 from p2pnode.aggregation.rules.coordinate import blocks
 
 PARTS = 4
-"""Parts of a block of `coordinate`: float64 differences take more of the cache."""
+"""Distances are computed in blocks of coordinates that are this many times shorter than those of coordinate-wise rules,
+because float64 differences take more of the cache.
+"""
 
 
 def squared_distances(vectors: Rows, own: Tensor) -> Tensor:
-    """(q,): ‖v − own‖² of each of q vectors of length d."""
+    """Return the squared distance ‖v − own‖² of each of the q vectors from `own`, as a float64 tensor of shape (q,)."""
     if serves_cpu([own, *each(vectors)]):
-        from p2pnode.aggregation.kernels import cpu_distance  # loads a compiler
+        from p2pnode.aggregation.kernels import cpu_distance  # The import is late because it loads a compiler.
 
         return cpu_distance.squared_distances(vectors, own)
     squared = own.new_zeros(len(vectors), dtype=torch.float64)
@@ -32,25 +34,26 @@ def squared_distances(vectors: Rows, own: Tensor) -> Tensor:
 
 
 def squared_norms(vectors: Rows) -> Tensor:
-    """(q,): ‖v‖² of each of q vectors."""
+    """Return the squared length ‖v‖² of each of the q vectors, as a float64 tensor of shape (q,)."""
     if serves_cpu(vectors):
-        from p2pnode.aggregation.kernels import cpu_distance  # loads a compiler
+        from p2pnode.aggregation.kernels import cpu_distance  # The import is late because it loads a compiler.
 
         return cpu_distance.squared_norms(vectors)
     return squared_distances(vectors, torch.zeros_like(vectors[0]))
 
 
 def pairwise_squared_distances(vectors: Rows) -> Tensor:
-    """(q, q), on the CPU: ‖v − w‖² of all pairs of q vectors. Symmetric, 0 on the diagonal.
+    """Return the squared distances ‖v − w‖² between all pairs of the q vectors, as a (q, q) float64 tensor on the CPU.
 
-    The relative error is at most 1e-5. The result for a pair does not depend on its position, to the bit.
+    The matrix is symmetric, and 0 on the diagonal. The relative error is at most 1e-5. The result for a pair has the
+    same bits wherever its two vectors stand among the inputs.
     """
     q = len(vectors)
     squared = torch.zeros(q, q, dtype=torch.float64)
     if q == 1:
         return squared
     if serves_cpu(vectors):
-        from p2pnode.aggregation.kernels import cpu_distance  # loads a compiler
+        from p2pnode.aggregation.kernels import cpu_distance  # The import is late because it loads a compiler.
 
         return cpu_distance.pairwise_squared_distances(vectors)
     total = vectors[0].new_zeros(q * (q - 1) // 2, dtype=torch.float64)
@@ -61,7 +64,8 @@ def pairwise_squared_distances(vectors: Rows) -> Tensor:
 
 
 def _of_pairs(rows: Sequence[Tensor]) -> Tensor:
-    # One pair at a time: a sum over many pairs at once may add the coordinates in an order that depends on the pair.
+    # Each pair is summed alone, because a sum over many pairs at once may add the coordinates in an order that depends
+    # on the pair.
     difference = torch.empty_like(rows[0])
     squared = []
     for one, other in combinations(rows, 2):

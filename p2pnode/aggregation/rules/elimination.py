@@ -1,7 +1,8 @@
-"""Rules that drop the f farthest vectors: from zero, from the model of the round, or from the member's own vector.
+"""These rules drop the f vectors that are farthest from a reference, and average the rest.
 
-The first two, gradient and comparative elimination, are bounded by the length of honest vectors alone. So use them for
-gradients near a common minimum, or models near a common start.
+The reference is zero for gradient elimination, the model at the start of the round for comparative elimination, and the
+node's own vector for the nearest-neighbour rule. The error of the first two is bounded only by the length of the honest
+vectors. So use them for gradients near a common minimum, or for models near a common start.
 """
 
 import numpy as np
@@ -11,22 +12,30 @@ from p2pnode.aggregation.rules.points import Array, RuleResult, WeightedPoints
 
 
 def gradient_elimination(points: WeightedPoints, f: int) -> RuleResult:
-    """The mean of the q−f points of least norm. Source: CGE, arXiv 2101.12316, there a sum."""
+    """Drop the f longest of the points, and return the mean of the others.
+
+    Source: CGE, arXiv 2101.12316, which takes their sum.
+    """
     return _mean_of_least(points, points.squared_norms, f)
 
 
 def comparative_elimination(points: WeightedPoints, f: int, centre: Tensor) -> RuleResult:
-    """The mean of the q−f points nearest to `centre`, (d,), the model at the start of the round.
+    """Drop the f points that are farthest from `centre`, and return the mean of the others.
 
-    Source: CE, arXiv 2108.11769. Its theory also requires f/(q−f) ≤ μ/(3L) of the cost functions.
+    `centre` is the model at the start of the round, of shape (d,).
+
+    Source: CE, arXiv 2108.11769. For q points, its theory also requires f/(q−f) ≤ μ/(3L) of the cost functions.
     """
     return _mean_of_least(points, points.squared_from(centre), f)
 
 
 def nearest_neighbour(points: WeightedPoints, f: int, own: int) -> RuleResult:
-    """The mean of the q−f points nearest to point `own`, itself included; ties go to the lower index.
+    """Drop the f points that are farthest from the node's own point, whose index is `own`, and return the others' mean.
 
-    It is no farther from the own point than the farthest honest point. Source: MoNNA, arXiv 2209.10931, NNA, q = n−f.
+    The own point is always kept, and of two equally far points the one with the lower index. The result is no farther
+    from the own point than the farthest honest point is.
+
+    Source: MoNNA, arXiv 2209.10931, which calls the rule NNA and applies it to n−f points.
     """
     distances = points.squared_from(points.vectors[own])
     distances[own] = -1
@@ -34,4 +43,5 @@ def nearest_neighbour(points: WeightedPoints, f: int, own: int) -> RuleResult:
 
 
 def _mean_of_least(points: WeightedPoints, lengths: Array, f: int) -> RuleResult:
+    """Drop the f points with the largest `lengths`, and return the mean of the others. Ties keep the lower index."""
     return points.mean_of(np.argsort(lengths, kind="stable")[: len(points) - f].tolist())

@@ -1,6 +1,7 @@
-"""Rules by Krum's score: Krum, Multi-Krum, Bulyan and Multi-Bulyan.
+"""These rules select vectors by Krum's score: Krum, Multi-Krum, Bulyan and Multi-Bulyan.
 
-The score of a point is the sum of its squared distances to its q−f−2 nearest others. Ties go to the lower index.
+Among q points, a point's score is the sum of its squared distances to the q−f−2 nearest other points. A lower score is
+better, and of two equal scores the one with the lower index wins.
 """
 
 from functools import partial
@@ -12,24 +13,31 @@ from p2pnode.aggregation.rules.points import Array, RuleResult, WeightedPoints
 
 
 def scores(squared: Array, f: int) -> Array:
-    """The Krum scores, (q,), from (q, q) squared distances.
+    """Return the Krum score of each of q points: the sum of its squared distances to its q−f−2 nearest other points.
 
-    Bulyan also scores its last 2f+1 or 2f+2 points, where q−f−2 may be 0. Then one neighbour counts, if there is one.
+    `squared` is the (q, q) matrix of squared distances. Bulyan also scores its last 2f+1 or 2f+2 points, where q−f−2
+    may be 0. Then the nearest neighbour counts, if there is one.
     """
     q = len(squared)
-    others = squared + np.diag(np.full(q, np.inf))  # an equal point is a neighbour, the point itself is not
+    # A point is not its own neighbour, but another point at distance 0 is one.
+    others = squared + np.diag(np.full(q, np.inf))
     nearest = np.sort(others, axis=1)[:, : min(max(1, q - f - 2), q - 1)]
     total: Array = nearest.sum(axis=1)
     return total
 
 
 def krum(points: WeightedPoints, f: int) -> RuleResult:
-    """The point with the lowest score. Source: Krum, arXiv 1703.02757."""
+    """Return the one of the q points that has the least sum of squared distances to its q−f−2 nearest neighbours.
+
+    Source: Krum, arXiv 1703.02757.
+    """
     return points.mean_of([int(np.argmin(scores(points.squared, f)))])
 
 
 def multi_krum(points: WeightedPoints, f: int, m: int | None = None) -> RuleResult:
-    """The mean of the m points with the lowest scores, by default q−f−2.
+    """Return the mean of the m points that have the lowest Krum scores. For q points, m is q−f−2 by default.
+
+    A point's score is the sum of its squared distances to its q−f−2 nearest neighbours.
 
     Source: Krum, arXiv 1703.02757; Multi-Krum, arXiv 1905.04374.
     """
@@ -37,15 +45,18 @@ def multi_krum(points: WeightedPoints, f: int, m: int | None = None) -> RuleResu
 
 
 def multi_krum_most(q: int, f: int) -> int:
-    """The largest m: q−f−2, but at least 1."""
+    """Return the largest number of the q points that Multi-Krum may average, which is q−f−2, but at least 1."""
     return max(1, q - f - 2)
 
 
 def bulyan(points: WeightedPoints, f: int) -> RuleResult:
-    """Per coordinate, the mean of the q−4f values nearest to the median of q−2f points that Krum selects one by one.
+    """Select q−2f of the q points by Krum, and return for each coordinate the mean of the q−4f values nearest their
+    median.
 
-    After each selection the remaining points are scored again. No averaged value is farther from that median than some
-    honest value. Source: Bulyan, arXiv 1802.07927.
+    Krum selects the points one by one, and scores the remaining points again after each selection. No averaged value is
+    farther from that median than some honest value.
+
+    Source: Bulyan, arXiv 1802.07927.
     """
     q = len(points)
     remaining = np.arange(q)
@@ -59,10 +70,13 @@ def bulyan(points: WeightedPoints, f: int) -> RuleResult:
 
 
 def multi_bulyan(points: WeightedPoints, f: int) -> RuleResult:
-    """Per coordinate, the mean of the q−4f−2 values nearest to the median of q−2f−2 means by Multi-Krum.
+    """Aggregate q points by Multi-Bulyan, which takes a mean around the median of several results of Multi-Krum.
 
-    Mean k = 0, 1, … averages the q−f−2−k best of the remaining points. Then the best one is removed, and the rest are
-    scored again. Source: Multi-Bulyan, arXiv 1905.04374.
+    It first computes q−2f−2 means. Mean k = 0, 1, … averages the q−f−2−k remaining points with the best Krum scores.
+    Then the best point is removed, and the rest are scored again. For each coordinate, the result is the mean of those
+    q−4f−2 values of these means that are nearest to their median.
+
+    Source: Multi-Bulyan, arXiv 1905.04374.
     """
     q = len(points)
     most = multi_krum_most(q, f)

@@ -1,6 +1,6 @@
-"""Pre-aggregations: steps that replace the points by weighted sums of them before a rule runs.
+"""A pre-aggregation is a step that replaces the input vectors by weighted sums of them before a rule aggregates them.
 
-Each step is a matrix of weights, so most pipelines need no further pass over the vectors.
+Each such step only computes a matrix of weights, so most pipelines need no further pass over the vectors.
 """
 
 from random import Random
@@ -11,7 +11,9 @@ from p2pnode.aggregation.rules.points import Array, WeightedPoints
 
 
 def nearest_neighbour_mixing(points: WeightedPoints, f: int) -> WeightedPoints:
-    """Replace each point by the mean of the q−f nearest to it, itself included; ties go to the lower index.
+    """Return new points, in which each of the q points is replaced by the mean of the q−f points nearest to it.
+
+    A point counts among its own nearest points. Of two equally near points, the one with the lower index is taken.
 
     Source: NNM, arXiv 2302.01772.
     """
@@ -23,10 +25,12 @@ def nearest_neighbour_mixing(points: WeightedPoints, f: int) -> WeightedPoints:
 
 
 def bucketing(points: WeightedPoints, s: int, seed: int) -> WeightedPoints:
-    """The means of ⌈q/s⌉ random buckets of s points, the last one possibly smaller. Source: arXiv 2006.09365.
+    """Deal the q points at random into ⌈q/s⌉ buckets of s points, and return the buckets' means as new points.
 
-    f Byzantine vectors spoil at most f buckets. Only `seed` and q determine the buckets. Change the seed every round,
-    or a Byzantine node knows its bucket before it sends.
+    The last bucket may be smaller. f Byzantine vectors spoil at most f buckets. The shuffle depends only on `seed` and
+    q. Change the seed in every round, or a Byzantine node knows its bucket before it sends.
+
+    Source: arXiv 2006.09365.
     """
     q = len(points)
     order = Random(f"bucketing {seed}").sample(range(q), q)
@@ -38,18 +42,24 @@ def bucketing(points: WeightedPoints, s: int, seed: int) -> WeightedPoints:
 
 
 def clip(points: WeightedPoints, c: float) -> WeightedPoints:
-    """Shorten every point longer than c > 0 to length c."""
+    """Return the points, with every one whose Euclidean length exceeds c > 0 scaled down to the length c."""
     return points.combined(np.diag(shortening(points.squared_norms, c)))
 
 
 def adaptive_robust_clip(points: WeightedPoints, f: int) -> WeightedPoints:
-    """Shorten the ⌊2f(q−f)/q⌋ longest points to the length of the next one. Source: ARC, arXiv 2405.14432."""
+    """Return the q points, with the ⌊2f(q−f)/q⌋ longest ones scaled down to the length of the next longest one.
+
+    Source: ARC, arXiv 2405.14432.
+    """
     q = len(points)
     clipped = 2 * f * (q - f) // q
     return clip(points, float(np.sqrt(np.sort(points.squared_norms)[q - clipped - 1])))
 
 
 def shortening(squared: Array, length: float) -> Array:
-    """The factors that shorten vectors of these squared lengths to at most `length`."""
+    """Return, for each squared length in `squared`, the factor that scales such a vector down to at most `length`.
+
+    The factor is 1 for a vector that is short enough.
+    """
     lengths = np.sqrt(squared)
     return np.divide(length, lengths, out=np.ones_like(lengths), where=lengths > length)

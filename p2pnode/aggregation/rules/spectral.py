@@ -1,4 +1,4 @@
-"""Rules by the largest eigenvalue of a covariance: SMEA searches all subsets, CAF filters by weights.
+"""These rules average vectors whose covariance has a small largest eigenvalue. SMEA searches subsets, and CAF filters.
 
 The covariance of q points has the same nonzero eigenvalues as the (q, q) matrix of their inner products about the mean
 μ. These follow from the squared distances D: ⟨x_i − μ, x_j − μ⟩ = −½ (D − D̄_i − D̄_j + D̄)_ij, with weighted means D̄.
@@ -12,11 +12,13 @@ import torch
 from p2pnode.aggregation.rules.points import Array, RuleResult, WeightedPoints
 
 BATCH = 1024
-"""Subsets whose eigenvalues are computed together."""
+"""The rule SMEA computes the eigenvalues for this many subsets of the points in one call."""
 
 
 def smallest_maximum_eigenvalue(points: WeightedPoints, f: int) -> RuleResult:
-    """The mean of the q−f points whose covariance has the smallest maximum eigenvalue; ties go to the first subset.
+    """Return the mean of that subset of q−f of the q points whose covariance has the smallest maximum eigenvalue.
+
+    The function tries all subsets. Of several equally good ones, it takes the lexicographically first.
 
     Source: SMEA, arXiv 2302.04787.
     """
@@ -33,11 +35,13 @@ def smallest_maximum_eigenvalue(points: WeightedPoints, f: int) -> RuleResult:
 
 
 def covariance_filter(points: WeightedPoints, f: int) -> RuleResult:
-    """The weighted mean whose covariance has the least maximum eigenvalue among all passes of a filter.
+    """Return a weighted mean of the q points, after filtering out those that stand out in the direction of most
+    variance.
 
-    All weights start at 1. While their sum exceeds q−2f, a pass multiplies each by 1 − p/max p. Here p is the squared
-    distance from the weighted mean along the top eigenvector, and the maximum is over points of positive weight. So
-    each pass removes a point, and there are at most q−1 passes.
+    All weights start at 1. While their sum exceeds q−2f, a pass multiplies each weight by 1 − p/max p. Here p is the
+    point's squared distance from the weighted mean along the covariance's top eigenvector, and the maximum is over the
+    points of positive weight. So each pass removes a point, and there are at most q−1 passes. The result uses the
+    weights of the pass whose covariance has the smallest maximum eigenvalue.
 
     Source: CAF, Towards trustworthy federated learning with untrusted participants, ICML 2025.
     """
@@ -49,7 +53,8 @@ def covariance_filter(points: WeightedPoints, f: int) -> RuleResult:
         mass = weights[rows]
         share, root = mass / mass.sum(), np.sqrt(mass / mass.sum())
         gram = _inner_products(points.squared[np.ix_(rows, rows)], share)
-        # With torch: NumPy's library would start threads that keep the cores busy afterwards.
+        # torch computes the eigenvectors, because NumPy's library would start threads that keep the cores busy
+        # afterwards.
         covariance = torch.from_numpy(gram * root[:, None] * root)
         values, directions = (part.numpy() for part in torch.linalg.eigh(covariance))
         if values[-1] < least:
@@ -61,7 +66,11 @@ def covariance_filter(points: WeightedPoints, f: int) -> RuleResult:
 
 
 def _inner_products(squared: Array, share: Array | None = None) -> Array:
-    """The inner products, (…, q, q), about the mean by (q,) weights of sum 1, equal by default."""
+    """Return the inner products of q points about their weighted mean, computed from their squared distances.
+
+    `squared` and the result have the shape (…, q, q). `share` has the mean's (q,) weights, which add up to 1 and are
+    equal by default.
+    """
     q = squared.shape[-1]
     share = np.full(q, 1 / q) if share is None else share
     of_rows = squared @ share

@@ -1,8 +1,9 @@
-"""Minimum-diameter averaging: the rule that selects the tightest subset of the vectors.
+"""This module implements minimum-diameter averaging, the rule that averages the tightest subset of the input vectors.
 
-The distances alone decide which subset that is. A subset has diameter at most D if it keeps at most one of any two rows
-farther apart than D. So the rows left out are a vertex cover of the graph of these pairs. A search tree finds out
-whether f rows suffice; its size depends on f, not on the number of subsets.
+The distances alone decide which subset that is. Two vectors, called rows here, are in *conflict* if they are farther
+apart than D. A subset has a diameter of at most D if it keeps at most one row of each conflict. So the rows that it
+leaves out are a vertex cover of the graph of conflicts. A search tree finds out whether f rows suffice for such a
+cover. The tree's size depends on f, not on the number of subsets.
 """
 
 from bisect import bisect_left
@@ -15,32 +16,37 @@ from p2pnode.aggregation.rules.points import RuleResult, WeightedPoints
 from p2pnode.errors import ConfigError
 
 WORK_MAX = 1_500_000
-"""Most row inspections in one search: about a second, at 0.5 to 0.9 μs each. It suffices for any distances if f ≤ 16
-and q ≤ 5f+1, as with n = 6f+1 members, or if f ≤ 8 and q ≤ 1024. There, no Byzantine vector can cause a refusal."""
+"""The search for the tightest subset gives up after inspecting this many rows, which takes about a second.
+
+One inspection takes 0.5 to 0.9 μs. The limit suffices for any distances among q vectors if f ≤ 16 and q ≤ 5f+1, as with
+n = 6f+1 members, or if f ≤ 8 and q ≤ 1024. Within these bounds, no Byzantine vector can make the search give up.
+"""
 
 
 def minimum_diameter(points: WeightedPoints, f: int) -> RuleResult:
-    """The mean of the q − f points with the least diameter, which is at most that of any q − f honest points.
+    """Return the mean of that subset of q − f of the q points whose diameter, its largest distance, is the smallest.
 
-    If q ≥ 2f+1, some honest point is among them, and the mean is within that diameter of it. If several subsets have
-    the least diameter, the lexicographically first sorted indices win. Such ties are common, since subsets may share
-    their farthest pair. So another order of the points may give another mean, but never another diameter.
+    This diameter is at most that of any q − f honest points. If q ≥ 2f+1, the subset has an honest point, and the mean
+    is within the diameter of that point. If several subsets have the smallest diameter, the one whose sorted indices
+    are lexicographically first wins. Such ties are common, since subsets may share their farthest pair. So another
+    order of the points may give another mean, but never another diameter.
 
     Raises:
-        ConfigError: the search exceeds `WORK_MAX`.
+        ConfigError: the search needs more than `WORK_MAX` steps.
 
-    Source: averaging agreement, arXiv 2008.00742, MDA, which leaves ties open. There q = n − f.
+    Source: averaging agreement, arXiv 2008.00742, which calls the rule MDA, leaves ties open, and has q = n − f.
     """
     return points.mean_of(tightest(points.squared, f))
 
 
 def tightest(squared: NDArray[np.float64], f: int) -> list[int]:
-    """The q − f rows with the least diameter, ascending, from (q, q) squared distances.
+    """Return the ascending indices of the q − f vectors whose largest distance from each other is the smallest.
 
-    Inspects at most q·1.47^f·(2.3·⌈log₂ m⌉ + 4.8) rows, for m different distances.
+    `squared` is the (q, q) matrix of squared distances. If it has m different values, the search inspects at most
+    q·1.47^f·(2.3·⌈log₂ m⌉ + 4.8) rows.
 
     Raises:
-        ConfigError: the search exceeds `WORK_MAX`.
+        ConfigError: the search needs more than `WORK_MAX` steps.
     """
     search = _Search(len(squared), f)
     diameters = np.unique(squared)
@@ -53,23 +59,27 @@ def tightest(squared: NDArray[np.float64], f: int) -> list[int]:
 
 
 def _conflicts(squared: NDArray[np.float64], most: float) -> list[int]:
-    """For each row, the rows farther from it than `most`, as bits of an integer."""
+    """Return a bit mask for each vector, in which bit j is set if its squared distance from vector j exceeds `most`."""
     packed = np.packbits(squared > most, axis=1, bitorder="little")
     return [int.from_bytes(row.tobytes(), "little") for row in packed]
 
 
 class _Search:
-    """Finds at most f of q rows whose removal ends all conflicts (see `_conflicts`), within `WORK_MAX`."""
+    """This search finds at most f of q vectors whose removal leaves no conflict, which is a pair that is too far apart.
+
+    It raises ConfigError once all its calls together have taken more than `WORK_MAX` steps.
+    """
 
     def __init__(self, q: int, f: int) -> None:
         self.q, self.f = q, f
         self._work = 0
 
     def first_kept(self, conflicts: list[int]) -> list[int]:
-        """The lexicographically first q − f rows without conflict, which must exist.
+        """Return the lexicographically first q − f indices of vectors of which no two are in conflict. They must exist.
 
-        Each search decides on one row. It leaves out that row or all rows in conflict with it, so there are at most f
-        searches.
+        `conflicts` has a bit mask for each vector, of the vectors that are too far from it. Each call of `covers`
+        decides on one vector, and leaves out either that vector or all in conflict with it. So there are at most f such
+        calls.
         """
         live, spare, kept = (1 << self.q) - 1, self.f, []
         for row in range(self.q):
@@ -85,10 +95,11 @@ class _Search:
         return kept[: self.q - self.f]
 
     def covers(self, conflicts: list[int], live: int, spare: int) -> bool:
-        """Whether at most `spare` of the live rows cover every conflict between live rows.
+        """Return whether removing at most `spare` of the vectors in the bit mask `live` ends all conflicts among them.
 
-        No search tree has more than 2.3·1.47^spare nodes: T(k) = T(k−1) + T(k−3) + 1 while some row has three
-        conflicts, and cycles, of at least three rows, halve the rest.
+        `conflicts` has a bit mask for each vector, of the vectors that are too far from it. No search tree has more
+        than 2.3·1.47^spare nodes: T(k) = T(k−1) + T(k−3) + 1 while some vector has three conflicts, and cycles, which
+        have at least three vectors, halve the rest.
         """
         tree: list[tuple[Collection[int], int, int]] = [(range(self.q), live, spare)]
         while tree:
@@ -114,10 +125,14 @@ class _Search:
 
 
 def _branches(conflicts: list[int], degrees: dict[int, int], live: int, spare: int) -> list[tuple[int, int]]:
-    """The next (live rows, spare) to search. The caller tries the last one first.
+    """Return the children of a node in the search for a vertex cover. The caller tries the last one first.
 
-    Either the row with most conflicts is in the cover, or all rows in conflict with it are, if `spare` allows. If a row
-    has a single conflict, the cover may always take the other row. `degrees` maps live rows to their conflicts.
+    Each child is a pair: the bit mask of the remaining vectors, and the number of vectors that may still be removed.
+    Either the vector with the most conflicts is removed, or all vectors in conflict with it are, if `spare` allows
+    that. If a vector has a single conflict, it is always safe to remove the other vector. The list is empty if `spare`
+    removals cannot suffice.
+
+    `degrees` maps each remaining vector that has conflicts to their number.
     """
     most = max(degrees.values())
     if sum(degrees.values()) > 2 * spare * most:

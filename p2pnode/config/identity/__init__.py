@@ -1,1 +1,1 @@
-"""A node's key: how it is stored, and how it signs and verifies."""
+"""This package stores a node's private key, signs with it, and verifies the signatures of other members."""

@@ -1,11 +1,11 @@
-"""Batch signatures: one Ed25519 signature on several statements, valid for each of them alone.
+"""A batch signature is one Ed25519 signature on several statements, which is valid for each of them alone.
 
     batch signature: Ed25519 on DOMAIN ‖ hashes (64 bytes), then the hashes
     hashes: BLAKE3 of each statement (32 bytes each), increasing, `BATCH_MIN` … `BATCH_MAX` of them
 
-To forge it for another statement takes a forged signature or a collision of BLAKE3. The domain separates it from a
-signature on one statement, and the order gives each set of statements one encoding. Its signer vouches for all
-statements, so a node verifies the signature once for all.
+A statement is a byte string that a member signs, such as a proposal or an echo. To make a batch signature valid for
+another statement, an attacker must forge an Ed25519 signature or find a collision of BLAKE3. The signer vouches for all
+statements of the batch, so a node needs to verify the Ed25519 signature only once for all of them.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,33 +16,46 @@ import blake3
 from p2pnode.protocols.header import SIGNATURE_BYTES, Signature
 
 DOMAIN = b"p2pnode/joint/v1\0"
+"""This prefix begins the bytes that a batch signature signs, so that it cannot pass for a signature on one statement.
+"""
 
 BATCH_MIN, BATCH_MAX = 2, 8
-"""Statements under one signature. More would make certificates longer, and save little."""
+"""One batch signature covers at least `BATCH_MIN` and at most `BATCH_MAX` statements. Larger batches would make
+certificates longer, and would save little.
+"""
 
 BATCH_MEMBERS_MAX = 256
-"""The largest network with batch signatures: in larger ones, a certificate of them exceeds a message."""
+"""Only networks of at most this many members use batch signatures. In a larger network, a certificate that consists of
+batch signatures would not fit into one message.
+"""
 
 HASH_BYTES = 32
 
 LENGTHS = frozenset(
     {SIGNATURE_BYTES} | {SIGNATURE_BYTES + HASH_BYTES * count for count in range(BATCH_MIN, BATCH_MAX + 1)}
 )
-"""Bytes of a signature of either kind."""
+"""This set holds every valid length of a signature, in bytes: that of an ordinary one, and that of each batch size."""
 
 
 def enabled_for(n: int) -> bool:
-    """Whether a network of n members makes and accepts batch signatures."""
+    """Return whether a network of n members is small enough to make and accept batch signatures."""
     return n <= BATCH_MEMBERS_MAX
 
 
 def signatures(count: int) -> int:
-    """The fewest signatures for `count` statements."""
+    """Return how many signatures are needed for `count` statements, if each signature covers up to `BATCH_MAX`."""
     return -(-count // BATCH_MAX)
 
 
 def sign_batch(sign: Callable[[bytes], Signature], statements: Sequence[bytes]) -> dict[bytes, Signature]:
-    """A signature for each statement, shared by up to `BATCH_MAX`. A single statement gets an ordinary one."""
+    """Sign the statements in batches of up to `BATCH_MAX`, and return a map from each statement to its signature.
+
+    The statements of one batch share one signature. A statement that is alone in its batch gets an ordinary signature.
+
+    Args:
+        sign: the function that makes an ordinary Ed25519 signature on bytes.
+    """
+    # A repeated statement would repeat its hash, and verifiers accept only strictly increasing hashes.
     distinct = list(dict.fromkeys(statements))
     signed: dict[bytes, Signature] = {}
     for first in range(0, len(distinct), BATCH_MAX):
@@ -54,9 +67,14 @@ def sign_batch(sign: Callable[[bytes], Signature], statements: Sequence[bytes]) 
 
 
 def batch_hashes(statement: bytes, signature: Signature) -> bytes | None:
-    """The hashes in a well-formed batch signature that includes this statement; None for any other."""
+    """Return the concatenated statement hashes that a batch signature carries, if one of them is this statement's.
+
+    Return None if the signature is malformed, or does not include the statement. The caller must still verify the
+    Ed25519 signature on the hashes.
+    """
     hashes = signature[SIGNATURE_BYTES:]
     each = [hashes[begin : begin + HASH_BYTES] for begin in range(0, len(hashes), HASH_BYTES)]
+    # The strict order gives each set of statements exactly one encoding.
     increasing = all(one < other for one, other in pairwise(each))
     return hashes if len(signature) in LENGTHS and increasing and _hash(statement) in each else None
 

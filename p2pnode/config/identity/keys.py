@@ -1,6 +1,8 @@
-"""A node's identity: an Ed25519 key that signs its messages, and a certificate of the same key for its links.
+"""This module holds a node's identity: an Ed25519 key, which signs its messages and also authenticates its TLS links.
 
-This module signs and verifies bytes. `p2pnode.protocols.header` separates the domains of statements.
+The module signs and verifies plain bytes, called statements. `p2pnode.protocols.header` gives each kind of statement
+its own prefix, so that a signature on one kind never counts for another. A key file is *sealed* if a passphrase
+encrypts it.
 """
 
 import base64
@@ -37,42 +39,56 @@ from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.protocols.header import SIGNATURE_BYTES, PeerId, Signature, Verify
 from p2pnode.system.files import replace_file, write_all
 
-_NEVER_EXPIRES = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)  # RFC 5280, 4.1.2.5
-_LONG_AGO = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)  # valid under a wrong clock
+_NEVER_EXPIRES = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
+"""Every certificate ends at this date, which means that it never expires (RFC 5280, 4.1.2.5)."""
+_LONG_AGO = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)
+"""Every certificate begins at this past date, so that it is also valid on a machine whose clock is behind."""
 _FOREIGN = (UnsupportedAlgorithm, x509.InvalidVersion, InternalError)
-"""Errors of the library for kinds of keys and certificates that it does not support."""
+"""The library `cryptography` raises these errors for kinds of keys and certificates that it does not support."""
 
 PassphrasePrompt: TypeAlias = Callable[[], bytes]
-"""Returns the passphrase of a sealed key. Nothing calls it for a key in clear."""
+"""A function of this type returns the passphrase of an encrypted key file. It is never called for an unencrypted one.
+"""
 
 SEAL_PASSES = 3
 SEAL_MEMORY_BYTES = 256 * 2**20
-"""Argon2id cost of one guess: half a second of a core, and memory that slows down GPUs. It is libsodium's "moderate";
-RFC 9106, 4 recommends at least 64 MiB."""
+"""Argon2id uses this much memory, in `SEAL_PASSES` passes, to derive the encryption key of a key file from a
+passphrase.
+
+One guess of a passphrase then costs half a second of a core, and the memory slows down GPUs. This is libsodium's level
+"moderate". RFC 9106, section 4, recommends at least 64 MiB.
+"""
 
 SEAL_PASSES_MAX = 16
 SEAL_MEMORY_BYTES_MAX = 2**30
-"""Largest cost that a key file may demand."""
+"""An encrypted key file may demand at most this much memory, and `SEAL_PASSES_MAX` passes, of Argon2id. The file states
+its own cost, so without a limit it could exhaust the machine.
+"""
 
 _KEY_BYTES_MAX = 16 * 1024
+"""A node reads at most this many bytes of a key file."""
 
 _BATCHES_CACHED = 1024
-"""Verified batch signatures in the cache: some 0.7 MiB, the echoes of one slot among a hundred members."""
+"""A verifier caches its results for this many batch signatures. They take about 0.7 MiB, and suffice for the echoes of
+one slot (one broadcast by every member) among a hundred members.
+"""
 
 _SEALED = "P2PNODE SEALED KEY"
 _SEALED_BEGIN = f"-----BEGIN {_SEALED}-----".encode()
 _SEAL_VERSION = 1
 _SEAL_HEAD = struct.Struct(f">BII{argon2id.SALTBYTES}s")
-"""Version, passes, bytes of memory, salt; authenticated with the encrypted key."""
+"""The header of an encrypted key file holds the format's version, and the passes, bytes of memory and salt of Argon2id.
+The header is not encrypted, but it is authenticated together with the encrypted key.
+"""
 
 _SEED_BYTES = 32
 _BOX_BYTES = Aead.NONCE_SIZE + _SEED_BYTES + Aead.MACBYTES
 _CHECKSUM_BYTES = 16
-"""Distinguishes a damaged file from a wrong passphrase."""
+"""An encrypted key file ends in a checksum of this many bytes, which tells a damaged file from a wrong passphrase."""
 
 
 def no_passphrase() -> bytes:
-    """The prompt of a process that cannot ask."""
+    """Raise ConfigError in place of returning a passphrase. This is the prompt of a process that cannot ask for one."""
     raise ConfigError(
         "it is sealed by a passphrase",
         remedy="`p2pnode unseal` its home, or run it by `p2pnode run`",
@@ -81,10 +97,14 @@ def no_passphrase() -> bytes:
 
 
 class NodeKey:
-    """An Ed25519 private key. Its PEM file is readable by its owner alone: PKCS #8, or sealed by a passphrase.
+    """A NodeKey is a node's Ed25519 private key. It signs statements, and reads and writes its own key file.
 
-    A sealed key is, in base64: version 1 (1 byte), passes and memory in bytes of Argon2id (4 each, big endian), salt
-    (16), nonce (24), the key encrypted by XChaCha20-Poly1305 (32 + 16), and a BLAKE3 checksum (16).
+    Only the file's owner can read the file. It is PEM, and holds the key either unencrypted (PKCS #8) or sealed, which
+    means encrypted with a passphrase.
+
+    A sealed file holds these fields in base64: the version 1 (1 byte), the passes and the bytes of memory of Argon2id
+    (4 bytes each, big endian), the salt (16), the nonce (24), the key encrypted by XChaCha20-Poly1305 (32 + 16), and a
+    BLAKE3 checksum (16).
     """
 
     def __init__(self, key: Ed25519PrivateKey) -> None:
@@ -93,19 +113,20 @@ class NodeKey:
 
     @classmethod
     def generate(cls) -> "NodeKey":
+        """Return a new random key."""
         return cls(Ed25519PrivateKey.generate())
 
     @classmethod
     def of_seed(cls, seed: bytes) -> "NodeKey":
-        """The key of a 32-byte seed, for reproducible simulations."""
+        """Return the key whose 32 private bytes are `seed`. Simulations use this to get the same keys in every run."""
         return cls(Ed25519PrivateKey.from_private_bytes(seed))
 
     @classmethod
     def load(cls, path: Path, ask: PassphrasePrompt = no_passphrase) -> "NodeKey":
-        """Read a key file. `ask` returns the passphrase if the key is sealed.
+        """Read a private key from its file. If the file is encrypted, call `ask` for the passphrase.
 
         Raises:
-            ConfigError: if the file is missing, unreadable, damaged or not an Ed25519 key, or the passphrase is wrong.
+            ConfigError: the file is missing, unreadable, damaged or not an Ed25519 key, or the passphrase is wrong.
         """
         try:
             with path.open("rb") as file:
@@ -129,48 +150,62 @@ class NodeKey:
         return cls(key)
 
     def save(self, path: Path, passphrase: bytes | None = None) -> None:
-        """Write a new key file durably, sealed if there is a passphrase.
+        """Write this key durably to a new file. If a passphrase is given, encrypt the key with it.
 
         Raises:
-            ConfigError: if the file exists.
-            DiskError: if the disk fails.
+            ConfigError: the file exists already. A key is never overwritten.
+            DiskError: the file cannot be written.
         """
+        # Unlike `exists`, `lexists` also sees a link to a key on a disk that is not mounted.
         if os.path.lexists(path):
             raise ConfigError(f"key {path}: exists; move it away first, a key is never overwritten", code="key.exists")
         self.resave(path, passphrase)
 
     def resave(self, path: Path, passphrase: bytes | None = None) -> None:
-        """Replace this key's file atomically: sealed by another passphrase, or in clear."""
+        """Write this key to `path`, and atomically replace any file there.
+
+        The new file is encrypted with the passphrase, or is unencrypted if the passphrase is None.
+        """
         content = self.pem() if passphrase is None else _sealed(self._key.private_bytes_raw(), passphrase)
         replace_file(path, lambda fd: write_all(fd, content))
 
     def pem(self) -> bytes:
-        """The private key in clear, PEM. Never write it to disk if the key's file is sealed."""
+        """Return the unencrypted private key as PEM. Never write it to disk if the owner has encrypted the key file."""
         return self._key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
     @property
     def public_key(self) -> bytes:
-        """32 bytes."""
+        """Return the 32 raw bytes of the Ed25519 public key."""
         return self._key.public_key().public_bytes_raw()
 
     @property
     def private_bytes(self) -> bytes:
-        """32 bytes, which also open the boxes of secure aggregation. Never log or store them."""
+        """Return the 32 raw bytes of the private key. Never log or store them.
+
+        These bytes also decrypt what peers encrypt for this node in secure aggregation.
+        """
         return self._key.private_bytes_raw()
 
     def sign(self, statement: bytes) -> Signature:
-        """The 64-byte signature, deterministic (RFC 8032)."""
+        """Return the 64-byte Ed25519 signature on `statement`. Signing is deterministic (RFC 8032)."""
         return self._signing.sign(statement).signature
 
     def secret(self, purpose: str, about: bytes) -> bytes:
-        """32 bytes that only this key gives, for a purpose that no other code names."""
+        """Derive a 32-byte secret from the private key. The same key and arguments always give the same secret.
+
+        Args:
+            purpose: a fixed text that names the secret's use. No other use may have the same text, or the two uses
+                could get the same secret.
+            about: bytes that tell several secrets of one purpose apart, such as the hash of a network.
+        """
         return blake3.blake3(self._key.private_bytes_raw() + about, derive_key_context=purpose).digest()
 
     def certificate(self, name: str, serial: int | None = None) -> str:
-        """A self-signed X.509 certificate of this key, PEM, which the genesis pins.
+        """Return a self-signed X.509 certificate of this key, as PEM. The genesis lists it, and TLS links present it.
 
         Args:
-            serial: its serial number, for reproducible simulations. By default it is random.
+            name: the member's name, which becomes the certificate's subject and issuer.
+            serial: the certificate's serial number, which a reproducible simulation fixes. By default it is random.
         """
         subject = _common_name(name)
         builder = x509.CertificateBuilder(
@@ -180,22 +215,29 @@ class NodeKey:
 
 
 def _sealed(seed: bytes, passphrase: bytes) -> bytes:
+    """Return the content of a key file in which the passphrase encrypts `seed`, the 32 bytes of a private key."""
     head = _SEAL_HEAD.pack(_SEAL_VERSION, SEAL_PASSES, SEAL_MEMORY_BYTES, random(argon2id.SALTBYTES))
     return _armoured(head + Aead(_derive_key(head, passphrase)).encrypt(seed, head))
 
 
 def _armoured(sealed: bytes) -> bytes:
+    """Return the text of a key file: the header and encrypted key with a checksum, in base64, between PEM lines."""
     text = base64.encodebytes(sealed + blake3.blake3(sealed).digest(length=_CHECKSUM_BYTES)).decode()
     return f"-----BEGIN {_SEALED}-----\n{text}-----END {_SEALED}-----\n".encode()
 
 
 def _unsealed(data: bytes, ask: PassphrasePrompt) -> bytes:
-    """Decrypt a sealed key file. A damaged or costly one fails before it asks for the passphrase."""
+    """Decrypt the content of an encrypted key file, and return the 32 bytes of the private key.
+
+    A file that is damaged, or demands too much memory or time, raises ConfigError before `ask` is called for the
+    passphrase. A wrong passphrase raises ConfigError, too.
+    """
     try:
         sealed = base64.b64decode(b"".join(data.strip().splitlines()[1:-1]), validate=True)[:-_CHECKSUM_BYTES]
     except ValueError:
         sealed = b""
-    if not sealed or data.split() != _armoured(sealed).split():  # line ends may differ
+    # Encoding the content again verifies its checksum. Whitespace is ignored, because line ends may differ.
+    if not sealed or data.split() != _armoured(sealed).split():
         raise ConfigError(
             "the file is damaged", remedy="restore it from a backup; no passphrase opens it", code="key.damaged"
         )
@@ -225,6 +267,7 @@ def _unsealed(data: bytes, ask: PassphrasePrompt) -> bytes:
 
 
 def _derive_key(head: bytes, passphrase: bytes) -> bytes:
+    """Derive a key file's encryption key from the passphrase, by Argon2id with the salt and cost in its header."""
     _, passes, memory, salt = _SEAL_HEAD.unpack(head)
     try:
         return argon2id.kdf(Aead.KEY_SIZE, passphrase, salt, passes, memory)
@@ -235,24 +278,32 @@ def _derive_key(head: bytes, passphrase: bytes) -> bytes:
 
 
 def is_sealed(path: Path) -> bool:
-    """Whether a key file is sealed by a passphrase."""
+    """Return whether the key file at `path` is encrypted with a passphrase."""
     with path.open("rb") as file:
         return file.read(len(_SEALED_BEGIN)) == _SEALED_BEGIN
 
 
 class SignatureVerifier:
-    """Verifies members' signatures, ordinary ones and batch signatures. It is thread-safe.
+    """A SignatureVerifier checks whether a member of a network has signed a statement. It is thread-safe.
+
+    It accepts ordinary Ed25519 signatures, and batch signatures, each of which covers several statements.
 
     Args:
-        public_keys: by member, 32 bytes each.
+        public_keys: the 32-byte public key of each member, in the order of the members' indices.
     """
 
     def __init__(self, public_keys: Sequence[bytes]) -> None:
-        self._keys = [bytes(VerifyKey(key)) for key in public_keys]  # raises for a wrong length
+        # `VerifyKey` raises for a key of a wrong length.
+        self._keys = [bytes(VerifyKey(key)) for key in public_keys]
+        # All statements of a batch share one signature, so the cache saves all verifications but the first.
         self._verify_batch = lru_cache(_BATCHES_CACHED)(self._verify)
 
     def __call__(self, member: PeerId, statement: bytes, signature: Signature, /) -> bool:
-        """Whether `signature` is `member`'s on `statement`. It never raises on malformed input."""
+        """Return whether `signature` is a valid signature of `member` on `statement`.
+
+        An unknown member or a malformed signature gives False, and never raises.
+        """
+        # A peer may have chosen the index, and Python would count a negative one from the end.
         if not 0 <= member < len(self._keys):
             return False
         if len(signature) == SIGNATURE_BYTES:
@@ -269,15 +320,17 @@ class SignatureVerifier:
 
 
 Signed: TypeAlias = tuple[PeerId, bytes, Signature]
-"""Signer, statement, signature."""
+"""A tuple of this type holds a member's index, a statement, and what is claimed to be that member's signature on it."""
 
 
 class VerificationCache:
-    """Verifies signatures, and remembers valid ones that another thread verified ahead.
+    """A VerificationCache verifies signatures, but skips those that another thread has verified in advance.
+
+    That thread calls `check`, and the cache's owner then passes the valid signatures to `remember`.
 
     Args:
-        verify: thread-safe.
-        most: remembered signatures; the oldest are forgotten first.
+        verify: the function that verifies one signature. It must be thread-safe.
+        most: the largest number of signatures that the cache remembers. It forgets the oldest ones first.
     """
 
     def __init__(self, verify: Verify, most: int) -> None:
@@ -286,18 +339,19 @@ class VerificationCache:
         self._valid: dict[Signed, None] = {}
 
     def __call__(self, member: PeerId, statement: bytes, signature: Signature, /) -> bool:
+        """Return whether `signature` is valid for `member` and `statement`. Verify it only if it is not cached."""
         return self.known((member, statement, signature)) or self._verify(member, statement, signature)
 
     def known(self, signed: Signed) -> bool:
-        """Whether the signature is remembered as valid."""
+        """Return whether the cache remembers this signature as valid, without verifying it."""
         return signed in self._valid
 
     def check(self, signed: Iterable[Signed]) -> bool:
-        """Whether all signatures are valid. It remembers nothing, so any thread may call it."""
+        """Verify the signatures, and return whether all are valid. Any thread may call this, as it caches nothing."""
         return all(self._verify(*each) for each in signed)
 
     def remember(self, signed: Iterable[Signed]) -> None:
-        """Remember signatures that `check` found valid."""
+        """Add signatures that `check` found valid to the cache, and evict the oldest ones if the cache is full."""
         self._valid.update(dict.fromkeys(signed))
         while len(self._valid) > self._most:
             del self._valid[next(iter(self._valid))]
@@ -305,13 +359,15 @@ class VerificationCache:
 
 @lru_cache(MEMBERS_MAX)
 def certified_key(pem: str, name: str) -> bytes:
-    """The Ed25519 public key that the certificate of this name carries, 32 bytes.
+    """Check a member's certificate, and return the 32-byte Ed25519 public key in it.
 
-    A single member's card must not harm the links of others. OpenSSL reads all certificates as one text, and looks for
-    a peer's by its subject. So only what `NodeKey.certificate` makes of the name is accepted, to the letter.
+    The certificate must have the form that `NodeKey.certificate` gives it for this name: the name is its subject and
+    its issuer, it has no extensions, and its PEM text is canonical. The check is so strict because one member's
+    certificate must not harm the links of others. OpenSSL reads the certificates of all members as one text, and looks
+    up a peer's certificate by its subject.
 
     Raises:
-        ValueError: if the text is anything else.
+        ValueError: `pem` is not exactly one certificate of this form.
     """
     try:
         certificate = _certificate(pem)
@@ -320,7 +376,7 @@ def certified_key(pem: str, name: str) -> bytes:
     except (*_FOREIGN, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
         raise ValueError(str(error)) from error
     if not isinstance(key, Ed25519PublicKey):
-        raise ValueError("the certificate's key is not Ed25519")  # noqa: TRY004  the input's fault, not a type error
+        raise ValueError("the certificate's key is not Ed25519")  # noqa: TRY004  The input is at fault.
     if names != {_common_name(name).public_bytes()}:
         raise ValueError(f"the certificate is not of the name {name}")
     if extensions or pem != certificate.public_bytes(Encoding.PEM).decode():
@@ -329,7 +385,10 @@ def certified_key(pem: str, name: str) -> bytes:
 
 
 def presented_key(der: bytes) -> bytes | None:
-    """The Ed25519 public key of a certificate from a TLS handshake; None for any other certificate."""
+    """Return the raw Ed25519 public key in a DER certificate that the other end of a TLS handshake presented.
+
+    Return None if the certificate is malformed, or has another kind of key.
+    """
     try:
         key = x509.load_der_x509_certificate(der).public_key()
     except (ValueError, *_FOREIGN):
@@ -338,7 +397,11 @@ def presented_key(der: bytes) -> bytes | None:
 
 
 def certified_hosts(pem: bytes) -> list[str]:
-    """The DNS names and IP addresses of a server's certificate chain, as in URLs and without wildcards."""
+    """Return the DNS names and IP addresses for which the first certificate of a server's PEM chain is valid.
+
+    Wildcard names are left out, and an IPv6 address has brackets, as in a URL. The list is empty if the chain is
+    malformed, or the certificate has no alternative names.
+    """
     try:
         extensions = x509.load_pem_x509_certificates(pem)[0].extensions
         names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -353,12 +416,13 @@ def _common_name(name: str) -> x509.Name:
 
 
 def certificate_der(pem: str) -> bytes:
-    """The certificate in DER, as in a TLS handshake."""
+    """Convert a certificate from PEM to DER, the encoding in which a TLS handshake presents it."""
     return _certificate(pem).public_bytes(Encoding.DER)
 
 
 def _certificate(pem: str) -> x509.Certificate:
     certificates = x509.load_pem_x509_certificates(pem.encode())
-    if len(certificates) != 1:  # TLS would trust all of them
+    # TLS would trust every certificate in the text, so a second one could admit a stranger.
+    if len(certificates) != 1:
         raise ValueError(f"{len(certificates)} certificates where one is expected")
     return certificates[0]

@@ -1,4 +1,7 @@
-"""Reads a passphrase from a file, the environment or the terminal. A command line would show it to all local users."""
+"""This module reads the passphrase of a key from a file, an environment variable or the terminal.
+
+No command takes the passphrase as an argument, because all users of a machine can see a command line.
+"""
 
 import getpass
 import os
@@ -14,17 +17,22 @@ from p2pnode.config.identity.keys import PassphrasePrompt
 from p2pnode.errors import ConfigError
 
 VARIABLE = "P2PNODE_PASSPHRASE"
-"""The passphrase of a sealed key, for a node without a passphrase file and without a terminal."""
+"""This environment variable can hold the passphrase of an encrypted key, for a node that has no passphrase file and no
+terminal.
+"""
 
 _BYTES_MAX = 4096
+"""A passphrase file may have at most this many bytes."""
 
 
 def passphrase_prompt(file: Path | None = None, *, new: bool = False) -> PassphrasePrompt:
-    """A prompt that asks once, however often it is called.
+    """Return a function that gets the key's passphrase at its first call, and returns the same one at later calls.
 
     Args:
-        file: contains the passphrase on one line; None for the environment or the terminal.
-        new: whether to ask twice on the terminal, because a typing error would lose the key.
+        file: a file that holds the passphrase on one line. If it is None, the passphrase comes from the environment
+            variable `P2PNODE_PASSPHRASE`, or else from the terminal.
+        new: whether the user chooses a new passphrase. The terminal then asks twice, because a typing error would make
+            the key unusable.
     """
     return cache(partial(_ask, file, new=new))
 
@@ -68,7 +76,8 @@ def _read(file: Path) -> bytes:
 
 def _typed(prompt: str) -> bytes:
     with warnings.catch_warnings(), _interruptible():
-        warnings.simplefilter("error", getpass.GetPassWarning)  # the terminal would show the passphrase
+        # `getpass` warns if it cannot hide what is typed. The prompt must then fail, and not show the passphrase.
+        warnings.simplefilter("error", getpass.GetPassWarning)
         try:
             return os.fsencode(getpass.getpass(prompt))
         except (EOFError, getpass.GetPassWarning) as error:
@@ -81,12 +90,14 @@ def _typed(prompt: str) -> bytes:
 
 @contextmanager
 def _interruptible() -> Iterator[None]:
-    """Let Ctrl-C end the prompt, though a node that starts takes it for a request to stop in good order.
+    """Let Ctrl-C raise KeyboardInterrupt inside the block, so that the user can abort the prompt for a passphrase.
 
-    The handler returns only after an answer. Without one the command ends, and `user_code_errors` must see that the
-    KeyboardInterrupt is from a signal, not from the user's code.
+    A node that is starting otherwise takes Ctrl-C for a request to stop in good order. Its signal handler is restored
+    only if the block ends without an exception. After an exception the command ends, and `user_code_errors` must see
+    from the handler that the KeyboardInterrupt came from a signal, not from the user's code.
     """
-    if threading.current_thread() is not threading.main_thread():  # it receives no signals
+    # Only the main thread receives signals.
+    if threading.current_thread() is not threading.main_thread():
         yield
         return
     before = signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -1,4 +1,8 @@
-"""The terms in which a setting of a genesis is declared. `table` collects the declarations, and derives the rest."""
+"""This module defines the types with which a setting of a genesis is declared.
+
+Each field of a genesis is annotated with a `Setting`, which has its flag, its default and its conditions.
+`p2pnode.config.settings.table` collects these declarations, and derives conflicts, warnings and inheritance from them.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -13,7 +17,7 @@ from p2pnode.findings import Finding, Verdict
 
 
 class Panel(StrEnum):
-    """The headings of `--help-all`, in their order. `--help` shows the first."""
+    """A Panel is a heading under which `--help-all` lists options, in this order. `--help` shows only the first."""
 
     USUAL = "Usual options"
     SITES = "Sites and keys"
@@ -34,24 +38,31 @@ class Panel(StrEnum):
 
 @dataclass(frozen=True)
 class Facts:
-    """What is known of a network beside its settings. A fact that is left out refuses nothing.
+    """Facts hold what is known about a network apart from its settings, such as its size, its model and its data.
+
+    The conditions and defaults of settings read these facts. A fact that is left at its default causes no refusal.
 
     Args:
-        new: whether the genesis is still a draft, whose open settings will get their defaults.
-        members, f: their numbers.
-        relayed: a member that has a relay.
-        source: of a draft: what trains.
-        loop: whether the user's own loop trains, so that the node sees only weights.
-        shards: whether the nodes split one data set, as in a testnet.
-        schema: of the sites' data.
-        rows: the training rows of each table at hand.
-        class_counts: the training rows of each class in these tables.
-        parameters: of the model.
-        own_optimiser, personal, opponents, balanced, splits: as in `p2pnode.node.runtime.task_setup.TaskSpec`.
-        wishes: the values that the task, the script or the tables give to open settings.
-        sites: for how many `--privacy` chooses a schedule; 0 if it is to choose none.
-        samples: the training samples of each site that is at hand, in a private draft.
-        spent: the ε that earlier runs on these data may have used.
+        new: whether the genesis is still a draft, in which the settings that the user left out will get their defaults.
+        members: the number of members, or None if it is unknown.
+        f: the number of Byzantine members that the network tolerates.
+        relayed: the name of some member that has a relay, or None if no member has one.
+        source: whether a draft trains a task, the sites' tables or a user's script. It is None if that is unknown.
+        loop: whether the user's own training loop computes the steps, so that the node sees only weights.
+        shards: whether the nodes split one data set among them, as in a testnet.
+        schema: the description of the columns and classes that every site's data must have.
+        rows: the number of training rows in each table that is available on this machine.
+        class_counts: the number of training rows of each class in these tables.
+        parameters: the number of the model's parameters.
+        own_optimiser: whether the task brings an optimizer that replaces SGD.
+        personal: the part of the model that the nodes do not exchange, or None if they exchange all of it.
+        opponents: whether separate optimizers train parts of the model, as in a GAN.
+        balanced: whether a script corrects for skewed labels. It is None for a task, where the node can do that.
+        splits: whether the task splits one data set among the nodes, instead of giving each node its own.
+        wishes: the values that the task, the script or the tables propose for settings that the user left out.
+        sites: the number of sites for which `--privacy` chooses a training schedule, or 0 if it is to choose none.
+        samples: the number of training samples of each site whose data are available, in a draft with privacy.
+        spent: the privacy budget ε that earlier runs on these data may have used.
     """
 
     new: bool = False
@@ -77,10 +88,13 @@ class Facts:
 
 
 class Choices(SimpleNamespace):
-    """The value of every setting as an attribute; `p2pnode.config.settings.table.choose` makes them.
+    """Choices hold the value of every setting of a network as an attribute, such as `choices.recipe`.
+
+    `p2pnode.config.settings.table.choose` creates them. `choices | values` returns a copy with some values replaced.
 
     Attributes:
-        given: the options that the user typed.
+        facts: what is known about the network apart from its settings, such as the number of members.
+        given: the names of the options that the user typed.
     """
 
     facts: Facts
@@ -94,33 +108,40 @@ class Choices(SimpleNamespace):
 
     @property
     def template(self) -> RecipeTemplate:
+        """Return the definition of the chosen recipe, which says what the nodes exchange, and has the defaults."""
         return RECIPES[self.recipe]
 
     @property
     def rounds(self) -> bool:
-        """Whether the members agree on one common model in each round."""
+        """Return whether the chosen recipe is one in which the members agree on one common model in each round."""
         return self.template.consensus
 
     @property
     def gradients(self) -> int:
-        """Between two exchanges."""
+        """Return the number of gradients that a node computes between two exchanges with its peers."""
         return int(self.local_steps or (1 if self.shared_noise else self.template.local_steps))
 
     @property
     def exchanged(self) -> list[str]:
-        """What each exchange of a step is of."""
+        """Return what the nodes send in each exchange of one step, in order: "model", "parameters" or "gradient"."""
         return [part.what for part in self.template.parts]
 
 
 @dataclass(frozen=True)
 class Need:
-    """A condition on the rest of the network, which applies if a setting is in use.
+    """A Need is a condition that the rest of the network must meet if a certain setting is in use.
+
+    If the condition is not met, the user gets a finding with the cause and the remedies. These texts may contain the
+    values of settings, as in `{c.recipe}`.
 
     Args:
-        code: ends the finding's code, `conflict.SETTING.CODE`.
-        cause: if it does not hold. This text and the remedies may name choices, as `{c.recipe}`.
-        remedies: besides leaving the setting out. A command drops those with flags that it lacks.
-        verdict: "note" if the network can run, but the setting has no effect. Only a draft is told.
+        code: the last part of the finding's code, `conflict.SETTING.CODE`.
+        holds: the function that takes the network's settings, and returns a true value if they meet the condition.
+        cause: the text that explains the conflict.
+        remedies: the ways to resolve the conflict, besides leaving the setting out. A command omits a remedy that names
+            a flag which the command lacks.
+        verdict: "bad" if the network is refused, or "note" if it can run but the setting has no effect. The user sees
+            such a note only when drafting a genesis.
     """
 
     code: str
@@ -132,12 +153,14 @@ class Need:
 
 @dataclass(frozen=True)
 class Weakening:
-    """A change from one network to the next that protects a site less.
+    """A Weakening declares a change of a setting by which the next network protects a site less than the present one.
+
+    If the change occurs, the site's owner gets a note.
 
     Args:
-        code: ends the finding's code, `weaker.CODE`.
-        applies: to the old and the new choices.
-        text: may name both, as `{old.privacy}`.
+        code: the last part of the note's code, `weaker.CODE`.
+        applies: the function that takes the old and the new settings, and returns a true value if the change occurs.
+        text: the note's text. It may contain old and new values, as in `{old.privacy}` and `{new.privacy}`.
     """
 
     code: str
@@ -146,45 +169,58 @@ class Weakening:
 
 
 Tell = Callable[[Finding], None]
+"""A function of this type receives a finding to show to the user, such as the reason for a default."""
 
 Inheritance = Callable[[Choices, Choices], object]
-"""(the present choices, those of the next experiment) → whether the setting keeps its value."""
+"""A function of this type decides whether a setting keeps its value in the network's next experiment.
+
+It takes the present settings and those of the next experiment, and returns a true value to keep the setting.
+"""
 
 
 def always(_old: Choices, _new: Choices) -> bool:
+    """Return True, so that the next experiment always inherits the setting's value."""
     return True
 
 
 def never(_old: Choices, _new: Choices) -> bool:
+    """Return False, so that the next experiment never inherits the setting's value."""
     return False
 
 
 def with_recipe(old: Choices, new: Choices) -> bool:
+    """Return whether the next experiment has the same recipe, so that it inherits the setting's value only then."""
     return bool(old.recipe == new.recipe)
 
 
 @dataclass(frozen=True)
 class Setting(Described):
-    """All that commands must know of a setting. It annotates the field, which has the type, limits and default.
+    """A Setting declares all that commands must know about one setting of a genesis, such as its flag and conditions.
 
-    The consent lists each setting that differs from its default, unless the field is also annotated as `Harmless`.
+    It annotates the setting's pydantic field, which has the type, the limits and the plain default. Before a site
+    joins, the consent screen lists each setting that differs from its default, unless the field is also annotated as
+    `Harmless`.
 
     Args:
-        panel: of its flag; None if no flag sets it.
-        example: a value with an effect, for the search of pairs.
-        metavar: names the flag's value in the help.
-        parse: turns the flag's text into a value, if the type is no plain one.
+        panel: the heading under which the help lists the setting's flag, or None if no flag sets it.
+        example: a value that has an effect. The tests that combine pairs of settings use it.
+        metavar: the name of the flag's value in the help.
+        parse: the function that turns the flag's text into a value, if the field's type is not a plain one.
         is_list: whether the flag's text is a list with commas. Repeating the flag then extends the list.
-        alone: the words that such a flag takes in place of a list.
+        alone: the words that a flag with a list accepts in place of the whole list.
         idle: a value that means the same as leaving the setting out.
-        needs: its conditions.
-        default: gives the value of a new genesis, from the choices and facts. It may tell why.
-        scheduled: whether the task has its default. The next experiment keeps it with the task, model and recipe.
-        off_at_zero: whether only 0 turns it off, as its default would turn it on.
-        prefers_rounds: whether it makes `consensus` the default recipe. So does a need with the code "rounds".
-        inherit: whether the next experiment keeps it.
-        weakens: the changes of it that a site's owner must hear of.
-        simulated, planned: whether the simulator and `plan` honour it. Else they refuse it.
+        needs: the conditions that the rest of the network must meet if the setting is in use.
+        default: the function that computes the value for a new genesis from the other settings and the facts, if the
+            user left the setting out. It may report its reason through its second argument.
+        scheduled: whether the setting is part of the training schedule, whose defaults come from the task. The next
+            experiment keeps its value if the task, the model and the recipe stay the same.
+        off_at_zero: whether the user must give 0 to turn the setting off, because its default would turn it on.
+        prefers_rounds: whether using the setting makes `consensus` the default recipe. A need with the code "rounds"
+            has the same effect.
+        inherit: the function that decides whether the next experiment keeps the setting's value.
+        weakens: the changes of the setting that protect a site less, so that its owner must be told.
+        simulated: whether the simulator honours the setting. Otherwise the simulator refuses it.
+        planned: whether `p2pnode plan` honours the setting. Otherwise that command refuses it.
     """
 
     panel: Panel | None = None

@@ -1,4 +1,4 @@
-"""Counts the cores that this process may use. Standard library only."""
+"""This module counts the CPU cores that this process may use. It imports only the standard library."""
 
 import math
 import os
@@ -11,24 +11,31 @@ _HIERARCHIES = Path("/sys/fs/cgroup")
 
 
 def allowed_cores() -> int:
-    """Under SLURM, taskset or a container's cpuset, these are fewer than the machine has."""
+    """Return the number of CPU cores on which this process may run.
+
+    Under SLURM, taskset or a container's cpuset, these are fewer than the machine has. CPU quotas are not considered.
+    """
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 def usable_cores() -> int:
-    """The allowed cores, or fewer under a quota: `docker --cpus`, a limit of Kubernetes, or systemd's `CPUQuota`."""
+    """Return the number of CPU cores that this process can keep busy: those it may run on, or fewer under a quota.
+
+    A CPU quota comes from `docker --cpus`, a limit of Kubernetes, or systemd's `CPUQuota`.
+    """
     return min([allowed_cores(), *_quotas()])
 
 
 def _quotas() -> Iterator[int]:
-    """The quota of each control group of this process, and of the groups above it, rounded up to whole cores.
+    """Yield the CPU quota of each control group of this process, and of the groups above it, rounded up to whole cores.
 
     A container may see its own group as the top of the hierarchy, under whatever name. So the top is always read.
     """
     with suppress(OSError):
         for line in os.fsdecode(_GROUPS.read_bytes()).splitlines():
             controllers, _, name = line.partition(":")[2].partition(":")
-            if not controllers:  # version 2
+            # Version 2 of control groups names no controllers.
+            if not controllers:
                 top, files = _HIERARCHIES, ["cpu.max"]
             elif "cpu" in controllers.split(","):
                 top, files = _HIERARCHIES / "cpu", ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
@@ -36,7 +43,8 @@ def _quotas() -> Iterator[int]:
                 continue
             group = PurePosixPath(name.lstrip("/"))
             for folder in (group, *group.parents):
-                with suppress(OSError, ValueError):  # a group without a quota has no such file, or "max", or -1
+                # A group without a quota has no such file, or has "max" or -1 in it.
+                with suppress(OSError, ValueError):
                     quota, period = map(int, b" ".join((top / folder / file).read_bytes() for file in files).split())
                     if quota > 0 and period > 0:
                         yield math.ceil(quota / period)

@@ -1,6 +1,6 @@
-"""All that leaves a site, in the words that its owner agrees to.
+"""This module lists all information that leaves a site, in the words that the site's owner agrees to before joining.
 
-`disclosures` is the only such list. A setting that makes a node send anything new adds its entry here.
+`disclosures` is the only such list. If a new setting makes a node send anything new, add an entry for it here.
 """
 
 from collections.abc import Iterator
@@ -17,21 +17,31 @@ from p2pnode.protocols.committee import masked_sum_min, noisy_sum_min, revealing
 
 @dataclass(frozen=True, slots=True)
 class Disclosure:
-    """One kind of information that leaves a site. The other members receive it, unless the text names someone else."""
+    """A Disclosure describes one kind of information that leaves a site, by a short topic and a text for its owner.
+
+    The other members receive the information, unless the text names someone else.
+    """
 
     topic: str
     text: str
 
 
 def disclosures(genesis: Genesis, config: NodeConfig | None = None) -> list[Disclosure]:
-    """What a member of this network sends. With `config`, also what its own settings expose."""
+    """Return a description of each kind of information that a member of this network sends out of its site.
+
+    If `config` is given, the list also reflects the node's own settings, such as a dashboard that others can reach.
+    """
     learned = (*_of_training(genesis), *_of_scores(genesis, config), *_of_data(genesis), *_uncovered(genesis))
     found = (*learned, *_of_the_protocol(genesis), *_to_others(genesis, config))
     return [Disclosure(topic, text) for topic, text in found]
 
 
 def noise_notes(chosen: Choices) -> Iterator[Finding]:
-    """What shared noise rests on, or a warning if each site's own noise helps the tolerated attackers."""
+    """Yield a note on the risk of the chosen kind of privacy noise, if it has one.
+
+    With shared noise, the note says that a site's privacy depends on the other members. If each site adds its own noise
+    and the network tolerates Byzantine members, the note warns that the noise helps them.
+    """
     if chosen.shared_noise:
         t = chosen.collusion or max(1, chosen.facts.f)
         text = (
@@ -52,6 +62,7 @@ def noise_notes(chosen: Choices) -> Iterator[Finding]:
 
 
 def _of_training(genesis: Genesis) -> Iterator[tuple[str, str]]:
+    """Yield the topic and text of each disclosure that training causes: the updates, and what is sent at the end."""
     recipe, training = genesis.resolved_recipe, genesis.training
     if recipe.shares_noise:
         yield from _of_shared_noise(genesis)
@@ -65,6 +76,7 @@ def _of_training(genesis: Genesis) -> Iterator[tuple[str, str]]:
 
 
 def _of_shared_noise(genesis: Genesis) -> Iterator[tuple[str, str]]:
+    """Yield the topic and text that disclose a site's masked gradients, in a network whose sites share their noise."""
     t, training = genesis.resolved_recipe.collusion, genesis.training
     yield (
         "updates",
@@ -77,6 +89,7 @@ def _of_shared_noise(genesis: Genesis) -> Iterator[tuple[str, str]]:
 
 
 def _of_updates(genesis: Genesis) -> Iterator[tuple[str, str]]:
+    """Yield the topics and texts that disclose a site's updates and their counts, in a network without shared noise."""
     recipe, training = genesis.resolved_recipe, genesis.training
     if recipe.consensus is not None:
         steps = f"up to {recipe.local_steps}" if training.loop_rounds is None else "its share of the script's"
@@ -110,6 +123,7 @@ def _of_updates(genesis: Genesis) -> Iterator[tuple[str, str]]:
 
 
 def _of_scores(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[str, str]]:
+    """Yield the topic and text that disclose the site's scores of the common model, if the site shares them."""
     if genesis.score_every and (config is None or config.share_scores):
         rounds = "round" if genesis.score_every == 1 else f"{genesis.score_every} rounds"
         uncovered = " The privacy budget does not cover them." * (genesis.training.privacy is not None)
@@ -123,6 +137,7 @@ def _of_scores(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[st
 
 
 def _of_data(genesis: Genesis) -> Iterator[tuple[str, str]]:
+    """Yield the topic and text of each disclosure about the data, such as their schema, statistics and class counts."""
     training, schema = genesis.training, genesis.training.data
     if schema is not None and (schema.columns or schema.classes):
         scales = "; the values of columns with few whole numbers" * any(column.codes for column in schema.columns)
@@ -159,6 +174,7 @@ def _of_data(genesis: Genesis) -> Iterator[tuple[str, str]]:
 
 
 def _uncovered(genesis: Genesis) -> Iterator[tuple[str, str]]:
+    """Yield the topic and text that say what the privacy budget does not protect, if the network has a budget."""
     training, schema = genesis.training, genesis.training.data
     if training.privacy is None:
         return
@@ -172,6 +188,7 @@ def _uncovered(genesis: Genesis) -> Iterator[tuple[str, str]]:
 
 
 def _of_the_protocol(genesis: Genesis) -> Iterator[tuple[str, str]]:
+    """Yield the topics and texts that disclose what the protocol itself sends, such as names, addresses and votes."""
     yield "usage", "To each peer, how often this site used its updates, and with which weight."
     passed_on = "other members' updates and the common model" if genesis.ends_certified else "other members' updates"
     yield (
@@ -182,6 +199,7 @@ def _of_the_protocol(genesis: Genesis) -> Iterator[tuple[str, str]]:
 
 
 def _to_others(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[str, str]]:
+    """Yield the topic and text of each disclosure that involves outsiders or relaying, such as what proxies see."""
     if genesis.vectors == "plain":
         yield "no encryption", "Anyone on the network between two members can read their updates."
     yield "traffic", "Relays, proxies and the network see who connects to whom, when, and how many bytes they send."

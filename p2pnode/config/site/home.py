@@ -1,7 +1,8 @@
-"""A node's home: the folder with all files of one node.
+"""This module names the files in a home, the folder with all files of one node, and locks a home for one process.
 
-A file belongs to the site, and stays whatever genesis the home has; or to a run, and moves to the run's folder when
-another run begins (`p2pnode.storage.homes.runs`).
+A file belongs either to the site or to a run, which is one training from its first genesis to its end. A site's file
+stays in place whatever genesis the home has. A run's file moves to the run's own folder when another run begins (see
+`p2pnode.storage.homes.runs`).
 """
 
 import errno
@@ -23,11 +24,11 @@ from p2pnode.system.files import make_folder, replace_file, write_all
 from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_text
 
 START = "start.safetensors"
-"""Initial weights, beside a genesis that names them by digest."""
+"""This is the name of the file with the model's initial weights. It lies beside a genesis that has their digest."""
 
 
 class _File(property):
-    """The path of a file in a folder, and the file's description for the reference."""
+    """This property returns the path of one named file in a folder. Its description appears in the reference manual."""
 
     def __init__(self, name: str, description: str) -> None:
         super().__init__(lambda folder: folder.file(name))
@@ -40,7 +41,7 @@ class _File(property):
 
 
 class _RunFile(_File):
-    """A file or folder that the node writes for one run."""
+    """This property returns the path of a file or folder in a home, of which each training run has its own."""
 
     def __init__(self, name: str, description: str) -> None:
         super().__init__(name, f"{description} Each run has its own.")
@@ -56,7 +57,7 @@ class _Folder:
 
 @dataclass(frozen=True, slots=True)
 class Home(_Folder):
-    """The files in one node's home."""
+    """A Home gives the path of each file in one node's folder, and can lock the folder for one process."""
 
     key = _File("key.pem", "The private key, Ed25519, as PEM or sealed by a passphrase. Only its owner can read it.")
     certificate = _File("cert.pem", "The key's self-signed certificate, as in the genesis.")
@@ -130,13 +131,20 @@ class Home(_Folder):
     pid = _File("pid", "Process id of the running node, which locks the file.")
 
     def new_recording(self) -> Path:
-        """A file for one more recorded run."""
+        """Return the path for the node's next recording, which `p2pnode replay` reads, and create the folder for it.
+
+        Recordings are numbered from 0. The file itself is not created.
+        """
         make_folder(self.recordings)
         latest = max((int(file.stem) for file in self.recordings.glob("*.jsonl")), default=-1)
         return self.recordings / f"{latest + 1}.jsonl"
 
     def retirement(self) -> tuple[str, str] | None:
-        """The mark of the move that retired this home, and the path of its file; None for a home in use."""
+        """Return the random mark and the archive's path that `retire` stored, or None if the home is in use.
+
+        A home is retired, so that no node runs in it, once it has moved into an archive, and while it is being
+        unpacked.
+        """
         try:
             mark, _, file = os.fsdecode(self.moved.read_bytes()).partition("\n")
         except FileNotFoundError:
@@ -144,14 +152,17 @@ class Home(_Folder):
         return mark, file
 
     def retire(self, mark: str, file: Path) -> None:
-        """Let nobody run this home from now on. `p2pnode.storage.homes.moving` has its reasons."""
+        """Mark this home as moved into the archive `file`, so that no node can run in it and sign beside its copy.
+
+        `mark` is a random text that identifies the move. `p2pnode.storage.homes.moving` explains the procedure.
+        """
         replace_file(self.moved, lambda fd: write_all(fd, os.fsencode(f"{mark}\n{file.absolute()}")))
 
     def require_active(self) -> None:
-        """Check that the home did not move.
+        """Check that a node may run in this home, which is so unless `p2pnode move` has moved the home into an archive.
 
         Raises:
-            ConfigError: if it did.
+            ConfigError: the home has moved.
         """
         if (retirement := self.retirement()) is not None:
             file = retirement[1]
@@ -164,17 +175,20 @@ class Home(_Folder):
 
     @contextmanager
     def lock(self, *, retired: bool = False) -> Iterator[None]:
-        """Hold the home for this process: two processes with one key could equivocate.
+        """Lock the home for this process during the block, because two processes with one key could equivocate.
 
         Args:
-            retired: also hold a home that moved away.
+            retired: whether to accept a home that `p2pnode move` has moved into an archive.
 
         Raises:
-            ConfigError: if another process holds it, it moved, it is no home, or this user cannot write to it.
-            DiskError: if the disk is full.
+            ConfigError: another process holds the lock, the home has moved, its folder does not exist, or this user
+                cannot write to it.
+            DiskError: the lock file cannot be written, for example because the disk is full.
         """
         fd = self._lock()
-        while not self._is_pid_file(fd):  # the last holder removed the file after this process had opened it
+        # The last holder may have deleted the file after this process opened it. A lock on a deleted file excludes
+        # nobody.
+        while not self._is_pid_file(fd):
             os.close(fd)
             fd = self._lock()
         try:
@@ -185,12 +199,13 @@ class Home(_Folder):
                 os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
             yield
         finally:
-            with suppress(OSError):  # the file alone locks nothing
+            # A file that stays behind does no harm, since only the lock on it counts.
+            with suppress(OSError):
                 self.pid.unlink()
             os.close(fd)
 
     def lock_owner_pid(self) -> str | None:
-        """The id of the process that holds the home, if any."""
+        """Return the id of the process that has locked this home, as text, or None if no process has."""
         try:
             fd = os.open(self.pid, os.O_RDONLY)
         except OSError:
@@ -204,6 +219,11 @@ class Home(_Folder):
         return None
 
     def _lock(self) -> int:
+        """Open the home's pid file, lock it without waiting, and return its descriptor.
+
+        Raises:
+            ConfigError: another process holds the lock, or the folder is missing or not writable.
+        """
         try:
             fd = os.open(self.pid, os.O_RDWR | os.O_CREAT, 0o644)
         except (FileNotFoundError, NotADirectoryError) as error:
@@ -230,6 +250,7 @@ class Home(_Folder):
         return fd
 
     def _is_pid_file(self, fd: int) -> bool:
+        """Return whether `fd` still refers to the home's pid file, and not to one that has been deleted since."""
         try:
             return os.path.samestat(os.fstat(fd), self.pid.stat())
         except FileNotFoundError:
@@ -237,12 +258,16 @@ class Home(_Folder):
 
 
 RUN_FILES = tuple(file.name for file in vars(Home).values() if isinstance(file, _RunFile))
-"""Names of the files and folders of which each run has its own."""
+"""These are the names of the files and folders in a home of which each training run has its own."""
 
 
 @dataclass(frozen=True, slots=True)
 class RunHome(Home):
-    """A home as one of its runs left it, for reading. `places` has the paths of that run's files, by name."""
+    """A RunHome is a view of a home whose paths lead to the files of one particular run. It is meant for reading.
+
+    Args:
+        places: the paths of that run's files, by their names. Any other name leads to the top of the home.
+    """
 
     places: Mapping[str, Path]
 
@@ -256,7 +281,7 @@ def _read_pid(fd: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class NetworkFolder(_Folder):
-    """The files in a whole network's folder, which also has a home for each member."""
+    """A NetworkFolder gives the paths of the files in a whole network's folder, which also has each member's home."""
 
     genesis = _File("genesis.json", "The genesis; each home has a copy.")
     summary = _File("summary.json", "The outcome of a testnet, JSON, as `p2pnode testnet --json` prints it.")
@@ -267,10 +292,13 @@ class NetworkFolder(_Folder):
 def load_member(
     home: Home, genesis: Genesis, name: str, ask: PassphrasePrompt = no_passphrase
 ) -> tuple[PeerId, NodeKey]:
-    """The member of this name, and its key from the home.
+    """Return the index of the member with this name in the genesis, and its private key, which is read from the home.
+
+    `ask` is called for the passphrase if the key file is encrypted.
 
     Raises:
-        ConfigError: if the genesis has no such member, or another key or certificate for it.
+        ConfigError: the genesis has no such member, the key cannot be read, or the home's key or certificate differs
+            from the member's in the genesis.
     """
     index = member_index(home, genesis, name)
     member = genesis.members[index]
@@ -291,10 +319,13 @@ def load_member(
 
 
 def load_genesis(home: Home, config: NodeConfig | None) -> Genesis:
-    """The genesis of a home, whose rule may be in a file that the node's own settings name, if these are known.
+    """Read and check the genesis of a home.
+
+    If the node's settings `config` name a file with the user's own aggregation rule, that file is loaded first, because
+    the genesis may refer to the rule.
 
     Raises:
-        ConfigError: as `Genesis.load`, or if that file fails.
+        ConfigError: the genesis is missing or invalid, or the rule's file cannot be loaded.
     """
     if config is not None and config.rule is not None:
         find(config.rule)
@@ -302,10 +333,10 @@ def load_genesis(home: Home, config: NodeConfig | None) -> Genesis:
 
 
 def member_index(home: Home, genesis: Genesis, name: str) -> PeerId:
-    """The index of the member of this name.
+    """Return the position of the member with this name in the genesis. `home` only names the files in an error.
 
     Raises:
-        ConfigError: if there is none.
+        ConfigError: the genesis has no member of this name.
     """
     for index, member in enumerate(genesis.members):
         if member.name == name:

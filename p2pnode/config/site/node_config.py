@@ -1,4 +1,4 @@
-"""`node.toml`: the settings of one node, which its peers do not share."""
+"""This module defines `node.toml`, the file with the settings that one node chooses independently of its peers."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -13,20 +13,26 @@ from p2pnode.config.settings import Address, Settings, load
 Seconds = Annotated[float, Field(gt=0, le=86400)]
 
 START_WAIT_S = 900.0
-"""The default `start_wait_s`: ten minutes to load a model, and five to attach and hash it. People who agree to start a
-run at a certain time also need minutes."""
+"""By default, a node waits this many seconds after its start for members that are not ready (`start_wait_s`).
+
+That allows ten minutes to load a model, and five to attach and hash it. People who agree to start a run at a certain
+time also need some minutes.
+"""
 
 LARGE_PARAMETERS = 50_000_000
-"""A node that trains so many parameters may be slow to start. So may any script, whatever it trains."""
+"""Nodes that train at least this many parameters may be slow to start, as may any user's script. By default, such a
+node therefore waits for members that are not ready after a restart, too.
+"""
 
 
 class NodeConfig(Settings):
-    """The settings of one node.
+    """These are the settings that one node chooses for itself in its `node.toml`.
 
     Args:
         name: this node's name in the genesis.
-        listen: address for its peers.
-        admin: address for its owner: dashboard, `/status`, `/metrics`. Anyone who can connect to it can read them.
+        listen: the address at which the node listens for its peers.
+        admin: the address at which the node serves its dashboard, `/status` and `/metrics` to its owner. Anyone who can
+            connect to it can read them.
         allowed_hosts: host names for the admin address, besides the node's own, `localhost` and IP addresses.
         discovery: how members that moved within the local network are found. Multicast DNS needs the extra
             `discovery`.
@@ -46,7 +52,7 @@ class NodeConfig(Settings):
         rule: the code of the genesis' rule, if that is nobody's plug-in: FILE.py:NAME.
         local_batch: samples in this node's mini-batch; by default as many as the genesis says.
         local_steps: of this node in a round of consensus, if it is to take fewer than the genesis says.
-        device: for training and evaluation; the CPU aggregates.
+        device: the device that trains and evaluates the model. Aggregation runs on the CPU.
         threads: CPU threads for tensors, with `attach` the node's; 0 takes one for tables and digits, and else keeps
             within `OMP_NUM_THREADS`, the cores and the CPU quota.
         autocast: whether gradients are computed in mixed precision (bfloat16).
@@ -152,25 +158,34 @@ class NodeConfig(Settings):
         return self
 
     def start_wait(self, parameters: int, *, script: bool) -> float:
-        """`start_wait_s`, or its default after the restart of a node that trains so many parameters."""
+        """Return the longest time, in seconds, that this node waits after a restart for members that are not ready.
+
+        That is `start_wait_s` if it is set. Otherwise it is 900 if the node runs in a user's script or trains at least
+        50 million parameters, and else 0.
+        """
         if self.start_wait_s is not None:
             return self.start_wait_s
         return START_WAIT_S if script or parameters >= LARGE_PARAMETERS else 0.0
 
     @property
     def first_wait(self) -> float:
-        """`start_wait_s`, or its default when a run begins. A short run could end before a late member has started."""
+        """Return the longest time, in seconds, that this node waits at a run's start for members that are not ready.
+
+        That is `start_wait_s` if it is set, and else 900. Without this wait, a short run could end before a late member
+        has started.
+        """
         return START_WAIT_S if self.start_wait_s is None else self.start_wait_s
 
     @classmethod
     def load(cls, path: Path) -> "NodeConfig":
-        """Read `node.toml`.
+        """Read and check the node's settings from the `node.toml` at `path`.
 
         Raises:
-            ConfigError: if the file is missing or has a mistake.
+            ConfigError: the file is missing or has a mistake.
         """
         remedy = "make a home with `p2pnode init`"
-        with suppress(OSError):  # `load` reports it
+        # The call of `load` below reports such an error.
+        with suppress(OSError):
             if not path.exists() and (below := sorted(path.parent.glob(f"*/{path.name}"))):
                 remedy = f"name one of the homes in this folder, such as {below[0].parent}"
         return load(cls, path, remedy)

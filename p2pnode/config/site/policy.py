@@ -1,4 +1,4 @@
-"""The owner's lasting policy in `node.toml`: the least protection of any network that the home enters."""
+"""This module checks a network against a site's policy: the least protection that its `node.toml` demands."""
 
 import json
 from collections.abc import Iterator
@@ -12,7 +12,15 @@ from p2pnode.protocols.committee import f_after_expulsion
 
 
 def violations(config: NodeConfig, genesis: Genesis, expelled: int = 0) -> Iterator[Finding]:
-    """Where the network falls short of the policy. Its run has lost so many proven equivocators as are `expelled`."""
+    """Yield a bad finding for each way in which the network protects the site less than its `node.toml` demands.
+
+    The policy can demand secure aggregation, a least number f of tolerated Byzantine members, limits on the privacy
+    budget, and a list of the only columns that the node may read.
+
+    Args:
+        expelled: the number of members that this run has removed because they were proven to equivocate. Each of them
+            lowers the demanded f by one.
+    """
     training, schema = genesis.training, genesis.training.data
 
     def refusal(code: str, key: str, text: str, wanted: str) -> Finding:
@@ -37,7 +45,8 @@ def violations(config: NodeConfig, genesis: Genesis, expelled: int = 0) -> Itera
         allowed = set(map(name_key, config.readable_columns))
         if others := [repr(name) for name in schema.columns_read if name_key(name) not in allowed]:
             yield refusal("columns", "readable_columns", f"the node would read {', '.join(others)}", "without them")
-        # Else a schema could give a permitted name to any column of a file without a header row.
+        # The header is checked too, or a schema could give a permitted name to any column of a file without a header
+        # row.
         if schema.header and [*map(name_key, schema.header)] != [*map(name_key, config.table_header)]:
             text = f"a table without a header row would get the columns {', '.join(schema.header)}"
             line = f"table_header = {json.dumps(schema.header, ensure_ascii=False)}"
@@ -46,11 +55,16 @@ def violations(config: NodeConfig, genesis: Genesis, expelled: int = 0) -> Itera
 
 
 def policy_of(genesis: Genesis, config: NodeConfig) -> dict[str, Any]:
-    """The changes to `node.toml` that demand this network's protection of all later ones. It must meet the policy."""
+    """Return the entries of `node.toml` that would make the site demand this network's protection of all later ones.
+
+    Entries that `config` has already are left out. The network must meet the present policy, or the entries could
+    weaken it.
+    """
     training, schema = genesis.training, genesis.training.data
     entries: dict[str, Any] = {}
     if genesis.recipe.secure_aggregation:
-        entries |= {"require_secure_aggregation": True, "f_min": genesis.f}  # more than f liars can lift the masks
+        # The policy also fixes f, because more than f Byzantine members can lift the masks.
+        entries |= {"require_secure_aggregation": True, "f_min": genesis.f}
     if training.privacy is not None:
         entries |= {"epsilon_max": training.privacy, "delta_max": training.delta}
     if genesis.recipe.shared_noise:

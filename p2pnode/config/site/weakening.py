@@ -1,17 +1,20 @@
-"""In which ways a network protects a site less than the one before it."""
+"""This module finds the ways in which a new network protects a site less than the site's previous network."""
 
 from collections.abc import Iterator
 
 from p2pnode.config.data_schema import name_key
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.config.settings.table import weakenings
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.findings import Finding
 
 
 def weakened(before: Genesis, after: Genesis, config: NodeConfig) -> list[Finding]:
-    """A note for each way."""
+    """Return a note for each way in which the network `after` protects this site less than the network `before`.
+
+    The notes cover changed members and keys, weaker settings, and further data that the node would read or share.
+    """
     members, data = (
         [Finding(f"weaker.{code}", "note", text) for code, text in found]
         for found in (_of_members(before, after, config.name), _of_data(before, after))
@@ -20,6 +23,10 @@ def weakened(before: Genesis, after: Genesis, config: NodeConfig) -> list[Findin
 
 
 def _of_members(before: Genesis, after: Genesis, me: str) -> Iterator[tuple[str, str]]:
+    """Yield a code and a text for each kind of change among the members: some left, joined, or have other keys.
+
+    A new key of this site's own member, whose name is `me`, does not count.
+    """
     old, new = ({member.name: member.public_key for member in one.members} for one in (before, after))
     if gone := [name for name in old if name not in new]:
         yield "members-gone", f"this replaces the home's network by one without {', '.join(gone)}"
@@ -31,12 +38,16 @@ def _of_members(before: Genesis, after: Genesis, me: str) -> Iterator[tuple[str,
 
 
 def _in_force(genesis: Genesis, config: NodeConfig) -> Choices:
-    """The settings as they apply at this site."""
+    """Return the settings of the genesis as they take effect at this site.
+
+    `collusion` has its resolved value, and `score_every` is 0 if the site's `node.toml` keeps its scores private.
+    """
     scores = genesis.score_every if config.share_scores else 0
     return genesis.choices | {"collusion": genesis.outline.collusion, "score_every": scores}
 
 
 def _of_data(before: Genesis, after: Genesis) -> Iterator[tuple[str, str]]:
+    """Yield a code and a text for each way in which the network `after` reads or reveals more of the site's table."""
     if after.training.opens and not before.training.opens:
         yield "statistics", "this site now shares the mean and deviation of its columns"
     old, new = before.training.data, after.training.data

@@ -1,1 +1,1 @@
-"""Checks a site's routes to its peers, for `p2pnode doctor`."""
+"""This package checks whether a site can reach its peers and be reached by them, for `p2pnode doctor`."""

@@ -1,4 +1,4 @@
-"""Checks the routes to members by one TLS handshake each. Works while this node is stopped."""
+"""This module checks whether members can be reached, by one TLS request to each. This site's node need not run."""
 
 import asyncio
 import secrets
@@ -27,12 +27,16 @@ from p2pnode.protocols.header import PeerId
 
 @dataclass(frozen=True, slots=True)
 class ProbeResult:
-    """The answer at a member's address.
+    """A ProbeResult says who answered a test connection to a member's address or relay, or why no member did.
 
-    `member` is None if no member answered, for the reason `trouble`. `refused` means that a server answered that does
-    not share the genesis, or no wire version. `clock_apart_s` is how far the member's clock is ahead. `view` has
-    its links, unless its release does not report them. `way` led to the answer; without one, `failures` has the cause
-    for each way.
+    Args:
+        member: the index of the member that answered, which may be another than expected, or None if no member did.
+        refused: whether a server answered that has another genesis, or no wire version in common with this node.
+        trouble: the reason why no member answered.
+        clock_apart_s: the seconds by which the member's clock is ahead of this machine's.
+        view: the links that the member reports to have, or None if its release does not report them.
+        way: the address, relay or proxy by which the answer came, or None if there was no answer.
+        failures: the cause of the failure on each way that was tried, if there was no answer.
     """
 
     member: PeerId | None
@@ -47,7 +51,11 @@ class ProbeResult:
 def probe_peers(
     home: Home, genesis: Genesis, identity: NodeKey, peers: Sequence[PeerId], patience_s: float
 ) -> list[ProbeResult]:
-    """Probe the addresses of these members concurrently, as the member with this home and identity."""
+    """Connect to all these members concurrently, and return for each, in order, who answered or why nobody did.
+
+    The probes authenticate with the key `identity` and the home's certificate. `patience_s` is the time limit of an
+    attempt, in seconds.
+    """
     context, room = client_context(home, genesis, identity), genesis.first_network
     routes = [Route.to(genesis, peer, identity, room) for peer in peers]
 
@@ -75,7 +83,10 @@ async def _probe(genesis: Genesis, route: Route, context: ssl.SSLContext, patien
 
 
 def probe_own_address(server: socket.socket, address: str, patience_s: float) -> str | None:
-    """Why a connection to `address` does not arrive at this listening socket; None if it does."""
+    """Test whether a connection to the site's own public `address` arrives at the listening socket `server`.
+
+    Return None if it does, and else the reason why not. `patience_s` is the time limit of an attempt, in seconds.
+    """
     token = secrets.token_bytes(16)
 
     async def probe() -> None:
@@ -86,7 +97,8 @@ def probe_own_address(server: socket.socket, address: str, patience_s: float) ->
                 self._close = opened.callback(transport.close)
 
             def data_received(self, data: bytes) -> None:
-                if data == token:  # peers may connect meanwhile
+                # Peers may connect meanwhile, so only the token shows that the probe has arrived.
+                if data == token:
                     arrived.set()
                 self._close()
 
@@ -108,7 +120,10 @@ def probe_own_address(server: socket.socket, address: str, patience_s: float) ->
 
 
 def _clock_apart(head: bytes) -> float:
-    """Seconds by which the sender of this HTTP head is ahead; 0 without a valid date."""
+    """Return the seconds by which the sender's clock is ahead of this machine's, from the Date line of an HTTP head.
+
+    Return 0 if the head has no valid date.
+    """
     for line in head.decode("latin-1").split("\r\n"):
         name, _, value = line.partition(":")
         if name.lower() == "date":

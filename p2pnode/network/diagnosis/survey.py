@@ -1,4 +1,7 @@
-"""Looks at a network from one site, for `doctor`: its peers, its relays and its own port. It changes nothing."""
+"""This module tests a site's connections for `p2pnode doctor`: to its peers, to its relays, and to its own port.
+
+It changes nothing.
+"""
 
 import asyncio
 import ssl
@@ -22,14 +25,17 @@ from p2pnode.protocols.header import PeerId
 
 @dataclass(frozen=True)
 class Survey:
-    """What one site sees.
+    """A Survey holds the results of testing one site's connections to its peers, its relays and its own address.
 
     Args:
-        answers: of each other member.
+        me: the index of this site's member.
+        answers: the result of the test connection to each other member.
         views: the links of each running member that reports them, this site's node included.
-        own_trouble: why this site's address does not lead to its port; None if it does, or there is no address.
-        relays: for each relay at which this site listens, why it cannot; None if it can.
-        intercepted: the members at whose address a certificate is shown that no node would have.
+        own_trouble: the reason why this site's address does not lead to its port. It is None if the address does, or if
+            the site has no address.
+        relays: for each relay at which this site listens, the reason why it cannot, or None if it can.
+        intercepted: the members at whose address a certificate appears that no node would have, as when a firewall
+            inspects TLS.
     """
 
     me: PeerId
@@ -43,7 +49,13 @@ class Survey:
 def survey(
     home: Home, genesis: Genesis, config: NodeConfig, me: PeerId, identity: NodeKey, patience_s: float, *, runs: bool
 ) -> Survey:
-    """Probe all members and this site's relays. `runs` is whether the home's node does."""
+    """Test the connections to all members, to this site's relays and to its own address, and return the results.
+
+    Args:
+        me: the index of this site's member.
+        patience_s: the time limit of an attempt to connect, in seconds.
+        runs: whether this home's node is running at present.
+    """
     members, card = genesis.committee.members, genesis.members[me]
     answers = dict(zip(members, probe_peers(home, genesis, identity, members, patience_s), strict=True))
     views = {peer: one.view for peer, one in answers.items() if one.member == peer and one.view is not None}
@@ -68,7 +80,10 @@ def survey(
 
 
 def _own_view(home: Home, genesis: Genesis) -> Connectivity | None:
-    """From the node's status, since a site behind NAT may not reach its own address."""
+    """Return the links of this home's running node, or None if it does not answer or is in another network.
+
+    They come from the node's local status endpoint, because a site behind NAT may not reach its own public address.
+    """
     try:
         status = query_node(home, "/status")
     except P2PNodeError:
@@ -83,6 +98,11 @@ def _own_view(home: Home, genesis: Genesis) -> Connectivity | None:
 def _own_trouble(
     answer: ProbeResult, me: PeerId, address: str, config: NodeConfig, patience_s: float, *, runs: bool
 ) -> str | None:
+    """Return the reason why this site's public address does not lead directly to its node's port, or None if it does.
+
+    If the node runs, `answer`, the result of probing it, decides. Otherwise this function listens on the port for a
+    test.
+    """
     if runs:
         if answer.member == me and answer.way is not None and answer.way.relay is not None:
             return "only a relay does"
@@ -100,9 +120,15 @@ def _is_foreign(failure: Failure) -> bool:
 
 
 async def _intercepted(route: Route, failure: Failure, seconds: float) -> bool:
-    """Whether this way leads to a certificate of another kind than the Ed25519 of every node, of any network."""
+    """Connect again by the way that failed, and return whether something other than a node, such as a firewall,
+    answers.
+
+    Every node of every network has an Ed25519 certificate, so any other certificate gives True. If the connection
+    fails, the result is False.
+    """
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE  # nothing is sent
+    # It is safe not to verify the certificate, because nothing is sent on this connection.
+    tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
     try:
         transport = (await connect(route, asyncio.Protocol, tls, seconds=seconds, ways=[failure.way])).transport
     except LinkError:

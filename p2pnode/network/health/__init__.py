@@ -1,1 +1,1 @@
-"""Finds links that are dead, stalled or missing."""
+"""This package detects links between nodes that are dead, stalled or missing."""

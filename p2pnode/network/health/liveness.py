@@ -1,8 +1,8 @@
-"""Finds links whose other end vanished without closing them.
+"""This module detects links whose other end has vanished without closing them.
 
-Heartbeats find a frozen peer, and one that vanished behind a proxy. TCP keepalive covers peers whose wire version has
-no heartbeats, and keeps the idle vector channel known to routers. A wrong suspicion costs one reconnection: nobody is
-blamed, and transfers resume at their last byte.
+Heartbeats detect a frozen peer, and one that vanished behind a proxy. TCP keepalive covers peers whose wire version has
+no heartbeats, and keeps routers from forgetting the idle vector channel. A wrong suspicion costs only one reconnection:
+no peer is blamed, and transfers resume at their last byte.
 """
 
 import asyncio
@@ -10,19 +10,24 @@ import socket
 from contextlib import suppress
 
 HEARTBEAT_S = 5.0
-"""Seconds between two heartbeats. The event loop sends them, so a long step does not delay them."""
+"""A node sends a heartbeat on each link at this interval, in seconds. The event loop sends it, so a long training step
+does not delay it.
+"""
 
 SILENCE_S = 30.0
-"""Seconds without a byte on either channel after which a link is dead."""
+"""A link counts as dead after this many seconds in which neither of its two channels has received a byte."""
 
 _KEEPALIVE = {"TCP_KEEPIDLE": 15, "TCP_KEEPALIVE": 15, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4}
-"""TCP_KEEPALIVE is macOS' name of TCP_KEEPIDLE."""
+"""These socket options make TCP probe a connection after 15 idle seconds, and drop it after 4 unanswered probes that
+are 5 seconds apart. TCP_KEEPALIVE is macOS' name for TCP_KEEPIDLE.
+"""
 
 
 class Pulse:
-    """The heartbeat timers of one link.
+    """A Pulse holds the two timers of one link: when to send the next heartbeat, and how long the peer has been silent.
 
-    They count the ticks of the event loop, not the clock: a node that was suspended must not suspect all its peers.
+    The timers count the ticks of the event loop, and do not read the clock. Otherwise a node that was suspended would
+    take all its peers for dead.
     """
 
     def __init__(self) -> None:
@@ -30,11 +35,13 @@ class Pulse:
         self._silent_s = self._since_beat_s = 0.0
 
     def tick(self, seconds: float, received: int, *, reading: bool) -> bool:
-        """Let time pass, and return whether a heartbeat is due.
+        """Advance the link's timers by `seconds`, and return whether the node should now send a heartbeat.
 
         Args:
-            received: bytes of both channels so far. Any byte counts, as a vector may delay heartbeats on a slow link.
-            reading: whether the node reads the peer's messages. Under back-pressure, silence means nothing.
+            received: the bytes received on both channels so far. Any new byte shows that the peer lives, since a large
+                vector may delay its heartbeats on a slow link.
+            reading: whether the node reads the peer's messages at present. While it does not, because of back-pressure,
+                the peer does not count as silent.
         """
         self._silent_s = self._silent_s + seconds if reading and received == self._received else 0.0
         self._received = received
@@ -45,15 +52,20 @@ class Pulse:
 
     @property
     def silent(self) -> bool:
+        """Return whether the peer has sent nothing for so long (`SILENCE_S`) that the link counts as dead."""
         return self._silent_s >= SILENCE_S
 
 
 def set_socket_options(transport: asyncio.Transport) -> None:
-    """Turn keepalive on, and Nagle's algorithm off: asyncio leaves it on for connections that the listener accepts."""
+    """Turn TCP keepalive on and Nagle's algorithm off for this connection.
+
+    asyncio leaves Nagle's algorithm on for the connections that the listener accepts.
+    """
     connection = transport.get_extra_info("socket")
     if connection is None or connection.fileno() < 0 or connection.family == socket.AF_UNIX:
         return
-    with suppress(OSError):  # the peer has reset the connection
+    # Setting an option fails if the peer has reset the connection already.
+    with suppress(OSError):
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in _KEEPALIVE.items():

@@ -1,1 +1,1 @@
-"""Manages whole homes: it lists, begins and deletes their runs, and moves a home to another machine."""
+"""This package manages a node's home folder: it lists, begins and deletes runs, and moves it to another machine."""

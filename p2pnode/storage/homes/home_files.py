@@ -1,4 +1,4 @@
-"""Moves and copies files within a home, durably. Every function raises DiskError if the disk fails."""
+"""This module moves, copies and deletes files within a home, durably. A failure of the disk raises DiskError."""
 
 import errno
 import filecmp
@@ -15,7 +15,11 @@ _CHUNK_BYTES = 2**20
 
 
 def move(home: Home, names: Iterable[Path], source: Path, target: Path) -> None:
-    """Move files from one folder to another. Where a name is taken, the moved file gets a number at its end."""
+    """Move the files with these relative names from the folder `source` to the folder `target`, durably.
+
+    Nothing is overwritten. If the target has a different file of the same name, the moved file gets a number at the end
+    of its name. If the target has an identical file, the source's file is only deleted.
+    """
     for name in names:
         old, new = source / name, target / name
         _make_folders(home, new.parent)
@@ -30,7 +34,7 @@ def move(home: Home, names: Iterable[Path], source: Path, target: Path) -> None:
 
 
 def set_aside(file: Path) -> Path:
-    """Give a file a number at the end of its name. Returns the new path."""
+    """Rename an existing file to NAME.1, or to the next free number, durably. Return the new path."""
     aside = _free(file)
     with disk_errors(aside):
         file.replace(aside)
@@ -39,7 +43,10 @@ def set_aside(file: Path) -> Path:
 
 
 def copy(home: Home, source: Path, target: Path) -> None:
-    """Let `target` have the content of `source`. A link would not do: `cp` overwrites a file in place."""
+    """Copy `source` to `target` in the home, atomically and durably, unless both have the same content already.
+
+    A hard link would not do, because a user's `cp` overwrites a file in place, and would change the link's content too.
+    """
 
     def write_chunks(fd: int) -> None:
         with source.open("rb") as file:
@@ -52,19 +59,22 @@ def copy(home: Home, source: Path, target: Path) -> None:
 
 
 def write(home: Home, target: Path, text: str) -> None:
+    """Write the text to the file `target` in the home, atomically and durably, and create any missing folders."""
     _make_folders(home, target.parent)
     replace_file(target, lambda fd: write_all(fd, text.encode()))
 
 
 def same(one: Path, other: Path) -> bool:
-    """Whether both files exist, with equal bytes."""
-    filecmp.clear_cache()  # it trusts timestamps
+    """Return whether both files exist and have the same content."""
+    # The cache trusts timestamps, and could miss a change of content.
+    filecmp.clear_cache()
     with suppress(OSError):
         return filecmp.cmp(one, other, shallow=False)
     return False
 
 
 def remove(file: Path) -> None:
+    """Delete a file durably."""
     with disk_errors(file):
         file.unlink()
         sync(file.parent)
@@ -76,17 +86,22 @@ def _rename(home: Home, old: Path, new: Path) -> None:
     except OSError as error:
         if error.errno != errno.EXDEV:
             raise
-        copy(home, old, new)  # the owner has linked a folder to another disk
+        # A rename cannot cross file systems, as when the owner has linked a folder to another disk.
+        copy(home, old, new)
         old.unlink()
 
 
 def _free(path: Path) -> Path:
+    """Return `path` if no file has this name, and else the first unused one of PATH.1, PATH.2 and so on."""
     numbered = (path.with_name(f"{path.name}.{number}") for number in count(1))
     return next(one for one in numbered if not one.exists()) if path.exists() else path
 
 
 def _make_folders(home: Home, folder: Path) -> None:
-    """Also where they exist: a killed process may have made them, but not durably."""
+    """Create `folder` and its parents below the home, and make them durable.
+
+    Folders that exist are made durable too, because a killed process may have created them without doing so.
+    """
     if folder != home.path:
         _make_folders(home, folder.parent)
         make_folder(folder)

@@ -1,10 +1,12 @@
-"""Moves a home to another machine by one file, so that its node never signs in two places.
+"""This module moves a home to another machine by way of one file, so that its node never signs in two places.
 
-The file is a ZIP archive. `move` holds back its end, without which nobody can read it, until the home is retired.
-`unpack` keeps the new home retired until the file is used up. So at any moment, also after a crash or a power cut, at
-most one of home and file can come to sign, and the same command finishes the work.
+The file is a ZIP archive, which nobody can read without its end. `move` holds back this end until the old home is
+retired, which means marked so that no node runs in it. `unpack` keeps the new home retired until it has replaced the
+archive by a receipt. So at any moment, also after a crash or a power cut, at most one copy of the home can come to
+sign. Running the same command again finishes interrupted work.
 
-Nothing can prevent two copies of the file on two machines. If both run, they prove each other Byzantine.
+Nothing can prevent a user from unpacking two copies of the file on two machines. If both nodes run, their conflicting
+signatures prove the member Byzantine.
 """
 
 import fcntl
@@ -27,13 +29,18 @@ _TOKEN_BYTES = 16
 _CHUNK_BYTES = 2**20
 
 _RECEIPT = b"This p2pnode home was unpacked."
-"""First line of what replaces an unpacked file. The mark of the new home and its path follow."""
+"""This is the first line of the receipt, the small file that replaces an archive once it is unpacked. The next two
+lines hold the random mark and the path of the new home.
+"""
 
 _RECEIPT_BYTES_MAX = 8192
 
 
 class _Output:
-    """What `ZipFile` writes, of which `end` can be held back."""
+    """This is the stream to which `ZipFile` writes an archive. It can hold back the archive's last bytes.
+
+    Bytes go to the file descriptor until `end` is set to a bytearray. From then on they are collected there.
+    """
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
@@ -50,11 +57,14 @@ class _Output:
 
 
 def move(home: Home, file: Path) -> None:
-    """Write the whole home to a new file, and retire the home. The node must be stopped; its key may stay sealed.
+    """Pack the whole home into the new archive `file`, retire the home so that no node runs in it, and delete its key.
+
+    The node must be stopped. An encrypted key stays encrypted, so no passphrase is needed.
 
     Raises:
-        ConfigError: if the node runs, the home has moved, or the file exists or would show others the key.
-        DiskError: if a disk fails.
+        ConfigError: the node runs, the folder is no home or has moved already, the file exists, or other users could
+            read an unencrypted key in the file.
+        DiskError: a disk fails.
     """
     with home.lock(retired=True):
         if home.moved.exists():
@@ -74,11 +84,15 @@ def move(home: Home, file: Path) -> None:
 
 
 def unpack(file: Path, home: Home) -> None:
-    """Make a home of the file that `move` wrote, and use up the file. The folder must be new, or that of the old home.
+    """Unpack the archive that `move` wrote into `home`, and replace the archive by a receipt, so that it works only
+    once.
+
+    The home's folder must be new or empty, or be the one from which the archive was made.
 
     Raises:
-        ConfigError: if the file was unpacked, is damaged, or another process unpacks it; or if the folder is in use.
-        DiskError: if a disk fails.
+        ConfigError: the archive is damaged or was unpacked elsewhere, another process is unpacking it, or the folder is
+            in use.
+        DiskError: a disk fails.
     """
     with _locked(file) as source:
         head, *receipt = source.read(_RECEIPT_BYTES_MAX).split(b"\n")
@@ -102,7 +116,10 @@ def unpack(file: Path, home: Home) -> None:
 
 
 def _can_finish(home: Home, file: Path) -> bool:
-    """Whether an interrupted move to this file can go on. If the file is gone, somebody may have taken it away."""
+    """Return whether an interrupted move of this home to the archive `file` can safely be completed.
+
+    It cannot if both the archive and its temporary file are gone, because somebody may have taken the archive away.
+    """
     retirement = home.retirement()
     if not home.key.exists() or retirement is None or retirement[1] != str(file.absolute()):
         return False
@@ -114,16 +131,19 @@ def _can_finish(home: Home, file: Path) -> bool:
 
 
 def _pack(home: Home, file: Path) -> None:
+    """Write the home's archive under a temporary name, retire the home, and rename the archive to `file`."""
     unfinished = _unfinished(file)
     with disk_errors(unfinished):
         fd = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
-            with suppress(OSError):  # some disks have no modes
+            # Some file systems have no permissions. `_write_archive` refuses those for an unencrypted key.
+            with suppress(OSError):
                 os.fchmod(fd, 0o600)
             _write_archive(home, file, fd)
         except BaseException:
             if not home.moved.exists():
-                unfinished.unlink()  # it has the key
+                # The partial archive may hold the private key.
+                unfinished.unlink()
             raise
         finally:
             os.close(fd)
@@ -132,7 +152,10 @@ def _pack(home: Home, file: Path) -> None:
 
 
 def _write_archive(home: Home, file: Path, fd: int) -> None:
-    """Write all but the end, retire the home, and write the end."""
+    """Write the home as a ZIP archive to `fd`, and retire the home just before the archive's last bytes are written.
+
+    The archive is unreadable without these bytes, so there is no moment at which both it and the home can be used.
+    """
     if os.fstat(fd).st_mode & 0o077 and not is_sealed(home.key):
         raise ConfigError(
             f"{file}: others could read the key there",
@@ -154,15 +177,16 @@ def _write_archive(home: Home, file: Path, fd: int) -> None:
 
 
 def _left_out(home: Home) -> tuple[Path, ...]:
-    """What counts only on this machine."""
+    """Return the home's files that an archive leaves out, because they mean something only on this machine."""
     return home.pid, home.admin, home.recent, home.moved
 
 
 @contextmanager
 def _locked(file: Path) -> Iterator[IO[bytes]]:
-    """The file, which no other process unpacks."""
+    """Open the archive and lock it during the block, so that no other process unpacks it. Yield the open file."""
     try:
-        source = file.open("r+b" if os.access(file, os.W_OK) else "rb")  # NFS locks only what is open for writing
+        # NFS locks only a file that is open for writing.
+        source = file.open("r+b" if os.access(file, os.W_OK) else "rb")
     except OSError as error:
         raise ConfigError(
             f"{file}: {error.strerror}", remedy="name a file that `p2pnode move` wrote", code="archive.unreadable"
@@ -171,7 +195,8 @@ def _locked(file: Path) -> Iterator[IO[bytes]]:
         free = False
         with suppress(BlockingIOError):
             fcntl.flock(source, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            free = os.path.samestat(os.fstat(source.fileno()), file.stat())  # else it was unpacked meanwhile
+            # If the path now leads to another file, another process has unpacked the archive meanwhile.
+            free = os.path.samestat(os.fstat(source.fileno()), file.stat())
         if not free:
             raise ConfigError(
                 f"{file}: another process unpacks it", remedy="run the home that it makes", code="archive.in-use"
@@ -181,7 +206,10 @@ def _locked(file: Path) -> Iterator[IO[bytes]]:
 
 @contextmanager
 def _opened(source: IO[bytes], file: Path) -> Iterator[ZipFile]:
-    """The archive in a file. A damaged one raises ConfigError, wherever it is read."""
+    """Yield the ZIP archive in the open file `source`, whose path is `file`.
+
+    Damage to the archive raises ConfigError, also if it is only found while the block reads the archive.
+    """
     try:
         with ZipFile(source) as archive:
             HOME.refuse_newer_mark(archive.comment, file)
@@ -194,27 +222,33 @@ def _opened(source: IO[bytes], file: Path) -> Iterator[ZipFile]:
 
 
 def _require_size(archive: ZipFile, size: int) -> None:
-    """`move` does not compress, so a home takes no more disk than its file."""
+    """Raise BadZipFile if the archive would unpack to more than `size` bytes, the size of its own file.
+
+    `move` does not compress, so a genuine archive passes, and a forged one cannot fill the disk.
+    """
     if sum(entry.file_size for entry in archive.infolist()) > size:
         raise BadZipFile("it unpacks to more than its own size")
 
 
 def _mark(home: Home) -> str:
-    """What names the move that retired this home; empty for a home in use."""
+    """Return the random mark that identifies the move which retired this home, or "" if the home is in use."""
     retirement = home.retirement()
     return "" if retirement is None else retirement[0]
 
 
 def _token(archive: ZipFile) -> str:
+    """Return the random token that identifies the move which wrote this archive. It is the archive's ZIP comment."""
     if len(archive.comment) != 2 * _TOKEN_BYTES:
         raise BadZipFile("not a home")
     return archive.comment.decode()
 
 
 def _claim(home: Home, token: str, file: Path) -> str:
-    """Take a new folder for this archive, or one that belongs to it, and keep it retired until it is complete.
+    """Reserve the home's folder for unpacking the archive with this token, and return a new random mark of the folder.
 
-    Returns its mark. No other folder has this one, so no other becomes a home by the receipt.
+    The folder must be new or empty, or belong to this archive already. It is retired with the mark, so that no node
+    runs in it before it is complete. No other folder has this mark, so the archive's receipt can activate no other
+    folder.
     """
     if not _mark(home).startswith(token):
         if home.path.exists() and any(path.suffix != UNFINISHED for path in home.path.iterdir()):
@@ -242,6 +276,7 @@ def _copy(source: IO[bytes], fd: int) -> None:
 
 
 def _activate(home: Home) -> None:
+    """Let a node run in this home, by durably deleting the file that marks it as retired."""
     with disk_errors(home.moved):
         home.moved.unlink()
         sync(home.path)

@@ -1,7 +1,8 @@
-"""Finds the runs in a home that has no index of them. It changes nothing.
+"""This module works out which files belong to which run, in a home that has no index of its runs. It changes no file.
 
-Earlier releases let a new genesis overwrite a home file by file. So a home may have the model and the result of one
-run beside the checkpoint of the next. Most files name their network; the others go with those written at the same time.
+Earlier releases let a new genesis overwrite a home file by file. So a home may have the model and the result of one run
+beside the checkpoint of the next. Most files name their network. Each other file is assigned to the same run as the
+files that a node writes at the same time.
 """
 
 from contextlib import suppress
@@ -15,7 +16,7 @@ from p2pnode.storage.homes.run_index import Entry, Index
 from p2pnode.storage.signer import signed_networks
 
 _UNKNOWN = ""
-"""Stands for the network of a result that nothing else is left of."""
+"""This value stands in for the network's hash of a run that no remaining file names, such as one with only a result."""
 
 _RESUMED_FROM = {NAMES.checkpoint.name, NAMES.rounds.name, NAMES.outbox.name}
 _OF_FIRST_NETWORK = (NAMES.checkpoint, NAMES.data, NAMES.work, NAMES.tally)
@@ -24,13 +25,19 @@ _OF_THE_RESULT = (NAMES.result, NAMES.alone, NAMES.report)
 
 
 def genesis_files(home: Home) -> list[Path]:
-    """Where the genesis of a run may be if its folder has none: in the home, beside it, or with a proof."""
+    """Return the other paths at which a run's genesis may be, if the run's own folder has no copy.
+
+    They are the home's genesis, the one in the folder above the home, and those stored with proofs of equivocation.
+    """
     beside = NetworkFolder(home.path.absolute().parent).genesis
     return [home.genesis, beside, *sorted(home.evidence.glob("*.genesis.json"))]
 
 
 def find_runs(home: Home, known: Index | None) -> Index:
-    """An index that gives each file at the top of the home to a run. Runs that are known keep their numbers."""
+    """Return an index of the home's runs that assigns each run file at the top of the home to the run that wrote it.
+
+    `known` is the home's outdated index, or None if it has none. The runs that it lists keep their numbers.
+    """
     entries = list(_entries_of_folders(home) if known is None else known.runs)
     survey = _Survey(home, entries)
     owners = survey.owners()
@@ -49,7 +56,10 @@ def find_runs(home: Home, known: Index | None) -> Index:
 
 
 def _entries_of_folders(home: Home) -> list[Entry]:
-    """Of a home that has lost its index. The folder of a deleted run has neither genesis nor model."""
+    """Rebuild the entries of a lost index of runs from the folders `runs/NUMBER`, and return them sorted by number.
+
+    A folder without a genesis, a checkpoint, a model or a result counts as that of a deleted run.
+    """
     entries = []
     for folder in home.runs.glob("[1-9]*"):
         if folder.name.isascii() and folder.name.isdecimal():
@@ -62,7 +72,10 @@ def _entries_of_folders(home: Home) -> list[Entry]:
 
 
 class _Survey:
-    """The files at the top of a home. A run is named by the hash of its first network, as far as that is known."""
+    """A survey examines the files at the top of a home, to find out which run wrote each of them.
+
+    It identifies a run by the hexadecimal hash of the network with which the run began, as far as that is known.
+    """
 
     def __init__(self, home: Home, entries: list[Entry]) -> None:
         self._home = home
@@ -78,10 +91,10 @@ class _Survey:
         given = genesis_in(home.genesis)
         present = [] if given is None else [given.first_network.hex()]
         self.latest = (self.in_order(set(resumable)) or self._signed or present or [_UNKNOWN])[-1]
-        """The run that wrote last."""
+        """This is the hash that identifies the run which wrote to the home last."""
 
     def owners(self) -> dict[Path, str]:
-        """The run of each file."""
+        """Return a map from each run file at the top of the home to the hash that identifies the run which wrote it."""
         model = self._named.get(NAMES.model) or self._named.get(NAMES.model_certificate)
         result = self._run_of_result(model)
         stopped = self._named.get(NAMES.checkpoint, self.latest)
@@ -96,11 +109,17 @@ class _Survey:
         return {name: run if run in runs else self.latest for name, run in owners.items()}
 
     def in_order(self, runs: set[str]) -> list[str]:
-        """The oldest first. One without a signature has not got far, so it is the last."""
+        """Return these runs from the oldest to the newest, in the order in which the node last signed in them.
+
+        A run in which the node never signed has not got far, so it counts as the newest. The unknown run comes first.
+        """
         places = {run: place for place, run in enumerate(self._signed)} | {_UNKNOWN: -1}
         return sorted(runs, key=lambda run: (places.get(run, len(self._signed)), run))
 
     def _network_in(self, name: Path) -> str | None:
+        """Return the hash of the network that this file of the home names, by content or name, or None if it names
+        none.
+        """
         file, folder = self._home.path / name, name.parent
         if name in (*_OF_FIRST_NETWORK, NAMES.model, NAMES.model_certificate) or folder == NAMES.outbox:
             return network_of(file)
@@ -118,7 +137,11 @@ class _Survey:
         return None
 
     def _run_of(self, network: str) -> str:
-        """A network that nothing names as a first one may continue a run of which the home has a decision."""
+        """Return the hash of the first network of the run to which `network` belongs, or else `network` itself.
+
+        A run goes through several networks if its members or steps change. So a network that no file names as a first
+        one may continue a run for which the home has stored a decided change.
+        """
         for first, genesis in self._geneses.items():
             if network in (first, genesis.network.hex(), genesis.previous and genesis.previous.network):
                 return first
@@ -132,7 +155,10 @@ class _Survey:
         return network
 
     def _run_of_result(self, model: str | None) -> str:
-        """The last run that finished."""
+        """Return the hash that identifies the run which finished last, and so wrote the home's `result.json`.
+
+        `model` identifies the run that wrote the home's model file. It is None if that run is unknown.
+        """
         result, saved = about(self._home.result), self._named.get(NAMES.checkpoint)
         others = [run for run in (*self._signed, model) if run not in (None, saved)]
         if not result or (saved is not None and not others):

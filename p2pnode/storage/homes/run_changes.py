@@ -1,8 +1,9 @@
-"""Begins, resumes, continues and deletes the runs of a home. The caller holds the home's lock.
+"""This module begins, resumes, continues and deletes the runs of a home. The caller must hold the home's lock.
 
-To change runs, the home moves the present run's files to its folder, names the next run in the index, and moves that
-run's files up. Only the index says whose the files at the top are, so after a crash any run can be taken up. No file of
-a run is overwritten. The journal and `privacy.json` belong to the site, and nothing here touches them.
+The present run has its files at the top of the home, and every other run in its folder `runs/NUMBER`. A switch between
+runs has three steps: move the present run's files to its folder, name the next run in the index, and move that run's
+files to the top. Only the index says to which run the files at the top belong, so any run can be resumed after a crash.
+No file of a run is overwritten. The journal and `privacy.json` belong to the site, and this module never changes them.
 
 Every function raises DiskError if the disk fails.
 """
@@ -23,17 +24,22 @@ from p2pnode.storage.signer import signed_networks
 from p2pnode.system.files import sync
 
 _SETTINGS_OF_A_RUN = ("task", "table", "test_table", "data_dir")
-"""The entries of `node.toml` that say what a run trains on."""
+"""These entries of `node.toml` say what a run trains on, so they must be the same when the home returns to the run."""
 
 _OUTLAST_DELETION = (NAMES.evidence.name, NAMES.votes.name, NAMES.changes.name)
-"""Proofs against peers, and what the node must remember if it rejoins the run."""
+"""These files and folders survive the deletion of a run. They hold the proofs against Byzantine peers, and the votes
+and decisions that the node must remember if it rejoins the run.
+"""
 
 
 def take_up(home: Home, genesis: Genesis, note: Callable[[str], object] = lambda _: None) -> None:
-    """Make the run of this genesis the present one. `note` is told where files went. Repeatable.
+    """Make the run of this genesis the home's present run, whose files are at its top. A new genesis begins a new run.
+
+    The files of the previous run move to that run's folder. `note` is called with messages that tell the user where
+    files went. It is safe to repeat the call, also after a crash.
 
     Raises:
-        ConfigError: as `require_resumable`.
+        ConfigError: the node cannot take part in this run, for one of the reasons that `require_resumable` checks.
     """
     runs = _migrated(home)
     _require_resumable(runs, genesis)
@@ -41,10 +47,14 @@ def take_up(home: Home, genesis: Genesis, note: Callable[[str], object] = lambda
 
 
 def replace_genesis(home: Home, genesis: Genesis, start: Path | None) -> None:
-    """Give a home this genesis, and a copy of these initial weights or none. It may have had none. Repeatable.
+    """Write this genesis into the home, in place of any earlier one, and make its run the home's present run.
+
+    The home also gets a copy of the initial weights in the file `start`, or has none if `start` is None. It is safe to
+    repeat the call, also after a crash.
 
     Raises:
-        ConfigError: as `require_resumable`, before the genesis is replaced.
+        ConfigError: the node cannot take part in this run, for one of the reasons that `require_resumable` checks. The
+            home then keeps its old genesis.
     """
     keep_present(home)
     runs = Runs(home)
@@ -61,22 +71,29 @@ def replace_genesis(home: Home, genesis: Genesis, start: Path | None) -> None:
 
 
 def rejoin(home: Home, genesis: Genesis) -> int:
-    """Take up a run that the home has lost, so that the node takes the model from its peers. Returns its number."""
+    """Make the run of this genesis the present one although the home has lost its files, and return the run's number.
+
+    When the node starts, it then takes the model from its peers.
+    """
     return _take_up(_migrated(home), genesis, lambda _: None).number
 
 
 def require_resumable(home: Home, genesis: Genesis) -> None:
-    """Check that the node can take part in the run of this genesis. It changes nothing.
+    """Check that the node can begin or resume the run of this genesis in this home. The check changes no file.
 
     Raises:
-        ConfigError: if the node has signed in this run and its files are gone, the run has gone past this genesis, or
-            `node.toml` is set for another run.
+        ConfigError: the node has signed in this run and the run's files are gone; or the run has gone on under a later
+            genesis; or `node.toml` names another task or other data than the run had.
     """
     _require_resumable(Runs(home), genesis)
 
 
 def keep_inputs(home: Home, genesis: Genesis) -> None:
-    """Copy genesis, initial weights and settings to the present run's folder, once the node has accepted them."""
+    """Copy the genesis, the initial weights and `node.toml` into the present run's folder.
+
+    Call this once the node has accepted these files. The copies remain when the owner replaces the files for another
+    run.
+    """
     run = Runs(home).present
     assert run is not None
     _keep_genesis(run, genesis)
@@ -86,14 +103,21 @@ def keep_inputs(home: Home, genesis: Genesis) -> None:
 
 
 def keep_present(home: Home) -> None:
-    """Call it before replacing genesis, initial weights or settings: an earlier release made no copies of them."""
+    """Copy the genesis, the initial weights and `node.toml` into the present run's folder, unless it has copies
+    already.
+
+    Call this before replacing any of these files in the home, because earlier releases made no copies of them.
+    """
     run, genesis = _migrated(home).present, genesis_in(home.genesis)
     if run is not None and genesis is not None and run.entry.is_of(genesis) and not run.kept.config.exists():
         keep_inputs(home, genesis)
 
 
 def continue_run(home: Home, genesis: Genesis, following: Genesis) -> None:
-    """Let the present run go on in the next network. If it had finished, its folder keeps that model and result."""
+    """Record that the home's present run goes on under the genesis `following`, which succeeds `genesis`.
+
+    If the run had finished, its folder keeps a copy of that model and result.
+    """
     run = Runs(home).present
     assert run is not None
     _reopen(run, genesis, following)
@@ -101,16 +125,19 @@ def continue_run(home: Home, genesis: Genesis, following: Genesis) -> None:
 
 
 def paused_networks(home: Home) -> set[bytes]:
-    """The networks of the unfinished runs that the home has left."""
+    """Return the network hashes of the home's paused runs: those that are not present, finished or deleted."""
     paused = [run for run in Runs(home).all if not (run.present or run.entry.deleted or run.finished)]
     return {run.genesis.network if run.genesis else bytes.fromhex(run.entry.network or "") for run in paused}
 
 
 def delete(home: Home, number: int) -> Run:
-    """Delete the models, results and records of a run. Its number is never used again. Repeatable.
+    """Delete the models, results and records of the run with this number, and return the run.
+
+    Its proofs against peers, its votes and its decisions are kept, and its number is never used again. It is safe to
+    repeat the call, also after a crash.
 
     Raises:
-        ConfigError: if there is no such run.
+        ConfigError: the home has no such run.
     """
     Runs(home).numbered(number, "--delete")
     keep_present(home)
@@ -127,11 +154,15 @@ def delete(home: Home, number: int) -> Run:
 
 
 def _migrated(home: Home) -> Runs:
-    """The runs, once the index is on disk, and only the present run has files at the top of the home."""
+    """Bring the home into the present layout, and return its runs.
+
+    Afterwards the index of runs is on disk, and only the present run has files at the top of the home.
+    """
     runs = Runs(home)
     if runs.index == Index.load(home):
         with disk_errors(home.path):
-            sync(home.path)  # a killed process may have left an index that is readable but not durable
+            # A killed process may have left an index that is readable but not durable.
+            sync(home.path)
     else:
         runs.index.save(home)
     for run in runs.all:
@@ -177,12 +208,21 @@ def _require_resumable(runs: Runs, genesis: Genesis) -> None:
 
 
 def _is_missing(run: Run) -> bool:
-    """Whether its folder was removed by hand. A node copies its settings there before it signs."""
+    """Return whether the files of a run that is not the present one have vanished, as when its folder is removed by
+    hand.
+
+    A node copies its settings to that folder before it signs, so the folder of a run in which it has signed is never
+    empty.
+    """
     return not (run.present or run.at_top or run.kept.config.exists() or files_in(run.folder))
 
 
 def _require_not_outrun(run: Run, genesis: Genesis) -> None:
-    """Only the decisions lead from an older genesis to the last one, and a genesis copied from a peer brings none."""
+    """Raise ConfigError if the run has trained beyond the end of this older genesis, and cannot get to its later one.
+
+    Only the stored decisions on changes lead from an older genesis to the run's last one. The home lacks them if the
+    owner copied the later genesis from a peer.
+    """
     home, last = run.home, genesis_in(run.kept.genesis)
     if last is None or last.previous is None or last.first_step <= genesis.first_step:
         return
@@ -203,6 +243,7 @@ def _has_signed(home: Home, genesis: Genesis) -> bool:
 
 
 def _take_up(runs: Runs, genesis: Genesis, note: Callable[[str], object]) -> Run:
+    """Make the run of this genesis the present one, without checking that the node can resume it, and return it."""
     home, index, run, left = runs.home, runs.index, runs.of(genesis), runs.present
     if left is not None and left is not run:
         unused = _never_ran(left) and left.number + 1 == index.next_number
@@ -222,30 +263,42 @@ def _take_up(runs: Runs, genesis: Genesis, note: Callable[[str], object]) -> Run
     if before is None or not entry.is_of(before):
         _keep_genesis(run, genesis)
     elif genesis.previous is not None and before.network != genesis.network and before.first_step <= genesis.first_step:
-        _reopen(run, before, genesis)  # the owner has copied the genesis that follows from a peer
+        # The owner has copied the next genesis of this run from a peer.
+        _reopen(run, before, genesis)
     _restore_start(run, genesis, note)
     return run
 
 
 def _never_ran(run: Run) -> bool:
-    """Whether the node was refused before it wrote anything. Such a run needs no number."""
+    """Return whether the node has neither written a file nor signed anything in this run, as when it refused to start.
+
+    Such a run need not keep its number.
+    """
     written = run.at_top or files_in(run.folder) or run.earlier_ends()
     return not written and (run.genesis is None or not _has_signed(run.home, run.genesis))
 
 
 def _leave(run: Run, following: Genesis) -> None:
-    """Move a run's files to its folder. Its initial weights stay only if the next run begins with the same."""
+    """Move the present run's files from the top of the home to its folder, to make room for the run of `following`.
+
+    The run's initial weights stay at the top only if the next run begins with the same ones.
+    """
     home, wanted = run.home, _start_digest(following)
     own = "unknown" if run.genesis is None else _start_digest(run.genesis)
     if home.start.exists() and not run.kept.config.exists() and own is not None and wanted in (None, own):
-        copy(home, home.start, run.kept.start)  # no copy was made, and the next run has brought no other weights
+        # The run has no copy of its initial weights yet, and the next run has brought no other weights.
+        copy(home, home.start, run.kept.start)
     if own != wanted and same(home.start, run.kept.start):
         remove(home.start)
     move(home, run.at_top, home.path, run.folder)
 
 
 def _restore_start(run: Run, genesis: Genesis, note: Callable[[str], object]) -> None:
-    """Give the home the initial weights with which the node has run this run, or none."""
+    """Put the initial weights with which the node ran this run back at the top of the home.
+
+    Any other file of initial weights there is renamed, also if the run had none, and `note` is called with its new
+    name.
+    """
     home = run.home
     known = run.kept.start.exists() or (_start_digest(genesis) is None and run.kept.config.exists())
     if known and home.start.exists() and not same(home.start, run.kept.start):
@@ -255,26 +308,38 @@ def _restore_start(run: Run, genesis: Genesis, note: Callable[[str], object]) ->
 
 
 def _start_digest(genesis: Genesis | None) -> str | None:
+    """Return the digest of the initial weights that the genesis names, or None if it names none."""
     return None if genesis is None or genesis.training.model is None else genesis.training.model.start
 
 
 def _keep_genesis(run: Run, genesis: Genesis) -> None:
+    """Store this genesis in the run's folder, unless the folder has it already."""
     if genesis_in(run.kept.genesis) != genesis:
         write(run.home, run.kept.genesis, genesis.text)
 
 
 def _reopen(run: Run, genesis: Genesis, following: Genesis) -> None:
-    """Keep what the present run has finished with. If the next network has steps left, the run is unfinished again."""
+    """Prepare the present run to go on under `following`: copy any model and result with which it ended under
+    `genesis`.
+
+    If `following` has steps left, the home's result file is deleted, so that the run counts as unfinished again.
+    """
     home = run.home
     _keep_end(run, genesis)
-    went_on = (step_of(home.checkpoint) or 0) > following.first_step  # the owner has put an older genesis back
+    # The checkpoint is beyond this step if the owner has put an older genesis back.
+    went_on = (step_of(home.checkpoint) or 0) > following.first_step
     if following.training.steps > following.first_step and not went_on:
         with disk_errors(home.result):
-            home.result.unlink(missing_ok=True)  # it would mark the run as finished
+            # The result file would mark the run as finished.
+            home.result.unlink(missing_ok=True)
 
 
 def _keep_end(run: Run, genesis: Genesis) -> None:
-    """Copy what the present run has finished with in this network, if it has. The genesis marks a complete copy."""
+    """Copy the model and result with which the present run ended under this genesis to a subfolder of the run's folder.
+
+    Nothing happens if the run has not ended under this genesis. The genesis is written last, and marks the copy as
+    complete.
+    """
     home, steps, network = run.home, genesis.training.steps, genesis.network.hex()
     end = Home(run.folder / f"step-{steps}-{network[:8]}")
     names = [NAMES.data, NAMES.cohort]
@@ -294,6 +359,7 @@ def _keep_end(run: Run, genesis: Genesis) -> None:
 
 
 def _empty(run: Run) -> None:
+    """Delete all files in a run's folder, durably, except the proofs against peers, the votes and the decisions."""
     with disk_errors(run.folder):
         for path in sorted(run.folder.rglob("*"), reverse=True):
             if not path.is_dir() or path.is_symlink():

@@ -1,4 +1,7 @@
-"""Lists the files of runs, and reads what they say about their network. It loads no tensor and runs no user code."""
+"""This module lists the files of a home's runs, and reads from a file to which network and step it belongs.
+
+It loads no tensor, and runs no code of the user.
+"""
 
 import re
 from contextlib import suppress
@@ -15,27 +18,33 @@ from p2pnode.system.files import UNFINISHED
 from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, RESULTS_BYTES_MAX, read_json
 
 NAMES = Home(Path())
-"""Its paths are relative to a home, or to the folder of a run."""
+"""This Home has an empty path, so its attributes are the names of files relative to a home or to a run's folder."""
 
 _HASH = re.compile("[0-9a-f]{64}")
 
 
 def files_in(folder: Path) -> list[Path]:
-    """The files that a node wrote for a run, relative to this home or folder of a run."""
+    """Return the files in `folder` that a node wrote for a run, such as its checkpoint, as paths relative to `folder`.
+
+    The folder is a home, or the folder of one of its runs. The temporary files of unfinished writes are left out.
+    """
     with disk_errors(folder):
         found = (path for name in RUN_FILES for path in (folder / name, *sorted((folder / name).rglob("*"))))
         return [path.relative_to(folder) for path in found if path.is_file() and path.suffix != UNFINISHED]
 
 
 def genesis_in(file: Path) -> Genesis | None:
-    """The genesis in a file, if it has one. Its recipe is not resolved, as that may need the code of a rule."""
+    """Return the genesis in a file, or None if the file is missing or holds no valid genesis.
+
+    The genesis' recipe is not resolved, because that may need the code of a user's aggregation rule.
+    """
     with suppress(ConfigError):
         return check(Genesis, read_json(file, RECORD_FILE_BYTES_MAX, "", ""), file)
     return None
 
 
 def about(file: Path) -> dict[str, Any]:
-    """The metadata of a safetensors file, or the table in a JSON file; empty if it is missing or damaged."""
+    """Return the metadata of a safetensors file, or the object in a JSON file. A missing or damaged file gives `{}`."""
     with suppress(ConfigError, OSError, SafetensorError):
         if file.suffix != ".safetensors":
             return read_json(file, RESULTS_BYTES_MAX, "", "")
@@ -45,15 +54,16 @@ def about(file: Path) -> dict[str, Any]:
 
 
 def as_hash(value: object) -> str | None:
+    """Return `value` if it is a hash of 64 lower-case hexadecimal digits, and else None."""
     return value if isinstance(value, str) and _HASH.fullmatch(value) else None
 
 
 def network_of(file: Path) -> str | None:
-    """The hash of the network that a file names."""
+    """Return the hexadecimal hash of the network that a safetensors or JSON file names, or None if it names none."""
     return as_hash(about(file).get("network"))
 
 
 def step_of(file: Path) -> int | None:
-    """The completed steps of a checkpoint or a model."""
+    """Return the number of completed steps that a checkpoint or a model file states, or None if it states none."""
     step = str(about(file).get("step", ""))
     return int(step) if re.fullmatch("[0-9]{1,19}", step) else None

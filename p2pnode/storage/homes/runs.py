@@ -1,9 +1,10 @@
-"""Reads the runs of a home. It changes nothing, so the node may be running; `run_changes` writes.
+"""This module reads the runs of a home. It changes no file, so the node may be running. `run_changes` does the writing.
 
-A run is a genesis and all networks that continue it, by other members or more steps. The files of the present run are
-at the top of the home. Those of every other run are in `runs/NUMBER`, which always has copies of the run's genesis,
-settings and initial weights, because the owner replaces these in the home. After a crash a run's files may be in both
-places, and in an old home several runs may have files at the top. `Run.files` finds them in each case.
+A run is the training under one genesis, and under all later ones that continue it with other members or more steps. The
+files of the present run are at the top of the home. Those of every other run are in the folder `runs/NUMBER`. This
+folder always has copies of the run's genesis, settings and initial weights, because the owner replaces these in the
+home. After a crash a run's files may be in both places, and in an old home several runs may have files at the top.
+`Run.files` finds them in each case.
 """
 
 from dataclasses import dataclass
@@ -20,11 +21,12 @@ from p2pnode.storage.homes.run_index import Entry, Index
 
 @dataclass(frozen=True)
 class Run:
-    """A run of a home.
+    """A Run is one training run of a home, present or past. It finds the run's genesis and its other files.
 
     Args:
-        present: whether the node last ran this one.
-        at_top: its files at the top of the home, relative to that.
+        entry: the run's record in the home's index of runs.
+        present: whether this is the run that the node ran last.
+        at_top: the run's files that lie at the top of the home, as paths relative to the home.
     """
 
     home: Home
@@ -38,16 +40,20 @@ class Run:
 
     @property
     def folder(self) -> Path:
+        """Return the run's own folder, `runs/NUMBER` in the home."""
         return self.home.runs / str(self.number)
 
     @property
     def kept(self) -> Home:
-        """The paths in its folder."""
+        """Return a Home whose paths lead into this run's own folder, `runs/NUMBER`, whether or not the files exist."""
         return Home(self.folder)
 
     @property
     def genesis(self) -> Genesis | None:
-        """Of its last network; None if it was replaced before this release saw the home."""
+        """Return the genesis of the run's last network.
+
+        Return None if no copy is left, because the owner replaced the genesis under a release that kept no copies.
+        """
         return self._found_genesis[1]
 
     @cached_property
@@ -59,7 +65,7 @@ class Run:
 
     @cached_property
     def files(self) -> RunHome:
-        """The home with the files of this run, wherever they are."""
+        """Return a view of the home whose paths lead to this run's files, be they at its top or in the run's folder."""
         at_top = {name.parts[0] for name in self.at_top}
         places = {name: self.folder / name for name in RUN_FILES if name not in at_top}
         places[NAMES.genesis.name] = self._found_genesis[0]
@@ -73,10 +79,14 @@ class Run:
 
     @property
     def finished(self) -> bool:
+        """Return whether the run has finished, which is so if it has a result file."""
         return self.files.result.exists()
 
     def earlier_ends(self) -> dict[int, RunHome]:
-        """The run as it had finished before its members gave it more steps, by the steps that it had then."""
+        """Return the files that the run had each time it finished and was then extended by more steps.
+
+        The result maps the number of steps at each such end, ascending, to a view of the home with that end's files.
+        """
         ends = {}
         for folder in sorted(self.folder.glob("step-*")):
             if (genesis := genesis_in(Home(folder).genesis)) is not None:
@@ -86,14 +96,14 @@ class Run:
 
 
 class Runs:
-    """The runs of a home, the oldest first.
+    """This class reads the list of a home's training runs, and looks up a run by its number or its genesis.
 
     Attributes:
-        index: as the home has it, or will have it after its migration.
-        all: the deleted ones included.
+        index: the home's index of runs. If the stored one is missing or outdated, this is the one that will replace it.
+        all: every run of the home, the oldest first, the deleted ones included.
 
     Raises:
-        ConfigError: if the index is damaged, or a later release wrote it.
+        ConfigError: the stored index is damaged, or a later release wrote it.
     """
 
     def __init__(self, home: Home) -> None:
@@ -112,15 +122,21 @@ class Runs:
 
     @property
     def present(self) -> Run | None:
+        """Return the run that the node ran last, whose files are at the top of the home, or None if there is none."""
         return next((run for run in self.all if run.present), None)
 
     def of(self, genesis: Genesis) -> Run | None:
-        """The run that this genesis began or continues."""
+        """Return the home's run that this genesis began or continues, or None. Deleted runs are the last choice."""
         found = [run for run in self.all if run.entry.is_of(genesis)]
         return min(found, key=lambda run: run.entry.deleted, default=None)
 
     def numbered(self, number: int, option: str = "--run") -> Run:
-        """Raises `ConfigError`, which names the option, if the home has no such run. It may be deleted."""
+        """Return the run with this number, even if it is deleted.
+
+        Raises:
+            ConfigError: the home has no such run. The message names `option`, the flag by which the user gave the
+                number.
+        """
         for run in self.all:
             if run.number == number:
                 return run
@@ -131,14 +147,15 @@ class Runs:
         )
 
     def home_of(self, number: int | None = None, step: int | None = None) -> Home:
-        """The home with the files of one run.
+        """Return a view of the home whose paths lead to the files of one run.
 
         Args:
-            number: None for the run of the home's genesis.
-            step: for the run as it had finished after so many steps; None for its latest state.
+            number: the run's number, or None for the run of the genesis that the home has now.
+            step: selects the files that the run had when it finished after this many steps. None selects its latest
+                files.
 
         Raises:
-            ConfigError: if the home has no such run, or it did not finish at that step.
+            ConfigError: the home has no such run, the run is deleted, or it did not finish at that step.
         """
         given = genesis_in(self.home.genesis)
         of_genesis = None if given is None else self.of(given)
@@ -178,11 +195,18 @@ class Runs:
         return run.files
 
     def or_finished(self) -> str:
-        """The end of a remedy for a run that lacks its model or result; empty unless another run has finished."""
+        """Return words that a remedy can append to suggest finished runs: ", or choose a finished run by --run 2".
+
+        They name up to three runs, for a user whose chosen run lacks a model or a result. If no run has finished, the
+        text is empty.
+        """
         numbers = [f"--run {run.number}" for run in self.all if run.finished and not run.entry.deleted]
         return f", or choose a finished run by {' or '.join(numbers[-3:])}" if numbers else ""
 
     def _choose(self, option: str) -> str:
+        """Return a remedy that suggests the last three runs as values of `option`, or to run the node if there is no
+        run.
+        """
         numbers = [f"{option} {run.number}" for run in self.all if not run.entry.deleted]
         if not numbers:
             return "run the node first"
@@ -190,7 +214,10 @@ class Runs:
 
 
 def _outdated(index: Index, home: Home, at_top: list[Path]) -> bool:
-    """Whether the top of the home has files of which the index does not know: an earlier release has run there."""
+    """Return whether the top of the home has run files that the index does not account for.
+
+    That happens if an earlier release, which does not update the index, has run in the home.
+    """
     numbers = {index.strays.get(str(name), index.present) for name in at_top}
     owner = index.strays.get(str(NAMES.checkpoint), index.present)
     networks = [entry.network for entry in index.runs if entry.number == owner]
