@@ -15,12 +15,13 @@ ROWS = re.findall(rf"^\| ({LABEL}) \|(.*)", PAGE, re.MULTILINE)
 
 
 def source_of(path, name):
-    """The text of a function in one line, or of a method if the name has a dot."""
+    """Returns the text of a function in one line, without its lines of comments. A name with a dot is a method's."""
     text = (ROOT / path).read_text(encoding="utf-8")
     node = ast.parse(text)
     for part in name.split("."):
         (node,) = (one for one in node.body if getattr(one, "name", None) == part)
-    return " ".join(ast.get_source_segment(text, node).split())
+    code = re.sub(r"^ *#.*", "", ast.get_source_segment(text, node), flags=re.MULTILINE)
+    return " ".join(code.split())
 
 
 @pytest.mark.parametrize(("label", "row"), ROWS, ids=[label for label, _ in ROWS])
