@@ -1,10 +1,11 @@
-"""Averaging agreement: sub-rounds of broadcast, gather and aggregation that bring honest values together.
+"""Implements averaging agreement: sub-rounds of broadcast, gather and aggregation that bring honest values together.
 
     for k = 0 … K−1:  broadcast the value; gather n−f values of sub-round k (or a given quorum); value ← their aggregate
 
-Guarantee: that of the aggregation rule over the broadcast. With the trimmed mean, every coordinate of every output lies
-within the range of the honest inputs. Each sub-round shrinks that range by `Committee.trimmed_mean_contraction`. For
-rules based on distances the diameter shrinks, by `minimum_diameter_contraction` or `nearest_neighbour_contraction`.
+The guarantee depends on the aggregation rule and on the broadcast. With the trimmed mean, every coordinate of every
+output lies within the range of the honest inputs. Each sub-round shrinks that range by
+`Committee.trimmed_mean_contraction`. For rules based on distances the diameter shrinks, by
+`minimum_diameter_contraction` or `nearest_neighbour_contraction`.
 
 Source: arXiv 2008.00742 (averaging agreement); with K sub-rounds of nearest-neighbour averaging, arXiv 2209.10931.
 """
@@ -21,7 +22,18 @@ from p2pnode.protocols.protocol import Context, Protocol
 
 
 class AveragingAgreement(Protocol[Digest, Message]):
-    """One averaging agreement at one member. Requests K aggregates and delivers the digest of the last one."""
+    """One member's part in one averaging agreement, which brings the honest members' vectors closer together.
+
+    In each sub-round, it broadcasts the member's vector, gathers those of the others, and asks the caller to aggregate
+    them. It delivers the digest of the last aggregate.
+
+    Args:
+        party: The member that this instance acts as.
+        first: The slot of the first sub-round.
+        sub_rounds: The number of sub-rounds.
+        broadcast: The kind of broadcast that carries the vectors.
+        quorum: The number of vectors that each sub-round waits for. The default is n−f.
+    """
 
     def __init__(
         self, party: Context, first: Slot, sub_rounds: int, broadcast: type[Broadcast], quorum: int | None = None
@@ -39,33 +51,34 @@ class AveragingAgreement(Protocol[Digest, Message]):
 
     @property
     def missing(self) -> tuple[PeerId, ...]:
-        """Members whose value the current sub-round is waiting for."""
+        """Returns the members that the current sub-round still waits for, or none if it is not waiting."""
         if self._sub_round is None or self._aggregating or self._finished:
             return ()
         return self._gathers[self._sub_round].missing
 
     @property
     def last_proposed_slot(self) -> Slot | None:
+        """Returns the slot in which this member last proposed a vector, or None before the start."""
         return None if self._sub_round is None else self.slots[self._sub_round]
 
     def received_from(self, sub_round: int) -> Collection[PeerId]:
-        """Members whose value of this sub-round was delivered."""
+        """Returns the members whose vectors of the given sub-round have been delivered to this member."""
         return self._gathers[sub_round].received_from
 
     def values(self, sub_round: int) -> Gathered:
-        """All values of this sub-round that were delivered so far."""
+        """Returns the origin and digest of each vector of the given sub-round that has been delivered so far."""
         return self._gathers[sub_round].values
 
     def start(self, value: Digest) -> list[Effect]:
         return self._enter(0, value)
 
     def replay(self, values: tuple[Digest, ...]) -> list[Effect]:
-        """Repeat the proposals made before a crash, one per sub-round, for peers that still need them.
+        """Repeats the proposals that this member made before a crash, for peers that still need them.
 
-        Requests no aggregate and delivers nothing.
+        `values` has one digest for each sub-round. The instance then requests no aggregate and delivers nothing.
 
         Raises:
-            UsageError: already started.
+            UsageError: The agreement has already started.
         """
         self._sub_round, self._finished = len(self.slots) - 1, True
         pairs = zip(self._gathers, values, strict=True)
@@ -88,7 +101,12 @@ class AveragingAgreement(Protocol[Digest, Message]):
         return [e for gather in self._gathers for e in gather.payload_invalid(digest)]
 
     def aggregated(self, value: Digest) -> list[Effect]:
-        """Take the digest of the requested aggregate."""
+        """Takes the digest of the requested aggregate, and proposes it in the next sub-round,
+        or delivers it at the end.
+
+        Raises:
+            UsageError: No aggregate was requested.
+        """
         if not self._aggregating:
             raise UsageError(f"the agreement from {self.slots[0]} requested no aggregate")
         assert self._sub_round is not None
@@ -109,7 +127,7 @@ class AveragingAgreement(Protocol[Digest, Message]):
         return self._collect(self._gathers[sub_round].start(value))
 
     def _collect(self, effects: list[Effect]) -> list[Effect]:
-        """Turn a gather's output into a request for its aggregate."""
+        """Returns the effects of a gather, with its output replaced by a request to aggregate the gathered vectors."""
         return [self._request_aggregate(e.value) if isinstance(e, Deliver) else e for e in effects]
 
     def _request_aggregate(self, gathered: object) -> Effect:

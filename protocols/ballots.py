@@ -1,4 +1,6 @@
-"""Ballots: the members decide one of the changes that their leaders offer. Reconfiguration and rounds both use them.
+"""Implements Byzantine consensus on one value, by a sequence of ballots with rotating leaders.
+
+The value is called a *change*. Reconfiguration decides a change of the network, and each round one of the common state.
 
     leader of the ballot: OFFER(change, its proof) → all
     member: on the first valid offer of a ballot: PREPARE → all
@@ -19,9 +21,9 @@ Guarantees, for n ≥ 3f+1 over authenticated links:
 Two rules keep honest members together without a clock that they share. A member wants a new ballot if its time is over,
 or if f+1 members want it; it enters when n−f want it. If one honest member enters, all do so two message delays later.
 And every lock travels with its proof in COMMIT. So a new leader knows the locks of all honest members after a short
-wait, and liars cannot block it with a change that they let one member lock.
+wait, and Byzantine members cannot block it with a change that they let one member lock.
 
-Crashes: `Votes` must be durable before anything is sent. The signer must never forget a vote.
+To survive crashes, the caller must make `Votes` durable before it sends anything. The signer must never forget a vote.
 
 Source: Castro and Liskov, "Practical Byzantine fault tolerance", 1999, and Buchman, Kwon, Milosevic, arXiv 1807.04938
 (Tendermint), where locks replace the proof of a new view.
@@ -50,11 +52,11 @@ from p2pnode.protocols.votes import (
 )
 
 OFFER_SHARE = 0.25
-"""Share of a ballot that its leader waits for the locks of others."""
+"""The share of a ballot's time that its leader waits to learn the other members' locks, before it makes an offer."""
 
 
 class NewOffer(Protocol):
-    """A leader's message with a change that no quorum has prepared yet."""
+    """The interface of a leader's message that proposes a new value (`change`), which no quorum has prepared yet."""
 
     @property
     def ballot(self) -> int: ...
@@ -68,11 +70,12 @@ N = TypeVar("N", bound=NewOffer)
 
 @dataclass(frozen=True, slots=True)
 class Votes(Generic[C]):
-    """What a member must know of its ballots after a crash, besides what its signer knows.
+    """The voting state that a member must store on disk to stay safe after a crash, besides what its signer stores.
 
     Args:
-        ballot: the last one in which it voted.
-        lock: the last change to which it committed.
+        ballot: The last ballot in which the member voted.
+        lock: The last change to which the member committed, with the proof that a quorum prepared it.
+        decision: The decided change with its proof, once the member knows it.
     """
 
     ballot: int = 0
@@ -82,7 +85,10 @@ class Votes(Generic[C]):
 
 @dataclass(frozen=True, slots=True)
 class BallotTimer:
-    """The end of a ballot, or of its leader's wait."""
+    """A timer of one ballot.
+
+    It marks the ballot's timeout if `ends` is true, and else the time for its leader to offer.
+    """
 
     ballot: int
     ends: bool
@@ -90,30 +96,34 @@ class BallotTimer:
 
 @dataclass(frozen=True, slots=True)
 class StartTimer:
-    """Call `expired(timer)` after so many seconds."""
+    """The effect that asks the caller to call `expired(timer)` after `seconds`."""
 
     timer: BallotTimer
     seconds: float
 
 
 Vote: TypeAlias = Wish | Renewal[C] | Prepare | Commit[C] | Decision[C]
-"""The messages that all ballots have."""
+"""The messages that every kind of ballots uses. Only the leader's new offer differs between the kinds."""
 
 Said: TypeAlias = Vote[C] | N | StartTimer
+"""An output of the ballots: a message for all other members, or a timer to start."""
 
 _Vote: TypeAlias = tuple[int, Digest, Signature]
-"""Ballot, digest of the change, and signature."""
+"""One member's vote: the ballot, the digest of the change, and the member's signature."""
 
 
 class Ballots(ABC, Generic[C, N]):
-    """One member's votes on one decision. A subclass says what may be offered, and calls `_vote` after each input.
+    """One member's part in a Byzantine consensus on one value, with prepare and commit votes under rotating leaders.
+
+    A subclass defines which values may be offered, and calls `_vote` after each input.
 
     Args:
-        party: the member it acts as.
-        name: 32 bytes that no other ballots have.
-        votes: the last that were stored.
-        ballot_s: seconds of the first ballot. Each further one takes as much longer.
-        prompt: number of first ballots whose leaders wait for no locks. Only progress needs the wait.
+        party: The member that this instance acts as.
+        name: 32 bytes that identify this consensus instance. Every vote signs them, so it counts in no other instance.
+        votes: The voting state that the member stored last.
+        ballot_s: The timeout of the first ballot, in seconds. Each further ballot takes as much longer.
+        prompt: The number of first ballots whose leaders offer at once, without waiting to learn the others' locks.
+            Only progress needs that wait.
     """
 
     def __init__(self, party: Context, name: bytes, votes: Votes[C], ballot_s: float, prompt: int = 1) -> None:
@@ -126,14 +136,14 @@ class Ballots(ABC, Generic[C, N]):
         self._wishes = dict.fromkeys(party.committee.members, 0) | {party.me: self.ballot}
         self._may_offer = self.ballot < prompt
         self._offers: dict[PeerId, N | Renewal[C]] = {}
-        """Each leader's first valid offer in its latest ballot, which this member may not have entered yet."""
+        """Each leader's first valid offer in its latest ballot. This member may not have entered that ballot yet."""
         self._prepares: dict[PeerId, _Vote] = {}
         self._commits: dict[PeerId, _Vote] = {}
-        """Each member's vote in its latest ballot."""
+        """Each member's commit in the latest ballot in which it committed. `_prepares` holds its prepare likewise."""
         self._prepared = votes.lock
-        """The latest change known to be prepared by a quorum."""
+        """The latest change that this member knows a quorum to have prepared, with the proof."""
         self._sent: dict[type, Vote[C]] = {}
-        """The latest message of each kind."""
+        """The latest message of each type that this member has sent, kept for retransmission."""
 
     @property
     def decision(self) -> Decision[C] | None:
@@ -141,41 +151,49 @@ class Ballots(ABC, Generic[C, N]):
 
     @property
     def leader(self) -> PeerId:
-        """Of the present ballot."""
+        """Returns the member that leads the present ballot."""
         return self._leader(self.ballot)
 
     @property
     def done(self) -> bool:
         return self.decision is not None
 
-    # What a subclass decides.
+    # A subclass defines or overrides the following methods.
 
     @abstractmethod
     def _new_offer(self) -> N | None:
-        """This member's offer for the present ballot, if it has one yet."""
+        """Returns the new value that this member would offer as leader of the present ballot,
+        or None if it has none.
+        """
 
     @abstractmethod
     def _holds(self, offer: N | Renewal[C]) -> bool:
-        """Whether an honest leader may have sent this."""
+        """Returns whether an offer is valid, so that an honest leader may have sent it. An invalid one is a fault."""
 
     @abstractmethod
     def _supports(self, offer: N | Renewal[C]) -> bool:
-        """Whether this member can prepare a valid offer now."""
+        """Returns whether this member can vote to prepare a valid offer now. A refusal is no fault of the leader."""
 
     def _leader(self, ballot: int) -> PeerId:
         return PeerId(ballot % self.party.committee.n)
 
     def _seconds(self) -> float:
-        """The time of the present ballot. It must grow without a ceiling."""
+        """Returns the timeout of the present ballot, in seconds.
+
+        It must grow without a ceiling, so that it eventually exceeds any bounded delay of messages.
+        """
         return self._ballot_s * (self.ballot + 1)
 
     def _sign(self, request: SigningRequest) -> Signature | None:
         return self.party.signer.sign(request)
 
-    # Inputs.
+    # These methods take the inputs other than messages.
 
     def _expire(self, timer: BallotTimer) -> bool:
-        """Take the end of a timer. Returns whether it still matters."""
+        """Handles an expired timer, and returns whether it belonged to the present, undecided ballot.
+
+        After a ballot's timeout, the member wishes for the next ballot. After the leader's wait, it may make its offer.
+        """
         if self.done or timer.ballot != self.ballot:
             return False
         if timer.ends:
@@ -185,17 +203,22 @@ class Ballots(ABC, Generic[C, N]):
         return True
 
     def _wish(self, member: PeerId, ballot: int) -> None:
+        """Records that `member` wants to enter `ballot` or a later one. A member's wish never falls."""
         self._wishes[member] = max(self._wishes[member], ballot)
 
     def _said(self) -> list[Vote[C] | N]:
-        """What a peer may have missed."""
+        """Returns the messages to repeat for a peer that may have missed them.
+
+        They are this member's latest message of each type, and its offer if it leads the present ballot.
+        """
         offer = self._offer
         leads = self._leader(self.ballot) == self.party.me
         return [*self._sent.values(), *([offer] if offer is not None and leads else [])]
 
-    # Messages: each method returns whether the message is valid, and keeps nothing of an invalid one.
+    # Each of these methods takes a message and returns whether it is valid. It keeps nothing of an invalid one.
 
     def _take_ballot(self, sender: PeerId, message: Vote[C] | N) -> bool:
+        """Verifies and records a peer's wish, offer, vote or decision. Returns False if the message is invalid."""
         match message:
             case Wish(ballot):
                 self._wish(sender, ballot)
@@ -213,8 +236,13 @@ class Ballots(ABC, Generic[C, N]):
                 return self._take_offer(sender, message)
 
     def _take_offer(self, sender: PeerId, offer: N | Renewal[C]) -> bool:
+        """Keeps a leader's first valid offer of a ballot.
+
+        Returns False if the offer is invalid or not from that leader.
+        """
         if sender != self._leader(offer.ballot):
             return False
+        # An outdated or repeated offer is no fault. Keeping one offer for each leader bounds the memory.
         if offer.ballot < self.ballot or (sender in self._offers and offer.ballot <= self._offers[sender].ballot):
             return True
         if not self._holds(offer):
@@ -223,7 +251,11 @@ class Ballots(ABC, Generic[C, N]):
         return True
 
     def _take_commit(self, sender: PeerId, prepared: Prepared[C], signature: Signature) -> bool:
-        """Keep the vote, and its proof if that is the latest one. The vote counts by its own signature."""
+        """Records a peer's commit vote, and returns whether it is valid.
+
+        The vote counts by its own signature. The attached proof that a quorum prepared the change is verified and kept
+        only if it is from a later ballot than any proof that this member knows.
+        """
         is_latest = self._prepared is None or prepared.ballot > self._prepared.ballot
         if is_latest and not prepared.holds(*self._checks):
             return False
@@ -240,6 +272,11 @@ class Ballots(ABC, Generic[C, N]):
         sender: PeerId,
         vote: _Vote,
     ) -> bool:
+        """Records a peer's prepare or commit in `votes`, unless it has one of the same ballot or a later one there.
+
+        Returns False if the signature of a new vote is invalid. `request` builds the statement that the peer must have
+        signed.
+        """
         ballot, digest, signature = vote
         if sender in votes and ballot <= votes[sender][0]:
             return True
@@ -248,10 +285,10 @@ class Ballots(ABC, Generic[C, N]):
         votes[sender] = vote
         return True
 
-    # Rules: each acts once when its condition holds.
+    # Each of these rules acts once, when its condition holds.
 
     def _vote(self) -> list[Said[C, N]]:
-        """Apply all rules. Returns timers, and messages for all other members."""
+        """Applies all voting rules. Returns the timers to start, and the messages for all other members."""
         out = self._change_ballot() if any(self._wishes.values()) else []
         out += self._make_offer()
         if self._offers or self._prepared is not None:
@@ -261,9 +298,12 @@ class Ballots(ABC, Generic[C, N]):
         return out
 
     def _change_ballot(self) -> list[Said[C, N]]:
+        """Joins the wish of f+1 members for a later ballot, and enters the latest ballot that n−f members want."""
         me, committee = self.party.me, self.party.committee
+        # One of f+1 members is honest, so Byzantine members alone cannot make this member give up a ballot.
         others_want = sorted(self._wishes.values(), reverse=True)[committee.ready_amplification_quorum - 1]
         self._wishes[me] = wish = max(self._wishes[me], others_want)
+        # n−f wishes include f+1 honest ones. These reach every honest member, so all of them enter too.
         ballot = sorted(self._wishes.values(), reverse=True)[committee.gather_quorum - 1]
         said = self._say(Wish(wish)) if wish else []
         if ballot <= self.ballot:
@@ -272,9 +312,14 @@ class Ballots(ABC, Generic[C, N]):
         return [*said, *self._start_timers()]
 
     def _make_offer(self) -> list[Said[C, N]]:
-        """Offer what may be decided already; else something new."""
+        """Makes this member's offer, once, if it leads the present ballot and its wait is over.
+
+        It renews the latest prepared change that it knows, because that may be decided already. Without one, it offers
+        a new change.
+        """
         if self._leader(self.ballot) != self.party.me or not self._may_offer or self._offer is not None:
             return []
+        # A renewal is valid only if its proof is from an earlier ballot.
         if self._prepared is not None and self._prepared.ballot >= self.ballot:
             return []
         offer = self._new_offer() if self._prepared is None else Renewal(self.ballot, self._prepared)
@@ -284,6 +329,7 @@ class Ballots(ABC, Generic[C, N]):
         return [offer]
 
     def _prepare(self) -> list[Said[C, N]]:
+        """Votes to prepare the present ballot's offer, once, if the member's lock and the subclass allow that."""
         offer = self._offer
         if offer is None or self._has_voted(self._prepares, self.ballot):
             return []
@@ -291,21 +337,28 @@ class Ballots(ABC, Generic[C, N]):
             return []
         digest = offer.change.digest
         signature = self._sign(prepare(self._name, self.ballot, digest))
-        if signature is None:  # it prepared another one before a crash
+        if signature is None:  # The member prepared another change in this ballot before a crash.
             return []
         self._prepares[self.party.me] = self.ballot, digest, signature
         self.votes = replace(self.votes, ballot=self.ballot)
         return self._say(Prepare(self.ballot, digest, signature))
 
     def _respects_lock(self, offer: N | Renewal[C]) -> bool:
-        """Whether a quorum prepared the offered change in the lock's ballot or a later one."""
+        """Returns whether this member's lock, the last change to which it committed, allows it to prepare the offer.
+
+        A member without a lock may prepare any offer. A locked member may prepare only a change that a quorum prepared
+        in the lock's ballot or a later one.
+        """
         lock = self.votes.lock
+        # The locked change may be decided elsewhere. If it is, every quorum of prepares from the lock's ballot on is
+        # for that same change, so this rule lets no other change pass.
         return lock is None or (isinstance(offer, Renewal) and offer.prepared.ballot >= lock.ballot)
 
     def _lock(self) -> list[Said[C, N]]:
-        """Lock what a quorum prepared in this ballot, and commit to it."""
+        """Locks the change that a quorum prepared in the present ballot, and votes to commit to the lock."""
         self._count_prepares()
         prepared = self._prepared
+        # The member must not lock in a ballot that it has left: it may have prepared another change since then.
         if prepared is not None and prepared.ballot == self.ballot and prepared is not self.votes.lock:
             self.votes = replace(self.votes, ballot=self.ballot, lock=prepared)
         lock = self.votes.lock
@@ -319,6 +372,7 @@ class Ballots(ABC, Generic[C, N]):
         return self._say(Commit(lock, signature))
 
     def _count_prepares(self) -> None:
+        """Records the present ballot's offer as prepared, once a quorum has voted to prepare it."""
         if self._offer is None or (self._prepared is not None and self._prepared.ballot >= self.ballot):
             return
         change = self._offer.change
@@ -326,26 +380,30 @@ class Ballots(ABC, Generic[C, N]):
             self._prepared = Prepared(self.ballot, change, signatures)
 
     def _count_commits(self) -> None:
+        """Decides the latest prepared change, once a quorum has committed to it in the ballot that prepared it."""
         if self._prepared is None:
             return
         ballot, change = self._prepared.ballot, self._prepared.change
         if signatures := self._quorum(self._commits, ballot, change):
             self.votes = replace(self.votes, decision=Decision(ballot, change, signatures))
 
-    # Parts of the rules.
+    # The rules share these helpers.
 
     @property
     def _checks(self) -> tuple[bytes, Committee, Verify]:
+        """Returns the arguments that verify a proof: the name of these ballots, the committee,
+        and the signature check.
+        """
         return self._name, self.party.committee, self.party.verify
 
     @property
     def _offer(self) -> N | Renewal[C] | None:
-        """The first valid one of this ballot."""
+        """Returns the first valid offer of the present ballot's leader, or None if none has arrived."""
         offer = self._offers.get(self._leader(self.ballot))
         return offer if offer is not None and offer.ballot == self.ballot else None
 
     def _say(self, message: Vote[C]) -> list[Said[C, N]]:
-        """Send a message to all, unless it is the last one of its kind."""
+        """Returns the message for sending to all members, or nothing if it equals the last one sent of its type."""
         if self._sent.get(type(message)) == message:
             return []
         self._sent[type(message)] = message
@@ -362,7 +420,9 @@ class Ballots(ABC, Generic[C, N]):
         return self.party.me in votes and votes[self.party.me][0] == ballot
 
     def _quorum(self, votes: dict[PeerId, _Vote], ballot: int, change: C) -> Signatures:
-        """The signatures of a quorum on this change in this ballot, or none."""
+        """Returns an echo quorum's signatures on this change in this ballot,
+        or an empty tuple if `votes` has too few.
+        """
         wanted, quorum = (ballot, change.digest), self.party.committee.echo_quorum
         signatures = sorted((member, vote[2]) for member, vote in votes.items() if vote[:2] == wanted)
         return tuple(signatures[:quorum]) if len(signatures) >= quorum else ()

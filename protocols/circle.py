@@ -1,15 +1,15 @@
-"""Circles: each member exchanges vectors with s others instead of all, so that its cost does not depend on n.
+"""Gives each member a circle of s random neighbours with which it exchanges vectors, so its cost is independent of n.
 
 A deal places the members on a ring in a random order, and draws s/2 distances. The neighbours of a member sit at these
 distances from it, on both sides. So neighbours are mutual, and each member has exactly s, which are any s of the others
 with equal probability. A new deal comes from time to time. Nobody chooses or announces its neighbours.
 
-The bounds, for circles of g = s+1 members of which at most b are Byzantine or silent, trimmed by b:
+Two bounds apply. A circle has g = s+1 members, at most b are Byzantine or silent, and the mean is trimmed by b:
 
     (1)  √(2b/(g−3b)) + 1/√(g−b) < 1
     (2)  P[X > b] ≤ 1/10,000, where X counts the f Byzantine members among s neighbours
 
-(1) keeps the honest members together. Lies at ±∞ are worst, since a trimmed mean is monotone. If b honest values are
+(1) keeps the honest members together. Values at ±∞ are worst, since a trimmed mean is monotone. If b honest values are
 late too, the squared distance of the aggregate from the honest mean of the circle is at most 2b/(g−3b) of the honest
 variance. That mean is 1/√(g−b) standard deviations from the mean of all honest members. Minkowski's inequality adds
 both. The argument supposes that values do not depend on the deal.
@@ -30,20 +30,23 @@ from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
 
 RISK_MAX = Fraction(1, 10_000)
-"""Largest probability that more than b neighbours of a member are Byzantine, for one deal."""
+"""The largest accepted probability that a member's neighbours include more Byzantine members than it tolerates.
+
+It applies to one member and one random assignment of neighbours, and not to a whole run.
+"""
 
 _DOMAIN = b"p2pnode/circles/v1\0"
 _KEY_BYTES = 8
 
 
 class Deal:
-    """The neighbours of all n members, until the next deal.
+    """One random assignment of neighbours to all n members. Every member computes the same one from the same arguments.
 
     Args:
-        seed: random bytes that nobody knew when the members were chosen.
-        number: of the deal, from 0.
-        n: all members.
-        s: neighbours of each: an even number, below n.
+        seed: Random bytes that nobody knew when the members were chosen.
+        number: The position of this deal in the sequence of deals, from 0.
+        n: The number of members.
+        s: The number of neighbours of each member. It is even, and below n.
     """
 
     def __init__(self, seed: bytes, number: int, n: int, s: int) -> None:
@@ -59,7 +62,7 @@ class Deal:
         self._neighbours: dict[PeerId, tuple[PeerId, ...]] = {}
 
     def neighbours(self, member: PeerId) -> tuple[PeerId, ...]:
-        """The members that exchange vectors with this one, in the random order of the ring."""
+        """Returns the s members that exchange vectors with `member`, in the random order of the ring."""
         if member not in self._neighbours:
             place, n = self._place[member], len(self._ring)
             self._neighbours[member] = tuple(PeerId(self._ring[(place + offset) % n]) for offset in self._offsets)
@@ -68,17 +71,17 @@ class Deal:
 
 @lru_cache(maxsize=8)
 def deal(seed: bytes, number: int, n: int, s: int) -> Deal:
-    """The deal with these arguments. All simulated nodes share it."""
+    """Returns the assignment of neighbours for these arguments from a cache, so that all simulated nodes share one."""
     return Deal(seed, number, n, s)
 
 
 @dataclass(frozen=True, slots=True)
 class Circle(Committee):
-    """One member and its neighbours, as a committee of s+1 of which at most b are Byzantine.
+    """One member and its s neighbours, as a committee: `n` is s+1, and `f` is how many Byzantine members it tolerates.
 
     Args:
-        me: the member.
-        deal: where its neighbours come from.
+        me: The member at the centre of the circle.
+        deal: The assignment that determines the neighbours of all members.
     """
 
     me: PeerId
@@ -93,23 +96,36 @@ class Circle(Committee):
 
 
 def tolerated(s: int) -> int:
-    """b, the largest number of Byzantine or silent members that bound (1) allows in a circle of s neighbours."""
+    """Returns b, the largest number of Byzantine or silent members that a circle of s neighbours tolerates.
+
+    It is the largest b that satisfies bound (1) of this module, which keeps the honest members' models together.
+    """
     return max((b for b in range(1, s // 3 + 1) if _drift(s + 1, b) < 1), default=0)
 
 
 def _drift(g: int, b: int) -> float:
-    """How far an aggregate may be from the mean of all honest values, in their standard deviations."""
+    """Returns how far a circle's aggregate may be from the mean of all honest values, in their standard deviations.
+
+    The circle has g members, of which b are Byzantine or silent.
+    """
     return sqrt(2 * b / (g - 3 * b)) + 1 / sqrt(g - b)
 
 
 def risk(n: int, f: int, s: int) -> Fraction:
-    """The probability that more than `tolerated(s)` neighbours of an honest member are among the f Byzantine ones."""
+    """Returns the probability that an honest member's s random neighbours include more Byzantine
+    ones than it tolerates.
+
+    The network has n members, of which f are Byzantine. A circle tolerates `tolerated(s)`.
+    """
     worse = range(tolerated(s) + 1, min(f, s) + 1)
     return Fraction(sum(comb(f, x) * comb(n - 1 - f, s - x) for x in worse), comb(n - 1, s))
 
 
 def most_byzantine(n: int, s: int) -> int:
-    """The largest f of n members that bound (2) allows."""
+    """Returns the most Byzantine members that a network of n members with s random neighbours each tolerates.
+
+    It is the largest f for which the probability that a circle has too many of them (`risk`) is at most `RISK_MAX`.
+    """
     low, high = 0, n - 1
     while low < high:
         middle = (low + high + 1) // 2

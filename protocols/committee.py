@@ -17,7 +17,7 @@ from p2pnode.protocols.errors import UsageError
 from p2pnode.protocols.header import PeerId
 
 MEMBERS_MAX = 1024
-"""Largest committee. Bounds the size of certificates, and so of frames."""
+"""The largest number of members in a committee. It bounds the size of certificates, and so of messages."""
 
 
 def one_honest_quorum(f: int) -> int:
@@ -60,10 +60,10 @@ def f_after_expulsion(f: int, expelled: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Committee:
-    """n members of which at most f are Byzantine.
+    """The size of a group of members: n in all, of which at most f are Byzantine. Its properties are the quorums.
 
     Raises:
-        UsageError: unless 0 ≤ f < n ≤ `MEMBERS_MAX`.
+        UsageError: The numbers do not satisfy 0 ≤ f < n ≤ `MEMBERS_MAX`.
     """
 
     n: int
@@ -75,35 +75,42 @@ class Committee:
 
     @property
     def members(self) -> tuple[PeerId, ...]:
+        """Returns the indices of all members, in increasing order."""
         return cast("tuple[PeerId, ...]", tuple(range(self.n)))
 
     def receivers(self, origin: PeerId) -> tuple[PeerId, ...]:
-        """The members to which one sends its vectors, in an order that all know."""
+        """Returns the members to which `origin` sends its vectors, in an order that all members know."""
         return tuple(member for member in self.members if member != origin)
 
     @property
     def echo_quorum(self) -> int:
-        """⌊(n+f)/2⌋+1: any two echo quorums share an honest member, and an honest member echoes one header only.
+        """Returns ⌊(n+f)/2⌋+1, the number of members that must confirm a value to exclude any conflicting one.
+
+        Any two echo quorums share an honest member, and an honest member echoes one header only.
 
         Source: Cachin, Guerraoui, Rodrigues, algorithm 3.17 (signed echo broadcast), more than (n+f)/2 echoes.
         """
         return (self.n + self.f) // 2 + 1
 
     def masked_echo_quorum(self, collusion: int) -> int:
-        """The signatures on an update that is masked against t members: an echo quorum with 2t+1 honest ones.
+        """Returns how many signatures certify an update that is masked against t = `collusion` members.
 
-        Their checks at 2t+1 points fix the polynomial of degree 2t that proves the update's length.
+        The signers must be an echo quorum, and include 2t+1 honest members. Their checks at 2t+1 points fix the
+        polynomial of degree 2t that proves the update's length.
         """
         return max(self.echo_quorum, self.f + proof_degree(collusion) + 1)
 
     @property
     def collusion_max(self) -> int:
-        """The largest t for which the n−f honest members alone complete a masked round, or 0; see `masking`."""
+        """Returns the largest number t of colluders against which this committee can mask updates, or 0.
+
+        Up to this t, the n−f honest members alone complete a masked round; `masking` explains why.
+        """
         return max((t for t in range(self.n) if masked_members_min(self.f, t) <= self.n), default=0)
 
     @property
     def gather_quorum(self) -> int:
-        """n−f values, the member's own included: the most it can wait for while f members are silent."""
+        """Returns n−f, the most values that a member can wait for while f members are silent. Its own value counts."""
         return self.n - self.f
 
     def banned_max(self, quorum: int) -> int:
@@ -115,18 +122,29 @@ class Committee:
 
     @property
     def ready_amplification_quorum(self) -> int:
-        """f+1 readies: at least one is honest, so a member becomes ready as well (algorithm 3.18)."""
+        """Returns f+1, the fewest members of this committee that surely include an honest one.
+
+        The name comes from reliable broadcast, where a member that receives f+1 READY messages becomes ready as well
+        (Cachin, Guerraoui, Rodrigues, algorithm 3.18). The other protocols use it wherever one honest member's word is
+        enough.
+        """
         return self.f + 1
 
     @property
     def ready_quorum(self) -> int:
-        """2f+1 readies: f+1 are honest and reach every honest member, so delivery is safe (algorithm 3.18)."""
+        """Returns 2f+1, the number of READY messages on which a member of reliable broadcast delivers.
+
+        f+1 of them are honest and reach every honest member, so all will deliver (Cachin, Guerraoui, Rodrigues,
+        algorithm 3.18).
+        """
         return 2 * self.f + 1
 
     def trimmed_mean_contraction(
         self, *, consistent: bool, total: bool = False, absent: int | None = None
     ) -> Fraction | None:
-        """Worst ratio, per coordinate, of the honest spread after a sub-round of trimmed mean to the spread before.
+        """Returns the worst factor by which a sub-round of trimmed mean scales the honest spread in each coordinate.
+
+        The spread is the distance between the largest and the smallest honest value. The factor is:
 
         * 2f/(n−3f) if Byzantine members can equivocate;
         * f/(n−3f) over a consistent broadcast;
@@ -149,7 +167,9 @@ class Committee:
 
     @property
     def minimum_diameter_contraction(self) -> Fraction | None:
-        """Bound 4f/(n−2f) on the ratio of honest diameters after and before minimum-diameter averaging.
+        """Returns 4f/(n−2f), which bounds the ratio of honest diameters after and before minimum-diameter averaging.
+
+        The honest diameter is the largest distance between two honest vectors. The result is None if n ≤ 2f.
 
         Let Δ be the honest diameter before. The n−2f vectors that a member selects from n−f have a diameter of at most
         Δ. The selections of two honest members share n−5f honest vectors. Of the other 3f pairs, f pair Byzantine
@@ -161,7 +181,9 @@ class Committee:
         return self._ratio(4)
 
     def nearest_neighbour_contraction(self, *, consistent: bool) -> Fraction | None:
-        """Bound on the ratio of honest diameters after and before nearest-neighbour averaging. Attained for f = 1.
+        """Returns a bound on the ratio of honest diameters after and before nearest-neighbour averaging.
+
+        The bound is attained for f = 1. The result is None if n ≤ 2f.
 
         Let Δ be the honest diameter before. Every averaged vector is within Δ of the member's own.
 
@@ -175,13 +197,13 @@ class Committee:
         return self._ratio(3 if consistent else 5)
 
     def _ratio(self, factor: int) -> Fraction | None:
-        """factor·f/(n−2f); None if no value is left to average."""
+        """Returns factor·f/(n−2f), or None if n ≤ 2f, because no value is then left to average."""
         kept = self.n - 2 * self.f
         return Fraction(factor * self.f, kept) if kept > 0 else None
 
     @property
     def distortion(self) -> int:
-        """⌈√(h−1)⌉: the box around the honest vectors has a diagonal of at most this many honest diameters.
+        """Returns ⌈√(h−1)⌉: the box around the h honest vectors has a diagonal of at most so many honest diameters.
 
         Let D be the diameter of h points and s_c their spread in coordinate c. Then s_c² ≤ 2·Σ_i (x_ic − mean_c)².
         Summed over c, the right side is Σ ‖x_i − x_j‖² over all pairs, divided by h/2, so at most (h−1)·D².
@@ -194,9 +216,9 @@ class Bound:
     """The committees that a theorem covers: n ≥ factor·f + offset for f ≥ 1, and any n ≥ 1 for f = 0.
 
     Args:
-        factor: members needed per Byzantine member; None if the theorem tolerates none.
-        offset: members needed in addition.
-        source: reference of the theorem.
+        factor: The number of members needed for each Byzantine member, or None if the theorem tolerates none.
+        offset: The number of members needed in addition.
+        source: The publication or argument that proves the theorem.
     """
 
     factor: int | None
@@ -204,21 +226,22 @@ class Bound:
     source: str
 
     def least(self, f: int) -> int | None:
-        """The smallest n that tolerates f Byzantine members; None if no n does."""
+        """Returns the smallest n that tolerates f Byzantine members, or None if no n does."""
         if f == 0:
             return 1
         return None if self.factor is None else self.factor * f + self.offset
 
     def tolerated(self, n: int) -> int:
-        """The largest f that n members tolerate."""
+        """Returns the largest number of Byzantine members that n members tolerate under this bound."""
         return 0 if self.factor is None else max(0, (n - self.offset) // self.factor)
 
     def covers(self, committee: Committee) -> bool:
+        """Returns whether the committee has enough members for its f under this bound."""
         least = self.least(committee.f)
         return least is not None and committee.n >= least
 
     def stricter(self, other: "Bound") -> "Bound":
-        """The widest bound that implies both. Keeps the source of the first."""
+        """Returns the widest bound that implies both this bound and `other`. It keeps this bound's source."""
         if self.factor is None or other.factor is None:
             return replace(self, factor=None, offset=0)
         factor = max(self.factor, other.factor)
@@ -267,12 +290,18 @@ def _masking_terms(collusion: int) -> tuple[tuple[int, int], tuple[int, int]]:
 
 
 def masked_members_min(f: int, collusion: int) -> int:
-    """Returns the smallest n that meets both conditions of `masking`. Unlike a `Bound`, they also bind if f = 0."""
+    """Returns max(2f+2t+1, 3f+t), the fewest members that can mask updates against t = `collusion` of them.
+
+    `masking` explains both conditions. Unlike a `Bound`, they also apply if f = 0.
+    """
     return max(factor * f + offset for factor, offset in _masking_terms(collusion))
 
 
 def masked_byzantine_max(n: int, collusion: int) -> int:
-    """Returns the largest f with which n members meet both conditions of `masking`. It is negative if no f does."""
+    """Returns the largest f with which n members can mask updates against t = `collusion` of them.
+
+    It is negative if the members are too few even for f = 0. `masking` explains the conditions.
+    """
     return min((n - offset) // factor for factor, offset in _masking_terms(collusion))
 
 
@@ -350,26 +379,29 @@ def staying_min(f: int, next_f: int) -> int:
 
 
 def gathering(factor: int, offset: int, source: str) -> Bound:
-    """The committees in which a member gathers n−f ≥ factor·f + offset vectors.
+    """Returns the bound within which a member gathers enough vectors for a rule: n−f ≥ factor·f + offset.
 
-    For rules that need so many vectors to bound the influence of Byzantine ones, but have no proof of agreement.
+    It serves aggregation rules that need so many vectors to limit the influence of Byzantine ones, but have no proof of
+    agreement.
     """
     return Bound(factor + 1, offset, f"{source}, for the gathered vectors; agreement is not proven")
 
 
 def halvings_for_step(step: int) -> int:
-    """How often learning step `step` ≥ 0 halves the honest diameter: max(1, ⌈log2(step+1)⌉).
+    """Returns how often learning step `step` ≥ 0 must halve the distance between honest models: max(1, ⌈log2(step+1)⌉).
 
-    It grows so that honest models do not drift apart as gradients shrink. Source: arXiv 2008.00742, N of AVG_N.
+    The number grows so that honest models do not drift apart as gradients shrink. Source: arXiv 2008.00742, N of AVG_N.
     """
     return max(1, step.bit_length())
 
 
 def sub_rounds(contraction: Fraction, wanted: Fraction = Fraction(1, 2)) -> int:
-    """The smallest number of sub-rounds, at least 1, that shrinks the spread to `wanted` times its value.
+    """Returns the fewest sub-rounds, at least 1, that shrink the spread of honest values to `wanted` times its size.
+
+    Each sub-round multiplies the spread by `contraction`.
 
     Raises:
-        UsageError: the contraction is not below 1, so no number suffices.
+        UsageError: The contraction is not in [0, 1), or `wanted` is not in (0, 1).
     """
     if not 0 <= contraction < 1 or not 0 < wanted < 1:
         raise UsageError(f"needs 0 ≤ contraction < 1 and 0 < wanted < 1, got {contraction} and {wanted}")

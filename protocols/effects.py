@@ -1,4 +1,7 @@
-"""Messages between members, and effects: a protocol's whole output is an ordered list of effects."""
+"""Defines the messages of the broadcasts, and the effects by which a protocol asks its caller to act.
+
+A protocol's whole output is an ordered list of effects. The *origin* of a vector is the member that broadcasts it.
+"""
 
 from dataclasses import dataclass
 from typing import TypeAlias
@@ -22,12 +25,18 @@ class _WithSignedHeader:
 
 @dataclass(frozen=True, slots=True)
 class Proposal(_WithSignedHeader):
-    """origin → all: this is my vector for the slot."""
+    """The message by which an origin announces its vector for a slot to all members.
+
+    It holds the signed header only.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Echo:
-    """member → origin: I hold your vector, and echo no other header of yours for this slot."""
+    """A member's signed confirmation to an origin that it holds the origin's vector for this slot.
+
+    The member promises to echo no other header of that origin and slot.
+    """
 
     slot: Slot
     origin: PeerId
@@ -36,17 +45,20 @@ class Echo:
 
 @dataclass(frozen=True, slots=True)
 class Certificate(_WithSignedHeader):
-    """origin → all: a quorum signed this header. Any member may forward it.
+    """The proof that a quorum signed one header of a vector. The origin sends it to all, and any member may forward it.
 
     Args:
-        signed: the header. Its signature counts as the origin's echo.
-        echoes: (member, signature on `header.echo()`) of other members, strictly increasing.
+        signed: The header with its origin's signature, which counts as the origin's echo.
+        echoes: Pairs of another member and its signature on `header.echo()`, in strictly increasing order of the
+            members.
     """
 
     echoes: tuple[tuple[PeerId, Signature], ...]
 
     def signed_by(self) -> tuple[tuple[PeerId, bytes, Signature], ...]:
-        """(member, statement, signature) for every signature that makes the certificate valid."""
+        """Returns (member, statement, signature) for every signature in the certificate,
+        beginning with the origin's.
+        """
         header = self.signed.header
         statement = header.echo().statement
         echoes = tuple((member, statement, signature) for member, signature in self.echoes)
@@ -55,17 +67,26 @@ class Certificate(_WithSignedHeader):
 
 @dataclass(frozen=True, slots=True)
 class UncertifiedHeader(_WithSignedHeader):
-    """member → others: I received this header, and no certificate. With a second one it proves equivocation."""
+    """The message by which a member shows others a signed header for which it has no certificate.
+
+    A receiver that holds a different header of the same origin and slot can then prove that the origin equivocated.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class HeaderEcho(_WithSignedHeader):
-    """member → all: I hold the vector, and echo no other header of this origin and slot."""
+    """A member's confirmation to all others that it holds the vector of this header.
+
+    The member promises to echo no other header of that origin and slot. Only the origin's signature is attached.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """member → all: no honest member can deliver another digest for this origin and slot."""
+    """A member's second vote in reliable broadcast, sent to all others.
+
+    It says that no honest member can deliver another digest for this origin and slot.
+    """
 
     slot: Slot
     origin: PeerId
@@ -74,7 +95,10 @@ class Ready:
 
 @dataclass(frozen=True, slots=True)
 class WitnessReport:
-    """member → all: I delivered the values of these members for this slot, at least n−f, strictly increasing."""
+    """The message by which a member tells all others whose vectors it has delivered in this slot.
+
+    `delivered` lists a quorum of members or more, usually n−f, in strictly increasing order.
+    """
 
     slot: Slot
     delivered: tuple[PeerId, ...]
@@ -86,21 +110,27 @@ Message: TypeAlias = BroadcastMessage | WitnessReport
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """member → peer, on every new link, and → all when it skips steps: I send all my messages from step `since` on."""
+    """The message by which a member tells a peer that it sends all its messages from step `since` on.
+
+    A member sends it on every new link, and to all peers when it skips steps.
+    """
 
     since: int
 
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
-    """member → all, and to each peer on a new link: this proves that a member equivocated."""
+    """The message that carries a proof that a member equivocated, that is, signed two headers for one slot.
+
+    A member sends it to all others, and to each peer on a new link.
+    """
 
     proof: Equivocation
 
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """Send `message` to one member."""
+    """The effect that asks the caller to send `message` to the member `to`."""
 
     to: PeerId
     message: Message | Hello | Evidence
@@ -108,7 +138,7 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class SendAll:
-    """Send `message` to every other member, or to those in `to`."""
+    """The effect that asks the caller to send `message` to the members in `to`, or to all others if `to` is None."""
 
     message: Message | Hello | Evidence
     to: tuple[PeerId, ...] | None = None
@@ -116,7 +146,7 @@ class SendAll:
 
 @dataclass(frozen=True, slots=True)
 class SendVector:
-    """Send the vector of `header` to `to`; None means every other member."""
+    """The effect that asks the caller to send the vector of `header` to `to`, or to all others if `to` is None."""
 
     header: Header
     to: PeerId | None = None
@@ -124,14 +154,20 @@ class SendVector:
 
 @dataclass(frozen=True, slots=True)
 class AcceptVector:
-    """Accept the vector of `header`, and call `payload_received(digest)` once it has arrived and is valid."""
+    """The effect that tells the caller to accept the vector that `header` names.
+
+    The caller calls `payload_received(digest)` once the vector has arrived and is valid.
+    """
 
     header: Header
 
 
 @dataclass(frozen=True, slots=True)
 class FetchVector:
-    """Request the vector of `header` from any of `holders`. The protocol will deliver it once it arrives."""
+    """The effect that asks the caller to request the vector that `header` names from any of `holders`.
+
+    The protocol will deliver the header once the vector has arrived.
+    """
 
     header: Header
     holders: tuple[PeerId, ...]
@@ -139,7 +175,7 @@ class FetchVector:
 
 @dataclass(frozen=True, slots=True)
 class Gathered:
-    """The (member, digest) pairs that a member gathered for one slot, sorted by member."""
+    """The vectors that a member has gathered for one slot, as pairs of origin and digest, sorted by origin."""
 
     slot: Slot
     values: tuple[tuple[PeerId, Digest], ...]
@@ -147,16 +183,21 @@ class Gathered:
 
 @dataclass(frozen=True, slots=True)
 class Deliver:
-    """The protocol's output: a header, the gathered values, or the digest of the agreed vector."""
+    """The effect that hands a protocol's result to its caller.
+
+    A broadcast delivers a header, a gather the gathered values, and an averaging agreement the digest of its last
+    aggregate.
+    """
 
     value: Header | Gathered | Digest
 
 
 @dataclass(frozen=True, slots=True)
 class Aggregate:
-    """Aggregate these vectors by the recipe's rule, then call `aggregated(digest)` with the result's digest.
+    """The effect that asks the caller to aggregate the gathered vectors by the recipe's rule.
 
-    `into` is the slot for which the aggregate will be proposed; None if not known yet.
+    The caller then calls `aggregated(digest)` with the result's digest. `into` is the slot in which the aggregate will
+    be proposed, or None if that is not known yet.
     """
 
     gathered: Gathered
@@ -164,13 +205,16 @@ class Aggregate:
 
     @property
     def resynchronises(self) -> bool:
-        """Whether these are peers' proposals, whose median the node proposes in the same slot: its model is stale."""
+        """Returns whether this aggregate replaces the node's stale model.
+
+        In that case the vectors are peers' proposals, and the node proposes their median in the same slot.
+        """
         return self.into == self.gathered.slot
 
 
 @dataclass(frozen=True, slots=True)
 class ReportFault:
-    """`peer` misbehaved. `evidence` convinces third parties, where there is any."""
+    """The effect that tells the caller that `peer` misbehaved. `evidence`, if present, convinces third parties too."""
 
     peer: PeerId
     fault: Fault

@@ -11,7 +11,7 @@ Guarantees for any f < n, if each message between honest members arrives or thei
 * boundedness: a member keeps and forwards one proof per accused, at most n. It ignores further proofs against that
   accused, and all proofs from a peer that sent an invalid one. An invalid proof costs two signature checks, once.
 
-Cost: one message delay; at most (n−1)² messages of two headers per accused.
+Spreading a proof takes one message delay, and at most (n−1)² messages of two headers for each accused member.
 
 Evidence belongs to no slot. A node keeps one pool for its whole life, and its proofs survive restarts.
 """
@@ -26,9 +26,9 @@ from p2pnode.protocols.protocol import Context
 
 
 class EvidencePool:
-    """The proofs that one member holds.
+    """One member's collection of proofs that members equivocated. It keeps one for each accused member, and spreads it.
 
-    `held` are the proofs from before a restart, by accused member. All must be valid.
+    `held` has the proofs from before a restart, by accused member. They are not verified again, so all must be valid.
     """
 
     def __init__(self, party: Context, held: Mapping[PeerId, Equivocation] | None = None) -> None:
@@ -37,13 +37,20 @@ class EvidencePool:
         self._ignored: set[PeerId] = set()
 
     def add(self, proof: Equivocation) -> list[Effect]:
-        """Keep and send a proof made of two headers that this member verified."""
+        """Keeps a proof of equivocation and sends it to all members, unless the pool has one against the accused.
+
+        The caller must have verified both headers of the proof.
+        """
         if proof.accused in self.held:
             return []
         self.held[proof.accused] = proof
         return [effects.SendAll(Evidence(proof))]
 
     def handle(self, sender: PeerId, evidence: Evidence) -> list[Effect]:
+        """Verifies a peer's proof of equivocation. If it is new and valid, reports the accused and forwards the proof.
+
+        The sender of an invalid proof is reported, and its further proofs are ignored.
+        """
         proof = evidence.proof
         if proof.accused in self.held or sender in self._ignored:
             return []
@@ -53,5 +60,5 @@ class EvidencePool:
         return [ReportFault(proof.accused, Fault.EQUIVOCATED, proof), *self.add(proof)]
 
     def retransmit(self, peer: PeerId) -> list[Effect]:
-        """Send all proofs to a peer whose link was re-established."""
+        """Sends all proofs of equivocation to a peer whose link was re-established."""
         return [Send(peer, Evidence(self.held[accused])) for accused in sorted(self.held)]

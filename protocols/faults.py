@@ -1,4 +1,4 @@
-"""Kinds of misbehaviour, and the proof of equivocation that third parties can verify."""
+"""Defines the kinds of misbehaviour, and the proof of equivocation that third parties can verify."""
 
 from dataclasses import dataclass
 from enum import Enum
@@ -7,28 +7,31 @@ from p2pnode.protocols.header import PeerId, SignedHeader, Verify
 
 
 class Fault(Enum):
-    """Misbehaviour that no correct peer ever shows."""
+    """A kind of misbehaviour that no honest peer ever shows."""
 
     EQUIVOCATED = "equivocated"
-    """Signed two headers for one slot."""
+    """The peer signed two different headers for one slot."""
     MALFORMED = "malformed"
-    """Sent an invalid signature, certificate or report, or a vector that is not finite."""
+    """The peer sent an invalid signature, certificate or report, or a vector that is not finite."""
     IMPERSONATED = "impersonated"
-    """Sent a message that only another member may send."""
+    """The peer sent a message that only another member may send."""
     OUT_OF_TURN = "out of turn"
-    """Sent a message that does not exist in this protocol, for example for a sub-round beyond the recipe's last."""
+    """The peer sent a message that has no place in this protocol, such as one for a sub-round beyond the last."""
 
 
 @dataclass(frozen=True, slots=True)
 class Equivocation:
-    """Two headers that one member signed for one slot, in the order of their statements."""
+    """The proof that a member equivocated: two different headers that it signed for one slot.
+
+    The headers are ordered by the bytes of their signed statements, so each pair has one form.
+    """
 
     first: SignedHeader
     second: SignedHeader
 
     @classmethod
     def of(cls, one: SignedHeader, other: SignedHeader) -> "Equivocation":
-        """The proof made of two headers, given in any order."""
+        """Returns the proof that consists of two conflicting signed headers, which may be given in any order."""
         return cls(*sorted((one, other), key=_statement))
 
     @property
@@ -36,7 +39,10 @@ class Equivocation:
         return self.first.header.origin
 
     def holds(self, network: bytes, verify: Verify) -> bool:
-        """Whether this proves, to anyone with the genesis, that `accused` equivocated."""
+        """Returns whether the accused member validly signed both headers, and they differ for one slot of this network.
+
+        Anyone who has the genesis can make this check.
+        """
         first, second = self.first.header, self.second.header
         return (
             first.network == second.network == network

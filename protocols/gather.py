@@ -1,6 +1,7 @@
-"""Gather: wait for a quorum of values of one slot; over a total broadcast, also for a quorum of witnesses.
+"""Implements gather, in which every member broadcasts a value for one slot and waits for a quorum of such values.
 
-The quorum is n−f unless the caller gives another.
+The quorum is n−f unless the caller gives another. A broadcast is *total* if all honest members deliver whatever one of
+them delivers. Over such a broadcast, a member also waits for a quorum of witnesses.
 
 Guarantees, if the committee is within the broadcast's bound and every honest member starts:
 
@@ -14,7 +15,7 @@ A member cannot wait for more than n−f values, since f members may stay silent
 synchronous setting: all honest members hold the same values as long as no member is silent. A smaller quorum ignores
 stragglers (arXiv 2110.10858).
 
-Witnesses:
+Witnesses work as follows:
 
     on n−f delivered values: REPORT(their members) → all
     a member is a witness once every value it reported is delivered here; on n−f witnesses, output all delivered values
@@ -48,7 +49,14 @@ from p2pnode.protocols.protocol import Context, Protocol
 
 
 class Gather(Protocol[Digest, Message]):
-    """The n broadcasts of one slot at one member, and the wait for a quorum of them."""
+    """One member's part in the broadcasts of all n members for one slot. It outputs their digests once it has a quorum.
+
+    Args:
+        party: The member that this instance acts as.
+        slot: The slot for which each member broadcasts one vector.
+        broadcast: The kind of broadcast that carries the vectors.
+        quorum: The number of vectors to wait for, the member's own included. The default is n−f.
+    """
 
     def __init__(self, party: Context, slot: Slot, broadcast: type[Broadcast], quorum: int | None = None) -> None:
         super().__init__(party)
@@ -57,7 +65,7 @@ class Gather(Protocol[Digest, Message]):
         self._broadcasts = {origin: broadcast(party, slot, origin) for origin in party.committee.members}
         self._with_witnesses = broadcast.total
         self._awaited: dict[Digest, set[PeerId]] = {}
-        """The origins whose broadcasts wait for a vector. Each broadcast waits for at most two."""
+        """The origins whose broadcasts wait for each digest's vector. A broadcast waits for at most two vectors."""
         self._values: dict[PeerId, Digest] = {}
         self._reports: dict[PeerId, tuple[PeerId, ...]] = {}
         self._witnesses: set[PeerId] = set()
@@ -66,23 +74,28 @@ class Gather(Protocol[Digest, Message]):
 
     @property
     def done(self) -> bool:
-        """Whether the output was made and every broadcast is done, so that no peer needs this member's echoes."""
+        """Returns whether the gather has made its output and all n broadcasts are done, so no peer needs its echoes."""
         all_delivered = self.gathered and len(self._values) == len(self._broadcasts)
-        return all_delivered and self._broadcasts[self.party.me].done  # its own value counts before it is delivered
+        # The member's own value counts before it is delivered, so its own broadcast needs a separate check.
+        return all_delivered and self._broadcasts[self.party.me].done
 
     @property
     def received_from(self) -> Collection[PeerId]:
-        """Members whose value was delivered, before or after the output."""
+        """Returns the members whose values have been delivered to this member, before or after the gather's output."""
         return self._values.keys()
 
     @property
     def values(self) -> Gathered:
-        """All values that were delivered so far."""
+        """Returns the origin and digest of every value that has been delivered in this slot so far."""
         return Gathered(self.slot, tuple(sorted(self._values.items())))
 
     @property
     def missing(self) -> tuple[PeerId, ...]:
-        """Members whose value is missing. Once this member has sent its report: members that are no witness yet."""
+        """Returns the members that the gather still waits for.
+
+        At first these are the members whose values have not been delivered. Once this member has sent its witness
+        report, they are the members that are not witnesses yet.
+        """
         present = self._witnesses if self._reported else self._values
         return tuple(member for member in self._broadcasts if member not in present)
 
@@ -99,7 +112,10 @@ class Gather(Protocol[Digest, Message]):
         return self._collect(proposed) + self._output()
 
     def replay(self, value: Digest) -> list[Effect]:
-        """Repeat a proposal made before a crash and answer peers, without an output."""
+        """Repeats a proposal that this member made before a crash.
+
+        The gather then answers peers, but makes no output.
+        """
         self.gathered = True
         return self.start(value)
 
@@ -144,7 +160,10 @@ class Gather(Protocol[Digest, Message]):
         return [self._broadcasts[origin] for origin in sorted(self._awaited.get(digest, ()))]
 
     def _collect(self, received: list[Effect]) -> list[Effect]:
-        """Keep delivered values, pass on all other effects, and output once the quorum is reached."""
+        """Records the values that the broadcasts deliver.
+
+        Returns their other effects, and the output once it is due.
+        """
         out: list[Effect] = []
         for effect in received:
             if isinstance(effect, Deliver):
@@ -158,6 +177,10 @@ class Gather(Protocol[Digest, Message]):
         return out
 
     def _output(self) -> list[Effect]:
+        """Returns the gather's output once it has a quorum of values, and of witnesses if the broadcast is total.
+
+        Over a total broadcast, the quorum of values also makes the member send its own witness report.
+        """
         if not self._started or len(self._values) < self.quorum:
             return []
         if not self._with_witnesses:
@@ -179,7 +202,10 @@ class Gather(Protocol[Digest, Message]):
         return [effects.SendAll(WitnessReport(self.slot, delivered))]
 
     def _report(self, sender: PeerId, report: WitnessReport) -> list[Effect]:
-        """Take a report. A new one replaces the old one, since a member may forget its report in a crash."""
+        """Checks and records a peer's witness report, which lists the members whose values that peer has delivered.
+
+        A new report replaces the old one, because a member may forget its report in a crash.
+        """
         if not self._with_witnesses:
             return self._report_fault(sender, Fault.OUT_OF_TURN)
         if sender in self._witnesses or self._reports.get(sender) == report.delivered:
@@ -192,6 +218,7 @@ class Gather(Protocol[Digest, Message]):
         return self._output()
 
     def _count_witnesses(self) -> int:
+        """Returns the number of witnesses: members whose reported values have all been delivered here too."""
         for member, members in self._reports.items():
             if member not in self._witnesses and all(reported in self._values for reported in members):
                 self._witnesses.add(member)

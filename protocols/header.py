@@ -1,4 +1,4 @@
-"""Headers, which name a vector by its slot and digest, and the statements that members sign about them.
+"""Defines headers, which name a vector by its slot and digest, and the statements that members sign about them.
 
 Statements are fixed-width integers in a fixed order, so each header has exactly one encoding. Proposals and echoes
 carry different domain prefixes, so a signature on one is never valid for the other.
@@ -20,16 +20,19 @@ Digest = bytes
 Signature = bytes
 
 FLOAT32 = 1
-"""Wire code of IEEE 754 binary32, little endian."""
+"""The code in a header for a vector of IEEE 754 binary32 numbers, little endian."""
 
 BFLOAT16 = 2
-"""Wire code of the upper half of binary32, little endian: the same range with 8 significant bits."""
+"""The code in a header for a vector of bfloat16 numbers, little endian.
+
+Each is the upper half of a binary32 number, so it has the same range with 8 significant bits.
+"""
 
 FLOAT16 = 3
-"""Wire code of IEEE 754 binary16, little endian: 11 significant bits, up to 65504."""
+"""The code in a header for a vector of IEEE 754 binary16 numbers, little endian: 11 significant bits, up to 65504."""
 
 INT8 = 4
-"""Wire code of 8-bit integers, of which each block has a common scale."""
+"""The code in a header for a vector of 8-bit integers, in which each block of integers shares one scale."""
 
 STEP_MAX = 2**63 - 1
 LENGTH_MAX = 2**40
@@ -40,12 +43,14 @@ _ECHO_DOMAIN = b"p2pnode/echo/v1\0"
 
 
 class Slot(NamedTuple):
-    """A place for one vector per member, in the order in which the protocol runs.
+    """The triple (step, exchange, sub-round) that names a broadcast. Each member may send one vector in each slot.
+
+    Slots compare in the order in which the protocol runs.
 
     Args:
-        step: learning step, from 0.
-        exchange: exchange within the step's recipe, from 0.
-        sub_round: sub-round of that exchange's averaging agreement, from 0.
+        step: The learning step, from 0.
+        exchange: The exchange within the step's recipe, from 0.
+        sub_round: The sub-round of that exchange's averaging agreement, from 0.
     """
 
     step: int
@@ -54,15 +59,21 @@ class Slot(NamedTuple):
 
     @property
     def slot_key(self) -> str:
-        """The slot's part of a `SigningRequest.slot_key`."""
+        """Returns the slot's three numbers as text, for use in the key under which a signer records a statement."""
         return f"{self.step} {self.exchange} {self.sub_round}"
 
 
 @dataclass(frozen=True)
 class Header:
-    """The name of a vector.
+    """The description of a vector that members sign in place of the vector itself.
 
-    `dtype` is the wire code of its elements, and `digest` the BLAKE3 of its bytes.
+    Args:
+        network: The hash of the genesis.
+        origin: The member that broadcasts the vector.
+        slot: The slot for which the vector is broadcast.
+        dtype: The code of the elements' type, such as `FLOAT32`.
+        length: The number of elements.
+        digest: The BLAKE3 hash of the vector's bytes.
     """
 
     network: bytes
@@ -79,14 +90,17 @@ class Header:
         )
 
     def proposal(self) -> "SigningRequest":
-        """The origin's signature: this is my only vector for the slot."""
+        """Returns the statement that the origin signs to say that this is its only vector for the slot."""
         return self._proposal
 
     def echo(self) -> "SigningRequest":
-        """A member's signature: I hold the vector, and echo no other header of this origin and slot."""
+        """Returns the statement that a member signs to say that it holds this header's vector.
+
+        By it, the member also promises to echo no other header of this origin and slot.
+        """
         return self._echo
 
-    # Each message of a broadcast needs one of them again.
+    # The two statements are cached, because each message of a broadcast needs one of them again.
 
     @cached_property
     def _proposal(self) -> "SigningRequest":
@@ -107,10 +121,13 @@ class SignedHeader:
 
 @dataclass(frozen=True, slots=True)
 class SigningRequest:
-    """A statement to sign. A member signs at most one statement per key.
+    """A statement that a member is asked to sign, with the key under which it signs at most one statement.
 
-    `slot_key` names the kind of statement, the slot and, for echoes, the origin. A statement that contradicts no other
-    is not `exclusive`, so a signer need not remember it.
+    Args:
+        step: The step to which the statement belongs. A signer may forget it once it refuses to sign in that step.
+        slot_key: The key. It names the kind of statement, the slot and, for echoes, the origin.
+        statement: The bytes to sign.
+        exclusive: False for a statement that contradicts no other, which a signer need not remember.
     """
 
     step: int
@@ -120,19 +137,22 @@ class SigningRequest:
 
 
 class Signer(Protocol):
-    """Signs as one member, and never two different statements for one key."""
+    """The interface of an object that signs as one member, and never signs two different statements under one key."""
 
     def sign(self, request: SigningRequest) -> Signature | None:
-        """The signature, or None if another statement was signed or reserved for the same key."""
+        """Returns the signature on the statement, or None if another one was signed or reserved under the same key."""
 
     def reserve(self, request: SigningRequest) -> bool:
-        """Commit to a statement without signing it. False if `sign` would return None."""
+        """Binds the request's key to its statement without signing it, so that no other can be signed under that key.
+
+        Returns False if the signer refuses, as it would in `sign`.
+        """
 
     def reserved(self, slot_key: str) -> bytes | None:
-        """The statement signed or reserved for this key, also before a restart."""
+        """Returns the statement that was signed or reserved under this key, also before a restart, or None."""
 
 
 class Verify(Protocol):
-    """Checks a member's signature on a statement."""
+    """The interface of a function that returns whether a signature on a statement is a given member's."""
 
     def __call__(self, member: PeerId, statement: bytes, signature: Signature, /) -> bool: ...

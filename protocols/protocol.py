@@ -1,4 +1,4 @@
-"""The contract of every protocol.
+"""Defines the interface that the broadcasts, gather and averaging agreement share, and the laws that they obey.
 
 One generic test suite (`tests/laws`) checks six laws for each protocol:
 
@@ -25,10 +25,16 @@ Message = TypeVar("Message")
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """What all protocol instances of one member share.
+    """The identity, committee and keys of one member, which all its protocol instances share.
 
-    `network` is the hash of the genesis. Every vector has this `dtype` (a wire code) and `length`. `signer` signs as
-    `me`, and `verify` checks any member's signature.
+    Args:
+        me: The member's own index.
+        committee: The members with which it runs the protocols, and their f.
+        network: The hash of the genesis.
+        dtype: The code of the element type that every vector must have.
+        length: The number of elements that every vector must have.
+        signer: The object that signs as `me`.
+        verify: The function that checks any member's signature.
     """
 
     me: PeerId
@@ -43,12 +49,12 @@ class Context:
         return Header(self.network, origin, slot, self.dtype, self.length, digest)
 
     def accepts(self, header: Header) -> bool:
-        """Whether a header belongs to this network and names a vector of the model's type and length."""
+        """Returns whether a header belongs to this network, and names a vector of the expected type and length."""
         return (header.network, header.dtype, header.length) == (self.network, self.dtype, self.length)
 
 
 class Protocol(ABC, Generic[Input, Message]):
-    """One instance of one protocol at one member."""
+    """The base class of one member's instance of a protocol: a state machine that turns each input into effects."""
 
     def __init__(self, party: Context) -> None:
         self.party = party
@@ -57,45 +63,60 @@ class Protocol(ABC, Generic[Input, Message]):
     @property
     @abstractmethod
     def done(self) -> bool:
-        """Whether the caller may drop this instance."""
+        """Returns whether this instance has finished, so that the caller may drop it."""
 
     @abstractmethod
     def start(self, value: Input) -> list[Effect]:
-        """Begin with the member's own value.
+        """Starts the protocol with the member's own value, and returns the first effects.
 
         Raises:
-            UsageError: already started.
+            UsageError: The instance has already started.
         """
 
     @abstractmethod
     def handle(self, sender: PeerId, message: Message) -> list[Effect]:
-        """Take a message. The link authenticates `sender`; the content is untrusted."""
+        """Processes a peer's message, and returns the effects.
+
+        The link authenticates `sender`; the content is untrusted.
+        """
 
     @abstractmethod
     def payload_received(self, digest: Digest) -> list[Effect]:
-        """The vector with this digest has arrived: complete, finite and of the model's length."""
+        """Tells the protocol that the vector with this digest has arrived, and returns the effects.
+
+        The caller has checked that the vector is complete, finite and of the model's length.
+        """
 
     def pending_signatures(self, digest: Digest) -> list[SigningRequest]:
-        """The statements this instance will sign if `payload_received(digest)` comes next. Changes no state.
+        """Returns the statements that this instance will sign if `payload_received(digest)` is its next input.
 
-        The caller can then sign them together with others.
+        It changes no state. The caller can then sign these statements in one batch with others.
         """
         return []
 
     @abstractmethod
     def payload_invalid(self, digest: Digest) -> list[Effect]:
-        """The vector with this digest has arrived and is not finite. It counts as never sent."""
+        """Tells the protocol that the vector with this digest has arrived but is invalid, and returns the effects.
+
+        An invalid vector, such as one that is not finite, counts as never sent.
+        """
 
     @abstractmethod
     def retransmit(self, peer: PeerId) -> list[Effect]:
-        """Repeat what `peer` may have missed while its link was down. The laws exclude this input."""
+        """Returns the effects that repeat what `peer` may have missed while its link was down.
+
+        The laws of this module do not apply to this input: it may have effects when it is repeated, and after `done`.
+        """
 
     @abstractmethod
     def finalize(self) -> list[Effect]:
-        """The last messages of an instance that the caller drops unfinished."""
+        """Returns the last messages to send when the caller drops this instance before it is done."""
 
     def _report_fault(self, peer: PeerId, fault: Fault, evidence: Equivocation | None = None) -> list[Effect]:
-        """Report each kind of fault once per peer, so that repeated faults take no memory."""
+        """Returns the effect that reports a peer's fault, or nothing if this kind was already reported for this peer.
+
+        So repeated faults take no memory.
+        """
         if (peer, fault) in self._reported_faults:
             return []
         self._reported_faults.add((peer, fault))

@@ -1,4 +1,6 @@
-"""Reconfiguration: members decide how and when their network ends, and what follows. Training goes on meanwhile.
+"""Implements reconfiguration: the members decide at which step their network ends, and which network follows it.
+
+Training goes on meanwhile. A *document* describes the change. A *stop* is a member's promise to halt before a step.
 
     owner: APPROVAL(document) → all, at any time, for any number of documents
     member: once it knows a quorum's approvals of one document: STOP(its step + margin) → all, once
@@ -19,12 +21,13 @@ Guarantees, for n ≥ 3f+1 over authenticated links, with S the step of the deci
 
 From the first stops on, training needs a decision, and so a network that becomes timely.
 
-Crashes: the caller stores `Memory` when told to, before it sends anything else. The signer must never forget a vote.
+To survive crashes, the caller stores `Memory` when told to, before it sends anything else. The signer must never forget
+a vote.
 
-Cost: five message delays after the last approval; at most 5(n−1) messages of each member and n−1 offers in the first
-ballot, 3(n−1) and n−1 offers in each further one.
+A decision takes five message delays after the last approval. The first ballot costs at most 5(n−1) messages of each
+member and n−1 offers. Each further ballot costs 3(n−1) messages of each member and n−1 offers.
 
-The stops are our own. `docs/explanation/proofs.md` has the proofs.
+The stops are this project's own design. `docs/explanation/proofs.md` has the proofs.
 """
 
 from collections import Counter
@@ -65,25 +68,28 @@ from p2pnode.protocols.header import Digest, PeerId, Signature
 from p2pnode.protocols.protocol import Context
 
 OPEN_DOCUMENTS_MAX = 8
-"""Documents that a member approves at a time. A newer one replaces the oldest."""
+"""The most proposed changes for which one member's approvals are kept at a time. A newer one replaces the oldest."""
 
 NEW_DOCUMENTS_MAX = 128
-"""Documents that a member may be the first to approve. Each takes the others some milliseconds, or 100 in a network of
-1,000. It may approve any number that others know."""
+"""The most proposed changes (documents) that one peer may be the first to show to this member.
+
+The limit bounds the work that a peer can cause: checking a new document takes some milliseconds, or 100 in a network of
+1,000. A peer may approve any number of documents that this member already knows.
+"""
 
 BALLOT_S = 4.0
-"""Seconds of the first ballot. Each further one takes as much longer."""
+"""The timeout of a reconfiguration's first ballot, in seconds. Each further ballot takes as much longer."""
 
 
 @dataclass(frozen=True, slots=True)
 class Memory:
-    """What a member must know after a crash, besides what its signer knows.
+    """The state of a reconfiguration that a member must store on disk for a restart, besides what its signer stores.
 
     Args:
-        carried: the document for which it stopped.
-        ballot: the last one in which it voted.
-        lock: the last change to which it committed.
-        decision: the end of the network.
+        carried: The approved document for which the member promised to stop.
+        ballot: The last ballot in which the member voted.
+        lock: The last change to which the member committed.
+        decision: The decided change, which ends the network.
     """
 
     carried: Carried | None = None
@@ -94,14 +100,16 @@ class Memory:
 
 @dataclass(frozen=True, slots=True)
 class Remember:
-    """Store this durably in place of the last one, before the effects that follow."""
+    """The effect that asks the caller to store `memory` durably in place of the last one,
+    before all further effects.
+    """
 
     memory: Memory
 
 
 @dataclass(frozen=True, slots=True)
 class SendChange:
-    """Send `message` to one member; to every other one where `to` is None."""
+    """The effect that asks the caller to send a reconfiguration message to `to`, or to all others if `to` is None."""
 
     message: ChangeMessage
     to: PeerId | None = None
@@ -109,7 +117,10 @@ class SendChange:
 
 @dataclass(frozen=True, slots=True)
 class Decided:
-    """The protocol's output: the network takes no step from `decision.change.step` on."""
+    """The effect that announces the decided change.
+
+    The present network takes no step from `decision.change.step` on.
+    """
 
     decision: Decision
 
@@ -118,19 +129,19 @@ ChangeEffect: TypeAlias = SendChange | Remember | StartTimer | Decided | ReportF
 
 
 class Reconfiguration(Ballots[Change, Offer]):
-    """One member's part in the end of one network. Outputs `Decided(decision)` once.
+    """One member's part in deciding a change that ends its network. It outputs `Decided(decision)` once.
 
     Args:
-        party: the member it acts as.
-        steps: after which the network ends in any case.
-        present_step: the last step in which the member took part, also before a crash.
-        acceptable: whether a document applies to this network, whatever step S ≤ `steps` it takes effect in. All honest
-            members must agree on it.
-        memory: the last that was to be stored.
-        skips_steps: whether an honest member may be in a step although n−f have not taken part in the one before.
+        party: The member that this instance acts as.
+        steps: The number of steps after which the network ends in any case.
+        present_step: A function that returns the last step in which the member took part, also before a crash.
+        acceptable: A function that returns whether a document applies to this network, whatever step S ≤ `steps` it
+            takes effect in. It must give the same answer at all honest members.
+        memory: The state that the last `Remember` effect asked to store.
+        skips_steps: True if an honest member may be in a step although n−f have not taken part in the one before.
 
     Raises:
-        UsageError: if the committee is too small.
+        UsageError: The committee has fewer than 3f+1 members.
     """
 
     def __init__(
@@ -154,9 +165,9 @@ class Reconfiguration(Ballots[Change, Offer]):
         self._skips_steps = skips_steps
         self._judge = acceptable
         self._judged: dict[Digest, bool] = {}
-        """Whether each document that was checked is acceptable."""
+        """The cached result of `acceptable` for each document that was checked, by the document's digest."""
         self._new_documents = Counter[PeerId]()
-        """How many of them each member was the first to approve."""
+        """The number of documents that each peer was the first to show to this member."""
         self._approvals: dict[PeerId, dict[bytes, Signature]] = {member: {} for member in party.committee.members}
         self._stops: dict[PeerId, tuple[int, Signature]] = {}
         self._ignored: set[PeerId] = set()
@@ -167,7 +178,11 @@ class Reconfiguration(Ballots[Change, Offer]):
 
     @property
     def end(self) -> int:
-        """The first step in which this member must take no part: by the decision, by its promise, or by the genesis."""
+        """Returns the first step in which this member must take no part.
+
+        That is the step of the decided change. Without a decision, it is the step before which the member has promised
+        to stop, or else the end of the run.
+        """
         if self.decision is not None:
             return self.decision.change.step
         promised = self.party.signer.reserved(STOP_KEY)
@@ -175,26 +190,28 @@ class Reconfiguration(Ballots[Change, Offer]):
 
     @property
     def waits(self) -> bool:
-        """Whether this member promised to stop, and knows no decision."""
+        """Returns whether this member has promised to stop for a change, and knows no decision yet."""
         return not self.done and self.party.signer.reserved(STOP_KEY) is not None
 
     @property
     def approvals(self) -> dict[bytes, tuple[PeerId, ...]]:
-        """The open documents, and the members that approve each."""
+        """Returns the members that approve each proposed change, by the document that describes the change."""
         documents = dict.fromkeys(document for approved in self._approvals.values() for document in approved)
         return {document: tuple(member for member, _ in self._approvals_of(document)) for document in documents}
 
-    # Inputs.
+    # The caller gives its inputs to these methods.
 
     def start(self) -> list[ChangeEffect]:
-        """Go on after a restart. Comes once, first."""
+        """Resumes the protocol from the stored state, and returns the effects. Call it once, before any other input."""
         return self._proceed()
 
     def approve(self, document: bytes) -> list[ChangeEffect]:
-        """The member's owner approves a document. The caller repeats it after a restart.
+        """Signs and sends the owner's approval of the change that `document` describes.
+
+        The approval is not part of `Memory`, so the caller repeats this call after a restart.
 
         Raises:
-            UsageError: if the document is not acceptable.
+            UsageError: The document is too long, or does not apply to this network.
         """
         if len(document) > DOCUMENT_BYTES_MAX or not self._acceptable(document):
             raise UsageError("this document does not apply to this network")
@@ -207,7 +224,11 @@ class Reconfiguration(Ballots[Change, Offer]):
         return [SendChange(Approval(document, signature)), *self._proceed()]
 
     def handle(self, sender: PeerId, message: ChangeMessage) -> list[ChangeEffect]:
-        """Take a message. The link authenticates `sender`. After an invalid one, its others are ignored."""
+        """Processes a peer's reconfiguration message, and returns the effects.
+
+        The link authenticates `sender`. A peer that sends an invalid message is reported, and its further ones are
+        ignored.
+        """
         if self.done or sender in self._ignored:
             return []
         if not self._take(sender, message):
@@ -216,11 +237,13 @@ class Reconfiguration(Ballots[Change, Offer]):
         return self._proceed()
 
     def expired(self, timer: BallotTimer) -> list[ChangeEffect]:
-        """The time of a `StartTimer` is over."""
+        """Processes the expiry of a timer that a `StartTimer` effect requested, and returns the effects."""
         return self._proceed() if self._expire(timer) else []
 
     def retransmit(self, peer: PeerId) -> list[ChangeEffect]:
-        """Repeat what `peer` may have missed while its link was down. A member that has decided says only this."""
+        """Repeats the messages that `peer` may have missed while its link was down,
+        or only the decision if there is one.
+        """
         if self.decision is not None:
             return [SendChange(self.decision, peer)]
         approvals = [Approval(*approved) for approved in self._approvals[self.party.me].items()]
@@ -228,7 +251,7 @@ class Reconfiguration(Ballots[Change, Offer]):
         messages: list[ChangeMessage] = [*approvals, *stops, *self._said()]
         return [SendChange(message, peer) for message in messages]
 
-    # Messages: each method returns whether the message is valid, and keeps nothing of an invalid one.
+    # Each of these methods takes a message and returns whether it is valid. It keeps nothing of an invalid one.
 
     def _take(self, sender: PeerId, message: ChangeMessage) -> bool:
         match message:
@@ -245,14 +268,18 @@ class Reconfiguration(Ballots[Change, Offer]):
                 return True
             self._new_documents[sender] += 1
         if document in self._approvals[sender] or not self._acceptable(document):
-            return True  # of a peer whose version knows other rules
+            return True  # An unacceptable document is no fault, because the peer's release may know other rules.
         if not self.party.verify(sender, approval(self.party.network, document).statement, signature):
             return False
         self._add_approval(sender, document, signature)
         return True
 
     def _take_stop(self, sender: PeerId, message: Stop) -> bool:
-        """Keep a member's first stop, and learn of a carried document from it. One such document is enough."""
+        """Verifies and keeps a peer's first promise to stop. Returns False if the message is invalid.
+
+        The message carries a document that a quorum approved. This member adopts it if it knows no such document yet,
+        because one is enough to make it stop too.
+        """
         if sender in self._stops:
             return True
         step, signature, carried = message.step, message.signature, message.carried
@@ -265,27 +292,33 @@ class Reconfiguration(Ballots[Change, Offer]):
             self._carried = carried
         return True
 
-    # Rules: each acts once when its condition holds.
+    # Each of these rules acts once, when its condition holds.
 
     def _proceed(self) -> list[ChangeEffect]:
-        """Apply all rules. What must be remembered comes first."""
+        """Applies all rules to the present state, and returns the effects.
+
+        A request to store changed state comes first.
+        """
         out: list[ChangeEffect] = []
         if not self.done:
             said: list[ChangeMessage | StartTimer] = [*self._stop(), *self._vote()]
             out = [one if isinstance(one, StartTimer) else SendChange(one) for one in said]
         if self.decision is not None:
             out = [SendChange(self.decision), Decided(self.decision)]
+        # The state must be on disk before any vote leaves. Otherwise a crash could make the member forget its lock.
         if self.memory != self._stored:
             self._stored = self.memory
             out.insert(0, Remember(self.memory))
         return out
 
     def _stop(self) -> list[Stop | StartTimer]:
+        """Signs this member's promise to stop, once it knows an approved document, and starts the ballot's timers."""
         me, carried = self.party.me, self._carried
         if carried is None or me in self._stops:
             return []
         promised = self.party.signer.reserved(STOP_KEY)
         later = min(self._present_step() + STOP_MARGIN, self.steps)
+        # A promise from before a crash still binds, so the member repeats it.
         step = later if promised is None else step_of_stop(promised)
         signature = self.party.signer.sign(stop(self.party.network, step))
         if signature is None:
@@ -294,7 +327,7 @@ class Reconfiguration(Ballots[Change, Offer]):
         self._own_stop = Stop(step, signature, carried)
         return [self._own_stop, *self._start_timers()]
 
-    # What the ballots decide.
+    # These methods define what the ballots may decide.
 
     def _new_offer(self) -> Offer | None:
         if self._carried is None or not (stops := self._earliest_stops()):
@@ -309,13 +342,14 @@ class Reconfiguration(Ballots[Change, Offer]):
         in_time = not isinstance(offer, Offer) or are_close(offer.steps, self.party.committee, self._spread)
         return in_time and self._acceptable(offer.change.document)
 
-    # Parts of the rules.
+    # The rules share these helpers.
 
     @property
     def _spread(self) -> int:
-        """The steps by which the last stop of an offer may follow an honest stop, in the present ballot.
+        """Returns the most steps by which the last stop of an offer may follow an honest stop, in the present ballot.
 
-        One of the first f+1 leaders is honest. So liars alone cannot bring about a ballot with the wide spread.
+        The wide limit applies only where members skip steps, and only after f+1 ballots. One of the first f+1 leaders
+        is honest, so Byzantine members alone cannot bring about such a ballot.
         """
         is_wide = self._skips_steps and self.ballot >= self.party.committee.ready_amplification_quorum
         return STOP_SPREAD_MAX if is_wide else STOP_SPREAD
@@ -327,6 +361,7 @@ class Reconfiguration(Ballots[Change, Offer]):
         return self._judged[digest]
 
     def _add_approval(self, member: PeerId, document: bytes, signature: Signature) -> None:
+        """Records a member's verified approval, and adopts the first document that an echo quorum approves."""
         approved = self._approvals[member]
         approved[document] = signature
         if len(approved) > OPEN_DOCUMENTS_MAX:
@@ -336,11 +371,16 @@ class Reconfiguration(Ballots[Change, Offer]):
             self._carried = Carried(document, approvals[:quorum])
 
     def _approvals_of(self, document: bytes) -> Signatures:
-        everyone = self._approvals.items()  # in the order of members
+        """Returns the signed approvals of a document, in increasing order of the members."""
+        everyone = self._approvals.items()  # The dictionary was created in the order of the members.
         return tuple((member, approved[document]) for member, approved in everyone if document in approved)
 
     def _earliest_stops(self) -> tuple[tuple[PeerId, int, Signature], ...]:
-        """The first n−f stops in a row that are close, or none. Liars cannot move their end past honest stops."""
+        """Returns the n−f promises to stop that this member would offer as leader, or an empty tuple if none fit.
+
+        Among the stops sorted by step, it takes the first n−f in a row that are close together (`are_close`). So
+        Byzantine members cannot move the step of the change past the honest stops.
+        """
         committee = self.party.committee
         stops = sorted((step, member, signature) for member, (step, signature) in self._stops.items())
         for begin in range(len(stops) - committee.gather_quorum + 1):

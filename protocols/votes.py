@@ -1,7 +1,8 @@
-"""What members sign and send in `p2pnode.protocols.ballots`.
+"""Defines the statements that members sign, and the messages that they send, in `p2pnode.protocols.ballots`.
 
-Ballots decide one change: of the network, or of its common state. Every statement names its ballots by 32 bytes,
-`network`, so it counts in no others. For a network's end, these are the hash of its genesis.
+Ballots decide one change: of the network, or of its common state. Every statement names its consensus instance by 32
+bytes, the argument `network`, so it counts in no other instance. For a reconfiguration, these bytes are the hash of the
+genesis.
 """
 
 import struct
@@ -16,11 +17,11 @@ from p2pnode.protocols.header import STEP_MAX, Digest, PeerId, Signature, Signin
 _INTEGER = struct.Struct(">Q")
 
 Signatures: TypeAlias = tuple[tuple[PeerId, Signature], ...]
-"""(member, signature), strictly increasing."""
+"""Pairs of a member and its signature, in strictly increasing order of the members, so that none counts twice."""
 
 
 class Decidable(Protocol):
-    """A change. Members vote on its digest."""
+    """The interface of a value that ballots can decide. Members vote on its digest."""
 
     @property
     def digest(self) -> Digest: ...
@@ -30,46 +31,56 @@ C = TypeVar("C", bound=Decidable)
 
 
 def prepare(network: bytes, ballot: int, digest: Digest) -> SigningRequest:
-    """The member prepares no other change in this ballot."""
+    """Returns the statement of a prepare vote, for signing or verifying.
+
+    By it, a member supports the change with this digest, and promises to prepare no other change in this ballot.
+    """
     return _vote("prepare", network, ballot, digest)
 
 
 def commit(network: bytes, ballot: int, digest: Digest) -> SigningRequest:
-    """The member holds a `Prepared` of this change and ballot. It prepares another change only if shown a later one."""
+    """Returns the statement of a commit vote, for signing or verifying.
+
+    By it, a member says that it holds a quorum's prepares (`Prepared`) for the change with this digest in this ballot.
+    It promises to prepare another change only if it is shown such a proof from a later ballot.
+    """
     return _vote("commit", network, ballot, digest)
 
 
 def _vote(phase: str, network: bytes, ballot: int, digest: Digest) -> SigningRequest:
     statement = b"p2pnode/%b/v1\0" % phase.encode() + network + _INTEGER.pack(ballot) + digest
+    # The key names the phase and the ballot, so the signer refuses a second, different vote there. The step is the last
+    # possible one, so the signer never forgets the vote. A round replaces it by its own step.
     return SigningRequest(STEP_MAX, f"{phase} {ballot}", statement)
 
 
 @dataclass(frozen=True, slots=True)
 class Prepared(Generic[C]):
-    """A quorum prepared this change in this ballot, so none prepared another one."""
+    """The proof that a quorum voted to prepare this change in this ballot. No other change of that ballot has one."""
 
     ballot: int
     change: C
     signatures: Signatures
 
     def holds(self, network: bytes, committee: Committee, verify: Verify) -> bool:
+        """Returns whether an echo quorum has validly signed a prepare vote for this change in this ballot."""
         request = prepare(network, self.ballot, self.change.digest)
         return all_signed(self.signatures, request, committee, verify)
 
 
-# Messages.
+# The following classes are the messages.
 
 
 @dataclass(frozen=True, slots=True)
 class Wish:
-    """member → all: I want to enter this ballot, or a later one."""
+    """The message by which a member tells all others that it wants to enter this ballot, or a later one."""
 
     ballot: int
 
 
 @dataclass(frozen=True, slots=True)
 class Renewal(Generic[C]):
-    """leader → all: prepare again what a quorum prepared in an earlier ballot."""
+    """The offer by which a leader asks all members to prepare again what a quorum prepared in an earlier ballot."""
 
     ballot: int
     prepared: Prepared[C]
@@ -79,12 +90,13 @@ class Renewal(Generic[C]):
         return self.prepared.change
 
     def holds(self, network: bytes, committee: Committee, verify: Verify) -> bool:
+        """Returns whether the attached proof of a quorum's prepares is valid, and from a ballot before this offer's."""
         return self.prepared.ballot < self.ballot and self.prepared.holds(network, committee, verify)
 
 
 @dataclass(frozen=True, slots=True)
 class Prepare:
-    """member → all: I prepare the change with this digest in this ballot."""
+    """A member's first vote in a ballot, sent to all others: it supports the offered change, which has this digest."""
 
     ballot: int
     digest: Digest
@@ -93,7 +105,10 @@ class Prepare:
 
 @dataclass(frozen=True, slots=True)
 class Commit(Generic[C]):
-    """member → all: I commit to this change."""
+    """A member's second vote in a ballot, sent to all others: it has locked the change that a quorum prepared.
+
+    The message carries that quorum's proof, so that the next leader learns of the lock.
+    """
 
     prepared: Prepared[C]
     signature: Signature
@@ -101,9 +116,10 @@ class Commit(Generic[C]):
 
 @dataclass(frozen=True, slots=True)
 class Decision(Generic[C]):
-    """member → all, and to each peer on a new link: a quorum committed to this change in this ballot.
+    """The proof that a change is decided: the commit votes of a quorum for this change in this ballot.
 
-    It proves the change to anyone who has the genesis: `verify_decision`.
+    A member sends it to all others, and to each peer on a new link. Anyone who has the genesis can check it with
+    `verify_decision`.
     """
 
     ballot: int
@@ -112,13 +128,17 @@ class Decision(Generic[C]):
 
 
 def verify_decision(decision: Decision[C], network: bytes, committee: Committee, verify: Verify) -> bool:
-    """Whether a quorum decided so. No other decision of these ballots can hold, unless more than f members lie."""
+    """Returns whether an echo quorum has validly signed commit votes for the decision's change and ballot.
+
+    No decision for another change can pass this check under the same `network`, unless more than f members are
+    Byzantine.
+    """
     request = commit(network, decision.ballot, decision.change.digest)
     return all_signed(decision.signatures, request, committee, verify)
 
 
 def all_signed(signatures: Signatures, request: SigningRequest, committee: Committee, verify: Verify) -> bool:
-    """Whether an echo quorum signed one statement."""
+    """Returns whether `signatures` are all valid for the request's statement, and come from at least an echo quorum."""
     votes = [(member, request.statement, signature) for member, signature in signatures]
     return all_hold(votes, committee.echo_quorum, committee, verify)
 
@@ -126,7 +146,11 @@ def all_signed(signatures: Signatures, request: SigningRequest, committee: Commi
 def all_hold(
     votes: Sequence[tuple[PeerId, bytes, Signature]], quorum: int, committee: Committee, verify: Verify
 ) -> bool:
-    """Whether so many different members signed, each its own statement."""
+    """Returns whether at least `quorum` different members signed, and every signature is valid.
+
+    Each vote is a triple of a member, its own statement, and its signature. The members must be in increasing order.
+    """
+    # A strictly increasing order proves that no member counts twice. The cheap checks come before the signatures.
     signers = [member for member, _, _ in votes]
     return (
         quorum <= len(signers) <= committee.n

@@ -1,13 +1,13 @@
-"""Best-effort broadcast: the baseline, which does not stop a Byzantine origin from equivocating.
+"""Implements best-effort broadcast, the baseline, which does not stop a Byzantine origin from equivocating.
 
 Guarantees, over authenticated links:
 
 * validity: if the origin is honest, every honest member delivers its header;
 * integrity: a member delivers at most once, and only a header that the origin signed.
 
-Not consistency: two honest members may deliver different headers of a Byzantine origin.
+It does not guarantee consistency: two honest members may deliver different headers of a Byzantine origin.
 
-Bound: none. Cost: one message delay; n−1 headers and n−1 vectors per broadcast.
+It needs no bound on f. A broadcast takes one message delay, n−1 headers and n−1 vectors.
 """
 
 from p2pnode.protocols.broadcasts.broadcast import Broadcast
@@ -16,7 +16,10 @@ from p2pnode.protocols.header import Digest, PeerId, SignedHeader
 
 
 class BestEffortBroadcast(Broadcast):
-    """Delivers the origin's first signed header as soon as its vector has arrived."""
+    """A broadcast without votes, which delivers the origin's first signed header as soon as its vector has arrived.
+
+    A Byzantine origin can make honest members deliver different vectors.
+    """
 
     def _proposed(self, signed: SignedHeader) -> list[Effect]:
         self.delivered = True

@@ -1,4 +1,7 @@
-"""Common base of the broadcasts: one signed header per origin and slot, and a proof if there are two."""
+"""Defines the base class of the broadcasts.
+
+It keeps one signed header of an origin, and reports a second as a proof.
+"""
 
 from abc import abstractmethod
 from typing import ClassVar
@@ -19,15 +22,17 @@ from p2pnode.protocols.protocol import Context, Protocol
 
 
 class Broadcast(Protocol[Digest, BroadcastMessage]):
-    """One origin's broadcast for one slot, at one member. Outputs `Deliver(header)` at most once.
+    """One member's part in the broadcast of one origin's vector for one slot.
+
+    It outputs `Deliver(header)` at most once.
 
     Every broadcast signs its headers and detects equivocation. Subclasses document their further guarantees.
     """
 
     consistent: ClassVar[bool] = False
-    """Whether no two honest members deliver different headers."""
+    """True if this kind of broadcast guarantees that no two honest members deliver different headers."""
     total: ClassVar[bool] = False
-    """Whether all honest members deliver if one of them does."""
+    """True if this kind of broadcast guarantees that all honest members deliver if one of them does."""
 
     def __init__(self, party: Context, slot: Slot, origin: PeerId) -> None:
         super().__init__(party)
@@ -47,7 +52,13 @@ class Broadcast(Protocol[Digest, BroadcastMessage]):
         return self.party.me == self.origin
 
     def start(self, value: Digest) -> list[Effect]:
-        """Propose the origin's vector. Sends nothing if the origin signed another vector here before a crash."""
+        """Signs a header for the origin's vector, whose digest is `value`, and sends both to all members.
+
+        It proposes nothing if the origin signed another vector for this slot before a crash.
+
+        Raises:
+            UsageError: This member is not the origin, or has started before.
+        """
         if not self.is_origin or self._started:
             raise UsageError(f"only member {self.origin} starts its broadcast for {self.slot}, and once")
         self._started = True
@@ -60,10 +71,10 @@ class Broadcast(Protocol[Digest, BroadcastMessage]):
 
     @abstractmethod
     def _proposed(self, signed: SignedHeader) -> list[Effect]:
-        """Effects that follow the origin's own proposal."""
+        """Returns the effects that follow at the origin once it has signed and sent its own header."""
 
     def _refused(self) -> list[Effect]:
-        """Effects at an origin that proposed another vector before a crash and lost it."""
+        """Returns the effects at an origin that cannot propose, because it signed another vector before a crash."""
         return []
 
     def payload_invalid(self, digest: Digest) -> list[Effect]:
@@ -75,7 +86,10 @@ class Broadcast(Protocol[Digest, BroadcastMessage]):
         return []
 
     def _take_header(self, sender: PeerId, message: BroadcastMessage) -> list[Effect]:
-        """Handle the two messages that every broadcast has. Any other is a fault."""
+        """Handles `Proposal` and `UncertifiedHeader`, which every broadcast has.
+
+        Reports any other message as a fault.
+        """
         match message:
             case Proposal() if sender != self.origin:
                 return self._report_fault(sender, Fault.IMPERSONATED)
@@ -85,12 +99,18 @@ class Broadcast(Protocol[Digest, BroadcastMessage]):
                 return self._report_fault(sender, Fault.OUT_OF_TURN)
 
     def _check_header(self, sender: PeerId, signed: SignedHeader) -> list[Effect]:
-        """Keep the first valid header. A second one proves that the origin equivocated."""
+        """Verifies a signed header, and keeps it if it is the origin's first for the slot.
+
+        A second, different header is reported as proof that the origin equivocated. An invalid one is the sender's
+        fault.
+        """
         header = signed.header
         if self._knows(header) or self._equivocated:
             return []
-        if self.is_origin and not self._started:  # signed before a crash; `start` signs it again
+        # The origin signed this header before a crash, and `start` will sign it again.
+        if self.is_origin and not self._started:
             return []
+        # The fault is the sender's, because anyone can make up an invalid header in the origin's name.
         if not self._fits(header) or not self._verifies(signed):
             return self._report_fault(sender, Fault.MALFORMED)
         if self.signed is None:
@@ -100,13 +120,14 @@ class Broadcast(Protocol[Digest, BroadcastMessage]):
         return self._report_fault(self.origin, Fault.EQUIVOCATED, Equivocation.of(self.signed, signed))
 
     def _is_first(self, digest: Digest) -> bool:
-        """Whether this is the digest in the first header."""
+        """Returns whether `digest` is the one in the first valid header that this member has from the origin."""
         return self.signed is not None and self.signed.header.digest == digest
 
     def _knows(self, header: Header) -> bool:
         return self.signed is not None and (self.signed.header is header or self.signed.header == header)
 
     def _fits(self, header: Header) -> bool:
+        """Returns whether a header has this broadcast's network, origin and slot, and the expected type and length."""
         return self.party.accepts(header) and (header.origin, header.slot) == (self.origin, self.slot)
 
     def _verifies(self, signed: SignedHeader) -> bool:

@@ -1,4 +1,6 @@
-"""Direct echo broadcast: as consistent as signed echo broadcast, one message delay faster, and without its signatures.
+"""Implements direct echo broadcast, in which members send unsigned echoes to each other.
+
+It is as consistent as signed echo broadcast, and one message delay faster.
 
     origin: PROPOSAL(header) and the vector → all
     member: on the origin's first header, once its vector has arrived: ECHO(header) → all
@@ -12,12 +14,12 @@ Guarantees, for n ≥ 3f+1 over authenticated asynchronous links:
 * integrity: a member delivers at most once, and only a header that the origin signed;
 * availability: at least f+1 honest members of a quorum hold the vector, since members echo only after it arrived.
 
-Not totality: a Byzantine origin may send its vector, and its friends their echoes, to some members only.
+It does not guarantee totality: Byzantine members may send the vector and their echoes to some members only.
 
-Cost: two message delays; n−1 headers, n(n−1) echoes and n−1 vectors.
+A broadcast takes two message delays, n−1 headers, n(n−1) echoes and n−1 vectors.
 
 Source: Bracha and Toueg, "Asynchronous consensus and broadcast protocols", 1985; Cachin, Guerraoui, Rodrigues,
-algorithm 3.16 (authenticated echo broadcast). Deviations as in `p2pnode.protocols.broadcasts.reliable`.
+algorithm 3.16 (authenticated echo broadcast). `p2pnode.protocols.broadcasts.reliable` lists the deviations from it.
 """
 
 from collections import Counter
@@ -40,14 +42,16 @@ from p2pnode.protocols.protocol import Context
 
 
 class Tally:
-    """Votes for digests. Only a member's first vote counts, so there are at most n."""
+    """A count of the members' votes for digests. Only a member's first vote counts, so it holds at most n votes."""
 
     def __init__(self) -> None:
         self.votes: dict[PeerId, Digest] = {}
         self.count: Counter[Digest] = Counter()
 
     def add(self, member: PeerId, digest: Digest) -> int:
-        """The digest's votes including this one; 0 if this vote does not count."""
+        """Records a member's vote, and returns how many votes the digest now has,
+        or 0 if the member has voted before.
+        """
         if member in self.votes:
             return 0
         self.votes[member] = digest
@@ -56,7 +60,10 @@ class Tally:
 
 
 class DirectEchoBroadcast(Broadcast):
-    """One instance of direct echo broadcast at one member."""
+    """One member's part in a broadcast in which all members echo the origin's header to each other.
+
+    It delivers on a quorum of equal echoes, so no two honest members deliver different vectors.
+    """
 
     consistent = True
 
@@ -69,7 +76,8 @@ class DirectEchoBroadcast(Broadcast):
 
     def _proposed(self, signed: SignedHeader) -> list[Effect]:
         self._held.add(signed.header.digest)
-        return self._echo() + self._deliver()  # after a crash, the other members may have echoed it already
+        # After a crash of the origin, the other members may have echoed this header already.
+        return self._echo() + self._deliver()
 
     def handle(self, sender: PeerId, message: BroadcastMessage) -> list[Effect]:
         if self.done:
@@ -97,17 +105,27 @@ class DirectEchoBroadcast(Broadcast):
         return out
 
     def _echo(self) -> list[Effect]:
-        """Algs. 3.16, 3.18: echo the first header only, and none once a second one is known."""
+        """Echoes the origin's first header to all members, once, when its vector has arrived.
+
+        It echoes nothing once a second header is known. See algorithms 3.16 and 3.18 of Cachin, Guerraoui and
+        Rodrigues.
+        """
         signed = self.signed
         if signed is None or self._my_echo is not None or self._equivocated or signed.header.digest not in self._held:
             return []
-        if not self.party.signer.reserve(signed.header.echo()):  # echoed another header before a crash
+        # The echo is not signed, but the signer records it. It refuses if the member echoed another header before a
+        # crash.
+        if not self.party.signer.reserve(signed.header.echo()):
             return []
         self._my_echo = signed
         return [effects.SendAll(HeaderEcho(signed)), *self._count_echo(self.party.me, signed.header.digest)]
 
     def _echoed(self, sender: PeerId, signed: SignedHeader) -> list[Effect]:
-        """Count an echo even if its signature is invalid: the honest members of a quorum verified the header."""
+        """Checks the header in a peer's echo, and counts the echo for that header's digest.
+
+        The echo counts even if the origin's signature in it is invalid, because the honest members of a quorum have
+        verified the header.
+        """
         if not self._fits(signed.header):
             return self._report_fault(sender, Fault.MALFORMED)
         return self._check_header(sender, signed) + self._count_echo(sender, signed.header.digest)
@@ -118,13 +136,14 @@ class DirectEchoBroadcast(Broadcast):
         return self._quorum_echoed(digest)
 
     def _quorum_echoed(self, digest: Digest) -> list[Effect]:
-        """Alg. 3.16: deliver on more than (n+f)/2 echoes."""
+        """Decides on a digest that more than (n+f)/2 members have echoed (Cachin et al., algorithm 3.16)."""
         return self._decide(digest) if self._decided is None else []
 
     def _decide(self, digest: Digest) -> list[Effect]:
-        """Deliver, or fetch the vector: first from members that echoed it, then from all others.
+        """Fixes the digest to deliver, and delivers it if its vector is here. Otherwise it requests the vector.
 
-        f+1 honest members hold it, but their echoes may still be on the way.
+        It asks the members that echoed the digest first, and then all others: f+1 honest members hold the vector, but
+        their echoes may still be on the way.
         """
         self._decided = digest
         if delivered := self._deliver():

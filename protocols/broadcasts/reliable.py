@@ -1,4 +1,4 @@
-"""Reliable broadcast: if one honest member delivers a vector, every honest member delivers the same one.
+"""Implements reliable broadcast: if one honest member delivers a vector, every honest member delivers the same one.
 
     origin: PROPOSAL(header) and the vector → all
     member: on the origin's first header, once its vector has arrived: ECHO(header) → all
@@ -15,14 +15,15 @@ Guarantees, for n ≥ 3f+1 over authenticated asynchronous links:
 * availability: a member that delivers can fetch the vector. Some honest member became ready on a quorum of echoes, and
   f+1 of those came from honest members that hold it.
 
-Cost: three message delays; n−1 headers, n(n−1) echoes, n(n−1) readies and n−1 vectors.
+A broadcast takes three message delays, n−1 headers, n(n−1) echoes, n(n−1) readies and n−1 vectors.
 
 A restarted member learns from its signer which header it echoed and which digest it was ready for, and repeats its
 READY. So totality survives crashes as long as one member keeps the vector.
 
 Source: Bracha, "Asynchronous Byzantine agreement protocols", 1987; Cachin, Guerraoui, Rodrigues, algorithm 3.18
-(authenticated double-echo). Three deviations: messages carry digests, not vectors. Members echo only once they hold the
-vector, which gives availability. Echoes carry the signed header, so two echoes can prove that the origin equivocated.
+(authenticated double-echo). This code deviates in three ways. Messages carry digests, not vectors. Members echo only
+once they hold the vector, which gives availability. Echoes carry the signed header, so two echoes can prove that the
+origin equivocated.
 """
 
 from p2pnode.protocols import effects
@@ -33,7 +34,10 @@ from p2pnode.protocols.protocol import Context
 
 
 class ReliableBroadcast(DirectEchoBroadcast):
-    """One instance of reliable broadcast at one member: direct echo broadcast, and a second vote."""
+    """One member's part in Bracha's reliable broadcast: if one honest member delivers a vector, all deliver that one.
+
+    It extends direct echo broadcast by a second vote, READY.
+    """
 
     total = True
 
@@ -61,25 +65,32 @@ class ReliableBroadcast(DirectEchoBroadcast):
         return out
 
     def _restore_ready(self) -> list[Effect]:
-        """Repeat the READY sent before a crash."""
+        """Repeats the READY vote that the signer recorded before a crash,
+        if there is one and it was not yet repeated.
+        """
         before = self._ready_before_crash
         return self._become_ready(before) if before is not None and not self.done else []
 
     def _quorum_echoed(self, digest: Digest) -> list[Effect]:
-        """Alg. 3.18: ready on more than (n+f)/2 echoes."""
+        """Votes READY for a digest that more than (n+f)/2 members have echoed (Cachin et al., algorithm 3.18)."""
         return self._become_ready(digest)
 
     def _count_ready(self, member: PeerId, digest: Digest) -> list[Effect]:
-        """Alg. 3.18: ready on more than f readies, deliver on more than 2f."""
+        """Counts a member's READY vote. On f+1 votes for a digest, this member votes for it too; on 2f+1, it delivers.
+
+        See algorithm 3.18 of Cachin, Guerraoui and Rodrigues.
+        """
         count, out = self._readies.add(member, digest), []
         if count >= self.party.committee.ready_amplification_quorum:
             out = self._become_ready(digest)
+            # The member's own vote may have raised the count.
             count = self._readies.count[digest]
         if count >= self.party.committee.ready_quorum and self._decided is None:
             out += self._decide(digest)
         return out
 
     def _become_ready(self, digest: Digest) -> list[Effect]:
+        """Sends this member's only READY vote to all. The signer records it, so no other one follows after a crash."""
         request = SigningRequest(self.slot.step, self._ready_key, digest)
         if self._my_ready is not None or not self.party.signer.reserve(request):
             return []

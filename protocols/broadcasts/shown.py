@@ -1,4 +1,4 @@
-"""Shown broadcast: best-effort broadcast whose receivers show each other the headers, so that equivocation is proven.
+"""Implements shown broadcast: a best-effort broadcast whose receivers compare headers to prove equivocation.
 
     origin: PROPOSAL(header) and the vector → its receivers
     receiver: on the origin's first header: UNCERTIFIED-HEADER(header) → the next 3 receivers, in an order that all know
@@ -10,11 +10,11 @@ Guarantees, over authenticated links, besides validity and integrity of `p2pnode
   receivers in a row separate them on both sides. That takes 6. In an order drawn at random, with 55 of 1,000 members
   Byzantine and 64 receivers, it happens once in 30,000. Messages that are lost with a link are not repeated.
 
-Not consistency: the proof comes after the delivery.
+It does not guarantee consistency: the proof comes after the delivery.
 
 An instance is not done when it has delivered: a second header may come later. The caller drops it with its step.
 
-Bound: none. Cost: one message delay; for r receivers r headers, r vectors and 3r forwarded headers per broadcast.
+It needs no bound on f. For r receivers, it takes one message delay, r headers, r vectors and 3r forwarded headers.
 """
 
 from p2pnode.protocols.broadcasts.best_effort import BestEffortBroadcast
@@ -24,11 +24,14 @@ from p2pnode.protocols.header import PeerId, SignedHeader, Slot
 from p2pnode.protocols.protocol import Context
 
 SHOWN_TO = 3
-"""Receivers to which each one shows a header."""
+"""The number of other receivers to which each receiver forwards the origin's header, so that they can compare it."""
 
 
 class ShownBroadcast(BestEffortBroadcast):
-    """Delivers like best-effort broadcast, and keeps listening for a second header."""
+    """A broadcast that delivers the origin's first header without votes, and forwards it to a few other receivers.
+
+    It keeps listening after the delivery, because a second header proves that the origin equivocated.
+    """
 
     def __init__(self, party: Context, slot: Slot, origin: PeerId) -> None:
         super().__init__(party, slot, origin)
@@ -49,7 +52,7 @@ class ShownBroadcast(BestEffortBroadcast):
         return out + [Send(peer, UncertifiedHeader(signed)) for peer in self._next_receivers() if is_first]
 
     def _next_receivers(self) -> tuple[PeerId, ...]:
-        if self.is_origin:  # after a restart it may learn its own header from others
+        if self.is_origin:  # After a restart, the origin may learn its own header from others.
             return ()
         after = self._receivers.index(self.party.me) + 1
         return (self._receivers[after:] + self._receivers[: after - 1])[:SHOWN_TO]

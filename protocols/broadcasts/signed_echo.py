@@ -1,4 +1,4 @@
-"""Signed echo broadcast: no two honest members deliver different vectors, even if the origin is Byzantine.
+"""Implements signed echo broadcast: no two honest members deliver different vectors, even of a Byzantine origin.
 
     origin: PROPOSAL(header) and the vector → all
     member: on the origin's first header, once its vector has arrived: ECHO(signature) → origin
@@ -13,14 +13,14 @@ Guarantees, for n ≥ 3f+1 over authenticated asynchronous links:
 * integrity: a member delivers at most once, and only a header that the origin signed;
 * availability: at least f+1 honest signers of a certificate hold the vector, since members echo only after it arrived.
 
-Not totality: a Byzantine origin may send its certificate to some members only.
+It does not guarantee totality: a Byzantine origin may send its certificate to some members only.
 
-Cost: three message delays; n−1 headers, n−1 echoes, n−1 certificates of ⌊(n+f)/2⌋ echoes, and n−1 vectors.
+A broadcast takes three message delays, n−1 headers, n−1 echoes, n−1 certificates of ⌊(n+f)/2⌋ echoes, and n−1 vectors.
 
 Source: Cachin, Guerraoui, Rodrigues, "Introduction to Reliable and Secure Distributed Programming", algorithm 3.17;
-used by MoNNA (arXiv 2209.10931). Three deviations: members echo only once they hold the vector, which gives
-availability. The certificate carries the digest, not the vector. The origin's signature on its header counts as its own
-echo, which saves one signature and n−1 checks per slot.
+used by MoNNA (arXiv 2209.10931). This code deviates in three ways. Members echo only once they hold the vector, which
+gives availability. The certificate carries the digest, not the vector. The origin's signature on its header counts as
+its own echo, which saves one signature and n−1 checks per slot.
 """
 
 from itertools import pairwise
@@ -45,7 +45,11 @@ from p2pnode.protocols.protocol import Context
 
 
 class SignedEchoBroadcast(Broadcast):
-    """One instance of signed echo broadcast at one member. `quorum` asks for more signatures than an echo quorum."""
+    """One member's part in a broadcast in which the origin collects a quorum's signatures into a certificate.
+
+    A member delivers only a certified vector, so no two honest members deliver different ones. `quorum` is the number
+    of signatures that a certificate needs. It defaults to the echo quorum, and must not be smaller.
+    """
 
     consistent = True
 
@@ -56,7 +60,7 @@ class SignedEchoBroadcast(Broadcast):
         self._my_echo: Signature | None = None
         self._echoes: dict[PeerId, Signature] = {}
         self._early: dict[tuple[PeerId, type], BroadcastMessage] = {}
-        """Each peer's first message of each type, if it came before the origin's start."""
+        """Each peer's first message of each type that reached the origin before `start`, which handles them."""
         self._held: set[Digest] = set()
 
     def _proposed(self, signed: SignedHeader) -> list[Effect]:
@@ -69,7 +73,8 @@ class SignedEchoBroadcast(Broadcast):
     def handle(self, sender: PeerId, message: BroadcastMessage) -> list[Effect]:
         if self.done:
             return []
-        if self.is_origin and not self._started:  # only a peer that knows us from before a crash sends first
+        # An honest peer sends first only if it received a proposal before the origin crashed.
+        if self.is_origin and not self._started:
             self._early.setdefault((sender, type(message)), message)
             return []
         match message:
@@ -100,20 +105,26 @@ class SignedEchoBroadcast(Broadcast):
             return [SendVector(self.signed.header, peer), Send(peer, latest), *fetched]
         if peer != self.origin:
             return fetched
-        if self.certificate is not None:  # the origin may have lost it in a crash
+        if self.certificate is not None:  # The origin may have lost its certificate in a crash.
             return [Send(peer, self.certificate), *fetched]
         if self._my_echo is not None:
             return [Send(peer, Echo(self.slot, self.origin, self._my_echo))]
         return []
 
     def finalize(self) -> list[Effect]:
-        """Send an uncertified header to all: a peer that holds a second one can then prove equivocation."""
+        """Sends the origin's header to all members if this member has no certificate for it.
+
+        A peer that holds a different header can then prove that the origin equivocated.
+        """
         if self.is_origin or self.signed is None or self.certificate is not None:
             return []
         return [effects.SendAll(UncertifiedHeader(self.signed))]
 
     def _wants(self, digest: Digest) -> bool:
-        """Whether the digest is the first header's or the certified one's. This bounds `_held`."""
+        """Returns whether this broadcast needs the vector with this digest: the first header's, or the certified one.
+
+        So the instance tracks at most two vectors.
+        """
         certified = self.certificate is not None and self.certificate.signed.header.digest == digest
         return certified or self._is_first(digest)
 
@@ -121,15 +132,20 @@ class SignedEchoBroadcast(Broadcast):
         if self.signed is None or not self._may_echo(digest):
             return []
         self._my_echo = self.party.signer.sign(self.signed.header.echo())
-        if self._my_echo is None:  # echoed another header before a crash
+        if self._my_echo is None:  # The member echoed another header before a crash.
             return []
         return [Send(self.origin, Echo(self.slot, self.origin, self._my_echo))]
 
     def _may_echo(self, digest: Digest) -> bool:
-        """Alg. 3.17: echo the first header only, and none once a second one is known."""
+        """Returns whether this member may echo the vector with this digest.
+
+        It echoes only another origin's first header, and none once a second one is known (Cachin, Guerraoui, Rodrigues,
+        algorithm 3.17).
+        """
         return self._is_first(digest) and not self.is_origin and not self._equivocated
 
     def _echoed(self, sender: PeerId, echo: Echo) -> list[Effect]:
+        """Verifies and counts a peer's signed echo at the origin, and certifies the header once a quorum has signed."""
         if not self.is_origin:
             return self._report_fault(sender, Fault.OUT_OF_TURN)
         if self.signed is None or sender in self._echoes:
@@ -140,7 +156,10 @@ class SignedEchoBroadcast(Broadcast):
         return self._certify()
 
     def _certify(self) -> list[Effect]:
-        """Alg. 3.17: certify once more than (n+f)/2 members signed, the origin included."""
+        """Builds the certificate at the origin and sends it to all, once a quorum has signed. The origin is one signer.
+
+        The usual quorum is more than (n+f)/2 members (Cachin, Guerraoui, Rodrigues, algorithm 3.17).
+        """
         assert self.signed is not None
         if len(self._echoes) + 1 < self._quorum:
             return []
@@ -148,6 +167,7 @@ class SignedEchoBroadcast(Broadcast):
         return [effects.SendAll(self.certificate), *self._complete()]
 
     def _certified(self, sender: PeerId, certificate: Certificate) -> list[Effect]:
+        """Verifies and keeps the first valid certificate that a peer sends, and then delivers or fetches its vector."""
         if self.certificate is not None:
             # A different certificate would need more than f Byzantine members. Its header may still prove equivocation.
             return self._check_header(sender, certificate.signed)
@@ -155,12 +175,15 @@ class SignedEchoBroadcast(Broadcast):
             return self._report_fault(sender, Fault.MALFORMED)
         out = self._check_header(sender, certificate.signed)
         self.certificate = certificate
-        if self.is_origin:  # certified before a crash
+        if self.is_origin:  # The origin made this certificate before a crash, and some peers may lack it.
             out.append(effects.SendAll(certificate))
         return out + self._complete()
 
     def _complete(self) -> list[Effect]:
-        """Deliver, or fetch the vector from the signers; from the origin last, which is already sending it."""
+        """Delivers the certified header if its vector is here, and otherwise requests the vector from the signers.
+
+        The origin is asked last, because it is already sending the vector.
+        """
         assert self.certificate is not None
         signers = (*(member for member, _ in self.certificate.echoes), self.origin)
         return self._deliver() or self._fetch(tuple(member for member in signers if member != self.party.me))
@@ -170,9 +193,15 @@ class SignedEchoBroadcast(Broadcast):
         return [FetchVector(self.certificate.signed.header, holders)]
 
     def _holds(self, certificate: Certificate) -> bool:
-        """Whether a quorum of distinct members signed validly; the header's signature counts for the origin."""
+        """Returns whether a certificate is valid: a quorum of distinct members signed a header that
+        fits this broadcast.
+
+        The signature on the header counts as the origin's echo.
+        """
         signed, echoes = certificate.signed, certificate.echoes
         members = [member for member, _ in echoes]
+        # A strictly increasing order between −1 and n proves that the signers are distinct members. The origin must not
+        # be among them, because it would count twice.
         committee, statement = self.party.committee, signed.header.echo().statement
         return (
             len(members) + 1 >= self._quorum
@@ -187,7 +216,7 @@ class SignedEchoBroadcast(Broadcast):
         )
 
     def _is_my_echo(self, header: Header, member: PeerId, signature: Signature) -> bool:
-        """Whether this is the member's own echo, which needs no signature check."""
+        """Returns whether a signature is this member's own echo of the header, which needs no verification."""
         return member == self.party.me and signature == self._my_echo and self._knows(header)
 
     def _deliver(self) -> list[Effect]:

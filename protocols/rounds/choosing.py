@@ -1,4 +1,4 @@
-"""The ballots of one round, which choose the updates that count.
+"""Implements the ballots of one round, in which the members agree on the set of updates that count.
 
     member: once it waits for no more updates: LISTING(origins of its certificates) → all
     member: on a list or an offer with a certificate that it lacks: MISSING(origins) → its sender
@@ -34,21 +34,28 @@ from p2pnode.protocols.rounds.messages import (
 from p2pnode.protocols.votes import Renewal, commit, prepare
 
 BALLOT_S = 2.0
-"""Seconds of each of the first f+1 ballots that run: what a leader that stalls costs.
+"""The timeout, in seconds, of each of a round's first f+1 ballots that run. A leader that stalls costs this time.
 
-One of their leaders is honest. So if they all fail, messages are slow, and each further ballot takes as much longer.
+One of those leaders is honest. So if they all fail, messages are slow, and each further ballot takes as much longer.
 """
 
 _CHECKED_BALLOTS = 1024
-"""Ballots in which a restarted member looks for votes that its disk lost. So many take twelve days."""
+"""The number of ballots in which a restarted member asks its signer for votes that its round log has lost.
+
+So many ballots take twelve days.
+"""
 
 
 class RoundBallots(Ballots[Choice, UnionOffer]):
-    """One member's lists and votes in one round.
+    """One member's part in the consensus that chooses which updates count in one round.
+
+    Each member signs a list of the updates for which it holds certificates. A leader offers the union of n−f lists.
 
     Args:
-        votes: the last that were stored.
-        certificates: the member's valid ones, by origin. The caller adds to them.
+        party: The member that this instance acts as.
+        slot: The round.
+        votes: The voting state that the member stored last for this round.
+        certificates: The valid certificates of updates that the member holds, by origin. The caller adds to them.
     """
 
     def __init__(
@@ -59,10 +66,10 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
         super().__init__(party, round_name(party.network, slot), votes, BALLOT_S, prompt)
         self.slot = slot
         self.base: Digest | None = None
-        """The member's state, once n−f members vouch for it."""
+        """The digest of the state from which the member starts this round, once n−f members vouch for it."""
         self.lists: dict[PeerId, Listing] = {}
         self.timed = False
-        """Whether the clock runs."""
+        """True once n−f members have sent their lists, from which point on the ballots have timeouts."""
         self._certificates = certificates
         self._stored = votes
         self._passed: set[int] = set()
@@ -73,7 +80,11 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
         self._ignored: set[PeerId] = set()
 
     def abstain_if_votes_are_lost(self) -> bool:
-        """Sign nothing more if the signer knows of a vote that `votes` lacks: the member might break its lock."""
+        """Stops this member from voting in the round if its stored voting state is outdated. Returns whether it is.
+
+        The state is outdated if the signer knows of a later vote than `votes` does. The member may then have forgotten
+        a lock, and a further vote could break it.
+        """
         locked = -1 if self.votes.lock is None else self.votes.lock.ballot
         self._abstains = not self.done and any(
             self.party.signer.reserved(self._in_round(vote(self._name, last + later, b"")).slot_key) is not None
@@ -83,7 +94,7 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
         return self._abstains
 
     def sign_list(self) -> list[RoundEffect]:
-        """List the present certificates."""
+        """Signs the list of the origins whose certified updates this member holds now, and sends it to all members."""
         origins = tuple(sorted(self._certificates))
         signature = self._sign(listing(self._name, origins))
         if signature is None:
@@ -92,10 +103,14 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
         return [self._send(own)]
 
     def handle(self, sender: PeerId, message: Choosing) -> list[RoundEffect]:
-        """Take a message. After an invalid one, the sender's others are ignored."""
+        """Processes a peer's list, request for certificates, or ballot message, and returns the effects.
+
+        A peer that sends an invalid message is reported, and its further ones are ignored in this round.
+        """
         if self.done or sender in self._ignored:
             return []
         if isinstance(message, Missing):
+            # A peer gets each certificate once on a link, so repeated requests cause no further traffic.
             due = sorted(set(message.origins).intersection(self._certificates) - self._answered[sender])
             self._answered[sender].update(due)
             return [self._send(self._certificates[origin], sender) for origin in due]
@@ -108,7 +123,7 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
         self._expire(timer)
 
     def retransmit(self, peer: PeerId) -> list[RoundEffect]:
-        """Repeat all that a peer needs, which has entered the round or has a new link."""
+        """Repeats this member's list, votes and requests for a peer that has entered the round or has a new link."""
         self._asked[peer].clear()
         self._answered[peer].clear()
         own = [self.lists[self.party.me]] if self.party.me in self.lists else []
@@ -116,7 +131,11 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
         return [*(self._send(message, peer) for message in said), *self._ask(peer)]
 
     def proceed(self, able: Collection[PeerId]) -> list[RoundEffect]:
-        """Apply all rules. The member wishes to pass over the first leaders unless they are `able`."""
+        """Applies all voting rules, and returns the effects. A request to store changed votes comes first.
+
+        `able` has the members that are expected to lead promptly. If one of the first f leaders is not among them, this
+        member wishes for the next ballot at once, without waiting for a timeout.
+        """
         out: list[RoundEffect] = []
         if not self.done:
             for ballot in range(self.ballot, self._prompt - 1):
@@ -133,6 +152,7 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
                 After(RoundTimer(self.slot, one.timer), one.seconds) if isinstance(one, StartTimer) else self._send(one)
                 for one in said
             ]
+        # The votes must be on disk before any of them leaves. Otherwise a crash could make the member forget its lock.
         if self.votes is not self._stored and self.votes != self._stored:
             self._stored = self.votes
             out = [Keep(self.slot, self.votes), *(out if self.decision is None else [self._send(self.decision)])]
@@ -149,7 +169,10 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
         return True
 
     def _ask(self, peer: PeerId) -> list[RoundEffect]:
-        """Ask a peer for the certificates that it named: their origin may have sent them to some members only."""
+        """Asks a peer for the certificates that its list or offer names, and that this member lacks.
+
+        A Byzantine origin may have sent its certificate to some members only.
+        """
         named = set(self.lists[peer].origins if peer in self.lists else ())
         if isinstance(offer := self._offers.get(peer), UnionOffer):
             named.update(offer.change.origins)
@@ -158,12 +181,18 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
         return [self._send(Missing(tuple(sorted(missing))), peer)] if missing else []
 
     def _choice(self, origins: Members) -> Choice | None:
-        """The choice of these members' updates; None while a certificate or the base is unknown."""
+        """Returns the decision that would count the updates of these origins, starting from this member's state.
+
+        Returns None while a certificate is missing, or n−f members have not yet vouched for the state.
+        """
         if self.base is None or not all(origin in self._certificates for origin in origins):
             return None
         return Choice(self.base, tuple((one, self._certificates[one].signed.header.digest) for one in origins))
 
     def _new_offer(self) -> UnionOffer | None:
+        """Returns the union of all lists whose certificates this member holds, as an offer,
+        or None if fewer than n−f are.
+        """
         lists = tuple(
             (member, listed.origins, listed.signature)
             for member, listed in sorted(self.lists.items())
@@ -178,12 +207,15 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
         return offer.holds(*self._checks)
 
     def _supports(self, offer: UnionOffer | Renewal[Choice]) -> bool:
+        # A new choice must match this member's own state and certificates. A renewal needs no such check, because the
+        # honest members of the quorum that first prepared it have made the check.
         return isinstance(offer, Renewal) or offer.change == self._choice(offer.change.origins)
 
     def _leader(self, ballot: int) -> PeerId:
         return super()._leader(self.party.network[0] + self.slot.step + ballot)
 
     def _seconds(self) -> float:
+        # The timeout grows only after f+1 ballots have run, since up to f leaders may stall on purpose.
         return BALLOT_S * max(1, self.ballot - len(self._passed) - self.party.committee.f + 1)
 
     def _start_timers(self) -> list[StartTimer]:
@@ -193,7 +225,10 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
         return None if self._abstains else super()._sign(self._in_round(request))
 
     def _in_round(self, request: SigningRequest) -> SigningRequest:
-        """The signer keeps the votes of rounds apart, and forgets them with their step."""
+        """Returns the signing request with this round's step, and with the round's name in its key.
+
+        The signer then keeps the votes of different rounds apart, and forgets them together with their step.
+        """
         return replace(request, step=self.slot.step, slot_key=f"{request.slot_key} of {self.slot.slot_key}")
 
     def _send(self, message: Body, to: PeerId | None = None) -> SendRound:

@@ -1,4 +1,9 @@
-"""The inputs and effects of `p2pnode.protocols.rounds.sequence.Rounds`, and what it knows after a restart."""
+"""Defines the inputs and effects of `p2pnode.protocols.rounds.sequence.Rounds`, and what it reads after a restart.
+
+The *worker* is the caller's part that holds the state, trains, and computes the next state. The *state* is what all
+members hold alike, mainly the common model. An update's *base* is the state from which it was computed.
+`p2pnode.protocols.rounds.unmasking` explains seeds, pieces and the coin.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -13,13 +18,17 @@ from p2pnode.protocols.rounds.messages import Choice, Members, ModelCertificate,
 
 @dataclass(frozen=True, slots=True)
 class MasksSummed:
-    """The answer to `SumMasks`. Without pieces, shares and a lack, the round has no sum to open.
+    """The input that reports the result of a `SumMasks` job, which sums the masks of a round's decided updates.
+
+    If `pieces`, `shares` and `lacking` are all empty, the round has no sum to open.
 
     Args:
-        pieces: as in `Pieces`.
-        lacking: the origins and updates of which the member lacks seeds.
-        record: the digest under which the disk has the seeds of those pieces.
-        shares: as in `CoinShares`. Without pieces, the job lacked the other shares.
+        slot: The round.
+        pieces: The digests of the sums of masks that the member computed, one for each set of t members without it.
+        lacking: The origin and digest of each update for which the member lacks the seeds of masks.
+        record: The digest under which the disk has the seeds of those pieces.
+        shares: The member's shares of the coin of shared noise. If they come without pieces, the job lacked the other
+            members' shares.
     """
 
     slot: Slot
@@ -31,13 +40,16 @@ class MasksSummed:
 
 @dataclass(frozen=True, slots=True)
 class Kept:
-    """What a member's disk has of its rounds.
+    """The records of recent rounds that a member finds on its disk when it starts.
 
     Args:
-        updates: for each round, the base state of each stored update, by its digest.
-        own: the member's last update of each round.
-        unsigned: the first step for which its signer has signed nothing.
-        summed, pieces: of masked rounds, the pieces that it has computed, and those that it has fetched.
+        updates: The digest of each stored update's base state, by round and by the update's digest.
+        own: The digest of the member's own last update in each round.
+        votes: The member's voting state in each round.
+        certificate: The certificate of the final model, if the member has stored one.
+        unsigned: The first step from which on the member's signer has signed nothing.
+        summed: The sums of masks that the member has computed in each masked round.
+        pieces: The digests of the sums of masks that the member has fetched in each masked round.
     """
 
     updates: Mapping[Slot, Mapping[Digest, Digest]] = field(default_factory=dict)
@@ -50,7 +62,10 @@ class Kept:
 
 
 class Wait(Enum):
-    """What a member waits for, besides ballots and downloads."""
+    """The purpose of a timer in the rounds, other than those of ballots and downloads.
+
+    Each value says what is awaited.
+    """
 
     START = "members that have not started"
     LOADING = "members that still load their model"
@@ -68,17 +83,20 @@ class Wait(Enum):
 
 @dataclass(frozen=True, slots=True)
 class DownloadTimer:
-    """The time at which the holders that were asked may have fallen behind."""
+    """A timer that makes a member check whether the peers that it asked for an update or a state are too slow.
+
+    `number` tells it from earlier timers that are outdated.
+    """
 
     number: int
 
 
-# Inputs.
+# The following classes are the inputs.
 
 
 @dataclass(frozen=True, slots=True)
 class RoundTimer:
-    """The time of an `After` is over."""
+    """The input that reports the expiry of a timer, which an `After` effect requested in the round `slot`."""
 
     slot: Slot
     what: Wait | BallotTimer | DownloadTimer
@@ -86,7 +104,7 @@ class RoundTimer:
 
 @dataclass(frozen=True, slots=True)
 class RoundReceived:
-    """A message came over the link to this peer."""
+    """The input that reports a message of the rounds, received over the authenticated link to `sender`."""
 
     sender: PeerId
     message: RoundMessage
@@ -94,11 +112,13 @@ class RoundReceived:
 
 @dataclass(frozen=True, slots=True)
 class StateReady:
-    """The worker holds the state of this round.
+    """The input that reports that the worker now holds the common state from which the round `slot` starts.
 
     Args:
-        saved: the round from which a restart would begin.
-        model: the digest of the model, if the state is the final one.
+        slot: The round that starts from the state.
+        digest: The digest of the state.
+        saved: The round of the last checkpoint, from which a restart would begin.
+        model: The digest of the model, if the state is the final one.
     """
 
     slot: Slot
@@ -109,7 +129,11 @@ class StateReady:
 
 @dataclass(frozen=True, slots=True)
 class UpdateKept:
-    """An update is stored, and will be durable before anything more is sent. `base` is None if it is invalid."""
+    """The input that reports that an update is stored, and will be durable before anything more is sent.
+
+    `base` is the digest of the state from which the update was computed, or None if the update is invalid. `own` is
+    true for the member's own update.
+    """
 
     slot: Slot
     digest: Digest
@@ -119,7 +143,10 @@ class UpdateKept:
 
 @dataclass(frozen=True, slots=True)
 class StateArrived:
-    """A state that the member asked for is here. `payload` is only handed on."""
+    """The input that reports the arrival of a common state that the member requested from a peer.
+
+    The protocol does not read `payload`, the state's content. It only hands it on to the worker.
+    """
 
     slot: Slot
     digest: Digest
@@ -128,7 +155,11 @@ class StateArrived:
 
 @dataclass(frozen=True, slots=True)
 class Receiving:
-    """So many bytes of an admitted update or state have arrived. Post it about ten times a second while more do."""
+    """The input that reports a download's progress: `filled` bytes of a requested update or
+    state have come from `peer`.
+
+    The caller reports it about ten times a second while bytes arrive.
+    """
 
     peer: PeerId
     digest: Digest
@@ -137,7 +168,10 @@ class Receiving:
 
 @dataclass(frozen=True, slots=True)
 class PeerMoved:
-    """This peer has gone on to the next network. `held` is the round and the state that it took along, if known."""
+    """The input that reports that a peer has left for the next network, after a reconfiguration.
+
+    `held` is the round and the digest of the state that the peer took along, if they are known.
+    """
 
     peer: PeerId
     held: tuple[Slot, Digest] | None = None
@@ -145,12 +179,15 @@ class PeerMoved:
 
 @dataclass(frozen=True, slots=True)
 class Removed:
-    """This member is not in the next network, whose members will not talk to it."""
+    """The input that reports that a decided change removes this member. The next network will not talk to it."""
 
 
 @dataclass(frozen=True, slots=True)
 class UpdateChecked:
-    """The answer to `CheckUpdate`."""
+    """The input that reports the result of a `CheckUpdate` job.
+
+    `sound` is true if the masked update passed the check.
+    """
 
     slot: Slot
     origin: PeerId
@@ -160,7 +197,9 @@ class UpdateChecked:
 
 @dataclass(frozen=True, slots=True)
 class SeedsSealed:
-    """The answer to `SealSeeds`."""
+    """The input that reports the result of a `SealSeeds` job: seeds of `origin`'s masks,
+    encrypted for the peer `to`.
+    """
 
     to: PeerId
     slot: Slot
@@ -170,7 +209,7 @@ class SeedsSealed:
 
 @dataclass(frozen=True, slots=True)
 class PieceKept:
-    """A piece that the member asked for is stored."""
+    """The input that reports that a piece is stored: a sum of masks that the member fetched from a peer."""
 
     slot: Slot
     digest: Digest
@@ -182,17 +221,20 @@ RoundEvent: TypeAlias = (
     RoundTimer | RoundReceived | Receiving | StateReady | UpdateKept | StateArrived | PeerMoved | Removed | MaskEvent
 )
 
-# Jobs of the worker, to be done in their order.
+# The following effects are jobs for the worker, which must do them in their order.
 
 
 @dataclass(frozen=True, slots=True)
 class InspectState:
-    """Report the present state. Answer: `StateReady`."""
+    """The job that asks the worker which common state it holds. The worker answers with `StateReady`."""
 
 
 @dataclass(frozen=True, slots=True)
 class MakeUpdate:
-    """Compute the member's update from the present state, `base`. Answer: `UpdateKept`."""
+    """The job that asks the worker to compute and store the member's update for a round. It answers with `UpdateKept`.
+
+    `base` is the digest of the present common state, from which the update starts.
+    """
 
     slot: Slot
     base: Digest
@@ -200,7 +242,11 @@ class MakeUpdate:
 
 @dataclass(frozen=True, slots=True)
 class ApplyChoice:
-    """Compute the next state from these stored updates and `pieces`, and `save` it if told to. Answer: `StateReady`."""
+    """The job that asks the worker to compute the next common state from the stored updates that a round has decided.
+
+    The worker writes a checkpoint if `save` is true, and answers with `StateReady`. In a masked round, `pieces` has the
+    digests of the fetched sums of masks.
+    """
 
     slot: Slot
     choice: Choice
@@ -210,7 +256,10 @@ class ApplyChoice:
 
 @dataclass(frozen=True, slots=True)
 class AdoptState:
-    """Replace the state by this one, and save it. Answer: `StateReady`."""
+    """The job that asks the worker to replace its state by one fetched from a peer, and to save it.
+
+    The worker answers with `StateReady`.
+    """
 
     slot: Slot
     digest: Digest
@@ -219,7 +268,7 @@ class AdoptState:
 
 @dataclass(frozen=True, slots=True)
 class SendState:
-    """Send a copy of the present state, from byte `offset` on."""
+    """The job that asks the worker to send a copy of the present common state to a peer, from byte `offset` on."""
 
     to: PeerId
     slot: Slot
@@ -229,12 +278,15 @@ class SendState:
 
 RoundJob: TypeAlias = InspectState | MakeUpdate | ApplyChoice | AdoptState | SendState
 
-# Jobs on masked updates, in their order too. They need no state, and must not wait for the worker's training.
+# The following jobs on masked updates keep their order too. They need no state, and must not wait for the training.
 
 
 @dataclass(frozen=True, slots=True)
 class CheckUpdate:
-    """Check that a stored update is this origin's, has true seeds for the member, and is within the bound."""
+    """The job that checks a stored masked update before the member echoes it. The answer is `UpdateChecked`.
+
+    The update must be this origin's, hold true seeds of masks for the member, and be no longer than the bound.
+    """
 
     slot: Slot
     origin: PeerId
@@ -243,9 +295,15 @@ class CheckUpdate:
 
 @dataclass(frozen=True, slots=True)
 class SumMasks:
-    """Compute the member's pieces of a round's decision. `seeds` has the origin and the bytes of each `Seeds`.
+    """The job that sums the masks of a round's decided updates, as far as this member may know their seeds.
 
-    With shared noise, `shares` are those of the coin that the member cannot compute, once it has them all.
+    The answer is `MasksSummed`.
+
+    Args:
+        slot: The round.
+        choice: The round's decision, which names the updates.
+        seeds: The origin and the encrypted bytes of each `Seeds` message that peers have sent to replace false seeds.
+        shares: The shares of the coin of shared noise that the member cannot compute itself, once it has them all.
     """
 
     slot: Slot
@@ -256,7 +314,10 @@ class SumMasks:
 
 @dataclass(frozen=True, slots=True)
 class SealSeeds:
-    """Encrypt for a peer those seeds of a stored update that it may know."""
+    """The job that encrypts, for the peer `to`, those seeds of a stored update's masks that the peer may know.
+
+    The answer is `SeedsSealed`.
+    """
 
     to: PeerId
     slot: Slot
@@ -266,12 +327,15 @@ class SealSeeds:
 
 MaskJob: TypeAlias = CheckUpdate | SumMasks | SealSeeds
 
-# Other effects.
+# The following classes are the other effects.
 
 
 @dataclass(frozen=True, slots=True)
 class SendRound:
-    """Send a message to these members. Within the protocol, None stands for all that are in the message's round."""
+    """The effect that asks the caller to send a message of the rounds to the members in `to`.
+
+    Within the protocol, None stands for all peers that are in the message's round. The caller never sees None.
+    """
 
     message: RoundMessage
     to: Members | None = None
@@ -279,7 +343,7 @@ class SendRound:
 
 @dataclass(frozen=True, slots=True)
 class SendUpdate:
-    """Send a stored update or a piece, from byte `offset` on."""
+    """The effect that asks the caller to send a stored update, or a sum of masks, to a peer from byte `offset` on."""
 
     to: PeerId
     slot: Slot
@@ -289,7 +353,7 @@ class SendUpdate:
 
 @dataclass(frozen=True, slots=True)
 class After:
-    """Report the timer after so many seconds."""
+    """The effect that asks the caller to give `timer` back as an input after `seconds`."""
 
     timer: RoundTimer
     seconds: float
@@ -297,12 +361,15 @@ class After:
 
 @dataclass(frozen=True, slots=True)
 class Hurry:
-    """The `MakeUpdate` that is under way should end soon."""
+    """The effect that asks the worker to end its local training soon, if it is computing an update (`MakeUpdate`)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Keep:
-    """Store this in place of the round's last one, durably, before any other effect."""
+    """The effect that asks the caller to store a round's votes, or the final model's certificate, durably.
+
+    The record replaces the last one of that round. It must be on disk before any other effect takes place.
+    """
 
     slot: Slot
     record: Votes[Choice] | ModelCertificate
@@ -310,14 +377,19 @@ class Keep:
 
 @dataclass(frozen=True, slots=True)
 class Forget:
-    """Sign nothing more for steps before this one, and then delete what is stored of them."""
+    """The effect that asks the caller to sign nothing more for steps before `step`, and then to delete their records.
+
+    The order matters: a member that could still sign in a round whose votes it has deleted might contradict them.
+    """
 
     step: int
 
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """A warning for the member's owner, perhaps about a peer."""
+    """The effect that gives the member's owner a warning: a short `event`, its `reason`,
+    and the peer concerned, if any.
+    """
 
     event: str
     reason: str
@@ -326,10 +398,13 @@ class Notice:
 
 @dataclass(frozen=True, slots=True)
 class RoundsOver:
-    """The final model is certified, or the member can go on to the next network."""
+    """The effect that announces the end of the member's rounds in this network.
+
+    Either the final model is certified or can get no certificate, or the member leaves after a change of the network.
+    """
 
 
 RoundAction: TypeAlias = RoundJob | MaskJob | SendRound | SendUpdate | Hurry | Keep | Forget
-"""The effects that a node's core hands on as they are."""
+"""The effects of the rounds that a node's core passes on to its runtime unchanged."""
 
 RoundEffect: TypeAlias = RoundAction | After | ReportFault | Notice | RoundsOver

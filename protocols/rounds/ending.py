@@ -10,18 +10,23 @@ from p2pnode.protocols.rounds.plan import Plan
 from p2pnode.protocols.rounds.timing.waits import Waits
 
 REMOVED_STAYS_S = 60.0
-"""A removed member may be the only one with the decision, and its peers cannot ask it once it has gone. So it stays
-until they have left, for so many seconds at most."""
+"""The longest time, in seconds, that a removed member waits for its peers to leave for the next network.
+
+It may be the only member that has the last round's decision, and its peers cannot ask it once it has gone.
+"""
 
 
 class Ending:
-    """What one member knows of the end of its network. Once removed, it waits `stuck_s` seconds for a quorum."""
+    """The rules that decide when one member leaves its network after a reconfiguration.
+
+    A removed member that has lost its links to a quorum waits `stuck_s` seconds for them, and then leaves.
+    """
 
     def __init__(self, committee: Committee, plan: Plan, vouches: Vouches, waits: Waits, stuck_s: float) -> None:
         self.step = plan.steps
-        """The member proposes nothing from this step on."""
+        """The first step in which the member proposes no update: the end of the run, or the step of a change."""
         self.decided = True
-        """False while the members vote on a change, which may move that step."""
+        """True if `step` is final. It is false while the members vote on a change, which may move that step."""
         self.removed = False
         self._committee = committee
         self._plan = plan
@@ -30,11 +35,17 @@ class Ending:
         self._stuck_s = stuck_s
 
     def is_reached(self, position: Slot) -> bool:
-        """Whether this round may belong to the next network."""
+        """Returns whether the round `position` may belong to the next network,
+        because a change ends this one before.
+        """
         return self.step <= position.step and self.step < self._plan.steps
 
     def must_leave(self, connected: AbstractSet[PeerId]) -> bool:
-        """Whether the member goes, with or without the last state: it follows others, or they have left it alone."""
+        """Returns whether the member must leave the network now, with or without its last state.
+
+        It must if an honest member has left already, or if it was removed and has lacked links to a quorum for too
+        long.
+        """
         if self._vouches.handover.has_begun:
             return True
         if not self.removed or 1 + len(connected) >= self._committee.gather_quorum:
@@ -43,13 +54,19 @@ class Ending:
         return self._waits.is_over(Wait.QUORUM, self._stuck_s)
 
     def may_hand_over(self, position: Slot, state: Digest) -> bool:
-        """Whether this is the last state before a change, and enough members hold it."""
+        """Returns whether `state` is the last one before a decided change,
+        and enough of the staying members hold it.
+        """
         handover = self._vouches.handover
         is_last = self.is_reached(position) or (position == self._plan.final and bool(handover.moved))
         return self.decided and is_last and handover.may_begin(self._holders(position, state))
 
     def has_waited(self, me: PeerId, position: Slot, state: Digest, connected: AbstractSet[PeerId]) -> bool:
-        """Whether all peers hold that state, or the others have had their patience."""
+        """Returns whether the member has waited long enough for its peers before it leaves with the last state.
+
+        A member that stays waits until all connected peers hold the state or have left, but at most `Plan.patience_s`
+        seconds. A removed member waits `REMOVED_STAYS_S`. The first call starts the timer.
+        """
         if me not in self._vouches.handover.next.staying:
             return self._waits.is_over(Wait.HANDOVER, REMOVED_STAYS_S)
         return self._holders(position, state) >= connected or self._waits.is_over(Wait.HANDOVER, self._plan.patience_s)

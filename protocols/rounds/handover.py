@@ -21,14 +21,17 @@ from p2pnode.protocols.header import PeerId
 
 
 class Succession(NamedTuple):
-    """The members that are in the next network with their keys, and its f."""
+    """The facts about the next network that a handover needs: which members stay with their keys, and its f."""
 
     staying: frozenset[PeerId]
     f: int
 
 
 class Handover:
-    """What one member knows of the move. Until a change is decided, all stay."""
+    """One member's knowledge of the move to the next network: which members stay, and which have left already.
+
+    Until a change is decided, it assumes that all members stay.
+    """
 
     def __init__(self, committee: Committee) -> None:
         self.next = Succession(frozenset(committee.members), committee.f)
@@ -36,7 +39,10 @@ class Handover:
         self._committee = committee
 
     def has_honest(self, members: Collection[PeerId]) -> bool:
-        """Whether one of these members is honest, by the bound of either network."""
+        """Returns whether these members surely include an honest one.
+
+        They do if they are more than this network's f, or if more of them stay than the next network's f.
+        """
         if len(members) >= self._committee.ready_amplification_quorum:
             return True
         staying, next_f = self.next
@@ -44,10 +50,13 @@ class Handover:
 
     @property
     def has_begun(self) -> bool:
-        """Whether an honest member has left."""
+        """Returns whether so many members have left for the next network that one of them must be honest."""
         return self.has_honest(self.moved)
 
     def may_begin(self, holders: AbstractSet[PeerId]) -> bool:
-        """Whether enough members hold the last state."""
+        """Returns whether a member may leave for the next network, because enough staying members have the last state.
+
+        `holders` are the members that vouch for that state. Members that have left already count too.
+        """
         staying, next_f = self.next
         return len(staying & (holders | self.moved)) >= handover_quorum(len(staying), self._committee.f, next_f)

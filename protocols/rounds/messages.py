@@ -1,4 +1,7 @@
-"""What members sign and send in rounds. Every statement names its network and round, so it counts in no other."""
+"""Defines the statements that members sign, and the messages that they send, in the rounds of `consensus`.
+
+Every statement names its network and round, so it counts in no other one.
+"""
 
 import struct
 from dataclasses import dataclass
@@ -14,39 +17,49 @@ from p2pnode.protocols.header import DIGEST_BYTES, Digest, PeerId, Signature, Si
 from p2pnode.protocols.votes import Signatures, all_hold, all_signed
 
 BYTES = 5
-"""Wire code in the header of an update: bytes, whose meaning the protocol does not know."""
+"""The element type in the header of an update: plain bytes, whose meaning the protocol does not know."""
 
 PREFIX_BYTES = DIGEST_BYTES
-"""On the wire, an update begins with the digest of its base state, and a state with the name of its round."""
+"""The length in bytes of the prefix that an update or a state has on the wire.
+
+An update begins with the digest of the state from which it was computed, and a state with the name of its round.
+"""
 
 Members: TypeAlias = tuple[PeerId, ...]
 
 
 def round_name(network: bytes, slot: Slot) -> bytes:
-    """The 32 bytes that name a round of a network."""
+    """Returns the 32 bytes that identify one round of one network in signed statements."""
     return sha256(b"p2pnode/round/v1\0" + network + struct.pack(">QB", slot.step, slot.exchange)).digest()
 
 
 def listing(name: bytes, origins: Members) -> SigningRequest:
-    """The member holds certificates of these updates. Not exclusive: after a crash, it may hold others."""
+    """Returns the statement by which a member says that it holds certificates for the updates of these origins.
+
+    `name` identifies the round. A member may sign several lists in a round, because it may hold other certificates
+    after a crash.
+    """
     digest = sha256(struct.pack(f">{len(origins)}H", *origins)).digest()
     return SigningRequest(0, f"list {digest.hex()}", b"p2pnode/list/v1\0" + name + digest, exclusive=False)
 
 
 def seal(network: bytes, steps: int, model: Digest) -> SigningRequest:
-    """The network ended after so many steps with this model."""
+    """Returns the statement by which a member confirms that the network ended after `steps` steps with this model."""
     return SigningRequest(steps, "seal", b"p2pnode/model/v1\0" + network + struct.pack(">Q", steps) + model)
 
 
 def is_list(origins: Members, committee: Committee) -> bool:
-    """Whether these are at least n−f members, strictly increasing."""
+    """Returns whether `origins` is a well-formed list: at least n−f members, in strictly increasing order."""
     ordered = all(one < other for one, other in pairwise((-1, *origins, committee.n)))
     return ordered and len(origins) >= committee.gather_quorum
 
 
 @dataclass(frozen=True)
 class Choice:
-    """What a round decides: its base state, and the updates that count, in the order of their origins."""
+    """The value that a round decides: the state from which it starts, and the updates that count.
+
+    `base` is the state's digest. `updates` has pairs of origin and digest, in the order of the origins.
+    """
 
     base: Digest
     updates: tuple[tuple[PeerId, Digest], ...]
@@ -62,7 +75,10 @@ class Choice:
 
 @dataclass(frozen=True, slots=True)
 class Vouch:
-    """member → all: I am in this round, with this state. On one link, each has a higher `serial` than the last."""
+    """The message by which a member tells its peers that it is in this round, and holds the state with this digest.
+
+    On one link, each such message has a higher `serial` than the last, so that the receiver can drop outdated ones.
+    """
 
     state: Digest
     serial: int
@@ -70,7 +86,10 @@ class Vouch:
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """member → all: I hold certificates of the updates of these members, and wait for no others."""
+    """A member's signed list of the origins for whose updates it holds certificates.
+
+    The member sends it to all others when it waits for no more updates in this round.
+    """
 
     origins: Members
     signature: Signature
@@ -78,20 +97,25 @@ class Listing:
 
 @dataclass(frozen=True, slots=True)
 class Missing:
-    """member → peer: send me the certificates of these members, which you listed or offered."""
+    """The message that asks a peer for the certificates of these origins' updates, which the peer listed or offered."""
 
     origins: Members
 
 
 @dataclass(frozen=True, slots=True)
 class UnionOffer:
-    """leader → all: prepare the union of these lists: (member, origins, signature) of n−f members, increasing."""
+    """A leader's proposal, sent to all members, that a round counts every update in any of the attached lists.
+
+    `lists` has (member, origins, signature) for at least n−f members, in increasing order. They prove that the leader
+    has omitted no update that f+1 honest members listed.
+    """
 
     ballot: int
     change: Choice
     lists: tuple[tuple[PeerId, Members, Signature], ...]
 
     def holds(self, name: bytes, committee: Committee, verify: Verify) -> bool:
+        """Returns whether the offer has valid signed lists of n−f members, and its origins are exactly their union."""
         signed = [(member, listing(name, origins).statement, signature) for member, origins, signature in self.lists]
         return (
             all(is_list(origins, committee) for _, origins, _ in self.lists)
@@ -102,7 +126,9 @@ class UnionOffer:
 
 @dataclass(frozen=True, slots=True)
 class Fetch:
-    """member → peer: send me this update or state, from byte `offset` on."""
+    """The message that asks a peer to send the update, state or sum of masks with this digest,
+    from byte `offset` on.
+    """
 
     digest: Digest
     offset: int = 0
@@ -110,14 +136,14 @@ class Fetch:
 
 @dataclass(frozen=True, slots=True)
 class Lacks:
-    """peer → member: I will not send what you asked for."""
+    """The message by which a peer answers a `Fetch` when it will not send the bytes with this digest."""
 
     digest: Digest
 
 
 @dataclass(frozen=True, slots=True)
 class Seal:
-    """member → all: this is the final model."""
+    """A member's signature on the digest of the final model, which it sends to all others."""
 
     model: Digest
     signature: Signature
@@ -125,18 +151,24 @@ class Seal:
 
 @dataclass(frozen=True, slots=True)
 class ModelCertificate:
-    """member → all: a quorum signed this final model. It convinces anyone who has the genesis."""
+    """A quorum's signatures on the digest of the final model.
+
+    A member sends it to all others. It convinces anyone who has the genesis.
+    """
 
     model: Digest
     signatures: Signatures
 
     def holds(self, network: bytes, steps: int, committee: Committee, verify: Verify) -> bool:
+        """Returns whether an echo quorum has validly signed that this network ended after `steps` with this model."""
         return all_signed(self.signatures, seal(network, steps, self.model), committee, verify)
 
 
 @dataclass(frozen=True, slots=True)
 class WantSeeds:
-    """member → all: the origin of this masked update gave me false seeds."""
+    """The message that asks all peers for the seeds of an update's masks,
+    because its origin gave the sender false ones.
+    """
 
     origin: PeerId
     update: Digest
@@ -144,7 +176,10 @@ class WantSeeds:
 
 @dataclass(frozen=True, slots=True)
 class Seeds:
-    """peer → member: the seeds of this origin's update that we both may know, encrypted for you."""
+    """The answer to `WantSeeds`: those seeds of `origin`'s masks that both sender and receiver may know.
+
+    They are encrypted for the receiver.
+    """
 
     origin: PeerId
     sealed: bytes
@@ -152,14 +187,20 @@ class Seeds:
 
 @dataclass(frozen=True, slots=True)
 class Pieces:
-    """member → all: the digest of the summed masks of each set of members without me, in the order of the sets."""
+    """The message by which a member tells all others the digests of the sums of masks that it has computed.
+
+    It has one digest for each set of t members that does not contain the sender, in the order of the sets.
+    """
 
     digests: tuple[Digest, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class CoinShares:
-    """member → all: the share of the coin of each set of members without me, in the order of the sets."""
+    """The message by which a member reveals its shares of the common coin, the random value that shared noise needs.
+
+    It has one share for each set of t members that does not contain the sender, in the order of the sets.
+    """
 
     shares: tuple[Digest, ...]
 
@@ -172,7 +213,7 @@ Body: TypeAlias = Vouch | Broadcasting | Choosing | Fetch | Lacks | Seal | Model
 
 @dataclass(frozen=True, slots=True)
 class RoundMessage:
-    """A message about one round."""
+    """A message between members, `body`, together with the round to which it belongs."""
 
     slot: Slot
     body: Body

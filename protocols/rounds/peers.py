@@ -1,4 +1,4 @@
-"""What a member knows of the others: in which round they are, and with which state."""
+"""Tracks what a member knows of its peers: in which round each is, and which state it claims to hold."""
 
 from collections import Counter
 
@@ -8,22 +8,28 @@ from p2pnode.protocols.rounds.handover import Handover
 from p2pnode.protocols.rounds.messages import Members, Vouch
 
 VOUCHES_MAX = 4
-"""Latest rounds for which a member's state is kept."""
+"""The number of latest rounds for which a member remembers the state that each peer has announced."""
 
 
 class Vouches:
-    """The states that members vouch for. Links authenticate them and nobody forwards them, so they are not signed."""
+    """A record of the state that each member has announced (vouched for) in its latest rounds.
+
+    The announcements are not signed, because the links authenticate them and nobody forwards them.
+    """
 
     def __init__(self, committee: Committee) -> None:
         self.at: dict[PeerId, Slot] = {}
-        """The round of each peer that has named one on its present link."""
+        """The round that each peer has last announced on its present link."""
         self.handover = Handover(committee)
         self._left_at: dict[PeerId, Slot] = {}
         self._serials: dict[PeerId, int] = {}
         self._states: dict[PeerId, dict[Slot, Digest]] = {member: {} for member in committee.members}
 
     def take(self, peer: PeerId, slot: Slot, vouch: Vouch) -> bool:
-        """Note a peer's vouch. Returns whether the peer has entered a later round."""
+        """Records a peer's announcement of its round and state, and returns whether the peer has entered a later round.
+
+        An announcement that is older than the last one on this link is dropped.
+        """
         before = self.at.get(peer, Slot(-1))
         if vouch.serial <= self._serials.get(peer, -1) or slot < before:
             return False
@@ -32,39 +38,48 @@ class Vouches:
         return slot > before
 
     def note(self, member: PeerId, slot: Slot, state: Digest) -> None:
+        """Records that a member holds `state` in this round. Only its latest `VOUCHES_MAX` rounds are kept."""
         states = self._states[member]
         states[slot] = state
         if len(states) > VOUCHES_MAX:
             del states[next(iter(states))]
 
     def left(self, peer: PeerId, slot: Slot, state: Digest) -> None:
-        """Note the vouch of a peer that has left for the next network. It outlasts the link."""
+        """Records the round and state that a peer took along to the next network.
+
+        The record outlasts the peer's link.
+        """
         self._left_at[peer] = slot
         self.note(peer, slot, state)
 
     def link_ended(self, peer: PeerId) -> None:
-        """The peer may return in an earlier round."""
+        """Forgets in which round a disconnected peer is, because it may return in an earlier one after a restart."""
         self.at.pop(peer, None)
         self._serials.pop(peer, None)
 
     def present(self, slot: Slot) -> Members:
-        """The peers that are in this round."""
+        """Returns the connected peers that are in this round now, in increasing order."""
         return tuple(sorted(peer for peer, at in self.at.items() if at == slot))
 
     def states(self, slot: Slot) -> dict[PeerId, Digest]:
+        """Returns the digest of the state that each member has announced for this round."""
         return {member: states[slot] for member, states in self._states.items() if slot in states}
 
     def holders(self, slot: Slot, state: Digest | None) -> set[PeerId]:
+        """Returns the members that have announced this state for this round."""
         return {member for member, vouched in self.states(slot).items() if vouched == state}
 
     def vouched(self, slot: Slot) -> Digest | None:
-        """The state with the most vouches, if one of them must be honest. The first member breaks a tie."""
+        """Returns the digest of a state that at least one honest member surely holds in this round, or None.
+
+        If several qualify, it returns the one that the most members announced. The lowest member breaks a tie.
+        """
         states = (state for state, _ in Counter(self.states(slot).values()).most_common())
         return next((state for state in states if self.handover.has_honest(self.holders(slot, state))), None)
 
     @property
     def frontier(self) -> Slot:
-        """The latest round that an honest peer must have reached."""
+        """Returns the latest round that so many peers have reached that one of them must be honest, or `Slot(-1)`."""
         at, ahead = self.at | self._left_at, []
         for peer in sorted(at, key=at.__getitem__, reverse=True):
             ahead.append(peer)

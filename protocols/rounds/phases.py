@@ -1,4 +1,4 @@
-"""The phases of a member in its rounds, and all transitions between them.
+"""Defines the phases of a member in its rounds, and all transitions between them.
 
     STARTING → COLLECTING → WAITING → VOTING → FETCHING → APPLYING → COLLECTING → … → SEALING → FINISHED
 
@@ -15,7 +15,10 @@ from typing import Final
 
 
 class Phase(Enum):
-    """What a member does. The values are words for its owner."""
+    """The stage that a member has reached in its present round.
+
+    Each value describes the stage for the member's owner.
+    """
 
     STARTING = "inspecting its state"
     STATELESS = "fetching its first state"
@@ -31,7 +34,7 @@ class Phase(Enum):
 
 
 class Cause(Enum):
-    """Why a phase ends."""
+    """An event that ends a member's present phase. `PHASES` maps it to the phase that follows."""
 
     NO_STATE = "the worker has no state of this network"
     ROUND_STATE = "the worker has the state from which a round starts"
@@ -61,13 +64,14 @@ PHASES: Final[Mapping[Phase, Mapping[Cause, Phase]]] = {
     Phase.SEALING: _INTERRUPTED,
     Phase.FINISHED: {},
 }
+"""The transitions of a member in its rounds: the phase that follows each phase, for each cause that can end it."""
 
 BUSY: Final = frozenset(phase for phase, causes in PHASES.items() if Cause.ROUND_STATE in causes)
-"""The phases that end when the worker reports a state."""
+"""The phases in which the member waits for its worker to inspect, compute or adopt a state."""
 
 
 class Training(Enum):
-    """Where the member's own update is."""
+    """The status of the local training that computes the member's update: idle, running, or told to end soon."""
 
     IDLE = auto()
     RUNNING = auto()
@@ -75,7 +79,7 @@ class Training(Enum):
 
 
 class Signal(Enum):
-    """What changes that."""
+    """An event that changes the status of the member's local training. `TRAININGS` has the transitions."""
 
     BEGIN = auto()
     HURRY = auto()

@@ -1,4 +1,7 @@
-"""The rounds of a network, in their order. `Slot(step, kind)` names a round, and the state from which it starts."""
+"""Defines the rounds of a network and their order.
+
+`Slot(step, kind)` names a round, and also the state from which that round starts.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -7,39 +10,55 @@ from math import comb
 from p2pnode.protocols.header import Slot
 
 OPENING = 0
-"""The round before step 0, for common statistics of the data."""
+"""The kind of the round before step 0, in which the members compute common statistics of their data."""
 
 TRAINING = 1
-"""The round of a step."""
+"""The kind of the rounds in which members exchange updates of the model. Each step has one such round."""
 
 CLOSING = 2
-"""The round after the last step, `Slot(steps, CLOSING)`. Further closing rounds have the next numbers."""
+"""The kind of the first round after the last step, `Slot(steps, CLOSING)`.
+
+Further such rounds have the next numbers.
+"""
 
 FINAL = 3
-"""No round: `Slot(steps, FINAL)` names the last state, whose model a quorum signs. It moves behind further rounds."""
+"""The kind in `Slot(steps, FINAL)`, which names no round but the last state, whose model a quorum signs.
+
+If a network has several closing rounds, the last state takes the number after them; see `Plan.final`.
+"""
 
 ROUND_MEMBERS_MAX = 128
-"""Largest network with rounds. A leader's offer has n lists of n members, and must fit into a message."""
+"""The largest number of members in a network with rounds.
+
+A leader's offer has up to n lists of n members, and must fit into a message.
+"""
 
 PATIENCE_FACTOR = 2
-"""A growing patience is so many times what the first n−f updates took. A slow member trains for half of it."""
+"""The longest wait for slow members, as a multiple of the time that the round's first n−f updates took.
+
+It applies between the limits `Plan.patience_s` and `Plan.patience_max_s`. A slow member trains for half of that wait.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What all members know of their rounds beforehand.
+    """The schedule of a network's rounds, with their sizes and timeouts, which a member knows before they begin.
 
     Args:
-        first_step, steps: the network takes the steps from `first_step` to `steps` − 1.
-        update_bytes: the length of an update, for each kind of round that the network has.
-        state_bytes: the length of the common state.
-        patience_s: seconds that a member with n−f updates waits for the others.
-        patience_max_s: in long rounds the patience grows up to this, if it is larger.
-        log_bytes: room for updates on this member's disk; None if only their number is bounded. Members may differ.
-        collusion: t of secure aggregation, the members that together cannot read an update; 0 without masks.
-        piece_bytes: the length of a piece of the sum; see `p2pnode.protocols.rounds.unmasking`.
-        start_wait_s: the longest wait at this member's start; see `p2pnode.protocols.rounds.timing.loading`.
-        first_wait_s: the longest wait before this member's first vote in a run, if it is longer.
+        first_step: The first step of this network. It is above 0 if the network follows a change.
+        steps: The step before which the network ends.
+        update_bytes: The length of an update in bytes, for each kind of round that the network has.
+        state_bytes: The length of the common state in bytes.
+        patience_s: The seconds that a member with n−f updates waits for the remaining ones.
+        patience_max_s: The seconds up to which that wait grows in long rounds, if this is larger than `patience_s`.
+        log_bytes: The room for updates on this member's disk, or None if only their number is bounded. It may differ
+            between members.
+        collusion: The t of secure aggregation: so many members together cannot read an update. It is 0 without masks.
+        piece_bytes: The length in bytes of one sum of masks; see `p2pnode.protocols.rounds.unmasking`.
+        start_wait_s: The longest wait for peers, in seconds, when this member starts; see
+            `p2pnode.protocols.rounds.timing.loading`.
+        first_wait_s: The longest such wait before this member's first vote in a run, if it is longer than
+            `start_wait_s`.
     """
 
     first_step: int
@@ -55,56 +74,67 @@ class Plan:
     first_wait_s: float = 0.0
 
     def wait_at_start(self, position: Slot, *, voted: bool) -> float:
-        """The longest wait for the others of a member that starts in this round, with or without votes on its disk."""
+        """Returns the most seconds that a member waits for its peers to load when it starts in the round `position`.
+
+        `voted` says whether its disk has votes. A member that begins a network after a change does not wait.
+        """
         if voted or position != self.first:
             return self.start_wait_s
         follows_a_change = self.first_step > 0
         return 0.0 if follows_a_change else max(self.start_wait_s, self.first_wait_s)
 
     def masks(self, slot: Slot) -> bool:
-        """Whether the updates of this round are masked."""
+        """Returns whether the updates of this round are masked, as those of training rounds are
+        under secure aggregation.
+        """
         return self.collusion > 0 and slot.exchange == TRAINING
 
     def round_bytes(self, n: int) -> int:
-        """What one of n members stores in a training round."""
+        """Returns the bytes that one of n members stores in a training round: all updates,
+        and the fetched sums of masks.
+        """
         pieces = comb(n - 1, self.collusion - 1) if self.collusion else 0
         return n * self.update_bytes[TRAINING] + pieces * self.piece_bytes
 
     def patience(self, quorum_s: float) -> float:
-        """The patience of a round in which n−f updates were trained, sent and certified in so many seconds.
+        """Returns the longest wait, in seconds, for the remaining updates of a round once n−f are certified.
 
-        Honest members alone make that quorum. So while they all run, no Byzantine member can stretch it beyond the
-        slowest one's time. Nothing carries over to the next round.
+        `quorum_s` is the time in which those n−f updates were trained, sent and certified. Honest members alone make
+        that quorum. So while they all run, no Byzantine member can stretch it beyond the slowest one's time. Nothing
+        carries over to the next round.
         """
         return max(self.patience_s, min(PATIENCE_FACTOR * quorum_s, self.patience_max_s))
 
     @property
     def first(self) -> Slot:
-        """The first round of this network."""
+        """Returns the first round of this network."""
         return Slot(0, OPENING) if OPENING in self.update_bytes and not self.first_step else self.at(self.first_step)
 
     @property
     def final(self) -> Slot:
+        """Returns the slot that names the network's last state, which follows all its rounds."""
         return Slot(self.steps, max(FINAL, max(self.update_bytes) + 1))
 
     def at(self, step: int) -> Slot:
-        """The round that follows so many steps."""
+        """Returns the round that comes after `step` completed steps: a training round,
+        a closing round or the last state.
+        """
         if step < self.steps and TRAINING in self.update_bytes:
             return Slot(step, TRAINING)
         return Slot(self.steps, CLOSING) if CLOSING in self.update_bytes else self.final
 
     def after(self, slot: Slot) -> Slot:
-        """The round that follows this one."""
+        """Returns the round that follows the round `slot`, or the slot of the last state if no round does."""
         if slot.exchange < CLOSING:
             return self.at(slot.step + (slot.exchange == TRAINING))
         return Slot(self.steps, slot.exchange + 1) if slot.exchange + 1 in self.update_bytes else self.final
 
     def is_closing(self, slot: Slot) -> bool:
-        """Whether this is a round after the last step."""
+        """Returns whether `slot` is one of the rounds that follow the last training step."""
         return CLOSING <= slot.exchange < self.final.exchange
 
     def has(self, slot: Slot) -> bool:
-        """Whether the slot names a state of this network."""
+        """Returns whether `slot` names a round of this network, or its last state."""
         if slot.exchange > CLOSING and slot.exchange in self.update_bytes:
             return slot == Slot(self.steps, slot.exchange)
         return slot >= self.first and slot in (self.first, self.at(slot.step), self.final)

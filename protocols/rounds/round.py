@@ -1,4 +1,4 @@
-"""One round at one member: the signed echo of all updates, the wait for slow members, and the ballots.
+"""Implements one round at one member: a signed echo broadcast of each member's update, and the ballots on them.
 
 A member proposes and echoes nothing until n−f members vouch for its state. So a member with a wrong state has not yet
 spent its one proposal when it learns of that. It echoes only valid updates that name this state and are on its disk.
@@ -23,13 +23,15 @@ from p2pnode.protocols.rounds.messages import Broadcasting, Choice, Choosing, Ro
 
 
 class Round:
-    """The updates and votes of one round.
+    """One member's part in one round: it gets the members' updates certified, and votes on which of them count.
 
     Args:
-        party: the member it acts as, with the length of this round's updates.
-        votes: the last that were stored.
-        bases: the base of each update that has arrived; None for an invalid one. The caller adds to them.
-        collusion: as in `Plan`, if this round's updates are masked.
+        party: The member that this instance acts as, with the length of this round's updates.
+        slot: The round.
+        votes: The voting state that the member stored last for this round.
+        bases: The digest of the state from which each stored update was computed, by the update's digest. It is None
+            for an invalid update. The caller adds to this mapping.
+        collusion: The t of secure aggregation if this round's updates are masked, and otherwise 0.
     """
 
     def __init__(
@@ -45,10 +47,10 @@ class Round:
         self.certificates: dict[PeerId, Certificate] = {}
         self.ballots = RoundBallots(party, slot, votes, self.certificates)
         self.unchecked: dict[PeerId, Digest] = {}
-        """The announced update of each member, until it has arrived and is checked."""
+        """The digest of each origin's announced update, until the update has arrived and is checked."""
         self.checked: dict[PeerId, Digest] = {}
         self.verdicts: dict[tuple[PeerId, Digest], bool | None] = {}
-        """The outcome of each `CheckUpdate`; None while it runs."""
+        """The result of checking each masked update, by origin and digest. It is None while the check runs."""
         self.announced: set[PeerId] = set()
         self.faulty: set[PeerId] = set()
         self.proposed = False
@@ -60,7 +62,7 @@ class Round:
 
     @property
     def choice(self) -> Choice | None:
-        """What the round decided."""
+        """Returns the base state and the updates that this round has decided on, or None before the decision."""
         decision = self.ballots.decision
         return None if decision is None else decision.change
 
@@ -78,16 +80,22 @@ class Round:
         return self._translate(message.origin, self._broadcasts[message.origin].handle(sender, message))
 
     def retransmit(self, peer: PeerId) -> list[RoundEffect]:
-        """Repeat all that a peer needs, which has entered the round or has a new link."""
+        """Repeats this round's proposals, echoes and votes for a peer that has entered the round or has a new link."""
         out = [e for one in (self.party.me, peer) for e in self._translate(one, self._broadcasts[one].retransmit(peer))]
         return out + self.ballots.retransmit(peer)
 
     def check_updates(self) -> list[RoundEffect]:
-        """Echo the updates that have arrived, or report their origins."""
+        """Echoes each valid update that has arrived, and reports the origin of each invalid one.
+
+        A valid update starts from this member's state. A masked update without a certificate must also pass a
+        `CheckUpdate` job, which this method requests.
+        """
         out: list[RoundEffect] = []
         for origin, digest in list(self.unchecked.items()):
             if self.ballots.base is not None and digest in self._bases:
                 broadcast, valid = self._broadcasts[origin], self._bases[digest] == self.ballots.base
+                # A certificate outweighs this member's own check, which a Byzantine origin can make fail at some
+                # members only.
                 if valid and self._masked and origin not in self.certificates:
                     if (origin, digest) not in self.verdicts:
                         out.append(CheckUpdate(self.slot, origin, digest))
@@ -102,17 +110,27 @@ class Round:
         return out
 
     def lacking(self, members: AbstractSet[PeerId]) -> set[PeerId]:
-        """Those of the members whose certificate may still come."""
+        """Returns those of `members` whose updates have no certificate here yet,
+        except members that were found faulty.
+        """
         return set(members).difference(self.certificates, self.faulty)
 
     def sign_list(self) -> list[RoundEffect]:
-        """Wait for no more updates. Headers without a certificate go to all: two of them prove an equivocation."""
+        """Ends the wait for updates, and sends this member's signed list of the certified ones.
+
+        It also sends each header without a certificate to all members, because two different ones prove an
+        equivocation.
+        """
         self.listed = True
         shown = [e for origin, one in self._broadcasts.items() for e in self._translate(origin, one.finalize())]
         return shown + self.ballots.sign_list()
 
     def _translate(self, origin: PeerId, effects: list[Effect]) -> list[RoundEffect]:
-        """Handle the effects of a broadcast. It sends no bytes by itself: each peer asks for them."""
+        """Converts the effects of `origin`'s broadcast into effects of the round,
+        and records its certificate and faults.
+
+        Requests to send the update's bytes are dropped, because in rounds each peer asks for the bytes that it needs.
+        """
         if (certificate := self._broadcasts[origin].certificate) is not None:
             self.certificates[origin] = certificate
         out: list[RoundEffect] = []

@@ -11,7 +11,10 @@ from p2pnode.protocols.rounds.messages import ModelCertificate, RoundMessage, Se
 
 
 class Sealing:
-    """One member's part. `final` is the network's last slot, and `certificate` the stored one."""
+    """One member's part in certifying the final model: it signs the model's digest and collects a quorum's signatures.
+
+    `final` is the slot of the network's last state, and `certificate` the one that the member has stored, if any.
+    """
 
     def __init__(self, party: Context, final: Slot, certificate: ModelCertificate | None) -> None:
         self.certificate = certificate
@@ -22,17 +25,25 @@ class Sealing:
 
     @property
     def is_split(self) -> bool:
-        """Whether no model can get a quorum any more. Liars alone cannot cause this: the n−f others are a quorum."""
+        """Returns whether the members have signed such different models that none can get a quorum any more.
+
+        Byzantine members alone cannot cause this, because the n−f others are a quorum.
+        """
         committee, most = self._party.committee, Counter(one.model for one in self.seals.values()).most_common(1)
         return any(equal + committee.n - len(self.seals) < committee.echo_quorum for _, equal in most)
 
     def is_over(self, model: Digest, *, confirmed: bool) -> bool:
-        """Whether a member with this model may stop. It is `confirmed` once n−f members have its state."""
+        """Returns whether a member whose final model has this digest may stop waiting for a certificate.
+
+        It may if that model is certified. It also may if n−f members hold its state (`confirmed`), and another model is
+        certified or none can be.
+        """
         if self.certificate is None:
             return confirmed and self.is_split
         return confirmed or self.certificate.model == model
 
     def sign(self, model: Digest) -> list[RoundEffect]:
+        """Signs the digest of the final model and sends the signature to all, unless a model is signed or certified."""
         party = self._party
         if self.certificate is not None or party.me in self.seals:
             return []
@@ -43,6 +54,10 @@ class Sealing:
         return [SendRound(RoundMessage(self._final, own)), *self._count(party.me, own)]
 
     def handle(self, sender: PeerId, message: Seal | ModelCertificate) -> list[RoundEffect]:
+        """Verifies and counts a peer's signature on the final model, or adopts a complete certificate.
+
+        A peer that sends an invalid one is reported, and its further ones are ignored.
+        """
         party, steps = self._party, self._final.step
         if self.certificate is not None or sender in self._ignored:
             return []

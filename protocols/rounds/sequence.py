@@ -1,4 +1,6 @@
-"""All rounds of one member: it vouches for its state, takes part in the round, and applies what the round decided.
+"""Runs all rounds of one member: it announces its state, takes part in the round, and applies what the round decided.
+
+A member *vouches* for a state by announcing its round and the state's digest. Its *worker* holds the state and trains.
 
 Guarantees, for n ≥ 3f+1 over authenticated links:
 
@@ -91,20 +93,24 @@ from p2pnode.protocols.rounds.transfers.serving import Held, Serving
 from p2pnode.protocols.rounds.unmasking import Unmasking
 
 START_PATIENCES = 4
-"""A new network waits so many times its patience for members that have not started."""
+"""The longest wait of a new network for members that have not connected yet, as a multiple of `Plan.patience_s`."""
 
 STUCK_S = 5.0
-"""Seconds after which a member gives up on peers that have left its round, or its network."""
+"""The seconds after which a member stops waiting for peers that have left its round, or its network."""
 
 
 class Rounds:
-    """One member's state over all rounds. Inputs only take note; `proceed` then returns all effects.
+    """The state machine that takes one member through all rounds of `consensus`.
+
+    The input methods only record what happened. `proceed` then applies the rules, and returns all effects.
 
     Args:
-        party: the member it acts as.
-        position: the round of the worker's state.
-        kept: what the disk has.
-        offset: as in `Downloads`.
+        party: The member that this instance acts as.
+        plan: The schedule, sizes and timeouts of the rounds.
+        position: The round that starts from the worker's present state.
+        kept: The records of recent rounds on the member's disk.
+        offset: A function that returns from which byte on a peer must send the bytes of a digest, if an interrupted
+            transfer has left their beginning.
     """
 
     def __init__(
@@ -115,7 +121,7 @@ class Rounds:
         self.retention = Retention.of(plan, party.committee)
         self.position = max(position, plan.first)
         self.state: Digest | None = None
-        """None while the worker changes the state, and if it has none of this network."""
+        """The digest of the member's state. It is None while the worker changes it, or has none of this network."""
         self.round: Round | None = None
         self.phase = Phase.STARTING
         self.vouches = Vouches(party.committee)
@@ -153,7 +159,7 @@ class Rounds:
 
     @property
     def busy(self) -> bool:
-        """Whether the worker is about to report a state."""
+        """Returns whether the member waits for its worker to report a state that it inspects, computes or adopts."""
         return self.phase in BUSY
 
     @property
@@ -166,28 +172,31 @@ class Rounds:
 
     @property
     def awaited(self) -> set[PeerId]:
-        """The members for whose updates this one still waits, though it has n−f."""
+        """Returns the members whose updates this member still waits for, although it already has n−f certified ones."""
         return self._patience.awaited if self.phase is Phase.WAITING else set()
 
     @property
     def latest_step(self) -> int:
-        """The last step in which the member may have taken part, also before a restart."""
+        """Returns the last step in which the member may have taken part, also before a restart."""
         return max(self.position.step, self._unsigned - 1)
 
     @property
     def held(self) -> tuple[Slot, Digest] | None:
-        """The round and the state for which the member vouches."""
+        """Returns the member's present round and the digest of its state, or None while it has no settled state."""
         return None if self.state is None else (self.position, self.state)
 
     @property
     def memory_use(self) -> int:
-        """The number of rounds of which anything is kept."""
+        """Returns the number of rounds for which this instance keeps any records in memory."""
         return len({*self._disk.slots, *self.unmasking.slots, *self._serving.slots})
 
-    # Inputs.
+    # The caller gives its inputs to these methods.
 
     def start(self) -> None:
-        """Begin, once. Other inputs may come before."""
+        """Asks the worker for its state and, in a network's first round, starts the wait for unconnected members.
+
+        Call it once. Other inputs may come before it.
+        """
         self._out.append(InspectState())
         if self.position == self.plan.first and TRAINING in self.plan.update_bytes:
             self.attendance.starting = set(self.party.committee.receivers(self.party.me)) - self.attendance.connected
@@ -195,6 +204,7 @@ class Rounds:
             self._out.append(After(RoundTimer(self.position, Wait.START), seconds))
 
     def connected(self, peer: PeerId) -> None:
+        """Records a new link to a peer, and tells the peer this member's round and state."""
         self.disconnected(peer)
         self.attendance.connected.add(peer)
         self.attendance.starting.discard(peer)
@@ -203,16 +213,21 @@ class Rounds:
         self._emit(self.unmasking.ask([peer]))
 
     def disconnected(self, peer: PeerId) -> None:
+        """Records that the link to a peer has ended, and drops the requests that were open on it."""
         self.attendance.connected.discard(peer)
         self.vouches.link_ended(peer)
         self.downloads.interrupted(peer)
         self._serving.link_ended(peer)
 
     def ends(self, step: int, *, decided: bool) -> None:
-        """Propose nothing from this step on. If that is `decided`, the next network begins there."""
+        """Sets the step from which on this member proposes no update.
+
+        If it is `decided`, the next network begins there.
+        """
         self._ending.step, self._ending.decided = step, decided
 
     def take(self, event: RoundEvent, now: float) -> None:
+        """Records one input, such as a message, a timer or a worker's result. `now` is the time in seconds."""
         match event:
             case RoundReceived(sender, RoundMessage(slot, body)):
                 self._receive(sender, slot, body)
@@ -247,6 +262,7 @@ class Rounds:
                 self._ending.removed = True
 
     def _receive(self, sender: PeerId, slot: Slot, body: Body) -> None:
+        """Passes a peer's message to the part that handles it. Proposals and votes of other rounds are dropped."""
         current = self.round if self.round is not None and slot == self.round.slot else None
         if current is None and not self.plan.has(slot):
             self._once(ReportFault(sender, Fault.OUT_OF_TURN))
@@ -270,7 +286,11 @@ class Rounds:
                 self._emit(current.handle(sender, body))
 
     def _welcome(self, peer: PeerId, slot: Slot) -> None:
-        """Send a peer what it needs in the round that it has entered."""
+        """Sends a peer what it needs in the round that it has just entered.
+
+        That is the decision if this member has one, its messages so far if it is in that round too, or the signatures
+        on the final model.
+        """
         if slot == self.plan.final:
             self._emit(self.sealing.retransmit(peer))
         elif slot in self._disk.votes and (decision := self._disk.votes[slot].decision) is not None:
@@ -279,6 +299,7 @@ class Rounds:
             self._emit(self.round.retransmit(peer))
 
     def _find(self, peer: PeerId, slot: Slot, digest: Digest) -> Held | None:
+        """Returns what kind of data this member can send to `peer` under this digest, or None if it has none."""
         if (slot, digest) == self.held:
             return Held.STATE
         return self._disk.find(slot, digest) or self.unmasking.find(peer, slot, digest)
@@ -299,6 +320,11 @@ class Rounds:
                 self.round.ballots.expired(what)
 
     def _enter(self, ready: StateReady, now: float) -> None:
+        """Enters the round that starts from the state that the worker has reported,
+        and announces that state to the peers.
+
+        It also resumes the round from stored votes, forgets old rounds, and refills the peers' budgets.
+        """
         self._train(Signal.END)
         slot, before = ready.slot, self.position
         if not self.plan.has(slot):
@@ -326,22 +352,25 @@ class Rounds:
         self._forget(min(self._saved.step, slot.step - self.retention.rounds))
         if slot != before:
             self._emit(self._serving.next_round())
+        # The refill for late members is divided by f, so that f Byzantine members together earn one unit of delay.
         if slot.step // RETRY_EVERY > before.step // RETRY_EVERY:
             self.attendance.budget.refill(1 / max(1, self.party.committee.f))
             self.downloads.refill()
             self._leaders.refill()
 
     def _forget(self, step: int) -> None:
-        step -= step % self.retention.batch  # where a file of the log ends, also after a restart
+        """Drops the records of the rounds before `step`, which it first rounds down to a whole batch of rounds."""
+        # A file of the log ends at such a step, also after a restart.
+        step -= step % self.retention.batch
         if step > self._disk.forgotten:
             for part in (self._disk, self._serving, self.unmasking):
                 part.forget(step)
             self._out.append(Forget(step))
 
-    # Rules: each acts once when its condition holds, and may name the cause that ends the phase.
+    # Each of these rules acts once, when its condition holds. It may return the cause that ends the phase.
 
     def proceed(self, now: float) -> list[RoundEffect]:
-        """All that follows from the inputs since the last call."""
+        """Applies the rules until no phase ends, and returns all effects of the inputs since the last call."""
         while cause := self._apply_rules(now):
             self._move(cause)
         self._emit(self.downloads.want(self._wanted(now) if self.phase in self._rules else {}, now))
@@ -366,11 +395,17 @@ class Rounds:
             self._out.append(Hurry())
 
     def _contribute(self, now: float) -> None:
-        """Echo the peers' updates, and train and propose unless the round is decided elsewhere."""
+        """Echoes the peers' updates, and has the member's own update trained and proposed.
+
+        It starts no training and proposes nothing if the peers have left this round, or the network may end before it.
+        It also tells a slow member's training to end early.
+        """
         current, slot = self._current, self.position
         assert self.state is not None
         if current.choice is not None:
             return
+        # The member proposes and echoes nothing until n−f members vouch for its state. Otherwise one with a wrong state
+        # would spend its only proposal of the round.
         if current.ballots.base != self.state:
             current.ballots.base = self.state if self.confirmed else None
         self._emit(current.check_updates())
@@ -386,7 +421,10 @@ class Rounds:
             self._patience.certified(slot, now)
 
     def _holds(self, now: float) -> bool:
-        """Whether the member waits for peers that load. That time must not lengthen the round's patience."""
+        """Returns whether the member still holds back its first update, because it waits for peers that are loading.
+
+        When that wait ends, the round's clock restarts, so that the wait does not lengthen the round's timeouts.
+        """
         if not self.loading.is_over:
             if not self.loading.ends(self.plan, self.position, now, confirmed=self.confirmed):
                 return True
@@ -395,13 +433,14 @@ class Rounds:
         return False
 
     def _collect(self, now: float) -> Cause | None:
+        """Ends the phase of collecting updates once the member holds certificates for n−f of them."""
         if len(self._current.certificates) < self.party.committee.gather_quorum:
             return None
         self._patience.has_quorum(now)
         return Cause.QUORUM
 
     def _list(self, now: float) -> Cause | None:
-        """With n−f certificates, wait for the other members as long as the patience lasts."""
+        """Sends the member's signed list of certified updates, once its wait for the slow members is over."""
         current = self._current
         if current.choice is None and not current.listed and self._patience.is_over(current, now):
             self._emit(current.sign_list())
@@ -414,8 +453,10 @@ class Rounds:
         return None if current.choice is None else Cause.DECIDED
 
     def _fetch(self, now: float) -> Cause | None:
+        """Waits until all decided updates are on disk, and then has them unmasked or applied."""
         self._patience.fetching(now)
         self._train(Signal.HURRY)
+        # A member whose state is not the decided base has diverged. It must fetch a state, and not apply the updates.
         if self._choice.base != self.state or not self._disk.has_all(self.position, self._choice):
             return None
         return Cause.MASKED if self.plan.masks(self.position) else self._apply()
@@ -425,6 +466,9 @@ class Rounds:
         return self._apply() if self.unmasking.is_complete else None
 
     def _apply(self) -> Cause | None:
+        """Asks the worker to compute the next state from the decided updates,
+        unless the member awaits a later state.
+        """
         choice, slot = self._choice, self.position
         if self._lagging.awaits_state(slot):
             return None
@@ -446,6 +490,7 @@ class Rounds:
         return Cause.OVER
 
     def _is_over(self) -> bool:
+        """Returns whether the member's rounds have ended, by a change of the network or with the final model."""
         ending, connected = self._ending, self.attendance.connected
         if ending.must_leave(connected):
             return True
@@ -454,15 +499,20 @@ class Rounds:
         return self._sealing_is_over() and ending.decided
 
     def _sealing_is_over(self) -> bool:
-        """Sign the final model, once n−f members have its state. Returns whether a quorum has signed one, or cannot."""
+        """Signs the final model once n−f members hold its state. Returns whether the wait for its certificate is over.
+
+        The wait is over when a quorum has signed one model, or no longer can.
+        """
         if self._model is not None and self.confirmed:
             self._emit(self.sealing.sign(self._model))
         return self._model is not None and self.sealing.is_over(self._model, confirmed=self.confirmed)
 
-    # Catching up.
+    # These methods let a member fetch what it lacks.
 
     def _wanted(self, now: float) -> dict[bytes, list[Source]]:
-        """The missing bytes and their sources."""
+        """Returns the updates, sums of masks and state that the member must download,
+        each with the peers to ask for it.
+        """
         wanted = self.unmasking.wanted()
         if self.round is not None:
             wanted |= sources.of_updates(self.round, self._disk.bases[self.position], self.attendance.connected)
@@ -472,7 +522,7 @@ class Rounds:
         return wanted
 
     def _needs_state(self, now: float) -> str | None:
-        """Why the member needs a peer's state, if it does."""
+        """Returns the reason why the member must fetch the common state from a peer, or None if it need not."""
         if Cause.FETCHED not in PHASES[self.phase]:
             return None
         if self.phase is Phase.STATELESS:
@@ -482,6 +532,10 @@ class Rounds:
         return "the node was too far behind" if self._lagging.gives_up(self.position, now) else None
 
     def _diverged(self) -> bool:
+        """Returns whether this member's state differs from the round's decided base, or from an honest peer's state.
+
+        It warns the owner if all members have announced their states, and none of these is surely an honest member's.
+        """
         if self.round is not None and self.round.choice is not None:
             return self.round.choice.base != self.state
         if self.confirmed or (known := len(self.vouches.states(self.position))) < self.party.committee.gather_quorum:
@@ -491,18 +545,20 @@ class Rounds:
             self._once(Notice("states differ", "too few members have the same state. Check that all start alike"))
         return vouched not in (None, self.state)
 
-    # Parts of the rules.
+    # The rules share these helpers.
 
     @property
     def confirmed(self) -> bool:
-        """Whether n−f members vouch for this member's state."""
+        """Returns whether n−f members, this one included, have announced this member's state for its present round."""
         if self.round is not None and self.state is not None and self.round.ballots.base == self.state:
             return True
         return len(self.vouches.holders(self.position, self.state)) >= self.party.committee.gather_quorum
 
     @property
     def at_end(self) -> bool:
-        """Whether this round may belong to the next network."""
+        """Returns whether the present round may belong to the next network,
+        because a change ends this one before it.
+        """
         return self._ending.is_reached(self.position)
 
     @property
@@ -516,12 +572,16 @@ class Rounds:
         return self._current.choice
 
     def _once(self, effect: RoundEffect) -> None:
-        """Give an effect once for each state."""
+        """Queues an effect, unless it was already queued since the worker last reported a state."""
         if effect not in self._told:
             self._told.add(effect)
             self._out.append(effect)
 
     def _emit(self, effects: list[RoundEffect]) -> None:
+        """Queues effects for the caller, and records the votes that they store.
+
+        A message without receivers is addressed to the peers that are in its round.
+        """
         for effect in effects:
             if isinstance(effect, Keep) and isinstance(effect.record, Votes):
                 self._disk.votes[effect.slot] = effect.record

@@ -56,33 +56,40 @@ from p2pnode.protocols.rounds.transfers.sources import shuffled
 
 
 class _Sum:
-    """What a member knows of the sum of its present round."""
+    """A member's progress in removing the masks from the sum of its present round's updates."""
 
     def __init__(self, slot: Slot) -> None:
         self.slot = slot
         self.named: dict[PeerId, dict[Members, Digest]] = {}
-        """The digests that each peer named for the pieces that the member lacks."""
+        """The digests that each peer has named for the pieces that the member lacks, by peer and set of members."""
         self.shares: dict[PeerId, dict[Members, Digest]] = {}
-        """Likewise for the shares of the coin."""
+        """The shares of the coin that each peer has revealed and the member lacks, by peer and set of members."""
         self.tossing = False
-        """Whether the member has sent its shares, and needs the others for its pieces."""
+        """True while the member has sent its shares of the coin, and needs the others to compute its pieces."""
         self.lacking: dict[PeerId, Digest] = {}
-        """The updates whose seeds the member asks for, by origin."""
+        """The digests of the updates whose seeds the member lacks and asks its peers for, by origin."""
         self.seeds: dict[tuple[PeerId, PeerId], bytes] = {}
-        """The first answer for each origin, of each peer."""
+        """The encrypted seeds in each peer's first answer about each origin, by (origin, peer)."""
         self.tried: int | None = None
-        """The number of those answers in the last `SumMasks`."""
+        """The number of answers with seeds that the last `SumMasks` job had, or None before the first job."""
         self.summing = False
         self.needed: int | None = None
-        """Pieces to fetch, once the member has computed its own."""
+        """The number of pieces that the member must fetch, or None until it has computed its own."""
         self.malformed: set[PeerId] = set()
 
 
 class Unmasking:
-    """One member's part in all rounds. Without masks, it only reports peers that send these messages.
+    """One member's part in removing the masks from the sum of each round's updates, under secure aggregation.
+
+    It collects the *pieces*, which are the sums of masks, and answers its peers' requests. In a network without masks,
+    it only reports peers that send such messages.
 
     Args:
-        connected: the peers with a link. The caller changes them, and adds to `holdings`.
+        party: The member that this instance acts as.
+        plan: The schedule and sizes of the rounds, with the number t of colluders.
+        kept: The records of recent rounds that the member found on its disk.
+        holdings: The index of the stored updates. The caller adds to it.
+        connected: The peers with a link. The caller keeps this collection up to date.
     """
 
     def __init__(
@@ -97,26 +104,32 @@ class Unmasking:
         self._shares = {slot: summed.shares for slot, summed in kept.summed.items() if summed.shares}
         self._fetched = {slot: set(digests) for slot, digests in kept.pieces.items()}
         self._answers: dict[Slot, dict[tuple[PeerId, PeerId], bytes | None]] = {}
-        """Each origin's seeds for each peer that asked; None while they are encrypted. So a peer costs that once."""
+        """The encrypted seeds for each peer that asked, by round and (origin, peer), or None while the job runs.
+
+        They are kept so that a peer that asks again causes no further encryption.
+        """
         self._sum = _Sum(plan.first)
 
     @property
     def slots(self) -> set[Slot]:
-        """The rounds of which anything is kept."""
+        """Returns the rounds for which this instance keeps any records in memory."""
         return {*self._own, *self._shares, *self._fetched, *self._answers}
 
     @property
     def pieces(self) -> tuple[Digest, ...]:
-        """The pieces of the present round that the member has fetched."""
+        """Returns the digests of the sums of masks (pieces) that the member has fetched in the present round,
+        sorted.
+        """
         return tuple(sorted(self._fetched.get(self._sum.slot, ())))
 
     @property
     def is_complete(self) -> bool:
+        """Returns whether the member has computed or fetched every sum of masks that the present round needs."""
         return len(self.pieces) == self._sum.needed
 
     @property
     def missing(self) -> dict[PeerId, str]:
-        """What the member waits for, by peer."""
+        """Returns what the member still awaits from each peer to unmask the sum: "seeds", "coin" or "piece"."""
         peers, present = self._committee.receivers(self._me), self._sum
         if present.lacking:
             answered = {peer for _, peer in present.seeds}
@@ -134,10 +147,13 @@ class Unmasking:
             for slot in [slot for slot in table if slot.step < step]:
                 del table[slot]
 
-    # What the member needs.
+    # These methods get what the member itself needs.
 
     def proceed(self, choice: Choice) -> list[RoundEffect]:
-        """Compute the member's pieces of the round's decision, and try again when more seeds or the coin have come."""
+        """Requests the job that sums this member's part of the masks of the round's decided updates.
+
+        If that job lacked seeds or shares of the coin, it requests it again once more of them have arrived.
+        """
         present = self._sum
         if present.summing or present.needed is not None:
             return []
@@ -148,15 +164,19 @@ class Unmasking:
             return []
         present.summing, present.tried = True, len(present.seeds)
         seeds = tuple((origin, sealed) for (origin, _), sealed in present.seeds.items())
+        # Only a decision may be summed. The sums of two different sets of updates would reveal their difference.
         return [SumMasks(present.slot, choice, seeds, shares)]
 
     def ask(self, peers: Collection[PeerId]) -> list[RoundEffect]:
-        """Ask for the missing seeds. A peer in any round may have them."""
+        """Asks these peers for the seeds of masks that the member lacks. A peer in any round may have them."""
         present, to = self._sum, tuple(sorted(peers))
         return [SendRound(RoundMessage(present.slot, WantSeeds(*one)), to) for one in present.lacking.items()]
 
     def wanted(self) -> dict[bytes, list[Source]]:
-        """The missing pieces whose digest an honest member has named, and their sources."""
+        """Returns the sums of masks that the member must still download, by digest, each with the peers to ask for it.
+
+        A digest appears only once f+1 peers have named it, so that an honest one has.
+        """
         present, wanted = self._sum, {}
         for members, digest in self._agreed(present.named).items() if present.needed else ():
             if digest not in self.pieces:
@@ -166,11 +186,14 @@ class Unmasking:
         return wanted
 
     def _agreed(self, named: Mapping[PeerId, Mapping[Members, Digest]]) -> dict[Members, Digest]:
-        """For each set, what f+1 peers named, and so an honest one."""
+        """Returns, for each set of members, the digest that f+1 peers have named for it,
+        and so at least one honest peer.
+        """
         votes = Counter(vote for of_peer in named.values() for vote in of_peer.items())
         return dict(vote for vote, count in votes.items() if count >= self._committee.ready_amplification_quorum)
 
     def take(self, event: MasksSummed | PieceKept | SeedsSealed) -> list[RoundEffect]:
+        """Records a stored piece, or the result of a job on masks, and returns the messages that follow from it."""
         if event.slot.step < self._holdings.forgotten:
             return []
         match event:
@@ -200,6 +223,10 @@ class Unmasking:
         return out
 
     def handle(self, sender: PeerId, slot: Slot, message: Unmask) -> list[RoundEffect]:
+        """Processes a peer's request for seeds, its answer, or its digests of pieces or shares of the coin.
+
+        A message of the wrong length, or for a round without masks, is reported as a fault.
+        """
         present, theirs = self._sum, self._sets_without(sender)
         match message:
             case Pieces(digests) | CoinShares(digests):
@@ -221,16 +248,22 @@ class Unmasking:
                 table[sender] = {members: digest for members, digest in named if self._me in members}
         return []
 
-    # What its peers need.
+    # These methods give the peers what they need.
 
     def retransmit(self, peer: PeerId, slot: Slot) -> list[RoundEffect]:
-        """For a peer that has entered this round, which the member may have left."""
+        """Repeats this member's shares of the coin and digests of pieces for a peer that has entered the round `slot`.
+
+        This member may have left that round already.
+        """
         sent: list[Unmask] = [CoinShares(self._shares[slot])] if slot in self._shares else []
         sent += [Pieces(self._own[slot])] if self._own.get(slot) else []
         return [SendRound(RoundMessage(slot, message), (peer,)) for message in sent]
 
     def find(self, peer: PeerId, slot: Slot, digest: Digest) -> Held | None:
-        """Whether this is a piece that the member can compute, and the peer cannot."""
+        """Returns `Held.PIECE` if the digest names a sum of masks that this member can compute and `peer` cannot.
+
+        Otherwise it returns None, and the peer is not served.
+        """
         if digest not in self._own.get(slot, ()):
             return None
         return Held.PIECE if peer in self._sets_without(self._me)[self._own[slot].index(digest)] else None

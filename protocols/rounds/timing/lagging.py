@@ -8,11 +8,16 @@ from p2pnode.protocols.rounds.transfers.downloads import STATE, Downloads
 
 
 class Lagging:
-    """A state costs far more bytes than a round, so it is the last resort.
+    """The rules that decide when a member that has fallen behind fetches a later state, and skips its rounds.
+
+    A state costs far more bytes than a round, so it is the last resort.
 
     Args:
-        retained: past rounds that the peers keep.
-        stuck_s: seconds for which the member waits for a round that they still keep.
+        retained: The number of past rounds that the peers keep.
+        vouches: The rounds and states that the peers have announced.
+        downloads: The member's open requests.
+        waits: The timers of the present round.
+        stuck_s: The seconds for which the member waits for a round that the peers have left but still keep.
     """
 
     def __init__(self, retained: int, vouches: Vouches, downloads: Downloads, waits: Waits, stuck_s: float) -> None:
@@ -24,7 +29,11 @@ class Lagging:
         self._given_up: Slot | None = None
 
     def gives_up(self, position: Slot, now: float) -> bool:
-        """Whether the peers have left this round for good. The answer then stands, so no peer can end the transfer."""
+        """Returns whether the member gives up the round `position` and fetches a state,
+        because its peers are far ahead.
+
+        Once the member has given a round up, it stays so. Otherwise a peer could end the transfer of the state.
+        """
         if self._vouches.frontier <= position:
             return False
         if self._given_up != position and self._is_hopeless(position, now):
@@ -32,13 +41,17 @@ class Lagging:
         return self._given_up == position
 
     def awaits_state(self, position: Slot) -> bool:
-        """Whether the member must not apply its round: else a peer could interrupt the transfer with old rounds."""
+        """Returns whether the member is fetching a state, and must not apply a round that its peers have forgotten.
+
+        Otherwise a peer could interrupt the transfer again and again by serving old rounds.
+        """
         return self._forgotten(position) > 0 and STATE in self._downloads.asking
 
     def _is_hopeless(self, position: Slot, now: float) -> bool:
-        """Whether the peers have forgotten the round, or nothing that the member lacks of it is on its way.
+        """Returns whether the member cannot expect to complete the round `position` from its peers' records.
 
-        A round that they have only just forgotten may still be arriving, and they keep the next one.
+        That is so if the peers have forgotten the round, or if no missing update is on its way after a wait of
+        `stuck_s` seconds. A round that they have only just forgotten may still be arriving, and they keep the next one.
         """
         coming = self._downloads.updates_are_coming(now)
         if self._forgotten(position) > (1 if coming else 0):
@@ -48,5 +61,8 @@ class Lagging:
         return self._waits.is_over(Wait.DECISION, self._stuck_s)
 
     def _forgotten(self, position: Slot) -> int:
-        """The rounds from this one on that the peers no longer keep."""
+        """Returns how many rounds from `position` on the peers no longer keep.
+
+        It is 0 or less if they keep them all.
+        """
         return self._vouches.frontier.step - position.step - self._retained

@@ -8,33 +8,50 @@ from p2pnode.protocols.rounds.timing.patience import Attendance
 from p2pnode.protocols.rounds.transfers.budget import RETRY_EVERY, Budget
 
 FREE_SHARE = 0.5
-"""A ballot costs its leader nothing if it ends within this share of `BALLOT_S`. One whole stall spends the budget."""
+"""The share of a ballot's timeout (`BALLOT_S`) within which the ballot must end for its leader not to be charged.
+
+It is also the size of a leader's budget, so one stall for the whole timeout spends the budget.
+"""
 
 TURNS = 4
-"""A leader earns one stall in so many of its turns. It has one in n rounds."""
+"""The number of its turns as first leader in which a member earns back the cost of one stalled ballot.
+
+A member has one such turn in n rounds.
+"""
 
 
 class Leaders:
-    """Times each ballot whose clock runs, and charges its leader."""
+    """A record of how slowly each member has led its ballots, so that later rounds can pass over slow leaders.
+
+    It times each ballot whose timeout runs, and charges a slow one to its leader's budget.
+    """
 
     def __init__(self, committee: Committee) -> None:
         self.budget = Budget(FREE_SHARE)
         self._refill = RETRY_EVERY / (TURNS * committee.n)
         self._running: tuple[RoundBallots, int, PeerId, float] | None = None
-        """The ballot under way, its leader, and when it began."""
+        """The ballot that is being timed: its round's ballots, its number, its leader, and the time of its start."""
 
     def refill(self) -> None:
         self.budget.refill(self._refill)
 
     def able(self, current: Round, attendance: Attendance) -> set[PeerId]:
-        """The others are passed over while the members still train, so a leader that is down costs no time."""
-        if current.ballots.base is None:  # the links may be just opening
+        """Returns the members that are expected to lead a ballot of this round promptly.
+
+        These are the members that are worth waiting for and have not spent their budget as leaders. Once this member
+        has sent its list, they must also have a certified update. The others are passed over while the members still
+        train, so a leader that is down costs no time.
+        """
+        if current.ballots.base is None:  # The links may be just opening, so nobody is passed over yet.
             return set(current.party.committee.members)
         able = attendance.awaited(current.slot, current.announced) - self.budget.spent
         return able.intersection(current.certificates) if current.listed else able
 
     def watch(self, ballots: RoundBallots, now: float) -> None:
-        """Call this whenever the ballots have proceeded."""
+        """Times the present ballot, and charges the leader of one that has just ended slowly.
+
+        Call it whenever the ballots have proceeded.
+        """
         if self._running is not None:
             watched, ballot, leader, since = self._running
             if watched is ballots and ballot == ballots.ballot and not ballots.done:

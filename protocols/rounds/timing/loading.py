@@ -21,23 +21,33 @@ from p2pnode.protocols.rounds.peers import Vouches
 from p2pnode.protocols.rounds.plan import Plan
 
 QUIET_S = 10.0
-"""Seconds of the wait after which the member reports it. Sites that start together are a few seconds apart."""
+"""The seconds that a starting member waits before it warns its owner of the peers that have not started.
+
+Sites that start together are a few seconds apart, and should cause no warning.
+"""
 
 
 def how_to_begin(committee: Committee) -> str:
-    """Says how the sites end the wait: the others follow f+1 members that have proposed."""
+    """Returns advice for site owners on how to begin training without waiting for absent members.
+
+    f+1 sites must stop waiting, because the others follow once so many have proposed an update.
+    """
     return f"set start_wait_s = 0 in node.toml at {committee.ready_amplification_quorum} sites, and restart these"
 
 
 class Loading:
-    """One member's wait at its start. Without any `seconds` there is none.
+    """The wait of a member that has just started, during which it holds back its first update
+    until its peers are ready.
 
     Args:
-        convicted: the members that are not worth a wait. The caller adds to them.
-        emit: takes each timer and notice.
+        party: The member that this instance acts as.
+        seconds: The longest wait. The member does not wait if it is 0, or if f is 0.
+        vouches: The rounds and states that the peers have announced.
+        convicted: The members that are not worth a wait, because they provably equivocated. The caller adds to them.
+        emit: The function that takes each timer and each warning.
 
     Attributes:
-        deadline: the time at which the wait ends at the latest; None before its timer runs, and once it is over.
+        deadline: The time at which the wait ends at the latest. It is None before its timer runs, and once it is over.
     """
 
     def __init__(
@@ -59,16 +69,27 @@ class Loading:
         self.deadline: float | None = None
 
     def absent(self, slot: Slot) -> set[PeerId]:
-        """The peers that have not reached this round, while the wait lasts. A link is not enough: they may replay."""
+        """Returns the peers that the starting member still waits for, because they have not reached this round.
+
+        A link is not enough, since a connected peer may still replay earlier rounds. The set is empty once the wait is
+        over.
+        """
         peers = () if self.is_over else self._party.committee.receivers(self._party.me)
         return {peer for peer in peers if peer not in self._convicted and self._vouches.at.get(peer, Slot(-1)) < slot}
 
     def proposed(self, peer: PeerId) -> None:
-        """The peer itself has sent its proposal. A forwarded one may be from before a power cut."""
+        """Records that a peer has proposed an update, and so has ended its own wait at the start.
+
+        The peer itself must have sent the proposal, because a forwarded one may be from before a power cut.
+        """
         self._proposers.add(peer)
 
     def ends(self, plan: Plan, slot: Slot, now: float, *, confirmed: bool) -> bool:
-        """Whether the member may take part in this round. Call it until it may."""
+        """Returns whether the wait at the start is over, so that the member may train and propose in this round.
+
+        Call it until it returns True. It starts the wait's timers once n−f members have the member's state
+        (`confirmed`).
+        """
         begun = self._vouches.handover.has_honest(self._proposers)
         self.is_over = self._expired or begun or plan.is_closing(slot) or not self.absent(slot)
         if self.is_over:
@@ -80,7 +101,10 @@ class Loading:
         return self.is_over
 
     def expired(self, what: Wait, slot: Slot) -> None:
-        """A timer has run out, and the member is in this round by now."""
+        """Handles an expired timer: it either ends the wait at the start, or warns of each peer that is still absent.
+
+        `slot` is the round that the member has reached by now.
+        """
         if what is Wait.LOADING:
             self._expired = True
         elif not self._expired:

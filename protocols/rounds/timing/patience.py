@@ -1,10 +1,12 @@
 """Decides how long a member with n−f updates waits for the others, and when its own training must end.
 
-The patience has two parts. The *grace* is free: about as long again as the quorum took, which is what a slow site needs
-if it hurries. The rest is *overtime*, and comes from the late member's budget. A member that is in time for the grace
-pays nothing, so no others can spend its budget, and it counts whatever they do with theirs.
+The longest such wait is the *patience*, and it has two parts. The *grace* is free. It lasts about as long again as the
+first n−f updates took, which is what a slow site needs if it cuts its training short. The rest is *overtime*, and is
+charged to the late member's budget. A member that arrives within the grace pays nothing. So no others can spend its
+budget, and its update counts whatever they do with theirs.
 
-A budget counts halves of the patience. In R rounds, f members together cost at most R graces and 2.5·f + R/8 halves.
+The unit of a budget is half the patience. In R rounds, f members together cost at most R graces and 2.5·f + R/8 such
+units.
 """
 
 from collections import Counter, deque
@@ -19,41 +21,56 @@ from p2pnode.protocols.rounds.timing.waits import Waits
 from p2pnode.protocols.rounds.transfers.budget import RETRY_EVERY, Budget
 
 OVERTIMES = 1.5
-"""A member's budget. So it gets the whole patience twice in a row."""
+"""The size of each member's budget for being late, in halves of a round's longest wait for slow members.
+
+With it, a member is awaited for the whole wait twice in a row.
+"""
 
 MISSES_MAX = 3
-"""A member that was awaited in vain so often in a row gets the grace only in one of `RETRY_EVERY` rounds."""
+"""The number of rounds in a row in which a member may be awaited in vain before its peers stop waiting for it.
+
+They then wait for it only in one of `RETRY_EVERY` rounds, or while its budget allows.
+"""
 
 HURRY_MIN_S = 0.25
-"""A member that is later than n−f others by less than this is not slow: its machine was busy."""
+"""The delay behind the first n−f members, in seconds, below which a member does not count as slow.
+
+Such a short delay only means that its machine was busy, so it does not cut its training short.
+"""
 
 _AIM = 0.95
-"""A slow member aims to be done after this share of the grace."""
+"""The share of the free waiting time (the grace) after which a slow member aims to have its update certified."""
 
 
 def grace(plan: Plan, quorum_s: float) -> float:
-    """The free part of the patience. Half the shortest patience is for the last gradient and the upload."""
+    """Returns the seconds that a member with n−f updates waits for a slow peer without charging that peer's budget.
+
+    `quorum_s` is the time that those n−f updates took. The grace is as long again, plus half the shortest patience for
+    the peer's last gradient and its upload. It never exceeds the round's longest wait.
+    """
     return min(plan.patience(quorum_s), max(quorum_s, HURRY_MIN_S) + plan.patience_s / 2)
 
 
 class Attendance:
-    """Decides which members are worth waiting for."""
+    """A record of which members are connected, late or faulty, which decides whose updates are worth waiting for."""
 
     def __init__(self, me: PeerId) -> None:
         self.connected: set[PeerId] = set()
         self.starting: set[PeerId] = set()
-        """Members that had no link yet, while the wait at the start lasts."""
+        """The members that have not connected yet, while a new network still waits for them."""
         self.convicted: set[PeerId] = set()
         self.budget = Budget(OVERTIMES)
         self._me = me
         self._misses = Counter[PeerId]()
         self._undelivered = Counter[PeerId]()
-        """Misses in which the member had announced an update."""
+        """The number of each member's missed rounds in which it had announced an update that did not come."""
 
     def awaited(self, slot: Slot, announced: Collection[PeerId] = ()) -> set[PeerId]:
-        """The members that get at least the grace in a round, this one included.
+        """Returns the members whose updates are worth waiting for in this round, this member included.
 
-        The updates of `announced` are on their way, unless that was often untrue of their origin.
+        They are the connected or starting members that have no proven equivocation. One that has missed `MISSES_MAX`
+        rounds and spent its budget is left out, except in every `RETRY_EVERY`-th round. It is still awaited if it has
+        `announced` an update, unless its announced updates often failed to come.
         """
         members = (self.connected | self.starting | {self._me}) - self.convicted
         if slot.step % RETRY_EVERY == 0 or not self._misses:
@@ -64,7 +81,10 @@ class Attendance:
         }
 
     def missed(self, members: Collection[PeerId], announced: Collection[PeerId] = ()) -> None:
-        """These members were awaited in vain."""
+        """Records that these members were awaited in vain in a round, and charges each whose budget is not yet spent.
+
+        `announced` has the members that had announced an update in that round.
+        """
         self._misses.update(members)
         self._undelivered.update(one for one in members if one in announced)
         for member in members:
@@ -72,40 +92,44 @@ class Attendance:
                 self.budget.charge(member)
 
     def came_late(self, member: PeerId, overtime: float) -> None:
-        """The member needed this much of its budget. If it can afford no more, the grace would not do for it."""
+        """Charges a member's budget with `overtime`: the extra wait that it caused, in halves of the longest wait.
+
+        If that spends the budget, the member is treated like one that has missed `MISSES_MAX` rounds, because the free
+        part of the wait is too short for it.
+        """
         self.budget.charge(member, overtime)
         if self.budget.is_spent(member):
             self._misses[member] = self._undelivered[member] = MISSES_MAX
 
     def counted(self, members: Collection[PeerId]) -> None:
-        """The updates of these members count, and cost no overtime."""
+        """Clears the missed rounds of these members, whose updates count in a round and came within the free wait."""
         for member in members:
             del self._misses[member], self._undelivered[member]
 
 
 @dataclass(slots=True)
 class _Times:
-    """Of one round."""
+    """The times that a member measures in one round, in seconds, and the peers that it waits for there."""
 
     entered: float
     behind_s: float = 0.0
-    """By so much the member entered late, because it still fetched updates of the round before."""
+    """The seconds by which the member entered this round late, because it still fetched updates of the round before."""
     quorum: float | None = None
     waiting: float | None = None
     trained: float | None = None
-    """When the member's training ended, or was told to."""
+    """The time at which the member's training ended, or was told to end."""
     hurried: bool = False
     decided: float | None = None
     fetching_s: float = 0.0
     awaited: set[PeerId] = field(default_factory=set)
     waited: dict[PeerId, float] = field(default_factory=dict)
-    """Seconds for each member."""
+    """The seconds for which this member has waited for each slow member in this round."""
     given_up: set[PeerId] = field(default_factory=set)
     late: set[PeerId] = field(default_factory=set)
 
 
 class Patience:
-    """One member's wait for slow members, of which it may be one."""
+    """The timing of one member's rounds: how long it waits for slow peers, and when it cuts its own training short."""
 
     def __init__(self, plan: Plan, attendance: Attendance, waits: Waits) -> None:
         self._plan = plan
@@ -113,15 +137,15 @@ class Patience:
         self._waits = waits
         self._times = _Times(0.0)
         self._quorum_s = 0.0
-        """Of the present round once it has a quorum; until then, of the last one."""
+        """The seconds from entering a round to holding n−f certificates, in the latest round that got so far."""
         self._peers_s = 0.0
-        """The same for the peers that entered the round in time."""
+        """The seconds that the quorum took for peers that entered the round in time: `_quorum_s` plus `behind_s`."""
         self._overruns = deque([0.0, 0.0], RETRY_EVERY)
-        """Seconds from the end of its training to its certificate, in the last rounds in which the member was slow."""
+        """The seconds from the end of the member's training to its certificate, in its last slow rounds."""
 
     @property
     def late(self) -> set[PeerId]:
-        """The members for which the grace of this round was not enough."""
+        """Returns the members whose updates did not come within the free part of this round's wait (the grace)."""
         return self._times.late
 
     @property
@@ -132,18 +156,28 @@ class Patience:
         self._times = _Times(now, self._times.fetching_s)
 
     def has_quorum(self, now: float) -> None:
-        """The member has n−f certificates. Later waits do not lengthen the patience."""
+        """Records the time at which the member holds n−f certified updates.
+
+        The wait for the remaining ones is computed from this time, so later waits do not lengthen it.
+        """
         self._times.quorum, self._quorum_s = now, now - self._times.entered
         self._peers_s = self._quorum_s + self._times.behind_s
 
     def fetching(self, now: float) -> None:
-        """The round is decided, and the member has not yet applied it."""
+        """Records how long the member has been fetching updates since its round was decided.
+
+        It enters the next round later than its peers by that time.
+        """
         times = self._times
         times.decided = now if times.decided is None else times.decided
         times.fetching_s = now - times.decided
 
     def is_over(self, current: Round, now: float) -> bool:
-        """Whether no member is worth a longer wait."""
+        """Returns whether the member should stop waiting for more updates in this round. It starts the timers it needs.
+
+        It gives up on a peer after the free part of the wait if that peer's budget is spent, and otherwise after the
+        whole wait.
+        """
         attendance, times = self._attendance, self._times
         lacking = current.lacking(attendance.awaited(current.slot, current.announced)) - times.given_up
         if times.waiting is not None:
@@ -161,7 +195,11 @@ class Patience:
         return not times.awaited
 
     def settle(self, current: Round) -> None:
-        """The wait has ended. Charge those that took more than the grace, also if they then hung up."""
+        """Charges each peer that took longer than the free part of the wait,
+        once the round's wait for updates has ended.
+
+        A peer is charged even if it has disconnected meanwhile.
+        """
         times, grace_s, patience_s = self._times, grace(self._plan, self._quorum_s), self._plan.patience(self._quorum_s)
         overtimes = {one: min(seconds, patience_s) - grace_s for one, seconds in times.waited.items()}
         times.late = times.given_up | {one for one, seconds in overtimes.items() if seconds > 0}
@@ -170,10 +208,11 @@ class Patience:
             self._attendance.came_late(member, overtimes[member] / (patience_s / 2))
 
     def must_hurry(self, slot: Slot, now: float) -> bool:
-        """Whether the member's training should end now: when it has taken twice as long as the quorum.
+        """Returns whether this member should end its local training now, so that its update still counts in the round.
 
-        If its last gradient and its upload then took too long for the grace, it ends earlier from the third time on.
-        That may be before the quorum, but not before a quarter of the quorum's time.
+        Usually that is when it has taken twice as long as the first n−f members. If its last gradient and its upload
+        then took too long for its peers' free wait, it ends earlier from the third time on. That may be before the
+        quorum is complete, but not before a quarter of the quorum's time.
         """
         peers_s, times = self._peers_s, self._times
         overrun_s = sorted(self._overruns)[-2] if slot.exchange == TRAINING else 0.0
@@ -193,7 +232,11 @@ class Patience:
             self._times.trained = now
 
     def certified(self, slot: Slot, now: float) -> None:
-        """The member has the certificate of its own update."""
+        """Records how long the member's own update took from the end of its training to its certificate.
+
+        It keeps this time only for rounds in which the member was slow. `must_hurry` ends later trainings earlier by
+        it.
+        """
         times = self._times
         if times.trained is None or slot.exchange != TRAINING:
             return

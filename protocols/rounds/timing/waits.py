@@ -7,7 +7,7 @@ from p2pnode.protocols.rounds.effects import After, RoundTimer, Wait
 
 
 class Waits:
-    """The waits of the present round. `start` takes each new timer."""
+    """The timers of the present round, which a rule can query as conditions. `start` takes each new timer's effect."""
 
     def __init__(self, slot: Slot, start: Callable[[After], None]) -> None:
         self._slot = slot
@@ -19,7 +19,10 @@ class Waits:
             self._slot, self._over = slot, {}
 
     def is_over(self, wait: Wait, seconds: float) -> bool:
-        """Whether so many seconds have passed since the first call in this round."""
+        """Returns whether the timer of this wait has expired.
+
+        The first call in a round starts it, to run for `seconds`.
+        """
         if wait not in self._over:
             self._over[wait] = False
             self._start(After(RoundTimer(self._slot, wait), seconds))

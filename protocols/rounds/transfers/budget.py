@@ -1,4 +1,7 @@
-"""What each peer may still cost a member. A budget outlasts the peer's links, and refills only as the run goes on.
+"""Limits the waiting time and the work that each peer can cost a member, by a budget for each peer.
+
+A budget outlasts the peer's links, and refills only as the run goes on. The *patience* is a round's longest wait for
+slow members, and the *grace* is its first part, which costs no budget.
 
 Safety never depends on a budget. These are all the waits that a peer can prolong, and the work that it can cause:
 
@@ -18,13 +21,19 @@ Vouches, echoes, votes and seals need only a quorum, which the honest members ma
 from p2pnode.protocols.header import PeerId
 
 RETRY_EVERY = 8
-"""Rounds between two refills of the budgets for waits. All members refill in the same rounds, so they wait together."""
+"""The number of rounds between two refills of the budgets that limit how long a member waits for each peer.
+
+All members refill in the same rounds, so they wait for a slow peer together.
+"""
 
 _DEBT_MAX = 1.0
 
 
 class Budget:
-    """One account for each peer. Its unit is the most that a peer can cost at a time, and each begins with `size`."""
+    """A token bucket for each peer, which limits the time or the work that the peer can cost this member.
+
+    Each bucket begins with `size` units. One unit is the most that a peer can cost at a time.
+    """
 
     def __init__(self, size: float) -> None:
         self._size = size
@@ -38,8 +47,12 @@ class Budget:
         return set(filter(self.is_spent, self._used))
 
     def charge(self, peer: PeerId, amount: float = 1.0) -> None:
-        """The last charge may leave a debt. It is bounded, so that an honest peer recovers from any outage."""
+        """Takes `amount` units from a peer's budget.
+
+        The last charge may leave a debt. The debt is at most one unit, so that an honest peer recovers from any outage.
+        """
         self._used[peer] = min(self._used.get(peer, 0.0) + amount, self._size + _DEBT_MAX)
 
     def refill(self, amount: float) -> None:
+        """Gives `amount` units back to every peer's budget, up to its full size."""
         self._used = {peer: used - amount for peer, used in self._used.items() if used > amount}

@@ -22,18 +22,28 @@ from p2pnode.protocols.rounds.transfers.budget import Budget
 from p2pnode.protocols.rounds.transfers.pace import DownloadSpeeds
 
 STATE = b"state"
-"""Names the search for a state, of which several may do. Its digest names the search for an update."""
+"""The key of the download of a common state, for which any of several states will do.
+
+The key of an update's download is the update's digest.
+"""
 
 UPDATE_PAUSE_S = 0.25
+"""The seconds that a peer has to begin sending a requested update, and again to reach the usual speed.
+
+Where answers usually take longer to begin, as on distant links, the peer gets up to `STATE_PAUSE_S`.
+"""
 STATE_PAUSE_S = 2.0
-"""Seconds for a holder to begin, and as many again to reach its pace. Distant links get up to the second."""
+"""The seconds that a peer has to begin sending a requested state, and again to reach the usual speed."""
 
 TURNS_MAX = 3
-"""A holder whose transfers ended early so often gives no hope that the next one will not."""
+"""The number of times that a peer may be asked for one update before its transfer no longer counts as progress.
+
+A peer whose transfers ended early so often gives no hope that the next one will complete.
+"""
 
 
 class Source(NamedTuple):
-    """A peer that may have these bytes."""
+    """A peer that may be able to send an update, a state or a sum of masks, with their round, digest and length."""
 
     peer: PeerId
     slot: Slot
@@ -42,7 +52,7 @@ class Source(NamedTuple):
 
 
 class Incoming(NamedTuple):
-    """Bytes that a peer is sending: a state, or else an update."""
+    """The data that a peer is sending now: a state if `is_state`, and otherwise an update or a sum of masks."""
 
     slot: Slot
     digest: Digest
@@ -56,56 +66,61 @@ class _Request:
     sent: float
     pause: float
     turn: float | None = None
-    """Once it is admitted: since when the peer's link was free for it."""
+    """The time from which the peer's link was free to answer this request. It is None until the answer begins."""
     filled: int = 0
     heard: float = -inf
     failed: bool = False
 
     @property
     def allowed(self) -> float:
-        """The time until which the holder needs to show no progress."""
+        """Returns the time until which the peer may send nothing for this request without counting as slow."""
         return self.sent + self.pause if self.turn is None else self.turn + 2 * self.pause
 
 
 @dataclass(slots=True)
 class _Search:
+    """The progress of one download, for which the member may ask several peers."""
+
     asked: dict[PeerId, _Request] = field(default_factory=dict)
     refused: dict[PeerId, Source] = field(default_factory=dict)
-    """The last request that each peer refused on its present link."""
+    """The last request of this download that each peer refused on its present link."""
     timer: DownloadTimer | None = None
     wakes: float = inf
     turns: Counter[PeerId] = field(default_factory=Counter)
-    """How often each peer was asked, so that one cannot come first again and again."""
+    """The number of times that each peer was asked, so that one peer cannot come first again and again."""
 
 
 class Downloads:
-    """All open requests of a member. `offset` tells how many bytes of an interrupted transfer a peer can leave out."""
+    """A member's open requests for updates and states. It chooses the peers to ask, and asks more if they are slow.
+
+    `offset` returns how many bytes of a digest a peer can leave out, because an interrupted transfer has brought them.
+    """
 
     def __init__(self, committee: Committee, offset: Callable[[Digest, PeerId], int]) -> None:
         self.incoming: dict[PeerId, Incoming] = {}
-        """What each peer began to send last, if it was admitted."""
+        """The data that each peer began to send last, if the member had requested it."""
         self.budget = Budget(1.0)
         self._committee = committee
         self._offset = offset
         self._pace = DownloadSpeeds(committee)
         self._searches: dict[bytes, _Search] = {}
         self._sending: dict[PeerId, _Request] = {}
-        """The request that each peer answered last. Its search may be over."""
+        """The request that each peer began to answer last. Its download may be over."""
         self._numbers = count()
         self._now = 0.0
 
     @property
     def asking(self) -> set[bytes]:
-        """The searches with an open request."""
+        """Returns the keys of the downloads that have an open request: digests, or `STATE`."""
         return {name for name, search in self._searches.items() if search.asked}
 
     @property
     def requests(self) -> list[Source]:
-        """All open requests."""
+        """Returns the peer and the requested data of every open request."""
         return [request.source for search in self._searches.values() for request in search.asked.values()]
 
     def updates_are_coming(self, now: float) -> bool:
-        """Whether the holder of a missing update keeps its pace."""
+        """Returns whether some peer that was asked for a missing update is still sending fast enough."""
         return any(
             self._deadline(request) > now and search.turns[peer] <= TURNS_MAX
             for name, search in self._searches.items()
@@ -114,18 +129,25 @@ class Downloads:
         )
 
     def wants(self, digest: Digest) -> bool:
-        """Whether the beginning of these bytes may still be of use."""
+        """Returns whether a partial transfer of this digest is worth keeping, because a download may still need it."""
         return digest in self._searches or STATE in self._searches
 
     def refill(self) -> None:
-        """All Byzantine holders together earn one failure."""
+        """Gives each peer back a part of its budget for failed transfers, and lowers the link's best known speed.
+
+        The part is 1/f, so that all Byzantine peers together earn one failure.
+        """
         self.budget.refill(1 / max(1, self._committee.f))
         self._pace.age()
 
-    # What holders do.
+    # These methods record what the asked peers do.
 
     def admits(self, source: Source) -> bool:
-        """A peer begins to send. Returns whether it was asked for exactly this."""
+        """Returns whether the member has requested exactly the data that a peer now begins to send,
+        and records the start.
+
+        The caller must discard data that is not admitted.
+        """
         peer = source.peer
         self.incoming.pop(peer, None)
         for name in (STATE, source.digest):
@@ -139,11 +161,14 @@ class Downloads:
         return False
 
     def progressed(self, peer: PeerId, digest: Digest, filled: int, now: float) -> None:
-        """More bytes have arrived. They count for all requests to this peer: its answers wait for each other."""
+        """Records that a transfer from `peer` has reached `filled` bytes, and updates the peer's measured speed.
+
+        The progress counts for all requests to this peer, because its answers wait for each other.
+        """
         request = self._sending.get(peer)
         if request is None or request.turn is None or request.source.digest != digest:
             return
-        if filled < request.offset:  # it begins anew
+        if filled < request.offset:  # The peer sends from the beginning, and does not resume.
             request.offset = 0
         if (nbytes := filled - max(request.filled, request.offset)) <= 0:
             return
@@ -154,18 +179,25 @@ class Downloads:
         request.filled, request.heard = filled, now
 
     def arrived(self, digest: Digest, now: float) -> None:
-        """These bytes are complete. If several peers were sending them, the one that was furthest gets the credit."""
+        """Records that the data with this digest is complete, and credits the remaining bytes to the sender's speed.
+
+        If several peers were sending it, the one that was furthest gets the credit.
+        """
         sending = [request for request in self._sending.values() if request.source.digest == digest]
         if (request := max(sending, key=lambda one: (one.filled, one.sent), default=None)) is not None:
             self.progressed(request.source.peer, digest, request.source.nbytes, now)
 
     def refused(self, peer: PeerId, digest: Digest) -> None:
+        """Ends the request that a peer has refused. The same request is not repeated on the peer's present link."""
         for search in self._searches.values():
             if peer in search.asked and search.asked[peer].source.digest == digest:
                 search.refused[peer] = self._end(search, peer)
 
     def interrupted(self, peer: PeerId, digest: Digest | None = None) -> None:
-        """The peer's answer for this digest is lost, or all of them with its link. It may be asked again."""
+        """Ends the request to a peer whose answer for this digest was lost, so that the peer may be asked again.
+
+        Without a digest, it ends all requests to the peer, as when its link has ended.
+        """
         for search in self._searches.values():
             if peer in search.asked and digest in (None, search.asked[peer].source.digest):
                 self._end(search, peer)
@@ -173,16 +205,22 @@ class Downloads:
                 del search.refused[peer]
 
     def expired(self, timer: DownloadTimer) -> list[RoundEffect]:
-        """Only takes note: bytes may have arrived together with the timer. `want` has the effects."""
+        """Records that a download's timer has expired, and returns no effects.
+
+        Bytes may have arrived together with the timer. So the next call of `want` decides whether to ask further peers.
+        """
         for search in self._searches.values():
             if search.timer == timer:
                 self._now, search.timer, search.wakes = max(self._now, search.wakes), None, inf
         return []
 
-    # What the member does.
+    # These methods decide what the member requests.
 
     def want(self, wanted: Mapping[bytes, Sequence[Source]], now: float = 0.0) -> list[RoundEffect]:
-        """Go on with these searches, each with its sources in the order to try, and give up all others."""
+        """Continues the downloads in `wanted`, abandons all others, and returns the requests and timers that are due.
+
+        `wanted` maps the key of each download to its sources, in the order in which to try them.
+        """
         self._now = max(self._now, now)
         if not wanted and not self._searches:
             return []
@@ -190,8 +228,10 @@ class Downloads:
         return [effect for name, sources in wanted.items() for effect in self._go_on(name, sources)]
 
     def _go_on(self, name: bytes, sources: Sequence[Source]) -> list[RoundEffect]:
+        """Asks further sources for one download if no asked peer is worth waiting for, and sets the next timer."""
         search = self._searches[name]
         left = [one for one in sources if one.peer not in search.asked and search.refused.get(one.peer) != one]
+        # One of any f+1 peers is honest, so the member never needs more open requests than that.
         room = min(len(left), self._committee.ready_amplification_quorum - len(search.asked))
         if not room:
             return []
@@ -220,7 +260,11 @@ class Downloads:
         return SendRound(RoundMessage(slot, Fetch(digest, request.offset)), (peer,))
 
     def _is_awaited(self, request: _Request, others: Sequence[Source]) -> bool:
-        """Whether this holder is a reason not to ask one of the others."""
+        """Returns whether the member should keep waiting for this request, and not ask one of the `others`.
+
+        It does not wait for a peer that is too slow. It waits for one with a spent budget only if its own link is busy,
+        or all others have spent theirs too.
+        """
         if self._deadline(request) <= self._now:
             return False
         is_spent = self.budget.is_spent
@@ -232,7 +276,7 @@ class Downloads:
         return max(request.allowed, self._pace.due.get(request.source.peer, -inf))
 
     def _end(self, search: _Search, peer: PeerId) -> Source:
-        """A request has ended without its bytes. That is a failure if the holder had begun."""
+        """Removes a request that ended without its data, and returns its source. A peer that had begun is charged."""
         request = search.asked.pop(peer)
         if request.turn is not None:
             self._fail(request)

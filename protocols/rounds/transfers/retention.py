@@ -7,48 +7,73 @@ from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.rounds.plan import TRAINING, Plan
 
 RETAINED_ROUNDS = 16
-"""Past rounds that stay on disk for slower peers. A state takes about as many bytes as 16 updates of 4 bits."""
+"""The most past rounds whose updates a member keeps on disk, so that slower peers can catch up from them.
+
+A whole state takes about as many bytes as 16 updates of 4 bits a parameter.
+"""
 
 UNSAVED_ROUNDS_MAX = 16
-"""Rounds between two checkpoints, at most. A restart needs their updates, so more would add to the retained ones."""
+"""The most rounds between two checkpoints.
+
+A restart needs the updates of these rounds, so a larger number would add to the rounds that stay on disk.
+"""
 
 FORGET_EVERY = 8
-"""Rounds that are forgotten together, because the signer rewrites its journal for it."""
+"""The most rounds whose records are deleted in one batch.
+
+Batches save work, as the signer rewrites its journal for each.
+"""
 
 HOME_MODELS, HOME_SPARE_BYTES = 12, 32 * 2**20
-"""The large files of a home should take at most so many times the exchanged parameters, and these bytes."""
+"""The disk budget of a node's folder for its large files.
+
+They should take at most `HOME_MODELS` times the bytes of the exchanged parameters, plus `HOME_SPARE_BYTES`.
+"""
 
 MASKED_ROUNDS_MIN = 3
-"""Rounds for which a log with masks has room: the present one, the last one, and the updates of equivocators."""
+"""The fewest rounds for which the log of updates has room under secure aggregation.
+
+It needs room for the present round, for the last one, and for the extra updates of members that equivocate.
+"""
 
 
 def log_room(model_bytes: int, state_bytes: int, own_bytes: int) -> int:
-    """The bytes that a home has for updates while it replaces its checkpoint.
+    """Returns the bytes of a node's disk budget that remain for the log of updates,
+    even while it replaces a checkpoint.
 
-    It also holds the initial weights twice, both checkpoints, and a state on its way to or from a peer. But the log may
-    take that state's room. A joiner could never catch up if a state took longer to fetch than all retained rounds.
+    The node's folder also holds the initial weights twice, both checkpoints, and a state on its way to or from a peer.
+    But the log may take that state's room. A joiner could never catch up if a state took longer to fetch than all
+    retained rounds.
 
     Args:
-        own_bytes: of a checkpoint beside the common state, such as the optimizer's moments.
+        model_bytes: The size of the exchanged parameters.
+        state_bytes: The size of the common state.
+        own_bytes: The size of what a checkpoint holds beside the common state, such as the optimizer's moments.
     """
     free = (HOME_MODELS - 2) * model_bytes + HOME_SPARE_BYTES - 2 * (state_bytes + own_bytes)
     return max(free - state_bytes, min(free, state_bytes), 0)
 
 
 def with_room_for_masks(plan: Plan, n: int) -> Plan:
-    """The last round must stay on disk. A slower member may need its pieces while too few have the next state."""
+    """Returns the plan with its disk limit raised to hold `MASKED_ROUNDS_MIN` rounds, if updates are masked.
+
+    The last round must stay on disk, because a slower member may need its sums of masks while too few members have the
+    next state.
+    """
     if not plan.collusion or plan.log_bytes is None:
         return plan
     return replace(plan, log_bytes=max(plan.log_bytes, MASKED_ROUNDS_MIN * plan.round_bytes(n)))
 
 
 class Retention(NamedTuple):
-    """A member's disk holds the updates of at most `rounds` + `batch` rounds, the present one included.
+    """The numbers of rounds that a member keeps on disk, leaves without a checkpoint, and deletes together.
+
+    The disk holds the updates of at most `rounds` + `batch` rounds, the present one included.
 
     Args:
-        rounds: past rounds that a member keeps for slower peers.
-        unsaved: rounds between two checkpoints, at most.
-        batch: rounds that a member forgets together.
+        rounds: The number of past rounds that the member keeps for slower peers.
+        unsaved: The most rounds between two checkpoints.
+        batch: The number of rounds that the member deletes together.
     """
 
     rounds: int
@@ -57,15 +82,17 @@ class Retention(NamedTuple):
 
     @classmethod
     def of(cls, plan: Plan, committee: Committee) -> Self:
+        """Returns the retention that fits the plan's disk limit, or the default one if the plan has no limit."""
         if plan.log_bytes is None or TRAINING not in plan.update_bytes:
             return cls(RETAINED_ROUNDS, UNSAVED_ROUNDS_MAX, FORGET_EVERY)
         return cls.within(plan.log_bytes // plan.round_bytes(committee.n))
 
     @classmethod
     def within(cls, fitting: int) -> Self:
-        """For a disk with room for so many rounds.
+        """Returns the retention for a disk that has room for the updates of `fitting` rounds.
 
-        Below two, each round gets a checkpoint. The log can then drop the past round as soon as it needs the room.
+        With room for fewer than two, each round gets a checkpoint. The log can then drop the past round as soon as it
+        needs the room.
         """
         if fitting < 2:
             return cls(1, 1, 1)

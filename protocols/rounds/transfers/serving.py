@@ -1,7 +1,7 @@
 """Answers requests for updates and states, and charges each answer to the asker. A new link renews nothing.
 
 A peer gets each of the member's own updates once for free: the round needs its echo, and it needs no more to catch up.
-So it gets each piece of a masked sum that it lacks.
+Each piece of a masked sum that it lacks is free once, too.
 Every other answer costs one from the peer's budget, also if it resumes a transfer, since the member reads all bytes.
 
 Requests beyond the budget wait, and are not refused: an honest peer would not ask again. The budgets refill with each
@@ -19,19 +19,24 @@ from p2pnode.protocols.rounds.plan import Plan
 from p2pnode.protocols.rounds.transfers.budget import Budget
 
 UPDATES_MIN, UPDATES_PER_ROUND = 8, 2.0
-"""A peer's budget is so many updates and two for each faulty origin. It earns so many in a round."""
+"""The rate limit on the updates that a peer may request from this member.
+
+Its budget holds `UPDATES_MIN` updates and two more for each of the f faulty origins. It regains `UPDATES_PER_ROUND` in
+each round.
+"""
 
 STATES, STATES_PER_ROUND = 2, 1 / 16
+"""The rate limit on the states that a peer may request: the size of its budget, and what it regains in each round."""
 
 TRICKLE_BYTES_PER_S = 250_000
-"""What f peers without a budget get together, of each kind."""
+"""The bytes per second that f peers with spent budgets get together. Updates and states each have this rate."""
 
 PAUSE_MIN_S, PAUSE_MAX_S = 0.25, 300.0
-"""Limits for the time between two answers to such a peer."""
+"""The shortest and the longest time, in seconds, between two answers to a peer whose budget is spent."""
 
 
 class Held(Enum):
-    """What a member has under a digest."""
+    """The kind of data that a member can send for a digest: its state, its own update, a peer's, or a sum of masks."""
 
     STATE = auto()
     OWN_UPDATE = auto()
@@ -40,7 +45,10 @@ class Held(Enum):
 
 
 class Serving:
-    """One member's answers. `find` tells what it has for a peer now, if anything."""
+    """The part of a member that answers its peers' requests for updates and states, within a rate limit for each peer.
+
+    `find` returns what kind of data the member can send to a peer now for a round and digest, or None.
+    """
 
     def __init__(self, committee: Committee, plan: Plan, find: Callable[[PeerId, Slot, Digest], Held | None]) -> None:
         self._plan = plan
@@ -48,17 +56,21 @@ class Serving:
         self._find = find
         self._budgets = {Wait.UPDATE_BUDGET: Budget(UPDATES_MIN + 2 * committee.f), Wait.STATE_BUDGET: Budget(STATES)}
         self._given: dict[Slot, set[tuple[PeerId, Digest]]] = {}
-        """The free answers of each round."""
+        """The pairs of peer and digest that have had their one free answer, by round."""
         self._waiting: dict[PeerId, dict[tuple[Slot, Digest], int]] = {}
         """The offset of each request that waits. A peer has at most one for each update or state that is here."""
         self._timers: set[Wait] = set()
 
     @property
     def slots(self) -> set[Slot]:
-        """The rounds of which anything is kept."""
+        """Returns the rounds for which this instance keeps free answers or waiting requests in memory."""
         return {*self._given, *(slot for requests in self._waiting.values() for slot, _ in requests)}
 
     def request(self, peer: PeerId, slot: Slot, fetch: Fetch) -> list[RoundEffect]:
+        """Answers a peer's request with the data, or with `Lacks`.
+
+        A request beyond the peer's budget is queued instead.
+        """
         held = self._find(peer, slot, fetch.digest)
         if held is None:
             return [SendRound(RoundMessage(slot, Lacks(fetch.digest)), (peer,))]
@@ -78,18 +90,24 @@ class Serving:
         return [After(RoundTimer(slot, kind), seconds)]
 
     def peer_entered(self, peer: PeerId, slot: Slot) -> None:
-        """The peer no longer needs what it asked for in earlier rounds."""
+        """Drops a peer's queued requests for rounds before `slot`, which it no longer needs now that
+        it has entered `slot`.
+        """
         self._waiting[peer] = {key: offset for key, offset in self._waiting.get(peer, {}).items() if key[0] >= slot}
 
     def link_ended(self, peer: PeerId) -> None:
         self._waiting.pop(peer, None)
 
     def next_round(self) -> list[RoundEffect]:
+        """Refills all peers' budgets for a new round, and answers the queued requests that they now allow."""
         self._budgets[Wait.UPDATE_BUDGET].refill(UPDATES_PER_ROUND)
         self._budgets[Wait.STATE_BUDGET].refill(STATES_PER_ROUND)
         return self._retry()
 
     def expired(self, kind: Wait) -> list[RoundEffect]:
+        """Gives each peer one more answer of this kind after a pause, and answers the queued
+        requests that this allows.
+        """
         self._timers.discard(kind)
         self._budgets[kind].refill(1.0)
         return self._retry()

@@ -10,7 +10,11 @@ from p2pnode.protocols.rounds.transfers.downloads import Source
 
 
 def of_updates(current: Round, here: Container[Digest], connected: Collection[PeerId]) -> dict[bytes, list[Source]]:
-    """Until an update counts, only its origin is asked. Then those that signed for it follow, and then all others."""
+    """Returns the peers to ask for each update of the round that is not `here`, by digest, in the order to ask them.
+
+    Before the round is decided, only an update's origin is asked. For a decided update, the members that signed its
+    certificate follow, and then all other connected peers.
+    """
     wanted: dict[bytes, list[Source]] = {}
     choice = current.choice
     for origin, digest in current.unchecked.items() if choice is None else choice.updates:
@@ -27,7 +31,11 @@ def of_updates(current: Round, here: Container[Digest], connected: Collection[Pe
 
 
 def of_states(vouches: Vouches, me: PeerId, position: Slot, own: Digest | None, nbytes: int) -> list[Source]:
-    """The peers that vouch for a state for which an honest one does, the latest round first."""
+    """Returns the peers from which the member can fetch a common state other than its `own`, the latest round first.
+
+    It considers the rounds from `position` on, and only states that so many members announce that one of them is
+    honest.
+    """
     return [
         Source(peer, slot, state, nbytes)
         for slot in sorted({slot for slot in vouches.at.values() if slot >= position}, reverse=True)
@@ -37,5 +45,9 @@ def of_states(vouches: Vouches, me: PeerId, position: Slot, own: Digest | None, 
 
 
 def shuffled(peers: Collection[PeerId], digest: Digest, me: PeerId) -> list[PeerId]:
-    """Another order for each asker and digest. It spreads the load, and neighbours in the genesis are none here."""
+    """Returns the peers in a pseudorandom order that depends on the asking member and on the requested digest.
+
+    This spreads the load, and keeps Byzantine members that are adjacent in the genesis from always being asked in a
+    row.
+    """
     return sorted(peers, key=lambda peer: sha256(digest + me.to_bytes(2) + peer.to_bytes(2)).digest())
