@@ -1,6 +1,9 @@
+import ast
+import re
 from fractions import Fraction
 from itertools import combinations, combinations_with_replacement, product
 from math import dist, inf
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -164,6 +167,169 @@ def test_sub_rounds_are_the_fewest_that_reach_the_wanted_spread():
 def test_impossible_contraction_or_spread_is_refused(contraction, wanted):
     with pytest.raises(UsageError, match="contraction < 1"):
         sub_rounds(Fraction(contraction), Fraction(wanted))
+
+
+def test_named_counts_are_the_smallest_that_give_their_guarantees():
+    for f in range(12):
+        assert theorems.one_honest_quorum(f) == min(count for count in range(40) if count - f >= 1)
+        assert theorems.honest_majority_quorum(f) == min(count for count in range(40) if count - f > f)
+        live = [one.n for one in COMMITTEES if one.f == f and one.gather_quorum >= one.echo_quorum]
+        assert theorems.agreement_members_min(f) == min(live)
+
+
+def test_every_form_of_the_bound_for_masks_covers_the_same_committees():
+    for committee, t in product(COMMITTEES, range(1, 8)):
+        n, f = committee.n, committee.f
+        covered = n >= 2 * f + 2 * t + 1 and n >= 3 * f + t
+        assert (n >= theorems.masked_members_min(f, t)) == (f <= theorems.masked_byzantine_max(n, t)) == covered
+        if f:  # A `Bound` covers every committee without Byzantine members.
+            assert all(bound.covers(committee) for bound in theorems.masking(t)) == covered
+        if n < 16:
+            assert (t <= committee.collusion_max) == covered
+        if covered:
+            assert committee.gather_quorum >= max(committee.masked_echo_quorum(t), theorems.masked_sum_min(f, t))
+            assert theorems.hidden_shares(n, f, t) == n - 2 * f - t > 0
+
+
+def test_handover_quorum_has_enough_honest_holders_exactly_if_enough_members_stay():
+    for staying, f, next_f in product(range(1, 20), range(5), range(5)):
+        quorum, faulty = theorems.handover_quorum(staying, f, next_f), min(f, next_f)
+        assert quorum > next_f
+        is_live_and_safe = quorum <= staying - faulty and quorum - faulty > next_f
+        assert is_live_and_safe == (staying >= theorems.staying_min(f, next_f))
+
+
+ROOT = Path(__file__).parents[2]
+
+EXEMPT = {
+    "They check or study the protocols, so they must not share the protocols' mistakes.": (
+        "p2pnode/testbed/",
+        "p2pnode/cli/study/",
+    ),
+    "A robust rule cuts off or selects values by their rank. That defines the rule, and is no quorum.": (
+        "p2pnode/aggregation/",
+        "p2pnode/updates/rule.py _pre_aggregation",
+        "p2pnode/node/rounds/scores/claims.py is_better",
+    ),
+    "The probabilistic bounds of circles stay beside their proof, and committee.py points to them.": (
+        "protocols/circle.py risk",
+    ),
+    "In the algebra of masks, t is an exponent, a number of coefficients, or the size of a set.": (
+        "p2pnode/masking/proof.py evaluate",
+        "p2pnode/masking/seeds.py Mask.rho",
+        "protocols/rounds/plan.py Plan.round_bytes",
+    ),
+    "Timeouts and rate limits grow with f. They affect speed, and never safety.": (
+        "protocols/rounds/choosing.py RoundBallots._seconds",
+        "protocols/rounds/transfers/serving.py Serving.__init__",
+    ),
+    "They check the range of a setting, or give it its default.": (
+        "p2pnode/config/genesis.py Genesis.committee",
+        "p2pnode/config/recipe.py _stragglers_allowed",
+        "p2pnode/config/secure_aggregation.py resolve_collusion",
+    ),
+}
+"""Each reason, with the folders or functions that may compute with f or t for that reason."""
+
+COMMITTEE_NAMES = frozenset(vars(theorems))
+
+
+def name_of(node):
+    """Returns the name of a variable or attribute, without a sign and leading underscores."""
+    if isinstance(node, ast.UnaryOp) and isinstance(node.op, ast.USub):
+        node = node.operand
+    return (getattr(node, "id", None) or getattr(node, "attr", "")).lstrip("_")
+
+
+def is_threshold(node, names):
+    """Returns whether this expression computes with one of the names, indexes by it, or compares a count with it."""
+
+    def is_named(operand):
+        return name_of(operand) in names
+
+    def is_count(operand):
+        # `f > 0`, `new.f < old.f` and a comparison with a bound of committee.py state no threshold of their own.
+        is_bound = isinstance(operand, ast.Call) and name_of(operand.func) in COMMITTEE_NAMES
+        return not (isinstance(operand, ast.Constant) or is_named(operand) or is_bound)
+
+    match node:
+        case ast.BinOp(left, _, right) | ast.AugAssign(left, _, right):
+            return is_named(left) or is_named(right)
+        case ast.Subscript(slice=ast.Slice(lower, upper)):
+            return is_named(lower) or is_named(upper)
+        case ast.Subscript(slice=index):
+            return is_named(index)
+        case ast.Compare(left, _, others):
+            operands = [left, *others]
+        case ast.Call(ast.Name("min" | "max"), operands):
+            pass
+        case _:
+            return False
+    operands = [one for operand in operands for one in branches(operand)]
+    return any(map(is_named, operands)) and any(map(is_count, operands))
+
+
+def branches(node):
+    return [node.body, node.orelse] if isinstance(node, ast.IfExp) else [node]
+
+
+def thresholds(source, *, masks):
+    """Returns the function and the line of each threshold. `t` counts only with `masks`: elsewhere it is a step."""
+    names = {"f", "next_f", "collusion", *(["t"] if masks else [])}
+    found, pending = set(), [(ast.parse(source), ())]
+    while pending:
+        node, scope = pending.pop()
+        if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
+            scope = (*scope, node.name)
+        if is_threshold(node, names):
+            found.add((".".join(scope), node.lineno))
+        pending += [(child, scope) for child in ast.iter_child_nodes(node)]
+    return sorted(found)
+
+
+def test_no_other_module_computes_a_threshold():
+    places = [place for group in EXEMPT.values() for place in group]
+    folders = tuple(place for place in places if place.endswith("/"))
+    found = {}
+    for file in [*(ROOT / "protocols").rglob("*.py"), *(ROOT / "p2pnode").rglob("*.py")]:
+        path = file.relative_to(ROOT).as_posix()
+        if path == "protocols/committee.py" or path.startswith(folders):
+            continue
+        source = file.read_text(encoding="utf-8")
+        masks = path.startswith("p2pnode/masking/") or "collu" in source
+        # Parsing takes most of the time, and most files never name f.
+        if masks or re.search(r"(?<![a-z])f\b(?![\"'])", source):
+            found |= {f"{path} {function}": line for function, line in thresholds(source, masks=masks)}
+    unexplained = {place: line for place, line in found.items() if place not in places}
+    assert not unexplained, "give each of these thresholds a name and a reason in protocols/committee.py"
+    assert not set(places) - set(found) - set(folders), "these exemptions are no longer needed"
+
+
+@pytest.mark.parametrize(
+    "planted",
+    [
+        "enough = 2 * f + 1",
+        "enough = len(votes) > self.party.committee.f",
+        "enough = self._f < len(votes)",
+        "enough = len(votes) > (f if stalled else quorum)",
+        "enough = max(f, len(votes) // 2)",
+        "enough -= committee.f",
+        "honest = sorted(steps)[committee.f]",
+        "honest = sorted(steps)[:-f]",
+        "text = f'{n - genesis.f} sites'",
+        "enough = scheme.t + 2",
+        "enough = 2 * plan.collusion",
+    ],
+)
+def test_search_finds_a_planted_threshold(planted):
+    assert thresholds(f"class Votes:\n    def count(self):\n        {planted}", masks=True) == [("Votes.count", 3)]
+
+
+@pytest.mark.parametrize(
+    "harmless", ["len(votes) >= one_honest_quorum(f)", "f > 0", "new.f < old.f", "max(1, f)", "next_step = t + 1"]
+)
+def test_search_passes_what_is_no_threshold(harmless):
+    assert thresholds(harmless, masks=False) == []
 
 
 def trimmed_mean(f, values):
