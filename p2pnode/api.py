@@ -117,7 +117,9 @@ def fit(
         pass
     else:
         raise ConfigError(
-            "fit: this thread already runs an event loop, as notebooks do", remedy="await p2pnode.fit_async(…)"
+            "fit: this thread already runs an event loop, as notebooks do",
+            remedy="await p2pnode.fit_async(…)",
+            code="fit.event-loop-running",
         )
     optimiser = either_spelling(optimizer, optimiser)
     in_main = threading.current_thread() is threading.main_thread()  # only the main thread receives signals

@@ -21,6 +21,7 @@ class Finding:
         text: the cause, without a full stop.
         remedy: what this site's owner can do about it, if anything.
         about: the member or file that it concerns, if the check is made for several.
+        former_code: the less specific code that earlier releases gave this finding, or empty if it is unchanged.
     """
 
     code: str
@@ -28,6 +29,7 @@ class Finding:
     text: str
     remedy: str = ""
     about: str = ""
+    former_code: str = ""
 
     @classmethod
     def of(cls, code: str, verdict: Verdict, message: object, about: str = "") -> Self:
@@ -45,7 +47,8 @@ class Finding:
         return with_remedy(self.text, self.remedy)
 
     def as_json(self) -> dict[str, str]:
-        return {key: getattr(self, key) for key in ("check", "verdict", "message", "code", "text", "remedy")}
+        fields = {key: getattr(self, key) for key in ("check", "verdict", "message", "code", "text", "remedy")}
+        return fields | ({"former_code": self.former_code} if self.former_code else {})
 
     def __str__(self) -> str:
         return f"{self.message} [{self.code}]"

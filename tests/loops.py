@@ -98,5 +98,10 @@ def warnings_of(home):
     return [line["reason"] for line in map(json.loads, read_log(home.log)) if line["event"] == "not as set up"]
 
 
+def codes_of(home):
+    """The codes of the warnings that `warnings_of` returns."""
+    return [line["code"] for line in map(json.loads, read_log(home.log)) if line["event"] == "not as set up"]
+
+
 def notes_of(home):
     return [line["note"] for line in map(json.loads, read_log(home.log)) if line["event"] == "guessed"]

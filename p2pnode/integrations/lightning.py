@@ -14,10 +14,12 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 import p2pnode
+from p2pnode.errors import with_remedy
+from p2pnode.findings import Finding
 from p2pnode.integrations import options as rules
 from p2pnode.integrations.options import BestModelOption, Run
 from p2pnode.loop.entry_points import LIGHTNING
-from p2pnode.training.parameters.sharded import OTHER_SHARDS
+from p2pnode.loop.weights.live_model import OTHER_SHARDS
 
 
 def _packages() -> list[ModuleType]:
@@ -29,7 +31,7 @@ def _packages() -> list[ModuleType]:
         except Exception as error:  # a script that uses one name must run although the other is broken
             failures.append(f"{name}: {error}")
     if not found:
-        raise ModuleNotFoundError(f"{'; '.join(failures)}. Remedy: install lightning or pytorch-lightning")
+        raise ModuleNotFoundError(with_remedy("; ".join(failures), "install lightning or pytorch-lightning"))
     return list(dict.fromkeys(found))
 
 
@@ -45,7 +47,9 @@ _STAGES = {"val": "val(?:id|idation)?", "test": "test"}
 """How scripts name the metrics of a stage, before or after a separator."""
 
 _REFUSED = {
-    ".*(DeepSpeed|FSDP(?!2)).*": f"{OTHER_SHARDS}; Lightning has it in ModelParallelStrategy",
+    ".*(DeepSpeed|FSDP(?!2)).*": OTHER_SHARDS.reworded(
+        OTHER_SHARDS.text, f"{OTHER_SHARDS.remedy}; Lightning has it in ModelParallelStrategy"
+    ),
     ".*WeightAveraging": rules.OWN_WEIGHTS,
     "ModelPruning": rules.PRUNES,
 }
@@ -89,8 +93,10 @@ class P2PNodeCallback(Callback):
         if _kinds(trainer, "BaseFinetuning"):
             known["unfreeze"] = True
         judges = _kinds(trainer, "ModelCheckpoint|EarlyStopping")
-        wishes = [_wish(trainer, each) for each in judges if each.monitor not in (None, "step", "epoch")]
-        self._run = run = Run(wishes, partial(_measured, trainer) if trainer.enable_validation else None, self._options)
+        criteria = [_criterion(trainer, each) for each in judges if each.monitor not in (None, "step", "epoch")]
+        self._run = run = Run(
+            criteria, partial(_measured, trainer) if trainer.enable_validation else None, self._options
+        )
         options = known | run.options
         self.network = run.attach(LIGHTNING, pl_module, trainer.optimizers, options)
         self.network.__enter__()
@@ -119,10 +125,10 @@ class P2PNodeCallback(Callback):
         if ends:
             self._leave(None)  # so the last validation and checkpoint have the final model
         elif self.network.finished and self._steps_left <= 0 and (trainer.max_steps, trainer.max_epochs) != (-1, -1):
-            self.network.warn(  # attach could not foresee it
-                f"the network has finished its {self.network.rounds} rounds, and asks the trainer to stop before its "
-                "own end. Remedy: give the network more --steps"
-            )
+            # At its start, `attach` could not foresee that the trainer would go on for longer than the network.
+            rounds = self.network.rounds
+            text = f"the network has finished its {rounds} rounds, and asks the trainer to stop before its own end"
+            self.network._warn(Finding("attach.trainer-stopped", "note", text, remedy="give the network more --steps"))
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self.on_train_epoch_end(trainer, pl_module)
@@ -137,7 +143,7 @@ class P2PNodeCallback(Callback):
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._leave(None)
         late = [each for each in self._keepers(trainer) if each._last_global_step_saved < trainer.global_step]
-        self._run.compare({_wish(trainer, each).option: rules.UNSAVED for each in late})
+        self._run.compare({_criterion(trainer, each).option: rules.UNSAVED for each in late})
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         self._leave(type(exception))
@@ -157,7 +163,7 @@ class P2PNodeCallback(Callback):
         """Once the network has ended with its best model: the checkpoints for which that is the best one."""
         if self.network is None or self.network.best_round is None or not self.network.finished:
             return []
-        return [each for each in _kinds(trainer, "ModelCheckpoint") if self._run.judges_by(_wish(trainer, each))]
+        return [each for each in _kinds(trainer, "ModelCheckpoint") if self._run.judges_by(_criterion(trainer, each))]
 
     def _leave(self, error: type[BaseException] | None) -> None:
         if self._attached and self.network is not None:
@@ -172,7 +178,7 @@ def _kinds(trainer: Trainer, kind: str) -> list[Any]:
     return [each for each in parts if any(re.fullmatch(kind, one.__name__) for one in type(each).__mro__)]
 
 
-def _wish(trainer: Trainer, judge: Any) -> BestModelOption:
+def _criterion(trainer: Trainer, judge: Any) -> BestModelOption:
     """That of an `EarlyStopping` or a `ModelCheckpoint`."""
     option, metric = f"{type(judge).__name__}(monitor={judge.monitor!r})", _name(judge.monitor, "val")
     if hasattr(judge, "patience"):
@@ -180,7 +186,7 @@ def _wish(trainer: Trainer, judge: Any) -> BestModelOption:
     return BestModelOption(option, metric, judge.mode == "max", asks=metric == "loss")
 
 
-def _limits(trainer: Trainer, run: Run) -> dict[str, str | bool | None]:
+def _limits(trainer: Trainer, run: Run) -> dict[str, Finding | bool | None]:
     """The other options that a network may not honour, with the reason if this one does not."""
     network, stoppers, patience = run.network, _kinds(trainer, "EarlyStopping"), run.stops_together and rules.PATIENCE
     plateau = any(config.reduce_on_plateau for config in trainer.lr_scheduler_configs)

@@ -1,11 +1,12 @@
 """Honours a trainer's options, or names them.
 
-A callback reads the script's wishes from its options alone, and asks a new network for them. After entering, it
+A callback reads the trainer's options, and asks a new network to follow them. After entering, it
 compares them with what the network does. Each option that is not honoured is reported once, by its own name.
 """
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -13,23 +14,92 @@ from torch import nn
 
 import p2pnode
 from p2pnode.errors import ConfigError
+from p2pnode.findings import Finding
 from p2pnode.loop.entry_points import EntryPoint
 from p2pnode.loop.stopping_options import StoppingOptions
 
-OWN_WEIGHTS = "it keeps weights of its own, which the node cannot set. Remedy: train without it"
-PRUNES = "it changes the layers, which the genesis fixes. Remedy: prune before or after the training"
-TRIALS = "each trial would continue the same network. Remedy: search without P2PNodeCallback, or start a network each"
-RESUMES = "it restores optimizer and schedule, but the weights are the network's. Remedy: none after a restart"
-STEPS = "it changes the number of steps, but not the network's rounds. Remedy: give P2PNodeCallback the true steps="
-SHRINKS = "smaller batches need more steps than the network may have. Remedy: create it with a batch size that fits"
-STOPS_ALONE = "it stops only this site, which then waits for the others. Remedy: limit the network by --steps"
-PATIENCE = "the network stops by its patience alone, and any gain counts. Remedy: remove it, and adjust the patience"
-PLATEAU = "it follows the last round's model, not this site's weights. Remedy: give P2PNodeCallback show_common=False"
-UNSAVED = "it has not saved the network's best model. Remedy: use the module as fit leaves it, or p2pnode export"
-_LAST = "the network certifies its last model, and each site chooses alone. Remedy: create the network with --keep-best"
-_ALL_ROUNDS = "the network takes all its rounds, and this site stops alone. Remedy: create it with --stop-after"
-_UNSCORED = "the network has no score for it. Remedy: monitor a metric of the validation; in Lightning, name it val_…"
-_BY_LOSS = 'the network judges by {}. Remedy: monitor that, or give P2PNodeCallback evaluate= with yours as "loss"'
+# `refuse` raises copies of these errors, and begins the text of each with the name of the option.
+OWN_WEIGHTS = ConfigError(
+    "it keeps weights of its own, which the node cannot set",
+    remedy="train without it",
+    code="trainer.keeps-own-weights",
+)
+PRUNES = ConfigError(
+    "it changes the layers, which the genesis fixes", remedy="prune before or after the training", code="trainer.prunes"
+)
+TRIALS = ConfigError(
+    "each trial would continue the same network",
+    remedy="search without P2PNodeCallback, or start a network each",
+    code="trainer.searches-hyperparameters",
+)
+
+# `Run.compare` gives these warnings, and begins the text of each with the name of the option.
+RESUMES = Finding(
+    "attach.checkpoint-weights-replaced",
+    "note",
+    "it restores optimizer and schedule, but the weights are the network's",
+    remedy="none after a restart",
+)
+STEPS = Finding(
+    "attach.steps-unforeseen",
+    "note",
+    "it changes the number of steps, but not the network's rounds",
+    remedy="give P2PNodeCallback the true steps=",
+)
+SHRINKS = Finding(
+    "attach.batch-size-reduced",
+    "note",
+    "smaller batches need more steps than the network may have",
+    remedy="create it with a batch size that fits",
+)
+STOPS_ALONE = Finding(
+    "attach.stops-alone",
+    "note",
+    "it stops only this site, which then waits for the others",
+    remedy="limit the network by --steps",
+)
+PATIENCE = Finding(
+    "attach.stopping-option-ignored",
+    "note",
+    "the network stops by its patience alone, and any gain counts",
+    remedy="remove it, and adjust the patience",
+)
+PLATEAU = Finding(
+    "attach.schedule-follows-common-model",
+    "note",
+    "it follows the last round's model, not this site's weights",
+    remedy="give P2PNodeCallback show_common=False",
+)
+UNSAVED = Finding(
+    "attach.best-not-saved",
+    "note",
+    "it has not saved the network's best model",
+    remedy="use the module as fit leaves it, or p2pnode export",
+)
+_LAST = Finding(
+    "attach.best-not-kept",
+    "note",
+    "the network certifies its last model, and each site chooses alone",
+    remedy="create the network with --keep-best",
+)
+_ALL_ROUNDS = Finding(
+    "attach.no-early-stopping",
+    "note",
+    "the network takes all its rounds, and this site stops alone",
+    remedy="create it with --stop-after",
+)
+_UNSCORED = Finding(
+    "attach.metric-not-scored",
+    "note",
+    "the network has no score for it",
+    remedy="monitor a metric of the validation; in Lightning, name it val_…",
+)
+_BY_LOSS = Finding(
+    "attach.judged-by-other-metric",
+    "note",
+    "the network judges by {}",
+    remedy='monitor that, or give P2PNodeCallback evaluate= with yours as "loss"',
+)
 
 
 class BestModelOption(NamedTuple):
@@ -45,11 +115,11 @@ class BestModelOption(NamedTuple):
     asks: bool = True
 
 
-def refuse(options: Mapping[str, str | bool | None]) -> None:
+def refuse(options: Mapping[str, ConfigError | bool | None]) -> None:
     """Raise `ConfigError` for the first option that has a reason."""
     for option, reason in options.items():
-        if reason:
-            raise ConfigError(f"{option}: {reason}")
+        if isinstance(reason, ConfigError):
+            raise reason.reworded(f"{option}: {reason.text}")
 
 
 class Run:
@@ -63,27 +133,30 @@ class Run:
     network: p2pnode.Network
 
     def __init__(
-        self, wishes: Sequence[BestModelOption], measure: Callable[[], dict[str, Any]] | None, given: Mapping[str, Any]
+        self,
+        criteria: Sequence[BestModelOption],
+        measure: Callable[[], dict[str, Any]] | None,
+        given: Mapping[str, Any],
     ) -> None:
-        asking = [wish for wish in wishes if wish.asks and wish.metric]
+        asking = [criterion for criterion in criteria if criterion.asks and criterion.metric]
         self.options: dict[str, Any] = {
             "evaluate": None if measure is None else partial(self._score, measure),
-            "keep_best": any(wish.patience is None for wish in asking),
-            "patience": min((wish.patience for wish in asking if wish.patience), default=None),
+            "keep_best": any(criterion.patience is None for criterion in asking),
+            "patience": min((criterion.patience for criterion in asking if criterion.patience), default=None),
             **given,
         }
         self.shows, self._scores = given.get("show_common", True), self.options["evaluate"] is not None
-        self._wishes, self._given, self.named = wishes, given, set[str]()
+        self._criteria, self._given, self.named = criteria, given, set[str]()
         self._judge: BestModelOption | None = None  # before the first score, and with the user's own function
         self._showing = ExitStack()
 
     def attach(
         self, entry: EntryPoint, model: nn.Module, optimizers: Sequence[object], options: Mapping[str, Any]
     ) -> p2pnode.Network:
-        """The network to enter. It reports only the wishes that the user has given it; `compare` names the others."""
+        """The network to enter. It reports only the options that the user has given it; `compare` names the others."""
         self.network = p2pnode.attach(model, None, **options)
-        wishes = StoppingOptions(self._given.get("keep_best", False), self._given.get("patience"))
-        self.network._serve_callback(entry, wishes, optimizers)
+        stopping = StoppingOptions(self._given.get("keep_best", False), self._given.get("patience"))
+        self.network._serve_callback(entry, stopping, optimizers)
         return self.network
 
     @property
@@ -95,17 +168,19 @@ class Run:
         """Whether a validation after every so many steps gets other weights than those that the site has trained."""
         return self.shows and (not steps or steps % max(1, self.network.local_steps) > 0)
 
-    def judges_by(self, wish: BestModelOption) -> bool:
-        """Whether this site's scores are the metric of this wish, as far as known."""
-        judge = self._judge or wish
-        return wish.metric is not None and (wish.metric, wish.higher) == (judge.metric, judge.higher)
+    def judges_by(self, criterion: BestModelOption) -> bool:
+        """Whether this site's scores are the metric of this criterion, as far as known."""
+        judge = self._judge or criterion
+        return criterion.metric is not None and (criterion.metric, criterion.higher) == (judge.metric, judge.higher)
 
-    def compare(self, options: Mapping[str, str | bool | None] | None = None) -> None:
-        """Name the wishes that the network does not follow, and those of these options that have a reason."""
-        for option, reason in ({wish.option: self._unmet(wish) for wish in self._wishes} | dict(options or {})).items():
-            if reason and option not in self.named:
+    def compare(self, options: Mapping[str, Finding | bool | None] | None = None) -> None:
+        """Name the criteria that the network does not follow, and those of these options that have a reason."""
+        for option, reason in (
+            {criterion.option: self._unmet(criterion) for criterion in self._criteria} | dict(options or {})
+        ).items():
+            if isinstance(reason, Finding) and option not in self.named:
                 self.named.add(option)
-                self.network.warn(f"{option}: {reason}")
+                self.network._warn(replace(reason, text=f"{option}: {reason.text}"))
 
     def show_common(self) -> None:
         """The model is the common one until `show_own`."""
@@ -115,29 +190,32 @@ class Run:
     def show_own(self) -> None:
         self._showing.close()
 
-    def _unmet(self, wish: BestModelOption) -> str | None:
-        if wish.metric is None or not self._scores:
+    def _unmet(self, criterion: BestModelOption) -> Finding | None:
+        if criterion.metric is None or not self._scores:
             return _UNSCORED
-        if not (self.network.keeps_best if wish.patience is None else self.network.stops_early):
-            return _LAST if wish.patience is None else _ALL_ROUNDS
-        return None if self._judge is None or self.judges_by(wish) else _BY_LOSS.format(self._judge.metric)
+        if not (self.network.keeps_best if criterion.patience is None else self.network.stops_early):
+            return _LAST if criterion.patience is None else _ALL_ROUNDS
+        if self._judge is None or self.judges_by(criterion):
+            return None
+        return replace(_BY_LOSS, text=_BY_LOSS.text.format(self._judge.metric))
 
     def _score(self, measure: Callable[[], dict[str, Any]], _: object) -> dict[str, Any] | None:
         """The validation's metrics. Without a loss, the first monitored one serves as that."""
         try:
             metrics = measure()
         except Exception as error:  # the script itself may never evaluate, or only a trained model
-            text = f"the evaluation for a score of the network failed: {error!r}. Remedy: let it run at any time"
-            self.network.warn(text)
+            text = f"the evaluation for a score of the network failed: {error!r}"
+            self.network._warn(Finding("attach.evaluation-failed", "note", text, remedy="let it run at any time"))
             metrics = {}
-        judges = (BestModelOption("", "loss", higher=False), *self._wishes)
+        judges = (BestModelOption("", "loss", higher=False), *self._criteria)
         self._judge = judge = next((each for each in judges if each.metric in metrics), None)
         self._scores = judge is not None
         if judge is None or judge.metric is None:
             return None
         if judge.metric != "loss":
             shown = f"-{judge.metric}" if judge.higher else judge.metric
-            self.network.warn(f'the validation has no loss, so the network judges by {shown}, and calls that "loss"')
+            text = f'the validation has no loss, so the network judges by {shown}, and calls that "loss"'
+            self.network._warn(Finding("attach.validation-without-loss", "note", text))
         return {**metrics, "loss": float(metrics[judge.metric]) * (-1 if judge.higher else 1)}
 
 

@@ -20,17 +20,19 @@ from transformers import (
 )
 
 import p2pnode
-from p2pnode.errors import P2PNodeError
+from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.integrations import options as rules
 from p2pnode.integrations.options import BestModelOption, Run
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.entry_points import TRANSFORMERS
+from p2pnode.loop.weights.live_model import OTHER_SHARDS
 from p2pnode.training.parameters.normalisation import norm_layers, set_modes
-from p2pnode.training.parameters.sharded import OTHER_SHARDS, is_gathering
+from p2pnode.training.parameters.sharded import is_gathering
 
-_NO_FSDP2 = (
-    "Trainer uses FSDP 1 here, which the node cannot gather, or has found no GPU to shard on. Remedy: on GPUs, choose "
-    "version 2 in fsdp_config or in `accelerate config`. On the CPU, leave out fsdp"
+_NO_FSDP2 = ConfigError(
+    "Trainer uses FSDP 1 here, which the node cannot gather, or has found no GPU to shard on",
+    remedy="on GPUs, choose version 2 in fsdp_config or in `accelerate config`. On the CPU, leave out fsdp",
+    code="trainer.no-fsdp2",
 )
 
 _training: dict[Path | None, "P2PNodeCallback"] = {}
@@ -77,7 +79,7 @@ class P2PNodeCallback(TrainerCallback):
         self._stoppers = [each for each in others if isinstance(each, EarlyStoppingCallback)]
         evaluates = trainer is not None and (trainer.eval_dataset is not None or args.eval_strategy != "no")
         measure = partial(_evaluated, trainer) if trainer and evaluates else None
-        run = Run(_wishes(args, state, self._stoppers), measure, self._options)
+        run = Run(_criteria(args, state, self._stoppers), measure, self._options)
         shrunk = args.auto_find_batch_size and (state.train_batch_size or 0) < args.train_batch_size
         run.named, self._run = self._run.named if shrunk else set(), run  # the trainer begins again after each try
         network = self._enter(given["model"], given.get("optimizer"), known | run.options)
@@ -178,7 +180,7 @@ def _running_trainer() -> Trainer | None:
     return None if frame is None else frame.f_locals["self"]
 
 
-def _wishes(
+def _criteria(
     args: TrainingArguments, state: TrainerState, stoppers: list[EarlyStoppingCallback]
 ) -> list[BestModelOption]:
     metric, higher = (args.metric_for_best_model or "loss").removeprefix("eval_"), bool(args.greater_is_better)

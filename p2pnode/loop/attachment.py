@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
+from p2pnode.findings import Finding
 from p2pnode.loop import environment
 from p2pnode.loop.background.node_thread import NodeThread
 from p2pnode.loop.distributed.ranks import explain_lost_rank
@@ -24,10 +25,11 @@ from p2pnode.loop.guesses.copies import Copies
 from p2pnode.loop.guesses.unfreezing import Unfreeze
 from p2pnode.loop.probing.probe import Probe
 from p2pnode.loop.site import Position, State
-from p2pnode.loop.steps import NOT_ENTERED, allow_steps, checked, refuse_next_step
+from p2pnode.loop.steps import allow_steps, checked, not_entered, refuse_next_step
 from p2pnode.loop.stopping_options import StoppingOptions
 from p2pnode.loop.weights.live_model import LiveModel
 from p2pnode.monitoring.levels import Console
+from p2pnode.monitoring.log import NOT_AS_SET_UP
 from p2pnode.node.runtime.status import Result
 from p2pnode.sitedata.loop_data import LoopData
 from p2pnode.sitedata.statistics import Scaler
@@ -102,35 +104,42 @@ def attach(
             "home is missing",
             remedy=f"set {environment.HOME} or home= to a folder from `p2pnode init`, or try the script with `p2pnode "
             "testnet -- python SCRIPT`",
+            code="attach.no-home",
         )
     for name, value in (("steps", steps), ("samples", samples), ("patience", patience)):
         if value is not None and (not isinstance(value, int) or value < 1):
-            raise ConfigError(f"{name} = {value!r}: not a positive integer", remedy="give one, or leave it out")
+            raise ConfigError(
+                f"{name} = {value!r}: not a positive integer",
+                remedy="give one, or leave it out",
+                code="argument.not-a-positive-integer",
+            )
     if evaluate is not None and not callable(evaluate):
         raise ConfigError(
-            f"evaluate: a {type(evaluate).__name__}", remedy="give the function itself, without calling it"
+            f"evaluate: a {type(evaluate).__name__}",
+            remedy="give the function itself, without calling it",
+            code="evaluate.not-a-function",
         )
     place = Home(Path(folder).absolute())
     live = LiveModel(model, personal, place.path if place.path.is_dir() else Path(gettempdir()))  # on another machine
     counted = None if optimizer is None else checked(optimizer, live.module)
     shown = None if data is None else LoopData(data)
     samples = samples or (None if shown is None else len(shown))
-    wishes, options = StoppingOptions(keep_best, patience), Options(evaluate, unfreeze, copies, show_common)
+    stopping, options = StoppingOptions(keep_best, patience), Options(evaluate, unfreeze, copies, show_common)
     attached = None if counted is None else weakref.ref(counted)
     if environment.PROBE in os.environ:
-        probe = partial(Probe, place, live, int(os.environ[environment.PROBE]), steps, shown, wishes)
+        probe = partial(Probe, place, live, int(os.environ[environment.PROBE]), steps, shown, stopping)
         return Network(
             Exchange(live, attached, place, probe, options._replace(evaluate=None)), counted, StoppingOptions()
         )
     node = partial(NodeThread, place, live, steps, samples, console, shown)
-    return Network(Exchange(live, attached, place, node, options), counted, wishes)
+    return Network(Exchange(live, attached, place, node, options), counted, stopping)
 
 
 class Network:
     """A training loop's view of its network. `attach` returns it, for one `with` block."""
 
-    def __init__(self, exchange: Exchange, optimizer: Optimizer | None, wishes: StoppingOptions) -> None:
-        self._exchange, self._optimizer, self._wishes = exchange, optimizer, wishes
+    def __init__(self, exchange: Exchange, optimizer: Optimizer | None, stopping: StoppingOptions) -> None:
+        self._exchange, self._optimizer, self._stopping = exchange, optimizer, stopping
         self._entered = False
         if optimizer is not None:
             refuse_next_step(optimizer)
@@ -148,6 +157,7 @@ class Network:
                 "network.scaler: there are no common statistics",
                 remedy=f"create the network with --standardize, give {entry.name}(…, data=features), and use it "
                 f"inside {entry.end}",
+                code="attach.no-common-statistics",
             )
         self._exchange.scaler_used = True
         return scaler
@@ -160,7 +170,7 @@ class Network:
             P2PNodeError: if a loop would wait for it for ever: before the block, or inside it after the node failed.
         """
         if not self._entered:
-            raise ConfigError(NOT_ENTERED)
+            raise not_entered()
         self._exchange.will_ask = goes_on = self._position.state != State.FINISHED
         if self._exchange.inside and goes_on:
             self._exchange.require_running()
@@ -186,8 +196,8 @@ class Network:
         """Whether the model is the network's now: right after a round, or while it is shown for validation."""
         if self._evaluated is not None:
             return bool(self._evaluated.common)
-        moved = not self._exchange.view.common and self._position.state != State.FINISHED
-        return not moved and not self._exchange.watch.changed
+        moved = not self._exchange.swapper.common and self._position.state != State.FINISHED
+        return not moved and not self._exchange.changes.changed
 
     @property
     def score_every(self) -> int:
@@ -225,7 +235,7 @@ class Network:
     @property
     def result(self) -> Result | None:
         """An object with the keys of `result.json` as attributes; None before the end, and at other ranks than 0."""
-        return self._exchange.site.result
+        return self._exchange.backend.result
 
     def step(self, *optimizers: Optimizer) -> None:
         """Count an optimizer step, and exchange the model if it ends a round. Only for `attach(model, None)`.
@@ -238,7 +248,11 @@ class Network:
             P2PNodeError: if the node failed.
         """
         if self._exchange.attached is not None:
-            raise ConfigError("network.step: the optimizer's steps are counted already", remedy="remove this call")
+            raise ConfigError(
+                "network.step: the optimizer's steps are counted already",
+                remedy="remove this call",
+                code="attach.steps-counted-twice",
+            )
         self._exchange.step(optimizers)
 
     def common_model(self) -> AbstractContextManager[None]:
@@ -251,7 +265,7 @@ class Network:
 
     def warn(self, text: str) -> None:
         """Warn once, in the node's log and on the terminal, that the run is not as the script set it up."""
-        self._exchange.site.warn(text)
+        self._warn(Finding(NOT_AS_SET_UP, "note", text))
 
     def report(self, **metrics: SupportsFloat) -> None:
         """Show your evaluation, such as `accuracy=` and `loss=`, in the node's status. It stays at this site.
@@ -262,14 +276,13 @@ class Network:
         Raises:
             RunFailed: if the final model's `loss` is not finite.
         """
-        if self._position.state == State.FINISHED and self._exchange.watch.changed:
-            self.warn(
-                "the model is no longer the network's final one, so its metrics are not in the result. Remedy: report "
-                "before you load other weights, cast them, or train on"
-            )
+        if self._position.state == State.FINISHED and self._exchange.changes.changed:
+            text = "the model is no longer the network's final one, so its metrics are not in the result"
+            remedy = "report before you load other weights, cast them, or train on"
+            self._warn(Finding("attach.metrics-not-of-final-model", "note", text, remedy))
         else:
             plain = {name: value.detach() if isinstance(value, Tensor) else value for name, value in metrics.items()}
-            self._exchange.site.report({name: float(value) for name, value in plain.items()})
+            self._exchange.backend.report({name: float(value) for name, value in plain.items()})
 
     def score(self, **metrics: SupportsFloat) -> bool:
         """Hand in your own evaluation, as `evaluate` would return it. Returns whether the model is the `common` one.
@@ -283,33 +296,41 @@ class Network:
         score, common = score_of(metrics, "network.score"), self.common
         if common and self._position.state == State.TRAINS and self._evaluated is None:
             self._exchange.position = self._position._replace(score_due=False)
-            self._exchange.site.hand_in(self.round, score)
+            self._exchange.backend.hand_in(self.round, score)
         if self._evaluated is None:
             self.report(loss=score.loss, **score.metrics)
         return common
 
-    def _serve_callback(self, entry: EntryPoint, wishes: StoppingOptions, optimizers: Sequence[object]) -> None:
+    def _warn(self, warning: Finding) -> None:
+        """Log one of p2pnode's own warnings once, with its code. The callbacks of trainers use this, too."""
+        self._exchange.backend.warn(warning)
+
+    def _serve_callback(self, entry: EntryPoint, stopping: StoppingOptions, optimizers: Sequence[object]) -> None:
         """Before a callback enters: address its user in remedies, and report only these wishes.
 
         Raises:
             ConfigError: if an optimizer of the trainer has parameters outside the model. So the command that creates
                 a network from the script refuses it, too.
         """
-        self._exchange.model.entry, self._wishes = entry, wishes
+        self._exchange.model.entry, self._stopping = entry, stopping
         self._exchange.model.shards.reshard()  # a validation may have left gathered weights in the place of the shards
         for optimizer in optimizers:
             self._exchange.checked(optimizer)
 
     def __enter__(self) -> Self:
         if self._entered:
-            raise ConfigError("attach: its result serves one with block", remedy="call p2pnode.attach again")
+            raise ConfigError(
+                "attach: its result serves one with block",
+                remedy="call p2pnode.attach again",
+                code="attach.entered-twice",
+            )
         if self._optimizer is not None:
             allow_steps(self._optimizer)
         self._entered = True
         self._exchange.enter()
         self._optimizer = None  # a script that lets go of it has replaced it
-        for text in self._wishes.unmet(keeps_best=self.keeps_best, stops_early=self.stops_early):
-            self.warn(text)
+        for warning in self._stopping.unmet(keeps_best=self.keeps_best, stops_early=self.stops_early):
+            self._warn(warning)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None = None, *_: object) -> None:

@@ -16,6 +16,7 @@ from torch.utils.data import WeightedRandomSampler
 from p2pnode.config.class_shares import AGREED, FLOOR, IN_A_SCRIPT, NOT_IN_A_LOOP
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
+from p2pnode.findings import Finding
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.sitedata.class_counts import CommonCounts
 from p2pnode.sitedata.label_skew import EQUAL_SHARES
@@ -73,12 +74,18 @@ def balance(
         ConfigError: if the labels are not classes, or the first call comes after `attach`.
     """
     if draws is not None and (not isinstance(draws, int) or draws < 1):
-        raise ConfigError(f"draws = {draws!r}: not a positive integer", remedy="give one, or leave it out")
+        raise ConfigError(
+            f"draws = {draws!r}: not a positive integer",
+            remedy="give one, or leave it out",
+            code="argument.not-a-positive-integer",
+        )
     try:
         numbers = labels if isinstance(labels, Tensor) else torch.from_numpy(np.array(labels, np.float64))
     except (TypeError, ValueError):
         raise ConfigError(
-            "labels: not numbers", remedy="number the classes from 0, by one list of names for all sites"
+            "labels: not numbers",
+            remedy="number the classes from 0, by one list of names for all sites",
+            code="balance.labels-not-numbers",
         ) from None
     correction = Balance(require_classes(numbers))
     if hasattr(_last, "attached"):
@@ -86,6 +93,7 @@ def balance(
             raise ConfigError(
                 "p2pnode.balance: the node has started without the counts of labels",
                 remedy="call it before attach, or before the trainer's train or fit",
+                code="balance.called-too-late",
             )
         correction.shares = (lambda: first.present_shares() or ()) if callable(first.shares) else first.shares
         correction.floor = first.floor
@@ -119,22 +127,26 @@ def require_active(genesis: Genesis) -> Balance | None:
     """
     if genesis.training.balance and active() is None:
         raise ConfigError(
-            f"balance: the network corrects for skewed labels, but {NOT_IN_A_LOOP}", remedy=f"{IN_A_SCRIPT}"
+            f"balance: the network corrects for skewed labels, but {NOT_IN_A_LOOP}",
+            remedy=IN_A_SCRIPT,
+            code="balance.not-called",
         )
     return active()
 
 
-def join(correction: Balance | None, genesis: Genesis, warn: Callable[[str], None]) -> Opening | None:
+def join(correction: Balance | None, genesis: Genesis, warn: Callable[[Finding], None]) -> Opening | None:
     """Give the script's loss the shares of this network. Returns its part in the opening round, if they are agreed."""
     if correction is None:
         return None
     shares, correction.floor = genesis.training.class_shares, genesis.training.balance_floor or FLOOR
     if shares == AGREED:
-        counts = CommonCounts(correction.counts.tolist(), warn)
+        counts = CommonCounts(
+            correction.counts.tolist(), lambda doubt: warn(Finding.of("attach.class-counts-limited", "note", doubt))
+        )
         correction.shares = counts.shares
         return counts
     if shares is None:
-        warn(EQUAL_SHARES)
+        warn(Finding.of("attach.class-shares-unknown", "note", EQUAL_SHARES))
     correction.shares = shares if isinstance(shares, tuple) else None
     return None
 
@@ -159,8 +171,9 @@ def share(ranks: Ranks) -> None:
         correction.floor, correction.shares = shared[0], (lambda: shared[1:]) if shared[1:] else None
 
 
-def unused() -> list[str]:
+def unused() -> list[Finding]:
     """A warning if the script has trained without the loss that it asked for."""
     if (correction := active()) is None or correction.was_used:
         return []
-    return ["balance: the loop does not use its loss, so the model learns wrong shares. Remedy: train with that loss"]
+    text = "balance: the loop does not use its loss, so the model learns wrong shares"
+    return [Finding("attach.balanced-loss-unused", "note", text, remedy="train with that loss")]

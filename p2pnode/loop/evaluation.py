@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import describe_error
+from p2pnode.findings import Finding
 from p2pnode.loop.distributed.ranks import Ranks, saying_if_late
 from p2pnode.loop.site import Position, State
 from p2pnode.loop.weights.live_model import LiveModel, marks_of
@@ -29,7 +30,7 @@ _ALONE = "the other ranks may wait for this one's shards until their process gro
 _BUFFER_MAX = 2**20
 """Numbers in a buffer that is copied. Running statistics have fewer, and quantized weights need no copy."""
 
-_FORM = 'Remedy: return numbers by name, such as {"loss": 0.31, "accuracy": 0.9}'
+_FORM = 'return numbers by name, such as {"loss": 0.31, "accuracy": 0.9}'
 
 
 def measure(evaluate: Evaluate, module: nn.Module) -> Score | None:
@@ -42,8 +43,11 @@ def measure(evaluate: Evaluate, module: nn.Module) -> Score | None:
         with _undisturbed(module), torch.no_grad():
             found = evaluate(module.eval())
     except Exception as error:
-        remedy = "Remedy: let it take the model; if it needs gradients, use torch.enable_grad() in it"
-        raise ConfigError(f"evaluate: it fails: {describe_error(error)}. {remedy}") from error
+        raise ConfigError(
+            f"evaluate: it fails: {describe_error(error)}",
+            remedy="let it take the model; if it needs gradients, use torch.enable_grad() in it",
+            code="evaluate.failed",
+        ) from error
     return None if found is None else score_of(found, "evaluate")
 
 
@@ -54,10 +58,12 @@ def score_of(found: object, source: str) -> Score:
         ConfigError: naming the source, if there is no loss.
     """
     if not isinstance(found, Mapping):
-        raise ConfigError(f"{source}: it returns a {type(found).__name__}. {_FORM}")
+        raise ConfigError(f"{source}: it returns a {type(found).__name__}", remedy=_FORM, code="evaluate.no-loss")
     numbers = {str(name): number for name, value in found.items() if (number := _number(value)) is not None}
     if "loss" not in numbers:
-        raise ConfigError(f'{source}: no single number is named "loss" among {list(found)}. {_FORM}')
+        raise ConfigError(
+            f'{source}: no single number is named "loss" among {list(found)}', remedy=_FORM, code="evaluate.no-loss"
+        )
     loss, samples = numbers.pop("loss"), numbers.pop("samples", 0)
     return Score(loss, round(samples) if 1 <= samples < 2**32 else None, numbers)
 
@@ -95,6 +101,12 @@ def _undisturbed(module: nn.Module) -> Iterator[None]:
         torch.clear_autocast_cache()  # it would hold weights without gradients
 
 
+def _lost_score(error: ConfigError) -> Finding:
+    """Return the warning that an evaluation has failed with this error, and that the training goes on."""
+    remedy = f"{error.remedy}. The training goes on without this score"
+    return Finding("attach.evaluation-failed", "note", error.text, remedy)
+
+
 class Evaluator:
     """Calls the function at all ranks, as it may use collectives. The result of rank 0 counts.
 
@@ -106,7 +118,9 @@ class Evaluator:
         latest: the score of the latest call.
     """
 
-    def __init__(self, evaluate: Evaluate | None, model: LiveModel, ranks: Ranks, warn: Callable[[str], None]) -> None:
+    def __init__(
+        self, evaluate: Evaluate | None, model: LiveModel, ranks: Ranks, warn: Callable[[Finding], None]
+    ) -> None:
         self._evaluate, self._model, self._ranks, self._warn = evaluate, model, ranks, warn
         self.running: Position | None = None
         self.latest: Score | None = None
@@ -122,7 +136,7 @@ class Evaluator:
         self._ranks.tensors(self._model.changing if self.entered else self._model.everything)
         score, error = self._call(position)
         if error is not None and self.entered:
-            self._warn(f"{error}. The training goes on without this score")
+            self._warn(_lost_score(error))
         elif error is not None and position.common:
             self._postponed = position, self._model.snapshot(self._model.changing)
         return score
@@ -145,14 +159,16 @@ class Evaluator:
         if error is not None and not position.round:
             raise error
         if error is not None:
-            self._warn(f"{error}. The training goes on without this score")
+            self._warn(_lost_score(error))
         return None if score is None else (position.round, score)
 
     def _call(self, position: Position) -> tuple[Score | None, ConfigError | None]:
         """All ranks have an error if rank 0 has one."""
         if self._evaluate is None:
             remedy = f"give it to {self._model.entry.name} at every rank"
-            raise ConfigError("evaluate: only rank 0 has this function", remedy=f"{remedy}")
+            raise ConfigError(
+                "evaluate: only rank 0 has this function", remedy=remedy, code="evaluate.only-at-first-rank"
+            )
         self.running, score, error, exchanged = position, None, None, self._model.exchanged
         before, marks = self._model.snapshot(exchanged if self._may_write else []), marks_of(exchanged)
         try:
@@ -165,13 +181,15 @@ class Evaluator:
             self._may_write = error is not None or marks != marks_of(exchanged)  # as a constraint in `forward` does
             before.restore()
         if score is not None and position.common and not position.round and not math.isfinite(score.loss):
-            self._warn(
-                f"evaluate: the loss of the initial model is {score.loss}, and such a final one fails the run. Remedy: "
-                "check that this site has held-out data, and that they have no NaN"
-            )
+            text = f"evaluate: the loss of the initial model is {score.loss}, and such a final one fails the run"
+            remedy = "check that this site has held-out data, and that they have no NaN"
+            self._warn(Finding("attach.initial-loss-not-finite", "note", text, remedy))
         with saying_if_late(f"{_ALONE}: {error}") if error and self._model.shards else nullcontext():
             [failed] = self._ranks.numbers(error is not None)
-        return score, (error or ConfigError("evaluate: it fails", remedy="see the error of rank 0")) if failed else None
+        return score, (
+            error
+            or ConfigError("evaluate: it fails", remedy="see the error of rank 0", code="evaluate.failed-at-first-rank")
+        ) if failed else None
 
 
 class LoopExaminer:

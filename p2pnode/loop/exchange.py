@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
+from copy import copy
 from functools import partial
 from typing import NamedTuple
 
@@ -11,6 +12,7 @@ from torch.optim import Optimizer
 from p2pnode.config.site.home import Home
 from p2pnode.errors import EXIT_GOOD, ConfigError, P2PNodeError
 from p2pnode.extensions.user_code import script_line
+from p2pnode.findings import Finding
 from p2pnode.loop import balancing, hooks
 from p2pnode.loop.checks import CHECKS, repeats
 from p2pnode.loop.distributed.ranks import RankEnded, Ranks
@@ -47,17 +49,18 @@ class Exchange:
     """
 
     def __init__(
-        self, model: LiveModel, attached: Attached, home: Home, make_site: Callable[[], Backend], options: Options
+        self, model: LiveModel, attached: Attached, home: Home, make_backend: Callable[[], Backend], options: Options
     ) -> None:
         self.model, self.attached, self._home, self._options = model, attached, home, options
-        self.site, self._make_site, self._termination = Backend(), make_site, Termination()
-        self.position, self.view = (
+        self.backend, self._make_backend, self._termination = Backend(), make_backend, Termination()
+        self.position, self.swapper = (
             Position(State.STOPPED),
-            WeightSwapper(model, lambda: self.site, keeps=options.show_common),
+            WeightSwapper(model, lambda: self.backend, keeps=options.show_common),
         )
         self.scaler: Scaler | None = None
         self.inside = self.will_ask = self.scaler_used = self._stepped = False
-        self._first_step, self._refusal, self._advanced_at = True, "", 0.0
+        self._first_step, self._advanced_at = True, 0.0
+        self._refusal: ConfigError | None = None
 
     def enter(self) -> None:
         """Start the node, give the model the network's weights, and follow the script's steps."""
@@ -68,24 +71,28 @@ class Exchange:
             cleanup.callback(self._termination.close)
             cleanup.callback(self._stop_unless_finished)
             with thawed(model, options.unfreeze, home, ranks):
-                self._advance(self._open_site)
-                site, brought = self.site, checksum(model.exchanged)
-                self.evaluator = Evaluator(options.evaluate, model, ranks, site.warn)
-                with copies.following(model.module, options.copied, home, site, ranks, model.entry):
-                    self._advance(partial(site.start, self.evaluator.lead if options.evaluate else None), whole=True)
-            self.watch, self._looks = (
+                self._advance(self._open_backend)
+                backend, brought = self.backend, checksum(model.exchanged)
+                self.evaluator = Evaluator(options.evaluate, model, ranks, backend.warn)
+                with copies.following(model.module, options.copied, home, backend, ranks, model.entry):
+                    self._advance(partial(backend.start, self.evaluator.lead if options.evaluate else None), whole=True)
+            self.changes, self._validation = (
                 ChangeDetector(model),
-                ValidationDetector(model, self.view, site, guesses=options.show_common),
+                ValidationDetector(model, self.swapper, backend, guesses=options.show_common),
             )
-            scene = (model, self.attached, self.watch, ranks, site.warn)
+            scene = (model, self.attached, self.changes, ranks, backend.warn)
             self._checks = [check(*scene, cleanup.enter_context(ExitStack())) for check in CHECKS]
             self._take_outcome()
             if self.position.state == State.FINISHED:
-                self._refusal = repeats.refusal(home, brought, self.watch.outcome, site, ranks, self.evaluator.latest)
-            if shared := ranks.floats(() if (own := site.scaler()) is None else (*own.centre, *own.scale)):
+                self._refusal = repeats.refusal(
+                    home, brought, self.changes.outcome, backend, ranks, self.evaluator.latest
+                )
+            if shared := ranks.floats(() if (own := backend.scaler()) is None else (*own.centre, *own.scale)):
                 self.scaler = Scaler(shared[: len(shared) // 2], shared[len(shared) // 2 :])
-            steps = Steps(model.module, self.attached, self.view.hide, self.step, self._other, self._looks.averaging)
-            for following in (balancing.attached(), self._looks.following(), hooks.on_optimizers(steps)):
+            steps = Steps(
+                model.module, self.attached, self.swapper.hide, self.step, self._other, self._validation.averaging
+            )
+            for following in (balancing.attached(), self._validation.following(), hooks.on_optimizers(steps)):
                 cleanup.enter_context(following)
             self._cleanup, self.inside, self.evaluator.entered = cleanup.pop_all(), True, True
 
@@ -93,21 +100,21 @@ class Exchange:
         """Count an optimizer step, and exchange the model if it ends a round."""
         if self.position.state != State.TRAINS:
             return self._undo_step()
-        self.view.hide()
+        self.swapper.hide()
         self.model.shards.reshard()
-        self._looks.note_step()
+        self._validation.note_step()
         self.model.require_even_ranks()
         if self._first_step:
             self._refusing(partial(self._take_first_step, optimizers))
-        [due] = self._ranks.numbers(self.site.count_step())
+        [due] = self._ranks.numbers(self.backend.count_step())
         self._stepped = True
         if due:
             plain = [self.checked(each) for each in optimizers]  # they may have new groups
             for check in self._checks:
                 check.before_round(plain)
-            self._advance(partial(self.site.exchange, trains=True))
+            self._advance(partial(self.backend.exchange, trains=True))
             if self.position.stepped:
-                self._looks.note_step(0)
+                self._validation.note_step(0)
             else:
                 self._take_outcome()
         return None
@@ -120,36 +127,38 @@ class Exchange:
         """Wait for the last round, and give the model the final weights. After an error, only stop the node."""
         self.inside = False
         with self._cleanup:
-            self.view.hide(trains=False)
-            if not failed and not self._stepped and self.watch.changed:
-                self.site.warn(
-                    "the script changed the weights after its last counted step, and the final model replaces them. "
-                    f"Remedy: load or constrain weights after {self.model.entry.end}; {self.model.entry.count_steps}"
-                )
+            self.swapper.hide(trains=False)
+            if not failed and not self._stepped and self.changes.changed:
+                entry = self.model.entry
+                text = "the script changed the weights after its last counted step, and the final model replaces them"
+                remedy = f"load or constrain weights after {entry.end}; {entry.count_steps}"
+                self.backend.warn(Finding("attach.late-changes-replaced", "note", text, remedy))
             if self.position.state == State.FINISHED:
-                self.watch.undo(last=True)
+                self.changes.undo(last=True)
             elif not failed:
                 self.require_running()
-                self._advance(partial(self.site.exchange, trains=False))
+                self._advance(partial(self.backend.exchange, trains=False))
                 self._take_outcome(last=True)
 
     @contextmanager
     def common_model(self) -> Iterator[None]:
         if self.position.state != State.FINISHED:
-            self.view.keep()
-        with self._looks.following(explicit=True), self.view.holding(script_line()):
+            self.swapper.keep()
+        with self._validation.following(explicit=True), self.swapper.holding(script_line()):
             yield
 
     def require_running(self) -> None:
         if self.position.state != State.TRAINS:
             raise P2PNodeError(
-                "the node does not run, so this model is not the network's", remedy=f"{self.model.entry.stay_inside}"
+                "the node does not run, so this model is not the network's",
+                remedy=self.model.entry.stay_inside,
+                code="attach.node-not-running",
             )
 
     def _advance(self, work: Callable[[], Position], *, whole: bool = False) -> None:
         """Let rank 0 do this work. All ranks take its position and its model, the `whole` or what rounds change."""
         ranks, position = self._ranks, Position(State.STOPPED)
-        with self.view.holding(None):
+        with self.swapper.holding(None):
             try:
                 with self._termination.waiting(), self.model.shards.opened():
                     position = work()
@@ -163,7 +172,9 @@ class Exchange:
                 self.evaluator.follow(shared) if shared.state == State.SCORES else self.model.shards.serve()
         self.position = shared
         if shared.state == State.STOPPED:
-            raise P2PNodeError("the node of this site failed", remedy="see the error of rank 0")
+            raise P2PNodeError(
+                "the node of this site failed", remedy="see the error of rank 0", code="attach.failed-at-first-rank"
+            )
         if shared.state == State.PROBED:
             raise SystemExit(EXIT_GOOD)
         balancing.share(ranks)
@@ -171,17 +182,17 @@ class Exchange:
             ranks.tensors(self.model.everything if whole else self.model.changing)
 
     def _take_outcome(self, *, last: bool = False) -> None:
-        self.view.note_outcome(final=self.position.state == State.FINISHED)
-        self._looks.local_steps = self.position.local_steps
+        self.swapper.note_outcome(final=self.position.state == State.FINISHED)
+        self._validation.local_steps = self.position.local_steps
         self._stepped, self._advanced_at = False, time.monotonic()
-        self.watch.note_outcome(final=self.position.state == State.FINISHED and not last)
+        self.changes.note_outcome(final=self.position.state == State.FINISHED and not last)
         if self.position.state == State.FINISHED and not self._first_step:
-            repeats.finals[self._home.path] = self.watch.outcome
+            repeats.finals[self._home.path] = self.changes.outcome
         for check in self._checks:
             check.after_round()
 
-    def _open_site(self) -> Position:
-        self.site = self._make_site() if self._ranks.leads else self.site
+    def _open_backend(self) -> Position:
+        self.backend = self._make_backend() if self._ranks.leads else self.backend
         return Position(State.TRAINS, written=False)
 
     def _other(self, optimizer: Optimizer) -> None:
@@ -197,14 +208,14 @@ class Exchange:
         """Refuse now what the end of the round would refuse."""
         self._first_step = False
         if self.scaler is not None and not self.scaler_used:
-            scaler = f"{self.model.entry.network}.scaler"
-            self.site.warn(f"the loop ignores the common statistics. Remedy: train on {scaler}(features)")
+            remedy = f"train on {self.model.entry.network}.scaler(features)"
+            self.backend.warn(Finding("attach.scaler-unused", "note", "the loop ignores the common statistics", remedy))
         for optimizer in optimizers:
             self.checked(optimizer)
         self.model.require_same_parameters()
-        with self.view.holding(None):
+        with self.swapper.holding(None):
             if late := self.evaluator.catch_up():
-                self.site.hand_in(*late)
+                self.backend.hand_in(*late)
 
     def _refusing(self, work: Callable[[], None]) -> None:
         """A refusal stops the node, so that a loop that skips failed batches ends, too."""
@@ -217,16 +228,15 @@ class Exchange:
     def _undo_step(self) -> None:
         if self.position.state != State.FINISHED:
             self.require_running()
-        self.watch.undo()
-        if self._refusal:
-            raise ConfigError(self._refusal)
+        self.changes.undo()
+        if (refusal := self._refusal) is not None:
+            raise copy(refusal)  # One instance would collect the tracebacks of all steps that a loop retries.
         if self.inside and (not self.will_ask or time.monotonic() - self._advanced_at >= UNDONE_S):
-            self.site.warn(
-                f"the network has finished its {self.position.rounds} rounds, so further optimizer steps are undone. "
-                f"Remedy: {self.model.entry.stop_in_time}, or give the network more --steps"
-            )
+            text = f"the network has finished its {self.position.rounds} rounds, so further optimizer steps are undone"
+            remedy = f"{self.model.entry.stop_in_time}, or give the network more --steps"
+            self.backend.warn(Finding("attach.steps-undone", "note", text, remedy))
 
     def _stop_unless_finished(self) -> None:
         if self.position.state != State.FINISHED:
             self.position = self.position._replace(state=State.STOPPED)
-            self.site.stop()
+            self.backend.stop()

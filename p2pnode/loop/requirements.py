@@ -16,5 +16,7 @@ def require_loop_network(genesis: Genesis, home: Home) -> None:
     if not training.has_coded_model:
         what = f"is of the built-in task {training.task}"
         raise ConfigError(
-            f"{home.genesis}: this network {what}", remedy="create one from the script: p2pnode init … -- python SCRIPT"
+            f"{home.genesis}: this network {what}",
+            remedy="create one from the script: p2pnode init … -- python SCRIPT",
+            code="attach.built-in-task",
         )

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
+from p2pnode.findings import Finding
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.runtime.status import Result
 from p2pnode.sitedata.statistics import Scaler
@@ -77,7 +78,7 @@ class Backend:
     def report(self, metrics: Mapping[str, float]) -> None:
         """Take the script's evaluation of the model."""
 
-    def warn(self, text: str) -> None:
+    def warn(self, warning: Finding) -> None:
         """Tell the owner once that something is not as the script set it up."""
 
     def note(self, text: str) -> None:

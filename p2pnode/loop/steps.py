@@ -20,12 +20,17 @@ Attached: TypeAlias = Callable[[], Optimizer | None] | None
 ALONE_STEPS = 101
 """Steps in a row from which the optimizer of another part of the model counts. A GAN's critic takes up to 100."""
 
-NOT_ENTERED = (
-    "attach: the node runs only inside a with block, so this loop trains alone. Remedy: write `with "
-    "p2pnode.attach(model, optimizer) as network:`"
-)
 
 _refusals: WeakKeyDictionary[Optimizer, Callable[[], None]] = WeakKeyDictionary()
+
+
+def not_entered() -> ConfigError:
+    """Return the error for a script that trains although it has not entered the with block of `attach`."""
+    return ConfigError(
+        "attach: the node runs only inside a with block, so this loop trains alone",
+        remedy="write `with p2pnode.attach(model, optimizer) as network:`",
+        code="attach.not-entered",
+    )
 
 
 def refuse_next_step(optimizer: Optimizer) -> None:
@@ -33,7 +38,7 @@ def refuse_next_step(optimizer: Optimizer) -> None:
 
     def refuse(stepping: Optimizer) -> None:
         allow_steps(stepping)
-        raise ConfigError(NOT_ENTERED)
+        raise not_entered()
 
     allow_steps(optimizer)
     _refusals[optimizer] = hooks.before_next_step(optimizer, refuse)
@@ -145,12 +150,17 @@ def checked(given: object, module: nn.Module, entry: EntryPoint = ATTACH) -> Opt
     """The optimizer that changes the module, without its wrappers."""
     optimizer = _unwrapped(given)
     if not isinstance(optimizer, Optimizer):
-        raise ConfigError(f"optimizer: a {type(optimizer).__name__}", remedy=f"{entry.one_optimizer}")
+        raise ConfigError(
+            f"optimizer: a {type(optimizer).__name__}",
+            remedy=entry.one_optimizer,
+            code="optimizer.not-an-optimizer",
+        )
     trained = {each for each in held(optimizer) if each.requires_grad}
     if outside := trained - set(module.parameters()):
         raise ConfigError(
             f"optimizer: {len(outside)} of its {len(trained)} parameters are not in the model, so the members would "
             "not exchange them",
             remedy=f"{entry.hold_all}. To keep a part of the model at this site, give {entry.name} personal=",
+            code="optimizer.parameters-outside-model",
         )
     return optimizer

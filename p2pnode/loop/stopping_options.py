@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from p2pnode.config.scoring import default_interval
+from p2pnode.findings import Finding
 
 _SCORES_MIN = 3
 """Scores within the patience, if it has as many rounds. One bad score should not end a run."""
@@ -31,17 +32,22 @@ class StoppingOptions:
         every = score_every or min(default_interval(rounds, keep_best=True), max(1, waits // _SCORES_MIN))
         return {"keep_best": True, "score_every": every, "stop_after": math.ceil(waits / every)}
 
-    def unmet(self, *, keeps_best: bool, stops_early: bool) -> Iterator[str]:
+    def unmet(self, *, keeps_best: bool, stops_early: bool) -> Iterator[Finding]:
         """Warnings for a network that does otherwise."""
         if self.keep_best and not keeps_best:
-            yield (
+            yield Finding(
+                "attach.best-not-kept",
+                "note",
                 "the script keeps its best model, but the network certifies its last. A best checkpoint is this "
-                "site's own choice among the common models. Remedy: create the network with --keep-best"
+                "site's own choice among the common models",
+                remedy="create the network with --keep-best",
             )
         if self.patience and not stops_early:
-            yield (
-                "the script stops early, but the network takes all its rounds. A site that stops no longer "
-                "contributes. Remedy: create the network with --stop-after"
+            yield Finding(
+                "attach.no-early-stopping",
+                "note",
+                "the script stops early, but the network takes all its rounds. A site that stops no longer contributes",
+                remedy="create the network with --stop-after",
             )
 
 

@@ -32,6 +32,9 @@ from p2pnode.system.user_text import printable
 
 Log = structlog.typing.FilteringBoundLogger
 
+NOT_AS_SET_UP = "run.not-as-set-up"
+"""The code of the event "not as set up". Warnings of `attach` have codes of their own, and this as `former_code`."""
+
 _INFO = 20
 
 _EVENT_WIDTH = 20
@@ -111,7 +114,8 @@ def finding_of(event: Mapping[str, Any]) -> Finding | None:
         return None
     message = ": ".join(str(event[key]) for key in _TEXTS if event.get(key) is not None) or event.get("event")
     found = Finding.of(str(event.get("code") or code_of("run", event.get("event"))), "note", message)
-    return replace(found, remedy=found.remedy or str(event.get("remedy") or ""))
+    remedy, former_code = found.remedy or str(event.get("remedy") or ""), str(event.get("former_code") or "")
+    return replace(found, remedy=remedy, former_code=former_code)
 
 
 class _File(RotatingFileHandler):
@@ -180,6 +184,7 @@ class _Tee:
                 print(line, flush=True)
             elif self._console == "people":
                 shown = {key: printable(value) if isinstance(value, str) else value for key, value in fields.items()}
+                shown.pop("former_code", None)  # Only programs need it.
                 print(self._text(None, "", shown), file=sys.stderr, flush=True)
 
     debug = info = warning = error = critical = exception = _write

@@ -90,12 +90,17 @@ def with_result(logged: Iterable[RunWarning], result: Mapping[str, Any]) -> list
     ]
     known = {one.finding.message for one in found}
     rest = (one for message, one in stated.items() if message not in known)
-    return found + [RunWarning(one.code.partition(".")[2].replace("-", " "), one) for one in rest]
+    return found + [RunWarning(_event_of(one), one) for one in rest]
+
+
+def _event_of(finding: Finding) -> str:
+    """Return the words of the log's event for a finding, such as "rounds missed" for `run.rounds-missed`."""
+    return (finding.former_code or finding.code).partition(".")[2].replace("-", " ")
 
 
 def _findings_in(result: Mapping[str, Any]) -> Iterator[Finding]:
     for one in result.get("findings", ()):  # the result outlasts the log
-        yield Finding(one["code"], one["verdict"], one["text"], one["remedy"])
+        yield Finding(one["code"], one["verdict"], one["text"], one["remedy"], former_code=one.get("former_code", ""))
     for note in result.get("data_notes", ()):
         yield Finding.of("run.data", "note", note)
     for one in result.get("verdicts", ()):

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.errors import Interrupted, ShapeMismatch
+from p2pnode.findings import Finding
 from p2pnode.loop.entry_points import EntryPoint
 from p2pnode.loop.weights.live_model import LiveModel
 from p2pnode.training.evaluation.scoring import Evaluation
@@ -46,7 +47,7 @@ class LoopLearner:
 
     scripted, private, batch_loss = True, None, None
 
-    def __init__(self, model: LiveModel, samples: int | None, warn: Callable[[str], None] = lambda _: None) -> None:
+    def __init__(self, model: LiveModel, samples: int | None, warn: Callable[[Finding], None] = lambda _: None) -> None:
         self._model, self._warn, self.length, self.samples = model, warn, model.length, samples
         self.exchanged, self.personal, self.norm_layers = model.exchanged, model.personal, model.norm_layers
         self.before_gradient: Callable[[], None] = lambda: None
@@ -175,10 +176,9 @@ class LoopLearner:
 
     def overlap(self, overlap: Overlap | None) -> None:
         if overlap is not None and self._model.shards:
-            self._warn(
-                "the network has --overlap, but the ranks of a sharded model wait for each round. Remedy: none, the "
-                "site's updates count all the same; DDP overlaps"
-            )
+            text = "the network has --overlap, but the ranks of a sharded model wait for each round"
+            remedy = "none, the site's updates count all the same; DDP overlaps"
+            self._warn(Finding("attach.no-overlap", "note", text, remedy))
         self._overlap = NO_OVERLAP if overlap is None or self._model.shards else overlap
 
     def add_update(self, t: int, base: Tensor, into: Tensor, enough: Callable[[int], bool] = lambda _: False) -> int:
@@ -252,11 +252,7 @@ class LoopLearner:
             taken = self.taken
             while not self._changed.wait_for(lambda: answer.done() or self._closed, IDLE_S):
                 if taken == self.taken:
-                    self._warn(
-                        f"the node has counted no optimizer step for {IDLE_S:g} s, and this site's round waits for "
-                        "one. Remedy: none if the loop is only slow. Check that it still gets data; "
-                        f"{self._model.entry.count_steps}"
-                    )
+                    self._warn(self._idle_warning())
                 taken = self.taken
             if answer.done():
                 return answer.result()
@@ -265,3 +261,12 @@ class LoopLearner:
                 raise Interrupted("the training loop was left")
             self._take_outcome()
             return work()
+
+    def _idle_warning(self) -> Finding:
+        """Return the warning that the loop has taken no optimizer step for `IDLE_S` seconds."""
+        return Finding(
+            "attach.loop-idle",
+            "note",
+            f"the node has counted no optimizer step for {IDLE_S:g} s, and this site's round waits for one",
+            remedy=f"none if the loop is only slow. Check that it still gets data; {self._model.entry.count_steps}",
+        )

@@ -7,7 +7,7 @@ import math
 import os
 import threading
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -20,10 +20,12 @@ from p2pnode.config.identity.passphrase import passphrase_prompt
 from p2pnode.config.settings import split_address
 from p2pnode.config.site.home import Home, load_genesis, load_member
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.errors import Interrupted, P2PNodeError
+from p2pnode.errors import Interrupted, P2PNodeError, with_remedy
 from p2pnode.export.trained_model import save_final
-from p2pnode.extensions.user_code import describe_error
+from p2pnode.extensions.user_code import describe_error, import_object
+from p2pnode.findings import Finding
 from p2pnode.loop import balancing, environment
+from p2pnode.loop.background import start_warnings
 from p2pnode.loop.background.forks import kept_from_children
 from p2pnode.loop.background.learner import LoopLearner
 from p2pnode.loop.background.pace import StepsPerRound
@@ -36,7 +38,7 @@ from p2pnode.loop.site import Backend, Position, State
 from p2pnode.loop.weights.live_model import LiveModel, checksum
 from p2pnode.monitoring.activity import reminding
 from p2pnode.monitoring.levels import Console
-from p2pnode.monitoring.log import open_log
+from p2pnode.monitoring.log import NOT_AS_SET_UP, open_log
 from p2pnode.network.buffer_pool import BUFFERS
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.scoreboard import Scoreboard
@@ -47,15 +49,11 @@ from p2pnode.node.runtime.task_setup import load_start, start_replaces_trained
 from p2pnode.sitedata.loop_data import LoopData, require_data
 from p2pnode.sitedata.site import scaler_of
 from p2pnode.sitedata.statistics import Scaler
-from p2pnode.training import notices
 from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.parameters.personal import frees_outputs
 from p2pnode.training.parameters.start_weights import Start
 
 UNCOUNTED = "the loop trained, but no step was counted, so this site contributed nothing"
-
-_OF_THE_TRAINER = ("local_batch", "autocast", "micro_batches")
-"""Settings in `node.toml` that a loop makes by itself."""
 
 _MOST = 0.9
 """Share of its planned steps that a script may take without a warning. Any busy machine loses a few."""
@@ -92,6 +90,9 @@ class NodeThread(Backend):
         free = frees_outputs(model.module, model.personal)
         self._check_data = None if data is None else partial(data.at_site, personal=free)
         self._testnet = json.loads(os.environ.get(environment.TESTNET, "{}"))
+        # A testnet names the function that makes its member Byzantine, so an honest node never loads any attack.
+        attacks = self._testnet.get("attacks")
+        self._byzantine = import_object(self._testnet.get("byzantine", ""), environment.TESTNET) if attacks else None
         self._ask = passphrase_prompt()
         self._held = ExitStack()
         self._thread = threading.Thread(target=self._run, name="p2pnode", daemon=True)
@@ -100,7 +101,7 @@ class NodeThread(Backend):
         self._failure: BaseException | None = None
         self._completed = self._counted = self._expected = self._at_start = 0
         self._warned: set[str] = set()
-        self._pace: StepsPerRound | None = None
+        self._steps_per_round: StepsPerRound | None = None
 
     def start(self, evaluate: Callable[[int, bool], Score | None] | None) -> Position:
         self._evaluate, self._examiner = evaluate, LoopExaminer(self._in_the_loop, evaluate)
@@ -119,24 +120,23 @@ class NodeThread(Backend):
         load_member(home, open_run(home, config, self._log), config.name, self._ask)  # asks where Ctrl-C arrives
         with reminding(lambda seconds: self._log.info("starting", doing="loads the weights", seconds=seconds)):
             replaced = not self._testnet and start_replaces_trained(home, module)
-            unused = [*notices.of_constants(module, home.start), *notices.of_precision(module, "round")]
+            warnings = list(start_warnings.about_weights(module, home.start, replaces_trained=replaced))
             load_start(home, self._genesis, module, self._model.personal)
             Start(home).keep(module)
-        for text in unused:
-            self.warn(text)
-        if replaced:
-            self.warn(
-                f"model: its weights are replaced by the network's initial ones, from {home.start}. Remedy: if yours "
-                "are pretrained, create the network from this script: p2pnode init … -- python SCRIPT"
-            )
+        for warning in warnings:
+            self.warn(warning)
         self._learner = LoopLearner(self._model, self._samples, self.warn)
         _running.add(self)
         self._thread.start()
         position = self.exchange(trains=True)
         progress.starting, self._at_start = False, checksum(self._model.exchanged)
-        self._expected = min(self._steps or 0, self._steps_left(position))
-        for text in self._surprises(position):
-            self.warn(text)
+        left = self._steps_left(position)
+        self._expected = min(self._steps or 0, left)
+        for warning in (
+            *start_warnings.about_schedule(position, self._steps, left, self._model.entry),
+            *start_warnings.about_settings(self._genesis, config, home.config, self._samples),
+        ):
+            self.warn(warning)
         return position
 
     def scaler(self) -> Scaler | None:
@@ -172,26 +172,32 @@ class NodeThread(Backend):
         if not trains and not self._counted and checksum(self._model.exchanged) != self._at_start:
             self._uncounted = True
         if not trains and (left := self._genesis.training.steps - learner.round - learner.ahead - 1) > 0:
-            self.warn(
+            text = (
                 f"the loop has ended with {left} rounds to go. The node stays for them without an update of its own, "
-                f"and takes the final model. Remedy: {entry.train_on}, or give the network fewer --steps. To stop "
-                f"early together, give {entry.name} evaluate= and patience=, or the trainer its early stopping"
+                "and takes the final model"
             )
+            remedy = (
+                f"{entry.train_on}, or give the network fewer --steps. To stop early together, give {entry.name} "
+                "evaluate= and patience=, or the trainer its early stopping"
+            )
+            self.warn(Finding("attach.loop-ended-early", "note", text, remedy))
         if learner.serve(trains=trains and not self._ends_ahead):
             if learner.stepped:
                 return self._position(State.TRAINS, learner.round)._replace(stepped=True, written=learner.written)
-            if self._pace is not None:
+            if self._steps_per_round is not None:
                 before = self._counted - learner.taken
-                learner.local_steps = self._pace.local_steps(learner.round, before)
-                learner.next_steps = self._pace.local_steps(learner.round + 1, before + learner.local_steps)
+                learner.local_steps = self._steps_per_round.local_steps(learner.round, before)
+                learner.next_steps = self._steps_per_round.local_steps(learner.round + 1, before + learner.local_steps)
             return self._position(State.TRAINS, learner.round)
         self._thread.join()
         self._conclude()
         if trains and self._counted < _MOST * self._expected and not self.stopped_early:
-            self.warn(
+            text = (
                 f"the network finished after {self._counted} of the script's {self._steps} optimizer steps, so its "
-                "schedules are cut short. Remedy: raise --patience, or plan fewer steps at this slow site"
+                "schedules are cut short"
             )
+            remedy = "raise --patience, or plan fewer steps at this slow site"
+            self.warn(Finding("attach.schedule-cut-short", "note", text, remedy))
         self.stop()
         return self._last_position
 
@@ -203,10 +209,12 @@ class NodeThread(Backend):
     def hand_in(self, step: int, score: Score) -> None:
         if self._learner.ahead:
             entry = self._model.entry
-            self.warn(
+            text = (
                 "network.score: with --overlap, this model's round has left already, so the members may not get the "
-                f"score. Remedy: give {entry.name} evaluate=, or check {entry.network}.score_due after every step"
+                "score"
             )
+            remedy = f"give {entry.name} evaluate=, or check {entry.network}.score_due after every step"
+            self.warn(Finding("attach.score-too-late", "note", text, remedy))
         self._examiner.handed = step, score
 
     def report(self, metrics: Mapping[str, float]) -> None:
@@ -220,10 +228,12 @@ class NodeThread(Backend):
         if before.failure is None:
             self.result.require_success()
 
-    def warn(self, text: str) -> None:
-        if text not in self._warned:
-            self._warned.add(text)
-            self._log.warning("not as set up", reason=text)
+    def warn(self, warning: Finding) -> None:
+        if warning.message not in self._warned:
+            self._warned.add(warning.message)
+            # Released scripts look for this event, and for the code that all of these warnings once shared.
+            former = {} if warning.code == NOT_AS_SET_UP else {"former_code": NOT_AS_SET_UP}
+            self._log.warning("not as set up", reason=warning.message, code=warning.code, **former)
 
     def note(self, text: str) -> None:
         self._log.info("guessed", note=text)
@@ -253,13 +263,16 @@ class NodeThread(Backend):
         if self._failure is not None:
             raise self._failure
         if self.result is None:
-            raise P2PNodeError("the node left before its network finished", remedy=f"see {self._home.log}")
+            raise P2PNodeError(
+                "the node left before its network finished", remedy=f"see {self._home.log}", code="attach.node-left"
+            )
         if not self.result.certified:  # else the node has saved it
             save_final(self._home, self._genesis, self._model.module, self._completed)
         if self._completed < self._genesis.training.steps:
-            self.warn(f"the members removed this site after round {self._completed}. The model is that round's")
+            text = f"the members removed this site after round {self._completed}. The model is that round's"
+            self.warn(Finding("attach.site-removed", "note", text))
         if self._uncounted and self.result.failure is None:
-            self.result = replace(self.result, failure=f"{UNCOUNTED}. Remedy: {self._model.entry.count_steps}")
+            self.result = replace(self.result, failure=with_remedy(UNCOUNTED, self._model.entry.count_steps))
             self.result.save(self._home)
         self.result.require_success()
         unscored = self.result.scores is None and self.result.loss is None
@@ -268,29 +281,7 @@ class NodeThread(Backend):
 
     def _steps_left(self, position: Position) -> int:
         fixed = (position.rounds - position.round) * position.local_steps
-        return fixed if self._pace is None else self._pace.left(position.round)
-
-    def _surprises(self, position: Position) -> Iterator[str]:
-        """What the script or `node.toml` has set up, and this run will not do."""
-        left, entry = self._steps_left(position), self._model.entry
-        if position.state == State.FINISHED:
-            yield notices.FINISHED
-        elif self._steps is not None and self._steps > left:
-            yield (
-                f"the script plans {self._steps} optimizer steps, but the network ends after {left} more. Remedy: plan "
-                "as many, resume the script from its own checkpoint, or give the network more --steps"
-            )
-        elif position.round:
-            yield (
-                f"the model continues after round {position.round}, but optimizer and schedule are as the script made "
-                f"them. Remedy: restore them from its own checkpoint, or advance the schedule by {entry.network}.round"
-            )
-        if self._samples is None and self._genesis.training.average_samples is not None:
-            yield "the network weights sites by their samples, and this one counts as average. Remedy: give samples="
-        if self._config.compare:
-            yield "compare: the node cannot repeat your loop. Remedy: train alone yourself, and call p2pnode.compare"
-        if unused := [name for name in _OF_THE_TRAINER if name in self._config.model_fields_set]:
-            yield f"{self._home.config}: {', '.join(unused)}: no effect on your own loop. Remedy: set it in the script"
+        return fixed if self._steps_per_round is None else self._steps_per_round.left(position.round)
 
     # In the node's thread.
 
@@ -337,7 +328,10 @@ class NodeThread(Backend):
             node.complete_result = partial(with_earlier_report, self._home)
         self._genesis = load_genesis(self._home, self._config)
         self._learner.local_steps = self._config.local_steps or self._genesis.resolved_recipe.local_steps
-        self._pace, self._learner.next_steps = StepsPerRound.of(self._genesis, self._config, self._steps), None
+        self._steps_per_round, self._learner.next_steps = (
+            StepsPerRound.of(self._genesis, self._config, self._steps),
+            None,
+        )
         loop = asyncio.get_running_loop()
         self._stop_node = lambda: loop.call_soon_threadsafe(node.stop)
         if self._stopping:
@@ -357,13 +351,12 @@ class NodeThread(Backend):
         return {split_address(address)[1] for address in addresses if address is not None} - {0}
 
     def _tamper(self) -> ByzantineWrapper | None:
-        if not self._testnet.get("attacks"):
+        if self._byzantine is None:
             return None
-        from p2pnode.testbed.attacks.byzantine_node import byzantine
-
-        behaviour = byzantine(self._home, self._testnet["attacks"], self._testnet["liars"], self._ask)
+        behaviour = self._byzantine(self._home, self._testnet["attacks"], self._testnet["liars"], self._ask)
         self._log.warning("this node is Byzantine", attacks=behaviour.attacks)
-        return behaviour.tamper
+        wrapper: ByzantineWrapper | None = behaviour.tamper
+        return wrapper
 
 
 def _stop_all() -> None:

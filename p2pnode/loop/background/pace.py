@@ -16,7 +16,7 @@ class StepsPerRound:
     _before: int | None = None
 
     @classmethod
-    def of(cls, genesis: Genesis, config: NodeConfig, steps: int | None) -> "Pace | None":
+    def of(cls, genesis: Genesis, config: NodeConfig, steps: int | None) -> "StepsPerRound | None":
         """None if the site takes a fixed number of steps in a round: that fits its plan, or somebody chose it."""
         rounds = genesis.training.steps
         if steps is None or config.local_steps is not None or genesis.training.loop_rounds != rounds:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from torch.optim import Optimizer
 
+from p2pnode.findings import Finding
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.steps import Attached
 from p2pnode.loop.weights.changes import ChangeDetector
@@ -18,9 +19,9 @@ class Check:
 
     model: LiveModel
     attached: Attached
-    watch: ChangeDetector
+    changes: ChangeDetector
     ranks: Ranks
-    warn: Callable[[str], None]
+    warn: Callable[[Finding], None]
     hooks: ExitStack
 
     def other_step(self, optimizer: Optimizer) -> None:

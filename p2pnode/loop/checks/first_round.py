@@ -5,6 +5,8 @@ from collections.abc import Sequence
 
 from torch.optim import Optimizer
 
+from p2pnode.errors import with_remedy
+from p2pnode.findings import Finding
 from p2pnode.loop import balancing
 from p2pnode.loop.checks.check import Check
 from p2pnode.loop.weights.live_model import checksum
@@ -19,10 +21,13 @@ class FirstRound(Check):
         if self._done:
             return
         self._done = True
-        for text in (*(text for each in optimizers for text in notices.of_optimizer(each)), *balancing.unused()):
-            self.warn(text)
+        for message in (message for each in optimizers for message in notices.of_optimizer(each)):
+            self.warn(Finding.of("attach.optimizer-keeps-weights", "note", message))
+        for warning in balancing.unused():
+            self.warn(warning)
         if self.ranks.numbers(own := checksum(filter(is_dense, self.model.exchanged))) != [own]:
-            logging.getLogger("p2pnode").warning(
-                f"{self.model.entry.name}: this rank has other weights than rank 0, and only those count. Remedy: "
+            text = f"{self.model.entry.name}: this rank has other weights than rank 0, and only those count"
+            remedy = (
                 "train through DistributedDataParallel; or start each member as a script of its own, without torchrun"
             )
+            logging.getLogger("p2pnode").warning(with_remedy(text, remedy))

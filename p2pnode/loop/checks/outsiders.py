@@ -8,6 +8,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from p2pnode.extensions.user_code import script_line
+from p2pnode.findings import Finding
 from p2pnode.loop.checks.check import Check
 from p2pnode.loop.hooks import on_gradients
 from p2pnode.loop.steps import held
@@ -38,11 +39,12 @@ class Outsiders(Check):
         def note(parameter: Tensor, backward: int) -> None:
             latest[parameter in inside] = backward
             if latest.get(parameter not in inside) == backward:
-                self.warn(
+                text = (
                     f"{line}: {type(optimizer).__name__} trains parameters together with the model that are not part "
-                    "of it. So each site keeps its own, and the certified model lacks them. Remedy: "
-                    f"{entry.hold_all}. To keep a part of the model at this site, give {entry.name} personal="
+                    "of it. So each site keeps its own, and the certified model lacks them"
                 )
+                remedy = f"{entry.hold_all}. To keep a part of the model at this site, give {entry.name} personal="
+                self.warn(Finding("attach.parameters-outside-model", "note", text, remedy))
 
         if outside := [each for each in held(optimizer) if isinstance(each, nn.Parameter) and each not in inside]:
             self.hooks.enter_context(on_gradients([each for each in (*inside, *outside) if each.requires_grad], note))

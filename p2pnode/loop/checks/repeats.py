@@ -8,6 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.config.site.home import Home
+from p2pnode.errors import ConfigError
+from p2pnode.findings import Finding
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.site import Backend
 from p2pnode.node.rounds.scores.claims import Score
@@ -15,15 +17,15 @@ from p2pnode.node.rounds.scores.verdicts import is_much_worse
 from p2pnode.node.runtime.status import Result
 
 _REMEDY = (
-    "Remedy: let each run of the script train one fold or trial, in a new network: another testnet, or `p2pnode next "
+    "let each run of the script train one fold or trial, in a new network: another testnet, or `p2pnode next "
     "propose HOME -- python SCRIPT`. Or use another home for each"
 )
 
-SECOND_FOLD = f"this script has trained the network to its end, and now trains another model in it. {_REMEDY}"
+_SECOND_FOLD = "this script has trained the network to its end, and now trains another model in it"
 
-SEEN_DATA = (
+_SEEN_DATA = (
     "the network has finished already, and its model fits these held-out data much better than those of its run, so it "
-    f"has probably trained on them. {_REMEDY}"
+    "has probably trained on them"
 )
 
 _LOSS_SAVED = 1 / 3
@@ -33,14 +35,17 @@ finals: dict[Path, int] = {}
 """The checksum of the final model with which this process has left each home."""
 
 
-def refusal(home: Home, brought: int, final: int, site: Backend, ranks: Ranks, score: Score | None) -> str:
-    """Why a script that `brought` a model with this checksum must not train in a finished network; else nothing."""
-    second_fold, seen = ranks.numbers(finals.get(home.path) == final != brought, _has_seen(site.result, score))
+def refusal(
+    home: Home, brought: int, final: int, backend: Backend, ranks: Ranks, score: Score | None
+) -> ConfigError | None:
+    """Return the error for a script that `brought` a model with this checksum to a finished network, or None."""
+    second_fold, seen = ranks.numbers(finals.get(home.path) == final != brought, _has_seen(backend.result, score))
     if second_fold:
-        return SECOND_FOLD
+        return ConfigError(_SECOND_FOLD, remedy=_REMEDY, code="attach.second-fold")
     if seen:
-        site.warn(SEEN_DATA)
-    return SEEN_DATA if seen else ""
+        backend.warn(warning := Finding("attach.held-out-data-seen", "note", _SEEN_DATA, remedy=_REMEDY))
+        return ConfigError(warning.text, remedy=warning.remedy, code=warning.code)
+    return None
 
 
 def _has_seen(result: Result | None, score: Score | None) -> bool:

@@ -6,6 +6,7 @@ from torch.optim import Optimizer
 
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import script_line
+from p2pnode.findings import Finding
 from p2pnode.loop.checks.check import Check
 from p2pnode.loop.steps import held
 
@@ -25,13 +26,11 @@ class ReplacedModel(Check):
             self.model.require_same_parameters()
         elif shapes[0] == shapes[1]:
             self._steps += 1
-            text = (
-                f"{script_line()} trains a new model of the attached one's shape, and the members do not get it. "
-                f"Remedy: {self.model.entry.choose_model}"
-            )
+            text = f"{script_line()} trains a new model of the attached one's shape, and the members do not get it"
+            remedy = self.model.entry.choose_model
             if self.attached is not None:
                 gc.collect()  # a schedule and its optimizer keep each other alive
                 if self.attached() is None:
-                    raise ConfigError(text)
-            if self._steps > 1 and not self.watch.changed:
-                self.warn(text)
+                    raise ConfigError(text, remedy=remedy, code="attach.other-model-trains")
+            if self._steps > 1 and not self.changes.changed:
+                self.warn(Finding("attach.other-model-trains", "note", text, remedy))

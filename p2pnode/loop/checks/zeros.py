@@ -5,16 +5,19 @@ from collections.abc import Sequence
 from torch import Tensor
 from torch.optim import Optimizer
 
+from p2pnode.findings import Finding
 from p2pnode.loop.checks.check import Check
 from p2pnode.loop.weights.live_model import sample
 
 _LOST_MIN, _LOST_SHARE = 16, 0.02
 """Of the sampled numbers of one weight."""
 
-NOT_KEPT = (
-    "the script set many weights to zero, as in pruning, but the common model does not have these zeros. Remedy: let "
-    "all sites use one mask at the same round, and create the network with --codec float32 and without --overlap; or "
-    "prune after the training"
+NOT_KEPT = Finding(
+    "attach.zeros-not-kept",
+    "note",
+    "the script set many weights to zero, as in pruning, but the common model does not have these zeros",
+    remedy="let all sites use one mask at the same round, and create the network with --codec float32 and without "
+    "--overlap; or prune after the training",
 )
 
 

@@ -83,6 +83,7 @@ class Shards:
             raise ConfigError(
                 f"model: {name} is not sharded over all {ranks.count} ranks, as under pipeline parallelism",
                 remedy="give each rank the whole model, and fully_shard a mesh of all ranks",
+                code="model.not-sharded-over-all-ranks",
             )
 
     def _fits(self, weight: Any) -> bool:  # noqa: ANN401  a DTensor

@@ -15,7 +15,7 @@ from datetime import timedelta
 import torch
 from torch import Tensor, distributed
 
-from p2pnode.errors import ConfigError, P2PNodeError
+from p2pnode.errors import ConfigError, P2PNodeError, with_remedy
 from p2pnode.loop.entry_points import ATTACH, EntryPoint
 from p2pnode.training.parameters.sharded import is_sharded
 
@@ -25,16 +25,22 @@ _WAIT = timedelta(days=365)
 LATE_S = 30.0
 """Time after which a rank says that it waits for the others."""
 
-RANK_ENDED = (
-    "another rank of this site has ended, so the site stops. Remedy: see the output of that rank, which may have run "
-    "out of memory. Start all ranks again, and the site rejoins"
-)
-
 _LOST = re.compile("gloo.*Connection (closed|reset) by peer|gloo.*Broken pipe|ncclRemoteError", re.DOTALL)
 
 
 class RankEnded(P2PNodeError):
     """A call of `Ranks` has lost its connection to another process."""
+
+    code = "attach.rank-ended"
+
+
+def _rank_ended() -> RankEnded:
+    """Return the error with which a rank stops when another rank of its site has ended."""
+    return RankEnded(
+        "another rank of this site has ended, so the site stops",
+        remedy="see the output of that rank, which may have run out of memory. Start all ranks again, and the site "
+        "rejoins",
+    )
 
 
 class Ranks:
@@ -51,14 +57,17 @@ class Ranks:
         if not grouped and "RANK" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1":
             raise ConfigError(
                 f"{entry.name}: the script runs as {os.environ['WORLD_SIZE']} ranks, but has no process group",
-                remedy=f"{entry.group_ranks}",
+                remedy=entry.group_ranks,
+                code="attach.no-process-group",
             )
         self.rank: int = distributed.get_rank() if grouped else 0
         self.count: int = distributed.get_world_size() if grouped else 1
         self.several, self.leads = self.count > 1, self.rank == 0
         self._group = None
         if self.several:
-            text = f"{entry.name}: this rank waits for the others. Remedy: call {entry.start} at every rank"
+            text = with_remedy(
+                f"{entry.name}: this rank waits for the others", remedy=f"call {entry.start} at every rank"
+            )
             with saying_if_late(text):
                 self._group = distributed.new_group(backend="gloo", timeout=_WAIT)
 
@@ -122,11 +131,11 @@ class Ranks:
     def _connected(self) -> Iterator[None]:
         """The group has no timeout that could pass, so a call fails only if it has lost a process."""
         if self._group is None:  # torch would take the script's group
-            raise RankEnded(RANK_ENDED)
+            raise _rank_ended()
         try:
             yield
         except RuntimeError as error:
-            raise RankEnded(RANK_ENDED) from error
+            raise _rank_ended() from error
 
 
 @contextmanager
@@ -143,7 +152,7 @@ def saying_if_late(text: str) -> Iterator[None]:
 def explain_lost_rank(error: BaseException | None) -> None:
     """Mostly the script's own collective is the first to miss a rank, and its error names only a connection."""
     if isinstance(error, RuntimeError) and _LOST.search(str(error)):
-        error.add_note(f"p2pnode: {RANK_ENDED}")
+        error.add_note(f"p2pnode: {_rank_ended()}")
 
 
 def _bytes(contiguous: Tensor) -> Tensor:

@@ -13,7 +13,8 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.config.site.home import Home
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, with_remedy
+from p2pnode.findings import Finding
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.entry_points import ATTACH, EntryPoint
 from p2pnode.loop.guesses import objects
@@ -28,20 +29,10 @@ Copies: TypeAlias = Sequence[nn.Module | Iterable[Tensor]] | None
 
 _PLAIN = (Tensor, nn.Parameter)
 
-FOLLOWED = (
-    "the script has a copy of its fresh model, and that took the network's weights too. Remedy: none for a moving "
-    "average. Give {entry.name} copies=[…] to choose which do, or copies=[] for none"
-)
-
-STALE = (
-    "the script has a second model with the weights of the attached one. It keeps them, while that one takes the "
-    "network's. Remedy: give {entry.name} copies=[it] if it is a moving average, and else copies=[]"
-)
-
 
 @contextmanager
 def following(
-    module: nn.Module, named: Copies, home: Home, site: Backend, ranks: Ranks, entry: EntryPoint = ATTACH
+    module: nn.Module, named: Copies, home: Home, backend: Backend, ranks: Ranks, entry: EntryPoint = ATTACH
 ) -> Iterator[None]:
     """Surrounds the node's start. Afterwards the `named` copies have the model's weights; for None, the sure ones.
 
@@ -58,9 +49,16 @@ def following(
         for tensor, parameter in pairs:
             tensor.copy_(parameter)
     if pairs and named is None:
-        site.note(FOLLOWED.format(entry=entry))
+        text = "the script has a copy of its fresh model, and that took the network's weights too"
+        remedy = f"none for a moving average. Give {entry.name} copies=[…] to choose which do, or copies=[] for none"
+        backend.note(with_remedy(text, remedy))
     if stale and first_run:
-        site.warn(STALE.format(entry=entry))
+        text = (
+            "the script has a second model with the weights of the attached one. It keeps them, while that one takes "
+            "the network's"
+        )
+        remedy = f"give {entry.name} copies=[it] if it is a moving average, and else copies=[]"
+        backend.warn(Finding("attach.stale-copy", "note", text, remedy))
 
 
 def _paired(module: nn.Module, named: Copies) -> Iterator[tuple[Tensor, Tensor]]:
@@ -75,6 +73,7 @@ def _paired(module: nn.Module, named: Copies) -> Iterator[tuple[Tensor, Tensor]]
                 f"copies: a {type(copy).__name__} has other shapes than the model's parameters",
                 remedy="give a list of copies, each a module that is built and sharded like the model, or a list of "
                 "tensors in the order of model.parameters()",
+                code="attach.copy-of-other-shape",
             )
         yield from zip(tensors, sources, strict=True)
         for name, tensor in copy.named_buffers() if isinstance(copy, nn.Module) else ():

@@ -51,6 +51,7 @@ def candidates(module: nn.Module, unfreeze: Unfreeze) -> list[nn.Parameter]:
                 raise ConfigError(
                     f"unfreeze: the model has no layer {layer[:-1]!r}",
                     remedy=f"give True, or names of layers such as {next(iter(named)).partition('.')[0]!r}",
+                    code="attach.unknown-layer",
                 )
         named = {name: each for name, each in named.items() if f"{name}.".startswith(tuple(layers))}
     inside = set(named.values())

@@ -18,7 +18,9 @@ import torch
 from torch import Tensor, nn
 from torch.compiler import is_compiling
 
+from p2pnode.errors import with_remedy
 from p2pnode.extensions.user_code import script_line
+from p2pnode.findings import Finding
 from p2pnode.loop import hooks
 from p2pnode.loop.site import Backend
 from p2pnode.loop.weights.live_model import LiveModel, marks_of
@@ -31,13 +33,6 @@ _PLACES_MAX = 2**10
 
 _OPTIMIZER, _TRACER = getfile(torch.optim.Optimizer), getfile(torch.jit.TracerWarning)
 
-_READS_OWN = (
-    "reads this site's own weights. Remedy: none if training uses them. For a checkpoint of the common model, save "
-    "after a validation, or inside `with {entry.network}.common_model():`"
-)
-
-_EXPLICIT = "Remedy: give {entry.name} evaluate=, or validate and save inside `with {entry.network}.common_model():`"
-
 
 class ValidationDetector:
     """Follows the passes and the calls of `state_dict` that the training thread makes with the model itself.
@@ -46,8 +41,8 @@ class ValidationDetector:
         guesses: `show_common` of `attach`.
     """
 
-    def __init__(self, model: LiveModel, view: WeightSwapper, site: Backend, *, guesses: bool) -> None:
-        self._model, self._view, self._warn, self._note = model, view, site.warn, site.note
+    def __init__(self, model: LiveModel, swapper: WeightSwapper, backend: Backend, *, guesses: bool) -> None:
+        self._model, self._swapper, self._warn, self._note = model, swapper, backend.warn, backend.note
         self._guesses, self.local_steps = guesses, 1
         exchanged = set(model.exchanged)
         self._layers = {
@@ -76,7 +71,7 @@ class ValidationDetector:
     @contextmanager
     def following(self, *, explicit: bool = False) -> Iterator[None]:
         """The layers have hooks for the whole block. Without guesses, only for an `explicit` look."""
-        needed = explicit != self._guesses and not self._view.held
+        needed = explicit != self._guesses and not self._swapper.held
         before = {"forward": self._before_pass, "state_dict": self._before_saving, "load_state_dict": self._loading}
         with hooks.on_layers(self._layers if needed else (), before):  # type: ignore[arg-type]
             try:
@@ -87,44 +82,44 @@ class ValidationDetector:
     def note_step(self, steps: int = 1) -> None:
         """Training has given the model its present weights, by a step, or by the progress that overlap adds."""
         if steps:
-            if self._called and not self._view.at_outcome:
+            if self._called and not self._swapper.at_outcome:
                 self._called |= self._followed  # the heads of several tasks take turns
             self._followed, self._called, self._functional = set() if self._functional else self._called, set(), False
         self._steps, self._thread, self._gradient = self._steps + steps, get_ident(), None
-        self._view.at_outcome, self._validated = False, ""
+        self._swapper.at_outcome, self._validated = False, ""
         if self._guesses:  # by the cheapest way
             self._after_step = spaced.tolist() if (spaced := self._sample()).is_cpu else spaced.clone()
 
     def averaging(self, source: nn.Module) -> AbstractContextManager[None]:
         """Surrounds an update of torch's `AveragedModel` from this module."""
-        if not self._is_guessed(source) or self._view.at_outcome:
+        if not self._is_guessed(source) or self._swapper.at_outcome:
             return nullcontext()
         if not self._is_rare(_place()) or self._is_replaced() or self._model.shards:
-            return self._view.holding(None)
-        return self._view.holding(self._tell("averages the weights"))
+            return self._swapper.holding(None)
+        return self._swapper.holding(self._tell("averages the weights"))
 
     def _before_pass(self, layer: nn.Module, _: object) -> None:
         if is_compiling() or get_ident() != self._thread or layer not in self._layers:
             return
-        view, (parameters, name, own) = self._view, self._layers[layer]
+        swapper, (parameters, name, own) = self._swapper, self._layers[layer]
         foreign = not self._model.shards and (name not in parameters or parameters[name] is not own)
-        if view.held or self._in_pass or not self._guesses or (view.shown is not None and torch.jit.is_tracing()):
+        if swapper.held or self._in_pass or not self._guesses or (swapper.shown is not None and torch.jit.is_tracing()):
             pass
         elif foreign or hooks.in_transform():
             self._functional |= torch.is_grad_enabled()
-            view.hide()
+            swapper.hide()
         elif torch.is_grad_enabled():
             self._called.add(layer)
             self._gradient = self._gradient_now()
-            if view.shown is None:
+            if swapper.shown is None:
                 return
-            view.hide()
+            swapper.hide()
         else:
-            self._before_look(layer)
-        if view.shown is not None and not self._in_pass and not torch.jit.is_tracing() and not hooks.in_transform():
+            self._before_pass_without_gradients(layer)
+        if swapper.shown is not None and not self._in_pass and not torch.jit.is_tracing() and not hooks.in_transform():
             self._watch_pass(layer)
 
-    def _before_look(self, layer: nn.Module) -> None:
+    def _before_pass_without_gradients(self, layer: nn.Module) -> None:
         """A pass without gradients. The outermost layer decides for those inside, which have the same place."""
         if _TRACER in dict(place := _place()):  # a trace and its check need the same weights
             return
@@ -133,22 +128,22 @@ class ValidationDetector:
             rare = self._is_rare(place) and not trains
             self._places[place], self._has_modes = (self._steps, rare), self._has_modes or (rare and not layer.training)
             self._validated = script_line() if rare or not layer.training else self._validated
-        if not self._places[place][1] or self._view.passes_write:
-            self._view.hide()
-        elif not self._view.common and not self._is_replaced() and not self._obstacle(place):
-            self._view.show(self._tell("validates"))
+        if not self._places[place][1] or self._swapper.passes_write:
+            self._swapper.hide()
+        elif not self._swapper.common and not self._is_replaced() and not self._obstacle(place):
+            self._swapper.show(self._tell("validates"))
 
     def _watch_pass(self, layer: nn.Module) -> None:
         """A pass that writes weights belongs to training. Unless the script chose its weights, it is repeated."""
 
         def after(arguments: Any, keywords: Any, output: object) -> object:  # noqa: ANN401
             self._end_pass()
-            if self._view.shown is None or marks() == before:
+            if self._swapper.shown is None or marks() == before:
                 return output
-            self._view.passes_write = True
-            if self._view.held:
+            self._swapper.passes_write = True
+            if self._swapper.held:
                 return output
-            self._view.hide()
+            self._swapper.hide()
             return layer.forward(*arguments, **keywords)
 
         marks = partial(marks_of, self._model.exchanged, values=self._watched != self._steps)
@@ -162,23 +157,30 @@ class ValidationDetector:
     def _before_saving(self, layer: nn.Module, _: str, keep_vars: bool) -> None:
         if keep_vars or not self._is_guessed(layer):
             return
-        rare, view = self._is_rare(place := _place()), self._view
+        rare, swapper, entry = self._is_rare(place := _place()), self._swapper, self._model.entry
         if not self._validated or (place in self._unvalidated and (self._loads or not rare)):
             self._unvalidated.add(place)  # it reads for training, as a moving average or Reptile does
-            view.hide()
-            if rare and not view.common:
-                self._tell_once("reads", self._note, f"{script_line()} {_READS_OWN.format(entry=self._model.entry)}")
-        elif not view.common and not self._is_replaced():
+            swapper.hide()
+            if rare and not swapper.common and self._is_first("reads"):
+                remedy = (
+                    "none if training uses them. For a checkpoint of the common model, save after a validation, or "
+                    f"inside `with {entry.network}.common_model():`"
+                )
+                self._note(with_remedy(f"{script_line()} reads this site's own weights", remedy))
+        elif not swapper.common and not self._is_replaced():
             if not (obstacle := self._obstacle(place)):
-                view.show(script_line())
-            cause = obstacle or ("its passes write weights" if view.passes_write else "it comes too often")
-            self._tell_once(
-                "own",
-                self._warn,
-                f"{self._validated} validates this site's own weights, since {cause}. {script_line()} then saves "
-                f"{'those' if obstacle else 'the common model; show_common=False turns that off'}. "
-                f"{_EXPLICIT.format(entry=self._model.entry)}",
-            )
+                swapper.show(script_line())
+            cause = obstacle or ("its passes write weights" if swapper.passes_write else "it comes too often")
+            if self._is_first("own"):
+                saved = "those" if obstacle else "the common model; show_common=False turns that off"
+                text = (
+                    f"{self._validated} validates this site's own weights, since {cause}. {script_line()} then saves "
+                    f"{saved}"
+                )
+                remedy = (
+                    f"give {entry.name} evaluate=, or validate and save inside `with {entry.network}.common_model():`"
+                )
+                self._warn(Finding("attach.validates-own-weights", "note", text, remedy))
 
     def _loading(self, *_: object) -> None:
         self._loads = True
@@ -187,7 +189,7 @@ class ValidationDetector:
         """Why training might compute with the common weights, if the model took them now."""
         if self._model.shards:  # ranks that guessed differently would compute with a mixture
             return "the model is sharded"
-        if (outcome := self._view.outcome) is None:
+        if (outcome := self._swapper.outcome) is None:
             return "the node does not run"
         followed = {each for layer in self._followed for each in layer.parameters()}
         if not all(outcome.matches(index) for index, each in enumerate(outcome.tensors) if each not in followed):
@@ -203,11 +205,11 @@ class ValidationDetector:
 
     def _is_guessed(self, layer: nn.Module) -> bool:
         ours = layer in self._layers and get_ident() == self._thread
-        return ours and self._guesses and not self._view.held and not hooks.in_transform()
+        return ours and self._guesses and not self._swapper.held and not hooks.in_transform()
 
     def _is_replaced(self) -> bool:
         """Whether most weights are others than after the last step, as with a checkpoint or an average swapped in."""
-        if self._view.shown is not None:
+        if self._swapper.shown is not None:
             return False
         now = self._sample().cpu()
         before = torch.as_tensor(self._after_step, dtype=now.dtype, device="cpu")
@@ -230,18 +232,18 @@ class ValidationDetector:
         return rare
 
     def _tell(self, action: str) -> str:
-        self._tell_once(
-            action,
-            self._note,
-            f"{(line := script_line())} {action} during a round, so it gets the last round's common model. Remedy: "
-            f"none, unless training uses the result. Then give {self._model.entry.name} show_common=False",
-        )
+        line = script_line()
+        if self._is_first(action):
+            text = f"{line} {action} during a round, so it gets the last round's common model"
+            remedy = f"none, unless training uses the result. Then give {self._model.entry.name} show_common=False"
+            self._note(with_remedy(text, remedy))
         return line
 
-    def _tell_once(self, kind: str, tell: Callable[[str], None], text: str) -> None:
-        if kind not in self._told:
-            self._told.add(kind)
-            tell(text)
+    def _is_first(self, kind: str) -> bool:
+        """Return True the first time that this is called for a kind of message, so that each kind appears once."""
+        first = kind not in self._told
+        self._told.add(kind)
+        return first
 
 
 def _place() -> Place:

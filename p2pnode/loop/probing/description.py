@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.config.site.home import Home
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.loop import environment
 from p2pnode.loop.probing.script_output import last_lines
 from p2pnode.storage.start_file import StartFile, scratch_folder
 
-FILE, REFUSAL = "description.json", "refusal.txt"
+FILE, REFUSAL = "description.json", "refusal.json"
 
 FIRST_RUN = "first-run.json"
 """Holds the `unexplained` digests of a script's first run, for its second."""
@@ -108,6 +108,14 @@ def check_script(command: Sequence[str], offer: Home) -> None:
     _ask(command, {environment.PROBE: "0"}, offer)
 
 
+def write_refusal(home: Home, error: P2PNodeError) -> None:
+    """Save the error with which `attach` refuses a script, so that the command that runs the script can raise it."""
+    plain = error.reworded(error.text)  # The message of a `Refusal` also has its code, which this adds to the remedy.
+    fields = {"text": plain.text if plain.remedy else str(error), "remedy": plain.remedy, "code": plain.code}
+    encodable = {key: value.encode(errors="backslashreplace").decode() for key, value in fields.items()}
+    (home.path / REFUSAL).write_text(json.dumps(encodable), encoding="utf-8")
+
+
 def _ask(command: Sequence[str], variables: Mapping[str, str], home: Home) -> None:
     """Run the script until it has answered in this folder."""
     answer, refusal = home.path / FILE, home.path / REFUSAL
@@ -115,7 +123,8 @@ def _ask(command: Sequence[str], variables: Mapping[str, str], home: Home) -> No
         file.unlink(missing_ok=True)
     code = _run(command, {**variables, environment.HOME: str(home.path.absolute())}, home)
     if refusal.exists():
-        raise ConfigError(refusal.read_text(encoding="utf-8"))
+        fields = json.loads(refusal.read_bytes())
+        raise ConfigError(fields["text"], remedy=fields["remedy"], code=fields["code"])
     if not answer.exists():
         raise _failure(command, code, home.output)
 
@@ -123,10 +132,13 @@ def _ask(command: Sequence[str], variables: Mapping[str, str], home: Home) -> No
 def _failure(command: Sequence[str], code: int, output: Path) -> ConfigError:
     if code:
         lines = "\n".join(last_lines(output, _SHOWN_LINES))
-        return ConfigError(f"{shlex.join(command)}: it fails with exit code {code}", remedy=f"fix it\n{lines}")
+        return ConfigError(
+            f"{shlex.join(command)}: it fails with exit code {code}", remedy=f"fix it\n{lines}", code="script.failed"
+        )
     return ConfigError(
         f"{shlex.join(command)}: it ended without joining",
         remedy="put its loop under `with p2pnode.attach(model, optimizer):`, or give its trainer a P2PNodeCallback",
+        code="script.never-joined",
     )
 
 
@@ -138,7 +150,9 @@ def _run(command: Sequence[str], variables: Mapping[str, str], home: Home) -> in
             )
         except OSError as error:
             raise ConfigError(
-                f"{command[0]}: {error.strerror}", remedy="write a whole command after --, such as python train.py"
+                f"{command[0]}: {error.strerror}",
+                remedy="write a whole command after --, such as python train.py",
+                code="script.cannot-start",
             ) from error
     with process:
         try:

@@ -12,7 +12,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.loop import balancing, environment, shards
 from p2pnode.loop.guesses.opponents import has_opponents
-from p2pnode.loop.probing.description import FILE, FIRST_RUN, REFUSAL, Description
+from p2pnode.loop.probing.description import FILE, FIRST_RUN, Description, write_refusal
 from p2pnode.loop.requirements import require_loop_network
 from p2pnode.loop.site import Backend, Position, State
 from p2pnode.loop.stopping_options import StoppingOptions
@@ -44,9 +44,9 @@ class Probe(Backend):
         timed: int,
         planned: int | None,
         data: LoopData | None,
-        wishes: StoppingOptions,
+        stopping: StoppingOptions,
     ) -> None:
-        self._data, self._wishes, self._thawed = data, wishes, model.thawed_numbers
+        self._data, self._stopping, self._thawed = data, stopping, model.thawed_numbers
         self._home, self._module, self._entry, self._timed = home, model.module, model.entry, timed
         self._description = Description(
             {},
@@ -68,7 +68,7 @@ class Probe(Backend):
         except P2PNodeError as error:
             if not self._home.genesis.exists():
                 self._home.start.unlink(missing_ok=True)  # it may have filled the disk
-            (self._home.path / REFUSAL).write_text(str(error), encoding="utf-8", errors="backslashreplace")
+            write_refusal(self._home, error)
             raise
         self._times.append(time.perf_counter())
         return Position(State.TRAINS, 0, 1, self._timed) if self._timed else self.exchange(trains=False)
@@ -115,7 +115,7 @@ class Probe(Backend):
             self._description,
             step_seconds=statistics.median(seconds) if seconds else None,
             peak_bytes=peak_bytes(),
-            wishes=asdict(self._wishes),
+            wishes=asdict(self._stopping),
             thawed=self._thawed,
             opponents=has_opponents(self._module),
         )

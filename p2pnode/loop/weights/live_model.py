@@ -18,13 +18,20 @@ from p2pnode.loop.weights.snapshot import Snapshot
 from p2pnode.training.parameters.flat_model import exchanged_parameters, trainable_parameters
 from p2pnode.training.parameters.normalisation import norm_layers
 from p2pnode.training.parameters.personal import Personal, is_personal, personal_part
-from p2pnode.training.parameters.sharded import OTHER_SHARDS, local, pieces
+from p2pnode.training.parameters.sharded import local, pieces
 from p2pnode.training.parameters.tensors import is_dense, parts, raw
 from p2pnode.training.parameters.transfers import Transfers, chunks
 from p2pnode.training.parameters.weights import content, plain_names
 
 _SAMPLED = 2**12
 """Numbers of a weight that a check looks at. So it takes milliseconds, also of a large model."""
+
+OTHER_SHARDS = ConfigError(
+    "the node cannot gather the shards of FSDP 1 and DeepSpeed",
+    remedy="use DDP, or FSDP2's fully_shard",
+    code="model.other-sharding-library",
+)
+"""The refusal of a model that FSDP 1 or DeepSpeed has sharded. Raise it `reworded`, to name the option at fault."""
 
 
 class LiveModel:
@@ -154,6 +161,7 @@ class LiveModel:
                     "exchange it",
                     remedy=f"give {entry.name} unfreeze=True, or the names of such layers, and create the network "
                     f"again. Add or replace layers before {entry.start}",
+                    code="model.new-trainable-parameter",
                 )
         if differing := self._layout ^ self._present_layout():
             raise ConfigError(
@@ -161,6 +169,7 @@ class LiveModel:
                 "start, so the members' models differ",
                 remedy=f"cast, prune or extend the model before {entry.start} or after {entry.end}; if its first pass "
                 f"does so, run one before {entry.start}",
+                code="model.layout-changed",
             )
 
     def require_even_ranks(self) -> None:
@@ -174,6 +183,7 @@ class LiveModel:
                 "model: under DDP's join, ranks take different numbers of steps, but a round ends at all of them "
                 "together",
                 remedy="give each rank as many batches, as DistributedSampler does",
+                code="attach.uneven-ranks",
             )
 
     def _find_trainable(self) -> None:
@@ -209,19 +219,25 @@ def marks_of(parameters: Sequence[Tensor], *, values: bool = True) -> list[int]:
 
 def _unwrapped(model: object) -> nn.Module:
     if not isinstance(model, nn.Module):
-        raise ConfigError(f"model: a {type(model).__name__}", remedy="attach a torch.nn.Module")
+        raise ConfigError(
+            f"model: a {type(model).__name__}", remedy="attach a torch.nn.Module", code="model.not-a-module"
+        )
     if isinstance(model, nn.DataParallel | nn.parallel.DistributedDataParallel):
         return _unwrapped(model.module)
     if isinstance(inner := getattr(model, "_orig_mod", None), nn.Module):
         return _unwrapped(inner)
     kinds = {type(part).__name__ for part in (*model.modules(), *model.parameters())}
     if kinds & {"FullyShardedDataParallel", "FlatParameter", "DeepSpeedEngine"}:
-        raise ConfigError(f"model: {OTHER_SHARDS}")
+        raise OTHER_SHARDS.reworded(f"model: {OTHER_SHARDS.text}")
     if lazy := next((name for name, each in model.named_buffers() if nn.parameter.is_lazy(each)), None):
-        raise ConfigError(f"model: {lazy} has no shape yet", remedy="run the model once on a batch")
+        raise ConfigError(
+            f"model: {lazy} has no shape yet", remedy="run the model once on a batch", code="model.lazy-weight"
+        )
     if offloaded := next((name for name, each in model.named_parameters() if each.is_meta), None):
         raise ConfigError(
-            f"model: {offloaded} is offloaded or not loaded, but the node needs all weights. Remedy: load the model "
-            'without offloading, as by device_map="cuda" or "cpu"; a quantized base needs less memory'
+            f"model: {offloaded} is offloaded or not loaded, but the node needs all weights",
+            remedy='load the model without offloading, as by device_map="cuda" or "cpu"; a quantized base needs less '
+            "memory",
+            code="model.offloaded-weight",
         )
     return model

@@ -6,14 +6,13 @@ from contextlib import contextmanager
 import torch
 
 from p2pnode.extensions.user_code import script_line
+from p2pnode.findings import Finding
 from p2pnode.loop.hooks import outside_transforms
 from p2pnode.loop.site import Backend
 from p2pnode.loop.weights.live_model import LiveModel
 from p2pnode.loop.weights.snapshot import Snapshot
 
-_NOT_KEPT = (
-    "with show_common=False, common_model() has the site's own weights of a sharded model. Remedy: leave that out"
-)
+_NOT_KEPT = "with show_common=False, common_model() has the site's own weights of a sharded model"
 
 
 class WeightSwapper:
@@ -29,8 +28,8 @@ class WeightSwapper:
         passes_write: whether a pass has changed the common weights, as a constraint in `forward` does.
     """
 
-    def __init__(self, model: LiveModel, site: Callable[[], Backend], *, keeps: bool) -> None:
-        self._model, self._site, self._keeps, self._line = model, site, keeps, ""
+    def __init__(self, model: LiveModel, backend: Callable[[], Backend], *, keeps: bool) -> None:
+        self._model, self._backend, self._keeps, self._line = model, backend, keeps, ""
         self.at_outcome = self.held = self.passes_write = False
         self.shown: Snapshot | None = None
         self._kept: Snapshot | None = None
@@ -46,26 +45,28 @@ class WeightSwapper:
         """The common weights, if this rank has them. The ranks of a sharded model all have them, or none has."""
         if self._kept is not None or not self._keeps:
             return self._kept
-        return None if (vector := self._site().common()) is None else self._model.as_parameters(vector)
+        return None if (vector := self._backend().common()) is None else self._model.as_parameters(vector)
 
     def note_outcome(self, *, final: bool) -> None:
         """The model has taken the outcome of a round. It stays at the `final` one."""
         self.at_outcome, self._kept = True, None
-        if self._keeps and not final and not self._site().keeps_common:
+        if self._keeps and not final and not self._backend().keeps_common:
             self._kept = self._model.snapshot(self._model.exchanged)
 
     def keep(self) -> None:
         """The script asks for the common model, so keep it from now on."""
-        model, site = self._model, self._site()
+        model, backend = self._model, self._backend()
         if self._keeps or (model.shards and self.at_outcome):
             return
         if model.shards:
-            site.warn(f"{script_line()}: {_NOT_KEPT}")
+            text = f"{script_line()}: {_NOT_KEPT}"
+            backend.warn(Finding("attach.common-model-not-kept", "note", text, remedy="leave that out"))
             return
-        self._keeps, vector = True, site.common()
+        self._keeps, vector = True, backend.common()
         if vector is None and not self.at_outcome:
-            site.warn(f"{script_line()}: until the next round, common_model() has the site's own weights")
-        elif not site.keeps_common:
+            text = f"{script_line()}: until the next round, common_model() has the site's own weights"
+            backend.warn(Finding("attach.common-model-not-yet-kept", "note", text))
+        elif not backend.keeps_common:
             self._kept = model.snapshot(model.exchanged, None if vector is None else model.as_parameters(vector))
 
     def show(self, line: str) -> None:
@@ -88,11 +89,12 @@ class WeightSwapper:
             changed = not self.passes_write and _keep_writes(common, own)
             own.restore()
         if changed and trains:
-            self._site().warn(
+            text = (
                 f"{self._line} got the common model, and the script then changed its weights. These numbers replace "
-                f"the site's own. Remedy: change the weights before that line, or give {self._model.entry.name} "
-                "show_common=False"
+                "the site's own"
             )
+            remedy = f"change the weights before that line, or give {self._model.entry.name} show_common=False"
+            self._backend().warn(Finding("attach.common-model-changed", "note", text, remedy))
 
     @contextmanager
     def holding(self, line: str | None) -> Iterator[None]:

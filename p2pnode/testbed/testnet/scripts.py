@@ -8,9 +8,12 @@ from typing import Any
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
 from p2pnode.loop import environment
-from p2pnode.monitoring.log import events_in, finding_of, read_log
+from p2pnode.monitoring.log import NOT_AS_SET_UP, events_in, finding_of, read_log
 from p2pnode.testbed.attacks.registry import ON_FALSE_LABELS, ON_THE_DATA, has_backdoor, parse
 from p2pnode.testbed.testnet.provider import NodeView, free_ports
+
+BYZANTINE = "p2pnode.testbed.attacks.byzantine_node:byzantine"
+"""The name by which a script's node imports the function that makes it Byzantine, if its member has attacks."""
 
 
 def require_no_attack_on_data(attacks: Iterable[str]) -> None:
@@ -20,16 +23,18 @@ def require_no_attack_on_data(attacks: Iterable[str]) -> None:
             raise ConfigError(
                 f"--attack {attack}: it changes the data, which only the script sees",
                 remedy=f"choose another, or let the script corrupt its data for some {environment.INDEX}",
+                code="attack.needs-script-data",
             )
 
 
 def script_order(command: Sequence[str], order: Mapping[str, Any], index: int, genesis: Genesis) -> dict[str, Any]:
     """The fork server's order that runs the script in place of this node."""
     nodes, [port] = len(genesis.members), free_ports(1)
+    instructions = {key: order[key] for key in ("attacks", "liars", "tensorboard")}
     variables = {
         **environment.of_shard(index, nodes, genesis.seed, genesis.training.alpha),
         environment.HOME: str(Path(order["home"]).absolute()),
-        environment.TESTNET: json.dumps({key: order[key] for key in ("attacks", "liars", "tensorboard")}),
+        environment.TESTNET: json.dumps({**instructions, "byzantine": BYZANTINE}),
         **environment.of_shared_machine(nodes),
         "PET_MASTER_PORT": str(port),  # else the torchruns of all members would meet at one port
         "PYTHONUNBUFFERED": "1",
@@ -42,6 +47,6 @@ def script_notes(nodes: Iterable[NodeView]) -> list[str]:
     names: dict[str, list[str]] = {}
     for node in nodes:
         found = filter(None, map(finding_of, events_in(read_log(node.home.log))))
-        for reason in dict.fromkeys(one.message for one in found if one.code == "run.not-as-set-up"):
+        for reason in dict.fromkeys(one.message for one in found if NOT_AS_SET_UP in (one.code, one.former_code)):
             names.setdefault(reason, []).append(node.name)
     return [f"{', '.join(each)}: {reason}" for reason, each in names.items()]

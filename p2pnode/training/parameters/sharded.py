@@ -16,8 +16,6 @@ from p2pnode.training.parameters.obstacles import Obstacle
 Box: TypeAlias = tuple[slice, ...]
 """A box is the part of a whole tensor that one rank holds, given as one slice for each dimension."""
 
-OTHER_SHARDS = "the node cannot gather the shards of FSDP 1 and DeepSpeed. Remedy: use DDP, or FSDP2's fully_shard"
-
 
 class Access(Protocol):
     """Lets one process read and write whole weights that are sharded over several ranks.

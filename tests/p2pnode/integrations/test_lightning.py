@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 from torch.utils.data import DataLoader
 
 from p2pnode.errors import ConfigError
-from tests.loops import EXACT, a_model, homes_for, vector, warnings_of
+from tests.loops import EXACT, a_model, codes_of, homes_for, vector, warnings_of
 
 NAMES = ("lightning.pytorch", "pytorch_lightning")
 
@@ -154,7 +154,7 @@ def test_trainer_joins_by_its_callback(tmp_path):
     [home] = homes_for(first, tmp_path / "stream")
     options = {"max_epochs": 5, "barebones": True, "accelerator": "cpu"}
     lightning.Trainer(callbacks=[P2PNodeCallback(home.path)], **options).fit(Adder(), iter(data.split(1)))
-    assert "its 3 rounds, and asks the trainer to stop" in warnings_of(home)[-1]
+    assert codes_of(home)[-1] == "attach.trainer-stopped"
 
     class Outside(Adder):
         def configure_optimizers(self):

@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 from torch.utils.data import DataLoader
 
 from p2pnode.errors import ConfigError
-from tests.loops import EXACT, a_model, homes_for, vector, warnings_of
+from tests.loops import EXACT, a_model, codes_of, homes_for, vector, warnings_of
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 
@@ -96,6 +96,7 @@ def test_trainer_without_a_loss_keeps_the_best_model_by_its_metric(tmp_path):
     assert (callback.network.best_round, trainer.evaluate()) == (1, {"eval_accuracy": 1})
     torch.testing.assert_close(trainer.model.state_dict(), load_file(home.model), atol=0, rtol=0)
     [text] = warnings_of(home)
+    assert codes_of(home) == ["attach.validation-without-loss"]
     assert "judges by -accuracy" in text
 
 

@@ -8,7 +8,7 @@ import torch
 from safetensors.torch import load_file
 
 from p2pnode.errors import ConfigError
-from tests.loops import EXACT, a_model, homes_for, vector, warnings_of
+from tests.loops import EXACT, a_model, codes_of, homes_for, vector, warnings_of
 
 
 def test_trainer_joins_by_its_callback(tmp_path):
@@ -154,8 +154,7 @@ def test_evaluation_that_the_script_never_runs_cannot_end_its_training(tmp_path)
     arguments = TrainingArguments(tmp_path / "out", max_steps=4, use_cpu=True, save_strategy="no")
     data, unfit = [{"x": x} for x in torch.randn(8, 4)], [{"x": torch.ones(3)}]
     assert Trainer(model, arguments, None, data, unfit, callbacks=[P2PNodeCallback(home.path)]).train().global_step == 4
-    [text] = warnings_of(home)
-    assert "evaluation for a score of the network failed" in text
+    assert codes_of(home) == ["attach.evaluation-failed"]
 
 
 def test_trainer_runs_ahead_and_resumes_and_each_accumulated_step_counts_once(tmp_path):

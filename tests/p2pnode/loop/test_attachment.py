@@ -33,7 +33,7 @@ from p2pnode.protocols.rounds.transfers.retention import RETAINED_ROUNDS
 from p2pnode.storage.proposals import approve
 from p2pnode.testbed.testnet.provider import free_ports
 from tests.loopback import PATIENCE_S, SETTINGS, until
-from tests.loops import EXACT, Loop, a_model, homes_for, results, started, vector, warnings_of
+from tests.loops import EXACT, Loop, a_model, codes_of, homes_for, results, started, vector, warnings_of
 
 
 @pytest.fixture
@@ -98,8 +98,8 @@ def test_loops_that_end_earlier_or_later_all_leave_with_the_final_model(tmp_path
     assert all(torch.equal(loop.vector, saved(homes[1])) for loop, _ in ends)
     assert torch.equal(ends[3][1], saved(homes[1]))
     assert ends[0][0].loss(500) < Loop(model).loss(500) / 2
-    assert "the loop has ended" in warnings_of(homes[0])[-1]
-    assert "undone" in warnings_of(homes[3])[-1]
+    assert codes_of(homes[0])[-1] == "attach.loop-ended-early"
+    assert codes_of(homes[3])[-1] == "attach.steps-undone"
 
 
 def test_rounds_after_the_last_loop_has_ended_change_nothing_and_are_no_failure(tmp_path, model):
@@ -138,7 +138,7 @@ def test_interrupted_script_resumes_after_its_last_round(tmp_path, model, error,
         assert torch.equal(again.vector, after_one_round)
         again.train(8)
         assert network.finished
-    assert "optimizer and schedule" in warnings_of(home)[-1]
+    assert codes_of(home)[-1] == "attach.optimizer-not-resumed"
 
 
 def test_ctrl_c_ends_the_wait_for_absent_peers(tmp_path, model):

@@ -10,7 +10,7 @@ from torch.nn import functional
 import p2pnode
 from p2pnode.errors import ConfigError
 from p2pnode.loop import balancing
-from tests.loops import homes_for, results, started, warnings_of
+from tests.loops import codes_of, homes_for, results, started, warnings_of
 
 AGREED = {"balance": True, "class_shares": "agreed"}
 
@@ -47,9 +47,7 @@ def test_unlike_sites_learn_the_risk_of_all(tmp_path):
 def test_unknown_shares_and_an_unused_loss_are_reported(tmp_path):
     [home] = homes_for(nn.Linear(1, 1), tmp_path, rounds=1)
     train(home, 10, balanced=False)
-    equal, unused = warnings_of(home)
-    assert "probabilities are for equal ones" in equal
-    assert "does not use its loss" in unused
+    assert codes_of(home) == ["attach.class-shares-unknown", "attach.balanced-loss-unused"]
 
 
 def test_balanced_network_refuses_a_script_that_does_not_balance(tmp_path):

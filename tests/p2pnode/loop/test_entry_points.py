@@ -17,7 +17,7 @@ OF_ATTACH = re.compile(r"\battach\b|\bblock\b|(?<![.\w])network\.\w")
 """Words that only the user of `attach` can follow."""
 
 NOT_FOR_CALLBACKS = (
-    "attach: the node runs only inside a with block",  # a callback always enters the block, and only once
+    "Remedy: write `with p2pnode.attach(",  # a callback always enters the block, and only once
     "Remedy: call p2pnode.attach again",
     "Remedy: attach a torch.nn.Module",  # a trainer takes nothing else
     "or give its trainer a P2PNodeCallback",  # no entry point is known then
@@ -30,6 +30,7 @@ def remedies(path):
     nodes = list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
     pieces = {piece for node in nodes if isinstance(node, ast.JoinedStr) for piece in node.values}
     fields = {node.value for node in nodes if isinstance(node, ast.keyword) and node.arg == "remedy"}
+    fields |= {node.value for node in nodes if isinstance(node, ast.Assign) and ast.unparse(node.targets) == "remedy"}
     for node in nodes:
         if isinstance(node, ast.JoinedStr | ast.Constant) and node not in pieces:
             parts = getattr(node, "values", [node])

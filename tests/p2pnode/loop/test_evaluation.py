@@ -10,7 +10,7 @@ from torch import nn
 
 from p2pnode.errors import ConfigError, RunFailed
 from p2pnode.loop.evaluation import measure
-from tests.loops import EXACT, Loop, a_model, homes_for, results, started, vector, warnings_of
+from tests.loops import EXACT, Loop, a_model, codes_of, homes_for, results, started, vector, warnings_of
 
 HELD_OUT = torch.randn(64, 4, generator=torch.Generator().manual_seed(9))
 
@@ -86,6 +86,7 @@ def test_function_may_need_the_block_and_may_fail_later_without_changing_the_tra
     losses = [entry["own"]["loss"] for entry in network.result.scores["rounds"]]
     assert losses == [error(model)["loss"].item(), None]
     assert network.result.loss == error(loop.model)["loss"].item()
+    assert codes_of(scored) == ["attach.evaluation-failed"]
     assert ["IndexError" in text for text in warnings_of(scored)] == [True]
 
 
@@ -159,7 +160,7 @@ def test_loss_that_is_never_finite_is_named_before_the_training_and_fails_the_ru
     [home], loop = homes_for(model := a_model(), tmp_path), Loop(model)
     with pytest.raises(RunFailed, match="loss is nan"):
         loop.run(home, evaluate=lambda module: error(module, HELD_OUT[:0]))
-    assert "has held-out data" in warnings_of(home)[0]
+    assert codes_of(home)[0] == "attach.initial-loss-not-finite"
 
 
 def test_with_overlap_a_score_is_due_only_while_it_can_travel_and_a_late_one_is_named(tmp_path):
@@ -174,4 +175,4 @@ def test_with_overlap_a_score_is_due_only_while_it_can_travel_and_a_late_one_is_
                 network.score(loss=1.0)
             loop.train()
     assert {1, 2, 3} <= {one["round"] for one in network.result.scores["rounds"] if one["sites"]}
-    assert ["has left already" in text for text in warnings_of(home)] == [True]
+    assert codes_of(home) == ["attach.score-too-late"]

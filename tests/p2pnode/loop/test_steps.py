@@ -8,7 +8,7 @@ from p2pnode.loop import hooks
 from p2pnode.loop.background import learner
 from p2pnode.loop.steps import ALONE_STEPS, Steps, checked
 from tests.loopback import until
-from tests.loops import Loop, a_model, homes_for, results, started, warnings_of
+from tests.loops import Loop, a_model, codes_of, homes_for, results, started, warnings_of
 
 
 def following(loop, optimizer, count):
@@ -33,7 +33,7 @@ def test_loop_whose_steps_nothing_counts_is_reported(loop, home, monkeypatch):
 
     with pytest.raises(RunFailed, match="nobody trained"):
         run()
-    assert "counted no optimizer step" in warnings_of(home)[0]
+    assert codes_of(home)[0] == "attach.loop-idle"
 
 
 def test_compiled_step_does_not_trace_the_node(loop):
@@ -47,6 +47,7 @@ def test_optimizer_with_its_own_weights_is_reported(loop, home):
     loop.optimizer = torch.optim.ASGD(loop.model.parameters())
     loop.run(home)
     [text] = warnings_of(home)
+    assert codes_of(home) == ["attach.optimizer-keeps-weights"]
     assert "ASGD keeps a copy of the weights in 'ax'" in text
 
 

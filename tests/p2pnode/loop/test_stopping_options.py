@@ -1,5 +1,5 @@
 from p2pnode.loop.stopping_options import StoppingOptions
-from tests.loops import Loop, a_model, homes_for, warnings_of
+from tests.loops import Loop, a_model, codes_of, homes_for
 
 
 def test_patience_in_steps_becomes_scores_of_rounds():
@@ -17,4 +17,4 @@ def test_patience_in_steps_becomes_scores_of_rounds():
 def test_network_that_decides_otherwise_is_reported(tmp_path):
     loop = Loop(a_model())
     loop.run(home := homes_for(loop.model, tmp_path)[0], keep_best=True, patience=5)
-    assert [text.rpartition(" ")[2] for text in warnings_of(home)] == ["--keep-best", "--stop-after"]
+    assert codes_of(home) == ["attach.best-not-kept", "attach.no-early-stopping"]

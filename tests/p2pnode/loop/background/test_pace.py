@@ -2,7 +2,7 @@ import pytest
 import torch
 
 from p2pnode.loop.background.pace import StepsPerRound
-from tests.loops import EXACT, Loop, a_model, homes_for, results, started, warnings_of
+from tests.loops import EXACT, Loop, a_model, codes_of, homes_for, results, started, warnings_of
 
 
 @pytest.mark.parametrize(("steps", "rounds"), [(80, 32), (320, 8), (101, 7), (7, 7)])
@@ -41,4 +41,4 @@ def test_sites_of_unequal_size_all_take_their_steps(tmp_path):
 def test_other_networks_keep_their_local_steps(tmp_path, training):
     [home] = homes_for(model := a_model(), tmp_path, training=training, **EXACT)
     assert train(home, model, 30)[0] == [4, 4, 4]
-    assert "plans 30 optimizer steps" in warnings_of(home)[0]
+    assert codes_of(home)[0] == "attach.too-few-rounds"

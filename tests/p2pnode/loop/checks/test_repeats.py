@@ -3,8 +3,8 @@ import json
 import pytest
 
 from p2pnode.errors import ConfigError
-from p2pnode.loop.checks.repeats import SEEN_DATA, finals
-from tests.loops import Loop, a_model, homes_for, warnings_of
+from p2pnode.loop.checks.repeats import finals
+from tests.loops import Loop, a_model, codes_of, homes_for
 
 
 def test_script_that_starts_again_is_refused_only_if_it_trains_and_the_model_knows_its_held_out_data(tmp_path):
@@ -19,9 +19,9 @@ def test_script_that_starts_again_is_refused_only_if_it_trains_and_the_model_kno
     for _ in range(2):
         assert script(12, 1.0) == 1.0
     assert script(12, 0.9, 0.875) == 1.0, "a test set may be easier"
-    assert SEEN_DATA not in warnings_of(home)
+    assert "attach.held-out-data-seen" not in codes_of(home)
     assert script(0, 0.1, 1.0) == 1.0
-    assert SEEN_DATA in warnings_of(home)
+    assert "attach.held-out-data-seen" in codes_of(home)
     with pytest.raises(ConfigError, match="probably trained on them"):
         script(12, 0.1, 1.0)
     assert json.loads(home.result.read_text())["loss"] == 1.0

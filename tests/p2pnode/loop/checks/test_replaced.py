@@ -3,7 +3,7 @@ import torch
 from torch import nn
 
 from p2pnode.errors import ConfigError
-from tests.loops import Loop, a_model, homes_for, warnings_of
+from tests.loops import Loop, a_model, codes_of, homes_for
 
 
 def test_model_that_a_library_makes_anew_is_refused_at_its_first_step(tmp_path):
@@ -25,7 +25,7 @@ def test_second_model_may_train_beside_the_attached_one(tmp_path, first, warned)
         for _ in range(12):
             partner.train()
             loop.train()
-    assert ["trains a new model" in text for text in warnings_of(home)] == [True] * warned
+    assert codes_of(home) == ["attach.other-model-trains"] * warned
 
 
 def test_replaced_layer_is_refused_at_the_first_step(tmp_path):

@@ -3,8 +3,7 @@ import torch
 from torch import nn
 
 import p2pnode
-from p2pnode.loop.checks.zeros import NOT_KEPT
-from tests.loops import homes_for, warnings_of
+from tests.loops import codes_of, homes_for
 
 
 @pytest.mark.parametrize("codec", ["float32", "int4"])
@@ -21,4 +20,4 @@ def test_pruned_weights_stay_zero_or_the_script_is_told(tmp_path, codec):
             model.weight.grad *= mask
             optimizer.step()
     kept = not model.weight[~mask].any()
-    assert (kept, warnings_of(home)) == ((True, []) if codec == "float32" else (False, [NOT_KEPT]))
+    assert (kept, codes_of(home)) == ((True, []) if codec == "float32" else (False, ["attach.zeros-not-kept"]))

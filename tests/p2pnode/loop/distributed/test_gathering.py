@@ -8,7 +8,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from tests.loopback import PATIENCE_S
-from tests.loops import homes_for, results, started, warnings_of
+from tests.loops import codes_of, homes_for, results, started, warnings_of
 from tests.ranks import ranks
 from tests.sharded_loops import (
     Script,
@@ -73,7 +73,7 @@ def test_mixed_precision_learns_and_does_not_overlap(tmp_path):
     home, (*found, peer) = beside_a_plain_site(tmp_path, Script(mesh=(2,), mixed=True), overlap=True, codec="int4")
     assert [distance(rank["final"], peer["final"]) for rank in found] == [0, 0]
     assert found[0]["seen"][-1] < found[0]["seen"][0] / 2
-    assert ["wait for each round" in text for text in warnings_of(home)] == [True]
+    assert codes_of(home) == ["attach.no-overlap"]
 
 
 @pytest.mark.parametrize("victim", [0, 1])

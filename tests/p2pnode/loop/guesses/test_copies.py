@@ -8,11 +8,9 @@ from torch.optim.swa_utils import AveragedModel
 import p2pnode
 from p2pnode.errors import ConfigError
 from p2pnode.loop.distributed.ranks import Ranks
-from p2pnode.loop.entry_points import ATTACH
 from p2pnode.loop.guesses import copies
-from p2pnode.loop.guesses.copies import FOLLOWED, STALE
 from p2pnode.loop.site import Backend
-from tests.loops import Loop, a_model, homes_for, notes_of, vector, warnings_of
+from tests.loops import Loop, a_model, codes_of, homes_for, notes_of, vector, warnings_of
 
 
 def test_copies_of_a_fresh_model_begin_with_the_networks_weights(tmp_path):
@@ -27,7 +25,8 @@ def test_copies_of_a_fresh_model_begin_with_the_networks_weights(tmp_path):
     assert torch.equal(vector(precise).float(), vector(first))
     assert all(map(torch.equal, shadows, first[0].parameters()))
     assert torch.equal(vector(other), unrelated)
-    assert (warnings_of(home), notes_of(home)) == ([], [FOLLOWED.format(entry=ATTACH)])
+    assert warnings_of(home) == []
+    assert ["took the network's weights too" in note for note in notes_of(home)] == [True]
 
 
 def test_zeros_are_no_copy(tmp_path):
@@ -44,7 +43,7 @@ def test_teacher_keeps_its_trained_weights(tmp_path):
     teacher, trained = copy.deepcopy(loop.train(20).model), loop.vector
     loop.run(home)
     assert torch.equal(vector(teacher), trained)
-    assert STALE.format(entry=ATTACH) in warnings_of(home)
+    assert "attach.stale-copy" in codes_of(home)
 
 
 def enter(model, home, **options):
@@ -59,7 +58,7 @@ def test_second_model_from_the_same_seed_keeps_its_weights(tmp_path):
     enter(model, home)
     assert torch.equal(vector(twin), before)
     assert torch.equal(vector(target), vector(model))
-    assert warnings_of(home) == [STALE.format(entry=ATTACH)]
+    assert codes_of(home) == ["attach.stale-copy"]
 
 
 def test_named_copies_follow_and_no_others(tmp_path):

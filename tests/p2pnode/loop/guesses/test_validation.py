@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from tests.loops import Loop, a_model, homes_for, notes_of, results, started, vector, warnings_of
+from tests.loops import Loop, a_model, codes_of, homes_for, notes_of, results, started, vector, warnings_of
 
 X = torch.ones(1, 4)
 
@@ -45,7 +45,7 @@ def test_look_inside_a_round_has_the_common_model_and_leaves_training_alone(loop
     torch.testing.assert_close(loop.vector, alone.train(12).vector)
     assert warnings_of(home) == []
     [note] = notes_of(home)
-    assert re.match(r"test_looks.py:\d+ .* show_common=False", note)
+    assert re.match(r"test_validation.py:\d+ .* show_common=False", note)
 
 
 def test_weights_that_are_read_for_training_are_the_sites_own(loop, home):
@@ -124,6 +124,7 @@ def test_saving_after_frequent_validation_is_reported_and_has_a_remedy(loop, hom
         assert warnings_of(home) == []
         assert torch.equal(save(loop.model), common)
         [text] = warnings_of(home)
+        assert codes_of(home) == ["attach.validates-own-weights"]
         assert "it comes too often" in text
 
 
@@ -146,7 +147,7 @@ def test_pruning_after_validation_stays(loop, home):
         loop.model[0].weight.data[0] = own[:4] = 0
         loop.model(X)
         assert torch.equal(loop.vector, own)
-        assert "then changed its weights" in warnings_of(home)[0]
+        assert codes_of(home)[0] == "attach.common-model-changed"
 
 
 def test_step_without_a_pass_of_the_model_continues_from_the_own_weights(loop, home):

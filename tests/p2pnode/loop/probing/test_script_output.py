@@ -2,8 +2,10 @@ import sys
 
 import pytest
 
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
-from p2pnode.loop.probing.description import REFUSAL, describe
+from p2pnode.findings import Finding, Refusal
+from p2pnode.loop.probing.description import REFUSAL, describe, write_refusal
 from p2pnode.loop.probing.script_output import last_lines
 
 ELASTIC = "1226 23:31:12.577000 17205 site-packages/torch/distributed/elastic/multiprocessing/api.py:900]"
@@ -44,7 +46,17 @@ def test_error_of_a_script_under_torchrun_is_its_own(tmp_path):
         describe([sys.executable, "-m", "torch.distributed.run", str(tmp_path / "train.py")], {})
 
 
-def test_refusal_of_attach_replaces_the_output():
-    refuses = f"import os; print('no', end='', file=open(os.environ['P2PNODE_HOME'] + '/{REFUSAL}', 'w')); exit('x')"
-    with pytest.raises(ConfigError, match=r"^no$"):
-        describe([sys.executable, "-c", refuses], {})
+@pytest.mark.parametrize(
+    "error",
+    [
+        ConfigError("no", remedy="fix it", code="model.other"),
+        Refusal(Finding("policy.rule", "bad", "no", "fix it")),
+        Refusal(Finding("policy.rule", "bad", "no")),
+    ],
+)
+def test_refusal_of_attach_replaces_the_output_and_keeps_its_code(tmp_path, error):
+    write_refusal(Home(tmp_path), error)
+    with pytest.raises(ConfigError) as caught:
+        describe(["sh", "-c", 'cp "$0" "$P2PNODE_HOME"; echo x; exit 1', str(tmp_path / REFUSAL)], {})
+    assert (str(caught.value), caught.value.code) == (str(error), error.code)
+    assert caught.value.remedy.startswith(error.remedy)

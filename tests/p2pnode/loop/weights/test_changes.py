@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset
 
 from p2pnode.errors import ConfigError
 from p2pnode.loop.background.learner import LoopLearner
-from tests.loops import Loop, a_model, homes_for, results, started, warnings_of
+from tests.loops import Loop, a_model, codes_of, homes_for, results, started, warnings_of
 
 
 def normalised():
@@ -35,7 +35,7 @@ def test_sites_end_with_common_statistics_in_any_default_dtype(tmp_path, dtype):
         torch.set_default_dtype(torch.float32)
     assert_final(loops[1], homes[0])
     assert loops[1].model[1].running_mean.any()
-    assert ["rounded to float32" in text for text in warnings_of(homes[0])] == [True] * (dtype == torch.float64)
+    assert codes_of(homes[0]) == ["attach.rounded-to-float32"] * (dtype == torch.float64)
 
 
 def test_changing_buffers_are_reported_at_once_and_end_as_certified(tmp_path):
@@ -44,6 +44,7 @@ def test_changing_buffers_are_reported_at_once_and_end_as_certified(tmp_path):
     with loop.attach(home):
         loop.model.train()
         loop.train(4)
+        assert codes_of(home)[0] == "attach.constant-changes"
         assert "model.train() before attach" in warnings_of(home)[0]
         loop.train(12)
     assert_final(loop, home)
@@ -57,6 +58,7 @@ def test_replaced_class_weights_of_a_site_are_reported(tmp_path, keep):
     loop.model.balance[1] = 5
     loop.run(home)
     [text] = warnings_of(home)
+    assert codes_of(home) == ["attach.constants-differ"]
     assert "replace this site's in balance." in text
 
 
@@ -91,8 +93,7 @@ def test_weights_that_the_end_of_the_block_replaces_are_reported(tmp_path, steps
     loop, home = alone(best := a_model(), tmp_path)
     with loop.attach(home):
         loop.train(steps).model.load_state_dict(best.state_dict())
-    [text] = warnings_of(home)
-    assert "final model replaces them" in text
+    assert codes_of(home) == ["attach.late-changes-replaced"]
     assert_final(loop, home)
 
 
@@ -103,8 +104,7 @@ def test_loop_may_complete_its_epoch_but_undone_fine_tuning_is_reported(tmp_path
             loop.train(5)
         assert warnings_of(home) == []
         loop.train(2)
-    [text] = warnings_of(home)
-    assert "undone" in text
+    assert codes_of(home) == ["attach.steps-undone"]
 
 
 def test_loop_over_an_endless_stream_is_told_that_the_network_has_finished(tmp_path, monkeypatch):
@@ -126,13 +126,14 @@ def test_metrics_of_another_checkpoint_are_not_the_result(tmp_path):
     loop.model.load_state_dict(best.state_dict())
     network.report(loss=1)
     assert network.result.loss == 2
-    assert "not in the result" in warnings_of(home)[0]
+    assert codes_of(home)[0] == "attach.metrics-not-of-final-model"
 
 
 def test_schedule_that_short_rounds_cut_is_reported(tmp_path, monkeypatch):
     monkeypatch.setattr(LoopLearner, "_must_wait", lambda _: True)
     loop, home = alone(a_model(), tmp_path)
     loop.run(home, steps=12)
+    assert codes_of(home)[0] == "attach.schedule-cut-short"
     assert "after 3 of the script's 12" in warnings_of(home)[0]
 
 
